@@ -72,6 +72,17 @@ impl ClusterClock {
         self.reading
     }
 
+    /// Skips the time up to `now` without counting it, and returns the reading.
+    pub fn hold(&mut self, now: Instant) -> i64 {
+        self.read_at = self.read_at.max(now);
+        self.reading
+    }
+
+    /// The reading in nanoseconds, as last driven or received.
+    pub fn reading(&self) -> i64 {
+        self.reading
+    }
+
     /// Takes over the reading of the leader of `term`; that of a new leader also when this clock was ahead of it.
     pub fn follow(&mut self, term: u64, reading: i64, now: Instant) {
         // Of what one leader tells, the highest counts: its messages may overtake each other.
@@ -110,6 +121,15 @@ mod tests {
         let mut clock = ClusterClock::new(0, start);
         assert_eq!(clock.drive(start + 60 * SECOND), NANOS / 2);
         assert_eq!(clock.drive(start + 60 * SECOND), NANOS / 2);
+    }
+
+    #[test]
+    fn no_time_passes_while_a_clock_is_held() {
+        let start = Instant::now();
+        let mut clock = ClusterClock::new(5, start);
+        assert_eq!(clock.hold(start + 60 * SECOND), 5);
+        assert_eq!(clock.drive(start + 60 * SECOND + SECOND / 4), 5 + NANOS / 4);
+        assert_eq!(clock.reading(), 5 + NANOS / 4);
     }
 
     #[test]

@@ -265,6 +265,12 @@ fn expect_no_cluster() -> Result<(), Failure> {
     Ok(())
 }
 
+/// Reports the node as ready in every phase: a start job that waited for a quorum would hold up the machine's boot.
+fn notify_systemd(phase: store::Phase) {
+    notify::status(phase.status());
+    notify::ready();
+}
+
 /// Runs a node until it is asked to end; logging must have been started.
 pub(super) fn serve(settings: StoreSettings) -> Result<(), Failure> {
     let limits = Limits::of_process(settings.max_connections).map_err(Failure::new)?;
@@ -293,7 +299,7 @@ pub(super) fn serve(settings: StoreSettings) -> Result<(), Failure> {
             watchers: watchers.handle().clone(),
             answers: answers.handle().clone(),
         };
-        store::run(settings, limits, &threads, stop, notify::ready).await.map_err(|error| match error {
+        store::run(settings, limits, &threads, stop, notify_systemd).await.map_err(|error| match error {
             RunError::Removed { .. } => Failure::with_code(REMOVED, error),
             error if error.is_of_folder() => Failure::with_code(DISMISSED, error),
             error => Failure::new(error),

@@ -107,6 +107,24 @@ pub struct MemberStatus {
     /// The highest version that it can do, as it said at its last start; `None` when it has never started.
     #[serde(default)]
     pub version: Option<String>,
+    /// Result of the answering node's latest ping of this member; `None` for that node itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reachability: Option<Reachability>,
+    /// Usual round trip from the answering node, in milliseconds.
+    #[serde(default, rename = "roundTripMs", skip_serializing_if = "Option::is_none")]
+    pub round_trip_ms: Option<u64>,
+}
+
+/// Whether one member reaches another's peer port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Reachability {
+    /// The member replies.
+    Reachable,
+    /// The member's machine refuses the connection: nothing listens on the port.
+    Refused,
+    /// No usable reply arrives; the member may or may not run.
+    Unreachable,
 }
 
 /// The answer to `GET /muster/v1/members`.
@@ -117,6 +135,9 @@ pub struct MemberStatuses {
     /// The cluster's version: all members can do it. Only Muster has one.
     #[serde(default)]
     pub version: Option<String>,
+    /// The answering node's `election_timeout`, in milliseconds.
+    #[serde(default, rename = "electionTimeoutMs")]
+    pub election_timeout_ms: Option<u64>,
 }
 
 /// The answer to `GET /v2/members`.

@@ -13,13 +13,14 @@ mod canned;
 mod denial;
 mod endpoints;
 mod error;
+mod http;
 mod options;
 mod request;
 #[cfg(test)]
 mod tests;
 mod watch;
 
-pub use answer::{Answer, Event, Member, MemberStatus, MemberStatuses, Node, Role};
+pub use answer::{Answer, Event, Member, MemberStatus, MemberStatuses, Node, Reachability, Role};
 pub use api::agents::{Agents, Lines};
 pub use api::auth::{AuthRole, Right, Rights, User};
 pub use api::backup::{Download, TransferError, Upload};
@@ -107,11 +108,9 @@ impl Client {
         };
         let headers = headers(settings)?;
         let connections = |keepalive, unacknowledged| {
-            reqwest::Client::builder()
+            http::builder(&tls, secure)
                 .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
                 .default_headers(headers.clone())
-                .no_proxy()
-                .tls_backend_preconfigured(tls.config())
                 .tls_info(true)
                 .redirect(redirect::Policy::custom(follow))
                 .connect_timeout(connect.min(settings.request_timeout))

@@ -38,7 +38,7 @@ pub struct Barred(Arc<watch::Sender<Arc<Known>>>);
 pub async fn follow(state: StateMachine, dialer: Dialer, barred: Barred) {
     let mut applied = state.applied();
     loop {
-        let now = Arc::new(read(&state, &dialer));
+        let now = Arc::new(read(&state, &dialer).await);
         barred.0.send_if_modified(|known| {
             let changed = *known != now;
             *known = now;
@@ -51,7 +51,7 @@ pub async fn follow(state: StateMachine, dialer: Dialer, barred: Barred) {
     }
 }
 
-fn read(state: &StateMachine, dialer: &Dialer) -> Known {
+async fn read(state: &StateMachine, dialer: &Dialer) -> Known {
     let (barred, trusted) = {
         let replica = state.read();
         let keys = replica.keyspace.below(BARRED.as_bytes());
@@ -64,7 +64,7 @@ fn read(state: &StateMachine, dialer: &Dialer) -> Known {
     let lineage = trusted.map(|trusted| Lineage::of(&trusted.certificates)).unwrap_or_default();
     // Or it was left out of the change, and is barred for that.
     let is_left_out = |own: &Certificate| admission(own).is_some_and(|admission| barred.contains(&admission));
-    let own = if lineage.is_empty() { None } else { dialer.shown() };
+    let own = if lineage.is_empty() { None } else { dialer.shown().await };
     let is_behind = own.is_some_and(|own| lineage.has_forgotten(&own) && !is_left_out(&own));
     Known { barred, lineage, is_behind }
 }

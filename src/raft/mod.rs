@@ -6,6 +6,7 @@
 //! | [`log`] | entries and the vote on disk: the write-ahead log, its watermark, what is purged when |
 //! | [`state`] | the state machine, what it remembers of sessions, snapshots of it |
 //! | [`peer`] | connections between members: their frames, both ends, openraft's way over them |
+//! | [`leader`] | election and heartbeat timers, timeouts that follow the round trip, ReadIndex, hand-over |
 //! | [`membership`] | who belongs to the cluster: progress of each, the next step, taking it, joining, being removed |
 //! | [`offline`] | data folders of nodes that do not run |
 
@@ -15,7 +16,7 @@ mod data_version;
 pub mod fuzz_test;
 mod identity;
 mod latency;
-mod leadership;
+mod leader;
 mod log;
 mod membership;
 pub mod metrics;
@@ -36,6 +37,7 @@ mod versions;
 
 pub use identity::Identity;
 pub use latency::Latency;
+pub use leader::timeouts::Timeouts;
 pub use membership::admission::Admission;
 pub use membership::enter::{Candidate, EnterError, FOUND_GRACE, enter};
 pub use membership::inquiry::introduce;
@@ -53,6 +55,7 @@ pub use state::background::{discard, give_way};
 pub use state::machine::{Observer, Outcome, Replica, StateMachine};
 pub use status::Status;
 pub use storage::{Storage, refuse_full_disk};
+pub use tasks::spawn_essential_thread;
 pub use tuning::Tuning;
 pub use types::{Peer, RaftLogId, Ticket};
 

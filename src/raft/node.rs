@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
 
 use super::barred::{self, Barred};
 use super::identity::{Identity, IdentityStore};
+use super::leader::read_index::UnconfirmedRead;
+use super::leader::timeouts::Timeouts;
 use super::log::compaction;
 use super::log::store::LogStore;
 use super::membership::admission::Admission;
@@ -21,6 +22,7 @@ use super::peer::card::{Card, Refusal};
 use super::peer::channel::dismissed;
 use super::peer::gate::Gate;
 use super::peer::network::{Lane, Peers};
+use super::peer::round_trips::DISTANT_ROUND_TRIP;
 use super::peer::wire::{PeerRequest, PeerResponse};
 use super::state::machine::{Observer, Raft, StateMachine};
 use super::statistics;
@@ -28,8 +30,8 @@ use super::statistics::Statistics;
 use super::storage::{IDENTITY, Storage};
 use super::tasks::Tasks;
 use super::tuning::Tuning;
-use super::types::{Peer, Proposal, Ticket};
-use crate::clock::{ClusterClock, Stamp, wall_nanos};
+use super::types::{Peer, Proposal, RaftVote, Ticket};
+use crate::clock::{Stamp, wall_nanos};
 
 /// Pause before something is tried again that failed at once, such as a proposal while there is no leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -114,8 +116,7 @@ impl Node {
             previous,
         };
         let gate = Gate::open(card, admission.folders.clone(), state.clone(), identity_store.clone())?;
-        let (gate, dialer) = (Arc::new(gate), tuning.dialer.clone());
-        let peers = Peers::new(gate, statistics.clone(), state.clone(), log.given_up(), dialer);
+        let peers = Peers::new(Arc::new(gate), statistics.clone(), state.clone(), log.given_up(), tuning);
         let config = tuning.config().map_err(io::Error::other)?;
         let raft = Raft::new(identity.member, config, peers.clone(), log.clone(), state.clone())
             .await
@@ -126,7 +127,13 @@ impl Node {
         let (tasks, alarm, barred) = (Tasks::default(), state.alarm().clone(), Barred::default());
         let looking = statistics::follow_leader(raft.clone(), statistics.clone());
         tasks.spawn(&alarm, "the look-out for leaders", looking);
-        let compacting = compaction::run(raft.clone(), log.clone(), state.clone());
+        let compacting = compaction::run(
+            raft.clone(),
+            log.clone(),
+            state.clone(),
+            peers.purge_holds().clone(),
+            tuning.kept_entries(),
+        );
         tasks.spawn(&alarm, "compaction of the log", compacting);
         let following = barred::follow(state.clone(), peers.dialer().clone(), barred.clone());
         tasks.spawn(&alarm, "the list of barred certificates", following);
@@ -163,6 +170,25 @@ impl Node {
 
     pub(super) fn raft(&self) -> &Raft {
         &self.raft
+    }
+
+    /// Runs `task` on the current runtime until the node stops. If it panics, the node fails (see [`Node::failed`]).
+    pub fn supervise(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(self.state.alarm(), name, task);
+    }
+
+    /// Timeouts between members, for the round trip that is measured now.
+    pub fn timeouts(&self) -> Timeouts {
+        Timeouts { election: self.election, round_trip: self.peers.round_trips().to_farthest_voter() }
+    }
+
+    /// Whether a voter is so far away that requests should not wait for earlier ones.
+    pub fn has_distant_voter(&self) -> bool {
+        self.timeouts().round_trip >= DISTANT_ROUND_TRIP
+    }
+
+    pub(super) fn vote(&self) -> RaftVote {
+        self.raft.server_metrics().borrow_watched().vote
     }
 
     /// The current term and the last log index of this node.
@@ -206,19 +232,18 @@ impl Node {
         &self.barred
     }
 
-    fn clock(&self) -> MutexGuard<'_, ClusterClock> {
-        self.state.clock().lock().expect("cluster clock lock poisoned")
-    }
-
-    /// The leader's reading of the cluster clock, in nanoseconds; lets it run up to now. Call it at least every
-    /// [`LONGEST_STEP`](crate::clock::LONGEST_STEP) while leading, or time is lost.
+    /// Advances the leader's cluster clock to now and returns it, in nanoseconds. Without a quorum the clock stands still,
+    /// because clients cannot refresh their keys. Call it at least every [`LONGEST_STEP`](crate::clock::LONGEST_STEP) while
+    /// leading, or time is lost.
     pub fn drive_clock(&self) -> i64 {
-        self.state.drive()
+        let has_quorum = self.quorum_silence() < self.timeouts().clock_pause();
+        let (mut clock, now) = (self.state.clock(), Instant::now());
+        if has_quorum { clock.drive(now) } else { clock.hold(now) }
     }
 
     /// This node's reading of the cluster clock, in nanoseconds.
     pub fn read_clock(&self) -> i64 {
-        self.clock().peek(Instant::now())
+        self.state.clock().peek(Instant::now())
     }
 
     /// Has `commands` committed, through whoever leads. Tried again until `deadline`; the ticket sees to it that they
@@ -382,13 +407,21 @@ impl Node {
 
     /// As the leader: the index up to which must be applied to see everything acknowledged so far.
     pub(super) async fn read_index_here(&self) -> PeerResponse {
-        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(linearizer) => PeerResponse::ReadIndex(linearizer.read_log_id().index()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
-                PeerResponse::NotLeader(to.leader_id)
-            }
-            Err(error) => PeerResponse::Failed(error.to_string()),
-        }
+        let read = match self.raft.with_raft_state(UnconfirmedRead::from_state).await {
+            Ok(Some(read)) => read,
+            Ok(None) => return PeerResponse::NotLeader(self.leader()),
+            Err(error) => return PeerResponse::Failed(error.to_string()),
+        };
+        let clock = self.state.clock().reading();
+        let confirmed = tokio::select! {
+            biased;
+            confirmed = read.confirm(&self.peers, clock) => confirmed,
+            () = self.leader_other_than(Some(self.identity.member), self.timeouts().member_lost()) => None,
+        };
+        confirmed.map_or_else(
+            || PeerResponse::Failed("no quorum confirmed the leader".into()),
+            PeerResponse::ReadIndex,
+        )
     }
 
     /// Resolves when the node cannot go on, with the reason: a failed disk, for example, or a panic in what keeps the

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use super::leader::{election, ping};
 use super::membership::{found, reconcile, removal};
 use super::node::Node;
 use super::state::machine::Observer;
@@ -21,10 +22,12 @@ impl Node {
         observer: Arc<dyn Observer>,
     ) -> io::Result<Arc<Self>> {
         let node = Self::open(storage, tuning, observer).await?;
-        let alarm = node.state().alarm();
-        node.tasks.spawn(alarm, "the reconciliation of members", reconcile::run(node.clone()));
-        node.tasks.spawn(alarm, "the look-out for this node's removal", removal::run(node.clone()));
-        node.tasks.spawn(alarm, "the record of the founding", found::run(node.clone()));
+        node.supervise("the election timer", election::run_election_timer(node.clone()));
+        node.supervise("the heartbeat timer", election::run_heartbeat_timer(node.clone(), tuning.heartbeat));
+        node.supervise("the pinging of members", ping::run(node.clone()));
+        node.supervise("the reconciliation of members", reconcile::run(node.clone()));
+        node.supervise("the look-out for this node's removal", removal::run(node.clone()));
+        node.supervise("the record of the founding", found::run(node.clone()));
         Ok(node)
     }
 }

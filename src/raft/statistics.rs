@@ -88,9 +88,14 @@ impl Statistics {
         *lock(&self.heard) = Instant::now();
     }
 
+    /// Time of the last message from a leader; before the first one, of the node's start.
+    pub fn heard_at(&self) -> Instant {
+        *lock(&self.heard)
+    }
+
     /// How long no leader has spoken to this node.
     pub fn silence(&self) -> Duration {
-        lock(&self.heard).elapsed()
+        self.heard_at().elapsed()
     }
 
     /// Appends sent and received since the start.

@@ -73,9 +73,7 @@ impl Node {
     /// # Errors
     /// The disk fails.
     pub fn snapshot_size(&self) -> io::Result<u64> {
-        match self.state().folder().newest()? {
-            Some(path) => Ok(std::fs::metadata(path)?.len()),
-            None => Ok(0),
-        }
+        let newest = self.state().folder().read_newest(|path| std::fs::metadata(path))?;
+        Ok(newest.map_or(0, |(_, file)| file.len()))
     }
 }

@@ -1,8 +1,13 @@
 //! What runs beside openraft for as long as a node does: tracked, ended with the node, and never lost in silence.
 
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+use super::log::faults;
 
 /// Raised when something has panicked that the node cannot go on without. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -19,6 +24,11 @@ impl Alarm {
     /// To be kept while `what` is done; a panic meanwhile raises the alarm.
     pub fn guard(&self, what: &'static str) -> AlarmGuard {
         AlarmGuard { alarm: self.clone(), what }
+    }
+
+    /// Whether a supervised task has panicked.
+    pub fn is_raised(&self) -> bool {
+        self.0.borrow().is_some()
     }
 
     /// Waits until it is raised, and tells what has panicked.
@@ -54,8 +64,12 @@ impl Tasks {
         let (guard, stop) = (alarm.guard(what), self.stop.clone());
         self.tracker.spawn(async move {
             let _guard = guard;
-            // Cancelled or done, it has ended.
-            let _ = stop.run_until_cancelled_owned(work).await;
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                () = work => {}
+                () = faults::panic_on_request(what) => {}
+            }
         });
     }
 
@@ -65,6 +79,20 @@ impl Tasks {
         self.tracker.close();
         self.tracker.wait().await;
     }
+}
+
+/// Starts a thread that requests wait for. If it panics the process aborts, since an orderly stop would wait for it too.
+///
+/// # Errors
+/// The system has no thread left.
+pub fn spawn_essential_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let supervised = move || {
+        if catch_unwind(AssertUnwindSafe(work)).is_err() {
+            tracing::error!(thread = name, "essential thread panicked; aborting the node");
+            std::process::abort();
+        }
+    };
+    std::thread::Builder::new().name(name.into()).spawn(supervised).map(drop)
 }
 
 #[cfg(test)]

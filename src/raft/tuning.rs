@@ -11,6 +11,9 @@ use crate::keyspace::Memory;
 /// Most entries kept behind a snapshot, so that a follower that is a little late needs no snapshot.
 const KEPT_ENTRIES: u64 = 5000;
 
+/// Least time that the reply to a heartbeat or a vote may take.
+const MIN_RPC_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// How raft is to run.
 #[derive(Clone, Debug)]
 pub struct Tuning {
@@ -27,21 +30,28 @@ pub struct Tuning {
 }
 
 impl Tuning {
-    /// Openraft waits for a lease of `election_timeout_max` and then for a random time between the two bounds: halves of
-    /// the setting make a follower wait about as long as etcd's does.
+    /// Number of entries that stay in the log although a snapshot has them.
+    pub(super) fn kept_entries(&self) -> u64 {
+        self.snapshot_count.min(KEPT_ENTRIES)
+    }
+
+    /// Openraft's timers are off (see [`leader`](super::leader)). Its three intervals, which must ascend, then only limit
+    /// the reply to a heartbeat, the reply to a vote, and how long a leader without replies accepts writes.
     pub(super) fn config(&self) -> Result<Arc<Config>, openraft::ConfigError> {
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let election = millis(self.election);
-        let kept = self.snapshot_count.min(KEPT_ENTRIES);
+        let rpc_timeout = self.election.saturating_mul(3).max(MIN_RPC_TIMEOUT);
+        let rpc_timeout_ms = u64::from(u32::try_from(rpc_timeout.as_millis()).unwrap_or(u32::MAX));
         let config = Config {
             cluster_name: "muster".into(),
-            heartbeat_interval: millis(self.heartbeat),
-            election_timeout_min: election * 2 / 5,
-            election_timeout_max: election / 2,
+            enable_tick: false,
+            enable_heartbeat: false,
+            enable_elect: false,
+            heartbeat_interval: rpc_timeout_ms,
+            election_timeout_min: rpc_timeout_ms + 1,
+            election_timeout_max: rpc_timeout_ms + 2,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_count),
-            max_in_snapshot_log_to_keep: kept,
-            replication_lag_threshold: kept,
-            purge_batch_size: 256,
+            // `log::compaction` purges: openraft would not wait for a snapshot transfer.
+            max_in_snapshot_log_to_keep: u64::MAX,
+            replication_lag_threshold: self.kept_entries(),
             max_payload_entries: 256,
             enable_pre_vote: Some(true),
             // The leader's own flush and its followers' go on at the same time.

@@ -96,7 +96,7 @@ impl Audit {
         let (lines, waiting) = mpsc::channel();
         let left_out = Arc::new(AtomicU64::new(0));
         let counted = left_out.clone();
-        std::thread::Builder::new().name("audit".into()).spawn(move || write(&waiting, &counted, tell))?;
+        crate::raft::spawn_essential_thread("audit", move || write(&waiting, &counted, tell))?;
         let places = || Arc::new(Semaphore::new(WAITING));
         Ok(Self { scope, lines, people: places(), others: places(), left_out, patience: PATIENCE })
     }

@@ -35,6 +35,7 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
 }
 
 async fn propose(store: Arc<Store>) {
+    let _guard = store.node().state().alarm().guard("key expiry");
     if let Err(error) = store.propose(Command::Expire).await {
         tracing::debug!(%error, "expiry not proposed");
     }

@@ -42,7 +42,7 @@ pub use members::list::{cluster_id, member_id};
 pub use passwords::{HashError, Passwords};
 pub use pending::Done;
 pub use reading::Found;
-pub use run::run;
+pub use run::{Phase, run};
 pub use run_error::RunError;
 pub use threads::Threads;
 pub use watch::hub::{Extent, Interest, Subscription};
@@ -141,7 +141,7 @@ impl Store {
         let Duties { name, authority, audit } = duties;
         let commands = propose::Queue::start(node.clone(), pending.clone());
         let (reads, read_queue) = mpsc::channel(reads::QUEUE_READS);
-        tokio::spawn(reads::run(node.clone(), read_queue));
+        node.supervise("the read batcher", reads::run(node.clone(), read_queue));
         let started = (wall_time(), Instant::now());
         // A new etcd has looked for its list of members in vain.
         let gets = Gets { success: AtomicU64::new(0), fail: AtomicU64::new(1) };
@@ -169,9 +169,9 @@ impl Store {
             publishing: Notify::new(),
             authority,
         });
-        tokio::spawn(expire::run(store.clone(), stop.clone()));
-        tokio::spawn(members::version::run(store.clone(), stop.clone()));
-        tokio::spawn(tidy::run(store.clone(), stop.clone()));
+        store.node.supervise("key expiry", expire::run(store.clone(), stop.clone()));
+        store.node.supervise("the cluster version check", members::version::run(store.clone(), stop.clone()));
+        store.node.supervise("the removal of empty directories", tidy::run(store.clone(), stop.clone()));
         Ok(store)
     }
 

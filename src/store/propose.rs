@@ -30,6 +30,9 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Batches under way at a time.
 const OPEN_BATCHES: usize = 4;
 
+/// Batches under way at a time if a voter is distant: one per [`LINGER`] for more than a second.
+const OPEN_BATCHES_DISTANT: usize = 256;
+
 /// While batches are under way, the next one goes out once it has so many commands for each of them.
 const WORTHWHILE_COMMANDS: usize = 24;
 
@@ -73,11 +76,11 @@ impl Queue {
             node: node.clone(),
             pending,
             queue,
-            slots: Arc::new(Semaphore::new(OPEN_BATCHES)),
+            slots: Arc::new(Semaphore::new(OPEN_BATCHES_DISTANT)),
             back: Arc::default(),
             seq: 0,
         };
-        tokio::spawn(batcher.run());
+        node.supervise("the write batcher", batcher.run());
         Self { requests, room: Arc::new(Semaphore::new(QUEUE_BYTES)), node }
     }
 
@@ -175,18 +178,19 @@ impl Batcher {
     }
 
     fn open(&self) -> usize {
-        OPEN_BATCHES - self.slots.available_permits()
+        OPEN_BATCHES_DISTANT - self.slots.available_permits()
     }
 
     /// The next batch, once it is time for it; `None` when nothing will come any more.
     async fn gather(&mut self) -> Option<Batch> {
         let mut batch = Batch::default();
         batch.add(self.queue.recv().await?);
+        let max_open = if self.node.has_distant_voter() { OPEN_BATCHES_DISTANT } else { OPEN_BATCHES };
         let mut patience = std::pin::pin!(tokio::time::sleep(LINGER));
         loop {
             batch.take(&mut self.queue);
             let open = self.open();
-            if open < OPEN_BATCHES && batch.is_worthwhile(open) {
+            if open < max_open && batch.is_worthwhile(open) {
                 break;
             }
             tokio::select! {
@@ -195,7 +199,7 @@ impl Batcher {
                     Some(next) => batch.add(next),
                     None => break,
                 },
-                () = &mut patience, if open < OPEN_BATCHES => break,
+                () = &mut patience, if open < max_open => break,
             }
         }
         for _ in 0..LAST_CALLS {
@@ -248,7 +252,11 @@ impl Batcher {
             drop((slot, room));
             back.notify_one();
         };
-        tokio::spawn(async { tokio::join!(proposing, answering) });
+        let guard = self.node.state().alarm().guard("a write batch");
+        tokio::spawn(async move {
+            let _guard = guard;
+            tokio::join!(proposing, answering)
+        });
     }
 }
 

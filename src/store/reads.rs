@@ -13,6 +13,9 @@ pub const QUEUE_READS: usize = 65_536;
 /// Rounds under way at a time: while one waits for the quorum, another is answered or gathers.
 const OPEN_ROUNDS: usize = 2;
 
+/// Time after which a further round starts if a voter is distant. [`READ_TIMEOUT`] limits how many are open.
+const DISTANT_ROUND_INTERVAL: Duration = Duration::from_millis(5);
+
 /// How often others get the chance to join before a round starts.
 const LAST_CALLS: usize = 4;
 
@@ -26,8 +29,11 @@ pub type Waiter = oneshot::Sender<()>;
 pub async fn run(node: Arc<Node>, mut queue: mpsc::Receiver<Waiter>) {
     let rounds = Arc::new(Semaphore::new(OPEN_ROUNDS));
     while let Some(first) = queue.recv().await {
-        // Never closed.
-        let Ok(round) = rounds.clone().acquire_owned().await else { return };
+        let round = tokio::select! {
+            biased;
+            permit = rounds.clone().acquire_owned() => permit.ok(),
+            () = tokio::time::sleep(DISTANT_ROUND_INTERVAL), if node.has_distant_voter() => None,
+        };
         let mut waiters = vec![first];
         // Those that are about to ask get the chance to.
         for _ in 0..LAST_CALLS {
@@ -42,6 +48,7 @@ pub async fn run(node: Arc<Node>, mut queue: mpsc::Receiver<Waiter>) {
         }
         let node = node.clone();
         tokio::spawn(async move {
+            let _guard = node.state().alarm().guard("a read batch");
             let barrier = node.read_barrier(Instant::now() + READ_TIMEOUT).await;
             drop(round);
             match barrier {

@@ -32,7 +32,32 @@ const SAY_EVERY: Duration = Duration::from_secs(30);
 /// How long open requests have to finish when the node stops.
 const DRAIN_LIMIT: Duration = Duration::from_secs(3);
 
-/// Runs a node until `stop`; calls `ready` once it serves: it has found its cluster and its name is known there.
+/// Interval at which a serving node checks whether it still has a leader.
+const PHASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// State of a node that listens and has opened its data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// A new member waits for the cluster that it joins or bootstraps.
+    Joining,
+    /// The node knows no leader that has a quorum.
+    NoLeader,
+    /// The node answers reads and writes.
+    Serving,
+}
+
+impl Phase {
+    /// The line that `systemctl status` shows.
+    pub fn status(self) -> &'static str {
+        match self {
+            Self::Joining => "no leader: waiting to join or bootstrap the cluster",
+            Self::NoLeader => "no leader: waiting for a quorum of members",
+            Self::Serving => "serving",
+        }
+    }
+}
+
+/// Runs a node until `stop`, and calls `report` at each change of its phase. The first call waits for no other member.
 ///
 /// Raft's tasks run where this runs, best on one thread: they hand much over to each other and do little work. The rest
 /// runs on `threads`.
@@ -44,11 +69,11 @@ pub async fn run(
     limits: Limits,
     threads: &Threads,
     stop: CancellationToken,
-    ready: impl FnOnce() + Send,
+    report: fn(Phase),
 ) -> Result<(), RunError> {
     let doors = Doors::open(&settings).await?;
     let (pending, node, run) = tokio::select! {
-        started = start(&settings, &doors) => started?,
+        started = start(&settings, &doors, report) => started?,
         // It may be waiting for a cluster to join or for other first members.
         () = stop.cancelled() => return Ok(()),
     };
@@ -70,7 +95,10 @@ pub async fn run(
     };
     if !doors.certificates.is_empty() {
         let left = store.metrics().http.certificate_seconds.clone();
-        tasks.spawn(certificates::look_after(doors.certificates, left, inner_stop.clone()));
+        node.supervise(
+            "the certificate check",
+            certificates::look_after(doors.certificates, left, inner_stop.clone()),
+        );
     }
     let client_stop = CancellationToken::new();
     let connections = TaskTracker::new();
@@ -82,11 +110,11 @@ pub async fn run(
     }
 
     let serve = async {
+        report(Phase::NoLeader);
         publish(&store, &settings, run).await?;
         store.has_published();
         announce(&settings, id.cluster);
-        ready();
-        std::future::pending().await
+        report_phases(&node, report).await
     };
     let result = tokio::select! {
         result = serve => result,
@@ -109,10 +137,30 @@ pub async fn run(
     result
 }
 
+/// Reports that the node serves, and from then on whenever it loses or regains its leader.
+async fn report_phases(node: &Node, report: fn(Phase)) -> ! {
+    let wait_until = async |has_leader: bool| {
+        while node.acting_leader().is_some() != has_leader {
+            tokio::time::sleep(PHASE_POLL_INTERVAL).await;
+        }
+    };
+    loop {
+        report(Phase::Serving);
+        wait_until(false).await;
+        tracing::warn!(
+            unreachable = node.unreachable_members(),
+            "no leader with a quorum; reads and writes fail until a majority of members reach each other"
+        );
+        report(Phase::NoLeader);
+        wait_until(true).await;
+        tracing::info!("quorum restored");
+    }
+}
+
 /// Hands leadership over when all is `well`, then ends the connections of clients, which may finish what they are at.
 async fn wind_down(node: &Node, well: bool, client_stop: &CancellationToken, connections: &TaskTracker) {
     if well && node.is_leader() && node.members().len() > 1 {
-        let handed = node.hand_over(HAND_OVER_LIMIT).await;
+        let handed = node.hand_over(node.timeouts().extend(HAND_OVER_LIMIT)).await;
         tracing::info!(handed, "leadership handed over");
     }
     client_stop.cancel();
@@ -139,7 +187,11 @@ fn announce(settings: &StoreSettings, cluster: u64) {
     tracing::info!("ready to serve client requests");
 }
 
-async fn start(settings: &StoreSettings, doors: &Doors) -> Result<(Arc<Pending>, Arc<Node>, u64), RunError> {
+async fn start(
+    settings: &StoreSettings,
+    doors: &Doors,
+    report: fn(Phase),
+) -> Result<(Arc<Pending>, Arc<Node>, u64), RunError> {
     let unusable =
         |cause: io::Error| RunError::Data { folder: settings.data_dir.display().to_string(), cause };
     let folder = settings.data_dir.clone();
@@ -154,6 +206,9 @@ async fn start(settings: &StoreSettings, doors: &Doors) -> Result<(Arc<Pending>,
             "starting a cluster of this node alone; take --force-new-cluster away for the next start"
         );
         storage.force_new_cluster(&settings.advertise_peer).map_err(unusable)?;
+    }
+    if storage.admission.is_none() {
+        report(Phase::Joining);
     }
     let member = admit(settings, &mut storage, doors).await?;
     let run = storage.run;

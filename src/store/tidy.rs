@@ -33,7 +33,11 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
             folders.take(MOST).collect::<Vec<Key>>()
         };
         // As many as clients have made.
-        let Ok(empty) = store.threads().answers.spawn(async move { look() }).await else { return };
+        let empty = match store.threads().answers.spawn(async move { look() }).await {
+            Ok(empty) => empty,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(_) => return,
+        };
         for key in empty {
             // It is left alone when something has come into it meanwhile.
             let removal = Command::Delete { key, dir: true, recursive: false };

@@ -11,7 +11,7 @@ pub(super) use host::Host;
 pub(super) use init::Init;
 pub(super) use join::Join;
 pub(super) use leave::Leave;
-pub(super) use services::reason;
+pub(super) use services::{reason, wait_until_store_serves};
 
 use futures_util::future::join_all;
 use url::Url;

@@ -6,7 +6,8 @@ use super::progress;
 use crate::chain::chain;
 use crate::cli::Failure;
 use crate::ids::UnitName;
-use crate::systemd::{Bus, JobResult, Systemd, install, systemd1};
+use crate::store::Phase;
+use crate::systemd::{Bus, JobResult, Systemd, install, plain, systemd1};
 
 /// The store's node.
 pub(super) const STORE: &str = "muster-store.service";
@@ -16,6 +17,8 @@ pub(super) const HELPERS: [&str; 2] = ["muster-agent.service", "muster-rebootd.s
 
 /// How often a person is told that a unit is still waited for.
 const SAY_EVERY: Duration = Duration::from_secs(15);
+
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// systemd on this machine.
 pub(super) struct Services {
@@ -40,7 +43,11 @@ impl Services {
         if anew {
             self.systemd.stop(&name).await.map_err(failed)?;
         }
-        let mut starting = self.systemd.start(&name, &|| {});
+        let mut starting = std::pin::pin!(async {
+            let result = self.systemd.start(&name, &|| {}).await?;
+            let has_failed = result == JobResult::Done && unit == STORE && !wait_until_store_serves().await;
+            Ok(if has_failed { JobResult::Failed } else { result })
+        });
         let result = loop {
             match tokio::time::timeout(SAY_EVERY, &mut starting).await {
                 Ok(result) => break result.map_err(failed)?,
@@ -91,6 +98,24 @@ impl Services {
         let failed = |error: crate::systemd::BusError| Failure::new(chain(&error));
         self.systemd.unlink(units).await.map_err(failed)?;
         self.systemd.reload().await.map_err(failed)
+    }
+}
+
+/// Waits until this machine's store node serves; its start job ends earlier, when it listens. Returns false if it exits.
+pub(in crate::cli) async fn wait_until_store_serves() -> bool {
+    loop {
+        // systemd does not answer while it reloads.
+        if let Some(properties) = plain::properties(STORE, &["ActiveState", "StatusText"]).await {
+            let is = |name: &str, value: &str| properties.get(name).is_some_and(|found| found == value);
+            if !is("ActiveState", "active") {
+                return false;
+            }
+            // A node of version 0.1 sets no status, and is active only once it serves.
+            if is("StatusText", Phase::Serving.status()) || is("StatusText", "") {
+                return true;
+            }
+        }
+        tokio::time::sleep(STATUS_POLL_INTERVAL).await;
     }
 }
 

@@ -97,7 +97,16 @@ mod tests {
 
     fn member(id: &str, role: Role, lag: u64) -> MemberStatus {
         let member = Member { id: id.into(), name: id.into(), ..Member::default() };
-        MemberStatus { member, leader: false, role, running: Some(true), lag: Some(lag), version: None }
+        MemberStatus {
+            member,
+            leader: false,
+            role,
+            running: Some(true),
+            lag: Some(lag),
+            version: None,
+            reachability: None,
+            round_trip_ms: None,
+        }
     }
 
     #[test]

@@ -5,13 +5,13 @@ use serde::Serialize;
 use super::Shown;
 use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
-use crate::client::{Client, Member, MemberStatus, MemberStatuses, Role};
+use crate::client::{Client, Member, MemberStatus, Reachability, Role};
 
 /// The members as a table or as JSON.
 pub async fn list(client: &Client, format: Format) -> Result<String, Failure> {
-    let MemberStatuses { members, version } = match client.member_statuses().await.map_err(Failure::new)? {
-        Some(member_statuses) => member_statuses,
-        None => MemberStatuses { members: of_another_server(client).await?, version: None },
+    let (members, version) = match client.member_statuses().await.map_err(Failure::new)? {
+        Some(statuses) => (statuses.members, statuses.version),
+        None => (of_another_server(client).await?, None),
     };
     let rows: Vec<Row> = members.iter().map(|status| Row::new(status, version.as_deref())).collect();
     match format {
@@ -36,6 +36,8 @@ async fn of_another_server(client: &Client) -> Result<Vec<MemberStatus>, Failure
         running: None,
         lag: None,
         version: None,
+        reachability: None,
+        round_trip_ms: None,
     };
     Ok(members.into_iter().map(stand).collect())
 }
@@ -55,18 +57,32 @@ struct Row<'a> {
     version: Option<&'a str>,
     #[serde(rename = "clusterVersion", skip_serializing_if = "Option::is_none")]
     cluster_version: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reachability: Option<Reachability>,
+    #[serde(rename = "roundTripMs", skip_serializing_if = "Option::is_none")]
+    round_trip_ms: Option<u64>,
 }
 
 impl<'a> Row<'a> {
     fn new(status: &'a MemberStatus, cluster_version: Option<&'a str>) -> Self {
-        let MemberStatus { member, leader, role, running, lag, version } = status;
+        let MemberStatus { member, leader, role, running, lag, version, .. } = status;
         let role = match role {
             Role::Voter => "voter",
             Role::Learner => "learner",
             Role::Replica => "replica",
         };
         let (leader, running, lag, version) = (*leader, *running, *lag, version.as_deref());
-        Self { member: Shown::new(member), leader, role, running, lag, version, cluster_version }
+        Self {
+            member: Shown::new(member),
+            leader,
+            role,
+            running,
+            lag,
+            version,
+            cluster_version,
+            reachability: status.reachability,
+            round_trip_ms: status.round_trip_ms,
+        }
     }
 
     /// The role in words, with what is worth knowing of it.
@@ -76,15 +92,17 @@ impl<'a> Row<'a> {
             (false, "replica") => "read replica",
             (false, role) => role,
         };
-        match (self.running, self.lag) {
-            (Some(false), None) if self.version.is_none() => format!("{role}, not started"),
-            (Some(false), None) => format!("{role}, not reached"),
-            (Some(false), Some(_)) => format!("{role}, not running"),
+        let state = match (self.running, self.reachability, self.lag) {
+            (Some(false), _, None) if self.version.is_none() => "not started",
+            (Some(false) | None, Some(Reachability::Refused), _) => "not running",
+            (_, Some(Reachability::Refused | Reachability::Unreachable), _) => "unreachable from here",
+            (Some(false), ..) => "unreachable from the leader",
             // Nobody leads who would know. Other servers than Muster's never tell.
-            (None, _) if self.version.is_some() => format!("{role}, no leader"),
-            (_, Some(lag)) if self.role == "learner" => format!("{role}, {lag} entries behind"),
-            _ => role.to_string(),
-        }
+            (None, ..) if self.version.is_some() => "no leader",
+            (.., Some(lag)) if self.role == "learner" => &format!("{lag} entries behind"),
+            _ => return role.to_string(),
+        };
+        format!("{role}, {state}")
     }
 }
 
@@ -143,6 +161,8 @@ mod tests {
             running: Some(running),
             lag,
             version: (!name.is_empty()).then(|| "0.1".into()),
+            reachability: Some(if running { Reachability::Reachable } else { Reachability::Refused }),
+            round_trip_ms: None,
         };
         let member_statuses = [
             stand("a1", "one", true, Role::Voter, true, Some(0)),
@@ -150,20 +170,23 @@ mod tests {
             stand("c3", "three", false, Role::Learner, true, Some(120)),
             stand("d4", "four", false, Role::Replica, true, Some(0)),
             stand("e5", "", false, Role::Learner, false, None),
-            stand("f6", "six", false, Role::Voter, false, None),
-            MemberStatus { running: None, ..stand("g7", "seven", false, Role::Voter, false, None) },
+            MemberStatus {
+                reachability: Some(Reachability::Unreachable),
+                ..stand("f6", "six", false, Role::Voter, false, None)
+            },
+            MemberStatus { running: None, ..stand("g7", "seven", false, Role::Voter, true, None) },
         ];
         let rows: Vec<Row> = member_statuses.iter().map(|status| Row::new(status, Some("0.1"))).collect();
         assert_eq!(
             render(&rows),
-            "ID  NAME   PEER URLS       CLIENT URLS  ROLE                         VERSION\n\
-             a1  one    http://a1:2380  -            leader                       0.1\n\
-             b2  two    http://b2:2380  -            voter, not running           0.1\n\
-             c3  three  http://c3:2380  -            learner, 120 entries behind  0.1\n\
-             d4  four   http://d4:2380  -            read replica                 0.1\n\
-             e5  -      http://e5:2380  -            learner, not started         -\n\
-             f6  six    http://f6:2380  -            voter, not reached           0.1\n\
-             g7  seven  http://g7:2380  -            voter, no leader             0.1\n\
+            "ID  NAME   PEER URLS       CLIENT URLS  ROLE                          VERSION\n\
+             a1  one    http://a1:2380  -            leader                        0.1\n\
+             b2  two    http://b2:2380  -            voter, not running            0.1\n\
+             c3  three  http://c3:2380  -            learner, 120 entries behind   0.1\n\
+             d4  four   http://d4:2380  -            read replica                  0.1\n\
+             e5  -      http://e5:2380  -            learner, not started          -\n\
+             f6  six    http://f6:2380  -            voter, unreachable from here  0.1\n\
+             g7  seven  http://g7:2380  -            voter, no leader              0.1\n\
              Cluster version: 0.1\n"
         );
         let said = |versions: [Option<&'static str>; 3]| {

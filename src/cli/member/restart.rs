@@ -190,7 +190,10 @@ async fn restart() -> Result<(), Failure> {
     let unit: UnitName = UNIT.parse().map_err(Failure::new)?;
     let systemd = systemd1::connect(Bus::system()).await.map_err(failed)?;
     match systemd.restart(&unit, &|| {}).await.map_err(failed)? {
-        JobResult::Done => Ok(()),
+        JobResult::Done if crate::cli::cluster::wait_until_store_serves().await => Ok(()),
+        JobResult::Done => Err(Failure::new(format!(
+            "{UNIT} exited after its restart (journalctl -u muster-store says why)"
+        ))),
         other => Err(Failure::new(format!(
             "{UNIT} was not restarted: {} (journalctl -u muster-store says why)",
             other.as_str()

@@ -18,18 +18,21 @@ use crate::reboot::survey::survey;
 
 /// What can be read, and why the rest cannot.
 pub(super) async fn report(client: &Client, group: &Group) -> Report {
-    let (members, cluster, reboot, heartbeats, authority) = tokio::join!(
+    let (members, cluster, reboot, heartbeats, authority, statuses) = tokio::join!(
         members(client),
         cluster(client),
         Overview::read(client, group),
         list(client, None),
-        cert::remarks(client)
+        cert::remarks(client),
+        client.member_statuses()
     );
     let denied =
         matches!(&reboot, Err(RebootError::Store { cause, .. }) if cause.is_denied()) || is_removed(&members);
     let mut report = Report {
         // Other stores have none, and not everybody may look.
         authority: authority.unwrap_or_default(),
+        // A store that does not answer is reported with `members`.
+        slow_links: statuses.ok().flatten().as_ref().map(report::slow_links).unwrap_or_default(),
         denied,
         members: Part::from(members),
         cluster: Part::from(cluster.map_err(|failure| failure.message)),

@@ -10,6 +10,8 @@ use crate::cli::machine;
 /// How many names a sentence lists before it only counts.
 const NAMED: usize = 3;
 
+const NO_QUORUM: &str = "the store answers, but no key can be read: too few of its members run or reach each other (muster member ls shows which)";
+
 /// How well the cluster is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -47,11 +49,12 @@ pub(super) fn judge(report: &Report, now: Timestamp) -> (Health, Vec<String>) {
             }
             false => (
                 Health::NoQuorum,
-                vec!["the store answers, but no key can be read: too few of its members run".into()],
+                [NO_QUORUM.into()].into_iter().chain(report.slow_links.iter().cloned()).collect(),
             ),
         };
     }
     let mut problems = members(report, now);
+    problems.extend(report.slow_links.iter().cloned());
     if let Part::Read(cluster) = &report.cluster {
         let rows = machine::rows(&cluster.view, false);
         let away =

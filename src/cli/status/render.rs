@@ -274,6 +274,7 @@ mod tests {
         let report = Report {
             authority: vec!["It is being changed".into()],
             denied: false,
+            slow_links: Vec::new(),
             removed: false,
             members: Part::Read(vec![member("m1", "http", None)]),
             cluster: Part::Missing { error: "no endpoint answers".into() },
@@ -339,6 +340,7 @@ mod tests {
         Report {
             authority: vec![],
             denied: false,
+            slow_links: Vec::new(),
             removed: false,
             members: Part::Read(vec![member("m1", "https", Some(86_400))]),
             cluster: Part::Read(cluster),

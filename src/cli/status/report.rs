@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::cli::unit::{Row, View};
-use crate::client::Member;
+use crate::client::{Member, MemberStatus, MemberStatuses};
 use crate::heartbeat::list::Line as Heartbeat;
 use crate::reboot::gate::Seen;
 use crate::reboot::overview::Overview;
@@ -35,6 +35,9 @@ pub(super) struct Report {
     /// What somebody should know or do about the cluster's own authority.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub authority: Vec<String>,
+    /// One sentence for each member whose round trip exceeds the election timeout.
+    #[serde(skip)]
+    pub slow_links: Vec<String>,
     /// The store refuses whoever asks.
     #[serde(skip)]
     pub denied: bool,
@@ -120,6 +123,18 @@ pub(super) fn members(members: &[Member], leader: Option<&str>, seen: &[Seen]) -
     let mut lines: Vec<MemberLine> = members.iter().map(line).collect();
     lines.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     lines
+}
+
+/// Names each member whose round trip exceeds the election timeout, and the setting to change.
+pub(super) fn slow_links(statuses: &MemberStatuses) -> Vec<String> {
+    let describe = |status: &MemberStatus| {
+        let (round_trip, name) = (status.round_trip_ms?, &status.member.name);
+        let advised = round_trip.saturating_mul(2).div_ceil(1000).saturating_mul(1000);
+        (round_trip > statuses.election_timeout_ms?).then(|| {
+            format!("the round trip to member {name} is {round_trip} ms: set store.election_timeout = {advised} on all members")
+        })
+    };
+    statuses.members.iter().filter_map(describe).collect()
 }
 
 #[cfg(test)]

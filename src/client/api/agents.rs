@@ -75,7 +75,7 @@ impl Agents {
         let tls = ClientTls { server_name: None, ..settings.tls.clone() };
         let tls = trust::Client::new(&tls).map_err(|error| setup(error.to_string()))?;
         let builder = || -> Result<ClientBuilder, ClientError> {
-            let http = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls.config());
+            let http = crate::client::http::builder(&tls, true);
             let http = http.connect_timeout(CONNECT_TIMEOUT).read_timeout(SILENCE);
             Ok(http)
         };

@@ -33,10 +33,8 @@ impl Directory {
         let tls =
             trust::Client::new(tls).map_err(|error| ClientError::Setup { problem: error.to_string() })?;
         let setup = |error: reqwest::Error| ClientError::Setup { problem: error.to_string() };
-        let builder = reqwest::Client::builder()
+        let builder = crate::client::http::builder(&tls, url.scheme() == "https")
             .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
-            .no_proxy()
-            .tls_backend_preconfigured(tls.config())
             .connect_timeout(CONNECT_TIMEOUT.max(TIMEOUT / 2))
             .tcp_keepalive(KEEPALIVE)
             .tcp_keepalive_interval(KEEPALIVE)

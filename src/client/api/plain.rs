@@ -26,8 +26,7 @@ pub async fn exchange(
     body: String,
 ) -> Result<(u16, String), String> {
     let tls = trust::Client::new(tls).map_err(|error| error.to_string())?;
-    let mut client =
-        reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls.config()).timeout(PATIENCE);
+    let mut client = crate::client::http::builder(&tls, url.scheme() == "https").timeout(PATIENCE);
     if let Some(socket) = socket {
         client = client.unix_socket(socket);
     }

@@ -12,7 +12,7 @@ use crate::trust;
 /// It does not answer, or says that something is wrong; for people.
 pub async fn get(url: Url) -> Result<(), String> {
     let tls = trust::Client::new(&ClientTls::default()).map_err(|error| error.to_string())?;
-    let http = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls.config());
+    let http = crate::client::http::builder(&tls, url.scheme() == "https");
     let http = http.redirect(Policy::none()).build().map_err(|error| error.to_string())?;
     let answer = http.get(url).send().await.map_err(|error| error.without_url().to_string())?;
     let status = answer.status();

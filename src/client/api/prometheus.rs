@@ -32,7 +32,7 @@ struct Data {
 /// It cannot be asked, or does not understand; for people.
 pub async fn series(server: &Url, query: &str) -> Result<usize, String> {
     let tls = trust::Client::new(&ClientTls::default()).map_err(|error| error.to_string())?;
-    let http = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls.config()).timeout(TIMEOUT);
+    let http = crate::client::http::builder(&tls, server.scheme() == "https").timeout(TIMEOUT);
     let http = http.build().map_err(|error| error.to_string())?;
     let mut url = server.clone();
     url.set_path(&format!("{}/api/v1/query", server.path().trim_end_matches('/')));

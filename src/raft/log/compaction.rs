@@ -1,11 +1,12 @@
-//! Keeps the log's room on disk within the [budget](super::budget): openraft counts entries, but a few large values
-//! take as much room as thousands of small ones.
+//! Purges the log: by the number of entries, and by the [budget](super::budget) on disk, since a few large values take as
+//! much room as thousands of small ones. [Holds](super::purge_holds) delay a purge unless the log is full.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
 
 use super::budget::{Budget, Standing, Verdict};
+use super::purge_holds::PurgeHolds;
 use super::store::LogStore;
 use crate::raft::state::machine::{Raft, StateMachine};
 use crate::raft::state::snapshot::Sizes;
@@ -16,8 +17,11 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// Pause between two looks while the log is nearly full.
 const SHORT_PAUSE: Duration = Duration::from_millis(20);
 
-/// Runs until raft ends.
-pub async fn run(raft: Raft, log: LogStore, state: StateMachine) {
+/// Fewest entries that are worth a purge.
+const MIN_PURGE_ENTRIES: u64 = 256;
+
+/// Runs until raft ends. `kept_entries` stay in the log although a snapshot has them.
+pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHolds, kept_entries: u64) {
     let mut seen = None;
     let mut pause = PAUSE;
     loop {
@@ -27,6 +31,12 @@ pub async fn run(raft: Raft, log: LogStore, state: StateMachine) {
             () = tokio::time::sleep(pause) => {}
         }
         let covered = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
+        let purge_limit = purge_limit(&raft, &holds, covered);
+        let upto = covered.saturating_sub(kept_entries).min(purge_limit);
+        let is_purge_due = upto + 1 >= log.purged().map_or(0, |id| id.index + 1) + MIN_PURGE_ENTRIES;
+        if is_purge_due && raft.trigger().purge_log(upto).await.is_err() {
+            return;
+        }
         let sizes = match state.folder().sizes() {
             Ok(sizes) => sizes,
             Err(error) => {
@@ -34,7 +44,7 @@ pub async fn run(raft: Raft, log: LogStore, state: StateMachine) {
                 continue;
             }
         };
-        let now = (covered, *state.applied().borrow(), log.room().bytes(), sizes);
+        let now = (covered, purge_limit, *state.applied().borrow(), log.room().bytes(), sizes);
         if seen == Some(now) {
             continue;
         }
@@ -43,10 +53,17 @@ pub async fn run(raft: Raft, log: LogStore, state: StateMachine) {
         let verdict = Budget::default().judge(&standing);
         tracing::trace!(?standing, ?verdict, "room on disk");
         pause = if verdict.hurry { SHORT_PAUSE } else { PAUSE };
-        if act(&raft, &log, &state, covered, verdict).await.is_err() {
+        let is_full = standing.log >= verdict.limit;
+        if act(&raft, &log, &state, if is_full { covered } else { purge_limit }, verdict).await.is_err() {
             return;
         }
     }
+}
+
+fn purge_limit(raft: &Raft, holds: &PurgeHolds, covered: u64) -> u64 {
+    let replication = raft.metrics().borrow_watched().replication.clone().unwrap_or_default();
+    let matched = replication.into_iter().map(|(member, id)| (member, id.map_or(0, |id| id.index)));
+    holds.purge_limit(covered, &matched.collect(), Instant::now())
 }
 
 /// How things stand when the newest snapshot has the entries up to index `covered`.
@@ -70,7 +87,7 @@ async fn act(
     raft: &Raft,
     log: &LogStore,
     state: &StateMachine,
-    covered: u64,
+    purge_limit: u64,
     verdict: Verdict,
 ) -> Result<(), ()> {
     let Verdict { snapshot, hurry, keep, limit, crowded } = verdict;
@@ -79,7 +96,7 @@ async fn act(
     if crowded {
         state.folder().stop_sending_older();
     }
-    if let Some(upto) = keep.and_then(|keep| log.purge_for(covered, keep)) {
+    if let Some(upto) = keep.and_then(|keep| log.purge_for(purge_limit, keep)) {
         tracing::debug!(upto, "log entries go because of their size");
         log.give_up(upto);
         raft.trigger().purge_log(upto).await.map_err(|_| ())?;

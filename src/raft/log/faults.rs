@@ -32,6 +32,19 @@ pub fn hold_flushes() {
     wait_while_there(FILE.as_deref());
 }
 
+/// Panics once the file that `MUSTER_TEST_PANIC_FILE` names holds the name of `task`. Never returns.
+pub async fn panic_on_request(task: &str) {
+    if cfg!(debug_assertions)
+        && let Some(file) = std::env::var_os("MUSTER_TEST_PANIC_FILE")
+    {
+        loop {
+            assert!(!std::fs::read_to_string(&file).is_ok_and(|name| name == task), "requested by a test");
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    }
+    std::future::pending().await
+}
+
 #[cfg(debug_assertions)]
 fn wait_while_there(file: Option<&std::path::Path>) {
     while file.is_some_and(std::path::Path::exists) {

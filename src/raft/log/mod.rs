@@ -6,6 +6,7 @@ pub mod faults;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 pub mod medium;
+pub mod purge_holds;
 pub mod room;
 pub mod store;
 mod wal;

@@ -5,16 +5,13 @@ use std::time::Duration;
 
 use crate::raft::peer::card::Card;
 use crate::raft::peer::channel::Connection;
-use crate::raft::peer::dial::{Address, Dialer};
+use crate::raft::peer::dial::{Address, CONNECT_TIMEOUT, Dialer};
 use crate::raft::peer::hello::Hello;
 use crate::raft::peer::wire::{Introduction, PeerRequest, PeerResponse};
 use crate::raft::versions::Versions;
 
-/// How long a connection may take to come about.
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
-
 /// How long one member may take to answer once it is reached.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const ANSWER_LIMIT: Duration = Duration::from_secs(4);
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
@@ -63,7 +60,7 @@ async fn ask_within(
     let versions = Versions::of_stranger();
     for address in at.iter().filter_map(|url| Address::of(url)) {
         let away = |error: io::Error| Missed::Away(format!("{address}: {error}"));
-        let stream = match tokio::time::timeout(CONNECT_LIMIT, dialer.connect(&address)).await {
+        let stream = match tokio::time::timeout(CONNECT_TIMEOUT, dialer.connect(&address)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
                 missed = away(error);
@@ -93,7 +90,7 @@ async fn ask_within(
 /// What whoever is reached at any of `at` (peer URLs) shows of itself.
 pub async fn card_at(dialer: &Dialer, at: &[String]) -> Option<Card> {
     for address in at.iter().filter_map(|url| Address::of(url)) {
-        let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_LIMIT, dialer.connect(&address)).await else {
+        let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_TIMEOUT, dialer.connect(&address)).await else {
             continue;
         };
         let opened = Connection::open(stream, &Hello::of_stranger(), &Versions::of_stranger(), None).await;

@@ -55,7 +55,7 @@ impl Node {
 
     /// Where every member stands, if this node leads.
     pub fn progress_here(&self) -> Option<Progress> {
-        Progress::of_leader(&self.raft().metrics().borrow_watched(), self.election)
+        Progress::of_leader(&self.raft().metrics().borrow_watched(), self.timeouts().member_lost())
     }
 
     pub(in crate::raft) fn tell_progress(&self) -> PeerResponse {

@@ -9,9 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::types::TypeConfig;
 
-/// A member that has not answered the leader for this many election times does not count as running.
-const SILENT_ELECTIONS: u32 = 2;
-
 /// How far each member of raft's membership has come, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
@@ -40,15 +37,15 @@ pub struct MemberProgress {
 crate::format::extendable!(MemberProgress);
 
 impl Progress {
-    /// What the leader's metrics say; `None` when they are not a leader's.
-    pub(in crate::raft) fn of_leader(metrics: &RaftMetrics<TypeConfig>, election: Duration) -> Option<Self> {
+    /// What the leader's metrics say; `None` when they are not a leader's. A member runs if it replied within `timeout`.
+    pub(in crate::raft) fn of_leader(metrics: &RaftMetrics<TypeConfig>, timeout: Duration) -> Option<Self> {
         let (heartbeats, progress) = (metrics.heartbeat.as_ref()?, metrics.replication.as_ref()?);
         let last = metrics.last_log_index.unwrap_or_default();
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let progress = |id: u64| {
             let answered = heartbeats.get(&id).and_then(Option::as_ref);
-            let lately = answered.is_some_and(|at| at.elapsed() < election * SILENT_ELECTIONS);
+            let lately = answered.is_some_and(|at| at.elapsed() < timeout);
             let me = id == metrics.id;
             let matched = progress.get(&id).and_then(|log_id| log_id.map(|log_id| log_id.index));
             let matched = if me { Some(last) } else { matched };

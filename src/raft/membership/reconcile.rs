@@ -19,7 +19,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// How long one step may take before everything is looked at anew.
 const STEP_LIMIT: Duration = Duration::from_secs(5);
 
-/// A newcomer votes once it lacks at most this many entries.
+/// A newcomer votes once it lacks at most this many entries, beside those that are on their way to it.
 const CLOSE_ENTRIES: u64 = 200;
 
 /// What can be wrong with a step.
@@ -29,16 +29,41 @@ enum Trouble {
     Slow,
 }
 
+/// Estimates how many entries are on their way to the farthest member: those of two round trips.
+struct InFlightEstimate {
+    entries: u64,
+    sampled_index: u64,
+    sampled_at: Instant,
+}
+
+impl InFlightEstimate {
+    fn update(&mut self, node: &Node) {
+        let elapsed = self.sampled_at.elapsed();
+        if elapsed < Duration::from_secs(1) {
+            return;
+        }
+        let round_trips = node.members().into_keys().map(|id| node.peers.round_trips().to_member(id));
+        let share = (round_trips.max().unwrap_or_default() * 2).div_duration_f64(elapsed);
+        let (_, index) = node.progress();
+        let entries = (index.saturating_sub(self.sampled_index) as f64 * share) as u64;
+        *self = Self { entries, sampled_index: index, sampled_at: Instant::now() };
+    }
+}
+
 /// Runs until raft ends.
 pub async fn run(node: Arc<Node>) {
     let mut applied = node.state().applied();
     let troubles = Repeats::new();
+    let mut in_flight =
+        InFlightEstimate { entries: 0, sampled_index: node.progress().1, sampled_at: Instant::now() };
     loop {
         let woken = tokio::time::timeout(LOOK_EVERY, applied.changed()).await;
         if matches!(woken, Ok(Err(_))) || node.raft().metrics().borrow_watched().running_state.is_err() {
             return;
         }
-        if !node.is_leader() || next(&node).is_none() {
+        in_flight.update(&node);
+        let max_lag = CLOSE_ENTRIES + in_flight.entries;
+        if !node.is_leader() || next(&node, max_lag).is_none() {
             // Under load entries are applied all the time: this pause keeps the looking cheap.
             tokio::time::sleep(LOOK_EVERY / 4).await;
             continue;
@@ -47,7 +72,7 @@ pub async fn run(node: Arc<Node>) {
         if node.read_barrier(Instant::now() + STEP_LIMIT).await.is_err() || !node.is_leader() {
             continue;
         }
-        let Some(step) = next(&node) else { continue };
+        let Some(step) = next(&node, max_lag) else { continue };
         tracing::info!(?step, "members of the cluster change");
         match tokio::time::timeout(STEP_LIMIT, take(&node, step)).await {
             Ok(Ok(())) => {}
@@ -65,7 +90,7 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-fn next(node: &Node) -> Option<Step> {
+fn next(node: &Node, max_lag: u64) -> Option<Step> {
     let progress = node.progress_here()?;
     let metrics = node.raft().metrics();
     let (joint, nodes) = {
@@ -75,8 +100,7 @@ fn next(node: &Node) -> Option<Step> {
         (membership.get_joint_config().len() > 1, nodes)
     };
     let Progress { leader: me, .. } = progress;
-    let (voters, running, caught_up) =
-        (progress.voters(), progress.running(), progress.within(CLOSE_ENTRIES));
+    let (voters, running, caught_up) = (progress.voters(), progress.running(), progress.within(max_lag));
     let replica = node.state().read();
     plan::next(&Seen { me, roster: replica.keyspace.roster(), voters, joint, nodes, running, caught_up })
 }

@@ -32,7 +32,7 @@ pub async fn run(node: Arc<Node>) {
             node.peers.learn(&members);
         }
         // A leader that was removed while it was away leads on when it comes back, in vain.
-        let heard = node.statistics().silence() < ASK_EVERY.max(node.election * 2);
+        let heard = node.statistics().silence() < ASK_EVERY.max(node.timeouts().member_lost());
         let in_touch = if node.is_leader() { node.acting_leader().is_some() } else { heard };
         let (gate, me) = (node.peers.gate(), node.identity().member);
         // A leader knows best where members are reached: if it meets itself there, it is not where it should be.
@@ -45,7 +45,7 @@ pub async fn run(node: Arc<Node>) {
         for (id, peer) in members.iter().filter(|(id, _)| **id != me) {
             let channel = node.peers.channel(*id, peer, Lane::Control);
             // A refusal is noted where it comes in; anything else says nothing.
-            if channel.call(&PeerRequest::Belong, ASK_EVERY).await.is_ok() {
+            if channel.call(&PeerRequest::Belong, node.timeouts().extend(ASK_EVERY)).await.is_ok() {
                 gate.was_taken(*id);
             }
         }

@@ -33,6 +33,10 @@ pub async fn take(
     clock: i64,
     entries: AppendEntriesRequest<TypeConfig>,
 ) -> PeerResponse {
+    // On arrival, so that a slow disk here is not taken for a silent leader.
+    if entries.vote >= node.vote() {
+        node.statistics().heard();
+    }
     let turn = async {
         let turn = order.0.lock().await;
         if !entries.entries.is_empty() {
@@ -52,9 +56,6 @@ pub async fn take(
         Poll::Ready(answer) => answer,
         Poll::Pending => answer.await,
     };
-    if matches!(&answer, Ok(answer) if answer.is_success()) {
-        node.statistics().heard();
-    }
     if answer.as_ref().is_ok_and(tells_the_time) {
         node.state().follow(term, clock);
     }

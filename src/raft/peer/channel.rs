@@ -6,14 +6,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{SinkExt, StreamExt};
+use futures_util::future::{BoxFuture, Shared};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, SinkExt, StreamExt};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::card::{Card, Dismissal, Refusal};
-use super::dial::{Address, Dialer};
+use super::dial::{Address, CONNECT_TIMEOUT, Dialer};
 use super::gate::Gate;
 use super::hello;
 use super::hello::{Hello, PREFACE, Refused, Welcome};
@@ -23,22 +25,38 @@ use crate::format::{LOWEST, Version};
 use crate::raft::versions::Versions;
 use crate::trust::{Stream, WriteHalf};
 
-/// How long a connection may take to come about.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Most requests without a reply on one connection. Limits the memory that a suspended member costs.
+const MAX_UNANSWERED_REQUESTS: usize = 8192;
+
+/// Throughput of the slowest supported link between two members.
+const MIN_LINK_BYTES_PER_SECOND: u32 = 16 << 10;
+
+/// Delay after which a member's next address is tried beside those that have not answered yet.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(500);
 
 /// A way to one member. Clones share the connection.
 #[derive(Clone)]
 pub struct Channel(Arc<Inner>);
 
 struct Inner {
+    connector: Connector,
+    /// Where the member is reached.
+    addresses: Mutex<Vec<Address>>,
+    /// The latest attempt to connect; the open connection is its result.
+    attempt: Mutex<Option<Attempt>>,
+}
+
+/// An attempt to connect, shared by all callers. It runs as a task, so a caller's timeout does not cancel it.
+type Attempt = Shared<BoxFuture<'static, Result<Connection, Arc<io::Error>>>>;
+
+/// Opens connections to one member.
+#[derive(Clone)]
+struct Connector {
     hello: Hello,
     /// Whom this member has to do with; a stranger has none.
     gate: Option<Arc<Gate>>,
     versions: Versions,
     dialer: Dialer,
-    /// Where the member is reached, tried in turn.
-    addresses: Mutex<Vec<Address>>,
-    open: tokio::sync::Mutex<Option<Connection>>,
 }
 
 /// An open connection.
@@ -73,8 +91,7 @@ impl Channel {
         versions: Versions,
     ) -> Self {
         let hello = Hello::new(gate.card().clone(), to);
-        let (addresses, open) = (Mutex::new(addresses), tokio::sync::Mutex::new(None));
-        Self(Arc::new(Inner { hello, gate: Some(gate), versions, dialer, addresses, open }))
+        Self::of(Connector { hello, gate: Some(gate), versions, dialer }, addresses)
     }
 
     /// A way to `host:port` for somebody who says `hello` and has to do with whoever answers.
@@ -82,8 +99,11 @@ impl Channel {
     pub fn saying(hello: Hello, addresses: Vec<String>, versions: Versions) -> Self {
         let addresses =
             addresses.iter().filter_map(|address| Address::of(&format!("http://{address}"))).collect();
-        let (addresses, open) = (Mutex::new(addresses), tokio::sync::Mutex::new(None));
-        Self(Arc::new(Inner { hello, gate: None, versions, dialer: Dialer::default(), addresses, open }))
+        Self::of(Connector { hello, gate: None, versions, dialer: Dialer::default() }, addresses)
+    }
+
+    fn of(connector: Connector, addresses: Vec<Address>) -> Self {
+        Self(Arc::new(Inner { connector, addresses: Mutex::new(addresses), attempt: Mutex::default() }))
     }
 
     /// New connections go to `addresses`.
@@ -94,36 +114,93 @@ impl Channel {
     /// The open connection, made now if there is none.
     ///
     /// # Errors
-    /// No address could be reached in time, or one of the two ends refuses the other ([`dismissed`]).
+    /// No address could be reached in time, or one of the two ends refuses the other.
     pub async fn connection(&self) -> io::Result<Connection> {
-        if self.0.gate.as_ref().is_some_and(|gate| gate.has_lost(self.0.hello.to)) {
-            let what = format!("member {:x} is not spoken to: {}", self.0.hello.to, Refusal::LostEntries);
+        if self.has_lost_entries() {
+            let what =
+                format!("member {:x} is not spoken to: {}", self.0.connector.hello.to, Refusal::LostEntries);
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
         }
-        let mut open = self.0.open.lock().await;
-        if let Some(connection) = open.as_ref().filter(|c| !c.is_closed()) {
-            return Ok(connection.clone());
-        }
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the member has no address");
-        let addresses = self.0.addresses.lock().expect("peer addresses lock poisoned").clone();
-        for address in &addresses {
-            match tokio::time::timeout(CONNECT_TIMEOUT, self.connect(address)).await {
-                Ok(Ok(connection)) => {
-                    *open = Some(connection.clone());
-                    return Ok(connection);
-                }
-                Ok(Err(error)) => last = io::Error::new(error.kind(), format!("{address}: {error}")),
-                Err(_) => {
-                    last =
-                        io::Error::new(io::ErrorKind::TimedOut, format!("{address}: no connection in time"))
-                }
-            }
-        }
-        Err(last)
+        self.attempt().await.map_err(|error| io::Error::new(error.kind(), error.to_string()))
     }
 
-    async fn connect(&self, address: &Address) -> io::Result<Connection> {
-        let Inner { hello, gate, versions, dialer, .. } = &*self.0;
+    /// Starts connecting, unless a connection is open.
+    pub fn connect_in_background(&self) {
+        drop(self.attempt());
+    }
+
+    /// The open connection, if there is one.
+    pub fn open_connection(&self) -> Option<Connection> {
+        let attempt = self.0.attempt.lock().expect("peer connection lock poisoned").clone()?;
+        attempt.now_or_never()?.ok().filter(|connection| !connection.is_closed() && !self.has_lost_entries())
+    }
+
+    fn has_lost_entries(&self) -> bool {
+        let Connector { hello, gate, .. } = &self.0.connector;
+        gate.as_ref().is_some_and(|gate| gate.has_lost(hello.to))
+    }
+
+    /// Returns the latest attempt if it is under way or its connection is open; otherwise starts a new one.
+    fn attempt(&self) -> Attempt {
+        let mut latest = self.0.attempt.lock().expect("peer connection lock poisoned");
+        let usable = |attempt: &&Attempt| match Attempt::clone(attempt).now_or_never() {
+            None => true,
+            Some(Ok(connection)) => !connection.is_closed(),
+            Some(Err(_)) => false,
+        };
+        if let Some(attempt) = latest.as_ref().filter(usable) {
+            return attempt.clone();
+        }
+        let addresses = self.0.addresses.lock().expect("peer addresses lock poisoned").clone();
+        let task = AbortOnDropHandle::new(tokio::spawn(self.0.connector.clone().connect_to_any(addresses)));
+        let attempt = async { task.await.map_err(io::Error::other)?.map_err(Arc::new) };
+        latest.insert(attempt.boxed().shared()).clone()
+    }
+
+    /// Sends a request and waits for its answer for at most `limit`.
+    ///
+    /// # Errors
+    /// No connection, it broke, no answer in time, or a refusal ([`dismissed`]).
+    pub async fn call(&self, request: &PeerRequest, limit: Duration) -> io::Result<PeerResponse> {
+        let work = async { self.connection().await?.send(request)?.1.await };
+        match tokio::time::timeout(limit, work).await {
+            Ok(result) => result,
+            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")),
+        }
+    }
+}
+
+impl Connector {
+    /// Connects to the first of `addresses` that answers.
+    async fn connect_to_any(self, addresses: Vec<Address>) -> io::Result<Connection> {
+        let mut last = io::Error::new(io::ErrorKind::NotFound, "the member has no address");
+        let (mut untried, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
+        loop {
+            if let Some(address) = untried.next() {
+                attempts.push(self.connect(address));
+            }
+            let is_last = untried.len() == 0;
+            tokio::select! {
+                ended = attempts.next() => match ended {
+                    Some(Ok(connection)) => return Ok(connection),
+                    Some(Err(error)) => last = error,
+                    None => return Err(last),
+                },
+                () = tokio::time::sleep(NEXT_ADDRESS_DELAY), if !is_last => {}
+            }
+        }
+    }
+
+    async fn connect(&self, address: Address) -> io::Result<Connection> {
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_and_greet(&address));
+        let connected = connecting.await.unwrap_or_else(|_| {
+            Err(io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {CONNECT_TIMEOUT:?}")))
+        });
+        connected.map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))
+    }
+
+    async fn connect_and_greet(&self, address: &Address) -> io::Result<Connection> {
+        let Self { hello, gate, versions, dialer } = self;
         let stream = dialer.connect(address).await?;
         let (connection, card) = Connection::open(stream, hello, versions, gate.clone()).await?;
         let Some(gate) = gate else { return Ok(connection) };
@@ -139,18 +216,11 @@ impl Channel {
         gate.was_taken(card.member);
         Ok(connection)
     }
+}
 
-    /// Sends a request and waits for its answer for at most `limit`.
-    ///
-    /// # Errors
-    /// No connection, it broke, no answer in time, or a refusal ([`dismissed`]).
-    pub async fn call(&self, request: &PeerRequest, limit: Duration) -> io::Result<PeerResponse> {
-        let work = async { self.connection().await?.send(request)?.1.await };
-        match tokio::time::timeout(limit, work).await {
-            Ok(result) => result,
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")),
-        }
-    }
+/// Time that `bytes` need on the slowest supported link.
+pub fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_secs(bytes as u64) / MIN_LINK_BYTES_PER_SECOND
 }
 
 /// The refusal that an error stands for, if it is one.
@@ -277,6 +347,12 @@ impl Connection {
             let mut waiting = self.0.waiting.lock().expect("open requests lock poisoned");
             if waiting.closed {
                 return Err(io::Error::new(io::ErrorKind::NotConnected, "the connection is closed"));
+            }
+            if waiting.requests.len() >= MAX_UNANSWERED_REQUESTS {
+                // The next request opens a new connection.
+                waiting.closed = true;
+                waiting.requests.clear();
+                return Err(io::Error::other(format!("{MAX_UNANSWERED_REQUESTS} requests have no reply")));
             }
             waiting.next += 1;
             let number = waiting.next;

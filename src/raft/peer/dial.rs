@@ -2,12 +2,16 @@
 
 use std::fmt;
 use std::io;
+use std::time::Duration;
 
 use tokio::net::TcpStream;
 use url::Url;
 
 use super::socket::tune;
 use crate::trust::{self, Certificate, Stream};
+
+/// Time limit for connecting to a member, including TLS and the greeting: up to four round trips, and lost packets.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Calls members. Clones share what is known of certificates.
 #[derive(Clone, Debug, Default)]
@@ -44,8 +48,10 @@ impl Dialer {
     }
 
     /// The certificate that this member shows now, if it has any.
-    pub fn shown(&self) -> Option<Certificate> {
-        self.0.as_ref()?.shown()
+    pub async fn shown(&self) -> Option<Certificate> {
+        let tls = self.0.as_ref()?;
+        tls.reload().await;
+        tls.shown()
     }
 
     /// Makes a connection, as long as it takes.

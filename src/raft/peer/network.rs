@@ -15,25 +15,25 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
-use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 
-use super::channel::{Channel, Connection};
+use super::channel::{Channel, Connection, transfer_time};
 use super::dial::{Address, Dialer};
 use super::gate::Gate;
+use super::outgoing::send_snapshot;
+use super::pipeline::pipelined;
+use super::round_trips::{DISTANT_ROUND_TRIP, RoundTrips};
 use super::tidings::{Readers, gathered};
-use super::wire::{CHUNK_BYTES, PeerRequest, PeerResponse};
+use super::wire::{PeerRequest, PeerResponse, unexpected};
+use crate::raft::log::purge_holds::PurgeHolds;
 use crate::raft::metrics::PeerMetrics;
 use crate::raft::state::machine::{SnapshotFile, StateMachine};
 use crate::raft::statistics::Statistics;
+use crate::raft::tuning::Tuning;
 use crate::raft::types::{Peer, RaftVote, TypeConfig};
 
-/// How long an answer about log entries may take: a slow disk is no reason to send everything again.
+/// Time that the reply to log entries may take after their transfer: a slow disk is no reason to send everything again.
 pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long one piece of a snapshot may take, and how long its installation may.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// What a connection is for. Each kind has its own, so that nothing urgent waits behind something large.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -58,6 +58,9 @@ struct Inner {
     given_up: watch::Receiver<u64>,
     channels: Mutex<HashMap<(u64, Lane), (Peer, Channel)>>,
     readers: Readers,
+    round_trips: RoundTrips,
+    purge_holds: PurgeHolds,
+    heartbeat: Duration,
 }
 
 impl Peers {
@@ -68,10 +71,20 @@ impl Peers {
         statistics: Arc<Statistics>,
         state: StateMachine,
         given_up: watch::Receiver<u64>,
-        dialer: Dialer,
+        tuning: &Tuning,
     ) -> Self {
-        let (channels, readers) = (Mutex::default(), Readers::default());
-        Self(Arc::new(Inner { gate, dialer, statistics, state, given_up, channels, readers }))
+        Self(Arc::new(Inner {
+            gate,
+            dialer: tuning.dialer.clone(),
+            statistics,
+            state,
+            given_up,
+            channels: Mutex::default(),
+            readers: Readers::default(),
+            round_trips: RoundTrips::default(),
+            purge_holds: PurgeHolds::default(),
+            heartbeat: tuning.heartbeat,
+        }))
     }
 
     /// Whom this member has to do with.
@@ -82,6 +95,14 @@ impl Peers {
     /// Those who read through other members while this one leads.
     pub fn readers(&self) -> &Readers {
         &self.0.readers
+    }
+
+    pub fn round_trips(&self) -> &RoundTrips {
+        &self.0.round_trips
+    }
+
+    pub fn purge_holds(&self) -> &PurgeHolds {
+        &self.0.purge_holds
     }
 
     /// How members are called.
@@ -130,10 +151,11 @@ fn addresses(peer: &Peer) -> Vec<Address> {
 pub struct Link {
     target: u64,
     channel: Channel,
+    /// For votes, which must not wait behind entries.
+    control: Channel,
+    lane: Lane,
     appends: AppendStatistics,
-    state: StateMachine,
-    given_up: watch::Receiver<u64>,
-    readers: Readers,
+    peers: Peers,
 }
 
 /// Where it is noted how a member takes AppendEntries.
@@ -192,9 +214,9 @@ impl Peers {
         let statistics = self.0.statistics.clone();
         let metrics = statistics.metrics().peer(target);
         let appends = AppendStatistics { target, statistics, metrics, gate: self.0.gate.clone() };
-        let (state, given_up) = (self.0.state.clone(), self.0.given_up.clone());
-        let (channel, readers) = (self.channel(target, node, lane), self.0.readers.clone());
-        Link { target, channel, appends, state, given_up, readers }
+        let (channel, control) =
+            (self.channel(target, node, lane), self.channel(target, node, Lane::Control));
+        Link { target, channel, control, lane, appends, peers: self.clone() }
     }
 }
 
@@ -226,52 +248,11 @@ fn unreachable(error: &io::Error) -> RpcError {
     }
 }
 
-fn unexpected(response: PeerResponse) -> io::Error {
-    match response {
-        PeerResponse::Failed(why) => io::Error::other(why),
-        PeerResponse::Unknown { kind, version } => {
-            let why = format!("unknown request (kind {kind}), that member speaks version {version}");
-            io::Error::new(io::ErrorKind::Unsupported, why)
-        }
-        other => io::Error::new(io::ErrorKind::InvalidData, format!("unexpected answer {other:?}")),
-    }
-}
-
-/// Sends an AppendEntries with the reading of the clock at once and gives a future of the answer.
-fn append(
-    connection: &Connection,
-    request: PeerRequest,
-    limit: Duration,
-    appends: AppendStatistics,
-) -> impl Future<Output = Result<AppendEntriesResponse<TypeConfig>, RpcError>> + Send + use<> {
-    let began = Instant::now();
-    let sent = connection.send(&request);
-    let (term, prev, last) = place(&request);
-    async move {
-        let sent = sent.inspect_err(|_| appends.unreached());
-        let (bytes, answer) = sent.map_err(|e| unreachable(&e))?;
-        appends.statistics.sent(bytes);
-        let answer = match tokio::time::timeout(limit, answer).await {
-            Ok(Ok(PeerResponse::Append(answer))) => appends.judge(answer, term, prev, last),
-            Ok(Ok(other)) => Err(unreachable(&unexpected(other))),
-            Ok(Err(error)) => Err(unreachable(&error)),
-            Err(_) => Err(unreachable(&io::ErrorKind::TimedOut.into())),
-        };
-        appends.answered(began, answer.is_ok());
-        answer
-    }
-}
-
 /// The leader's term in an AppendEntries, and the indexes of the entry before the first and of the last entry.
 fn place(request: &PeerRequest) -> (u64, Option<u64>, Option<u64>) {
     let PeerRequest::Append { entries, .. } = request else { return (0, None, None) };
     let prev = entries.prev_log_id.map(|id| id.index);
     (entries.vote.leader_id.term, prev, entries.entries.last().map(|entry| entry.log_id.index).or(prev))
-}
-
-/// What a member that is too slow needs is not kept for it.
-fn behind() -> io::Error {
-    io::Error::other("it is so far behind that it needs a snapshot")
 }
 
 impl Link {
@@ -280,50 +261,100 @@ impl Link {
         request: PeerRequest,
         limit: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        match self.channel.call(&request, limit).await {
+        match self.control.call(&request, limit).await {
             Ok(PeerResponse::Vote(answer)) => Ok(answer),
             Ok(other) => Err(unreachable(&unexpected(other))),
             Err(error) => Err(unreachable(&error)),
         }
     }
 
+    async fn connection(&self) -> Result<Connection, RpcError> {
+        self.channel.connection().await.inspect_err(|_| self.appends.unreached()).map_err(|e| unreachable(&e))
+    }
+
+    /// Sends an AppendEntries at once. Returns its size in bytes and the future reply, whose timeout starts at its first poll.
+    fn append<'a>(
+        &'a self,
+        connection: Connection,
+        entries: AppendEntriesRequest<TypeConfig>,
+    ) -> (usize, impl Future<Output = Result<AppendEntriesResponse<TypeConfig>, RpcError>> + Send + use<'a>)
+    {
+        let heartbeat = (self.lane == Lane::Control).then(|| entries.clone());
+        let request = self.with_clock(entries);
+        let (began, sent) = (Instant::now(), connection.send(&request));
+        let (term, prev, last) = place(&request);
+        let bytes = sent.as_ref().map_or(0, |(bytes, _)| *bytes);
+        let reply = async move {
+            let (_, reply) = sent.inspect_err(|_| self.appends.unreached()).map_err(|e| unreachable(&e))?;
+            self.appends.statistics.sent(bytes);
+            let interrupted = async {
+                match heartbeat {
+                    Some(heartbeat) => self.repeat_heartbeat(&connection, heartbeat).await,
+                    None => self.until_purged(prev.map_or(0, |index| index + 1)).await,
+                }
+            };
+            let reply = tokio::select! {
+                biased;
+                reply = reply => reply,
+                error = interrupted => Err(error),
+                () = tokio::time::sleep(APPEND_TIMEOUT + transfer_time(bytes)) => Err(io::ErrorKind::TimedOut.into()),
+            };
+            let reply = match reply {
+                Ok(PeerResponse::Append(reply)) => self.appends.judge(reply, term, prev, last),
+                Ok(other) => Err(unreachable(&unexpected(other))),
+                Err(error) => Err(unreachable(&error)),
+            };
+            self.appends.answered(began, reply.is_ok());
+            reply
+        };
+        (bytes, reply)
+    }
+
+    fn with_clock(&self, entries: AppendEntriesRequest<TypeConfig>) -> PeerRequest {
+        PeerRequest::Append { clock: self.peers.0.state.clock().reading(), entries }
+    }
+
+    /// Repeats a heartbeat until the connection breaks. Openraft sends the next one only after the reply, and a distant
+    /// follower must hear its leader as often as a near one.
+    async fn repeat_heartbeat(
+        &self,
+        connection: &Connection,
+        heartbeat: AppendEntriesRequest<TypeConfig>,
+    ) -> io::Error {
+        loop {
+            tokio::time::sleep(self.peers.0.heartbeat).await;
+            if let Err(error) = connection.send(&self.with_clock(heartbeat.clone())) {
+                return error;
+            }
+        }
+    }
+
+    /// Waits until the disk needs the room of entry `index`. Openraft keeps entries while they are under way; the error
+    /// makes it release them and send a snapshot.
+    async fn until_purged(&self, index: u64) -> io::Error {
+        if self.peers.0.given_up.clone().wait_for(|kept| *kept > index).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+        io::Error::other("it is so far behind that it needs a snapshot")
+    }
+
+    /// Sends the snapshot whose last entry is `index`, and holds the entries after it.
     async fn send_file(
         &self,
         vote: RaftVote,
         file: &SnapshotFile,
+        index: u64,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
-        let sending = self.state.folder().send(&file.0);
-        tokio::select! {
-            () = sending.stopped() => Err(io::Error::other("its disk needs the room of the snapshot")),
-            sent = self.send_open_file(vote, file) => sent,
-        }
-    }
-
-    async fn send_open_file(
-        &self,
-        vote: RaftVote,
-        file: &SnapshotFile,
-    ) -> io::Result<SnapshotResponse<TypeConfig>> {
-        let mut source = tokio::fs::File::open(&file.0).await?;
-        let id = crate::raft::unique()?;
-        let mut offset = 0;
-        loop {
-            let mut data = Vec::with_capacity(CHUNK_BYTES);
-            let read = (&mut source).take(CHUNK_BYTES as u64).read_to_end(&mut data).await?;
-            if read == 0 {
-                break;
-            }
-            let request = PeerRequest::Chunk { id, offset, data: data.into() };
-            match self.channel.call(&request, CHUNK_TIMEOUT).await? {
-                PeerResponse::Chunk => offset += read as u64,
-                other => return Err(unexpected(other)),
-            }
-        }
-        tracing::info!(target = format!("{:x}", self.target), bytes = offset, "snapshot sent");
-        match self.channel.call(&PeerRequest::Install { id, vote, length: offset }, INSTALL_TIMEOUT).await? {
-            PeerResponse::Installed(answer) => Ok(answer),
-            other => Err(unexpected(other)),
-        }
+        // First, so that an unreachable member holds nothing.
+        let connection = self.channel.connection().await?;
+        let sending = self.peers.0.state.folder().send(&file.0);
+        let hold = self.peers.purge_holds().begin_transfer(self.target, index);
+        let reply = tokio::select! {
+            () = sending.stopped() => return Err(io::Error::other("its disk needs the room of the snapshot")),
+            sent = send_snapshot(&connection, self.target, vote, &file.0) => sent?,
+        };
+        hold.installed(Instant::now());
+        Ok(reply)
     }
 }
 
@@ -333,13 +364,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        let connecting = tokio::time::timeout(option.hard_ttl(), self.channel.connection());
-        let connection = connecting.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let connection = connection.inspect_err(|_| self.appends.unreached()).map_err(|e| unreachable(&e))?;
-        let request = PeerRequest::Append { clock: self.state.drive(), entries: request };
-        append(&connection, request, option.hard_ttl(), self.appends.clone()).await
+        self.append(self.connection().await?, request).1.await
     }
 
     fn stream_append<'s, S>(
@@ -354,33 +381,18 @@ impl RaftNetworkV2<TypeConfig> for Link {
             // Openraft's back-off delays the first request, so it is awaited before the connection is tried.
             let mut input = input;
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
-            let connection = self.channel.connection().await;
-            let connection =
-                connection.inspect_err(|_| self.appends.unreached()).map_err(|e| unreachable(&e))?;
-            let input = gathered(stream::iter([first]).chain(input), self.target, self.readers.clone());
-            let (appends, state, given_up) =
-                (self.appends.clone(), self.state.clone(), self.given_up.clone());
-            // The next request is taken when this one is answered. Openraft tells answers apart by the last entry alone, so
-            // while two requests with the same last entry are open, the answer to the first counts as one to the
-            // second: a leader that slept would take an old answer for news, and give a stale read. What comes
-            // meanwhile goes into the next request together.
-            let answers = input.then(move |request| {
+            let link = &*self;
+            let connection = link.connection().await?;
+            let input =
+                gathered(stream::iter([first]).chain(input), link.target, link.peers.readers().clone());
+            let requests = input.map(move |request| {
                 let prev = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-                let request = PeerRequest::Append { clock: state.drive(), entries: request };
-                let answer = append(&connection, request, APPEND_TIMEOUT, appends.clone());
-                let mut given_up = given_up.clone();
-                async move {
-                    let next = prev.map_or(0, |id| id.index + 1);
-                    tokio::select! {
-                        biased;
-                        answer = answer => answer.map(|answer| answer.into_stream_result(prev, last)),
-                        // Openraft keeps entries for as long as they are on their way. The error makes it send a snapshot.
-                        Ok(_) = given_up.wait_for(|kept| *kept > next) => Err(unreachable(&behind())),
-                    }
-                }
+                let (bytes, reply) = link.append(connection.clone(), request);
+                (bytes, async move { Ok(reply.await?.into_stream_result(prev, last)) })
             });
-            Ok(answers.boxed())
+            let is_distant = || link.peers.round_trips().to_member(link.target) >= DISTANT_ROUND_TRIP;
+            Ok(pipelined(requests, is_distant).boxed())
         })
     }
 
@@ -407,9 +419,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_file(vote, &snapshot.snapshot) => {
+            sent = self.send_file(vote, &snapshot.snapshot, index) => {
                 sent.map_err(|e| StreamingError::Unreachable(Unreachable::new(&e)))
             }
         }
@@ -420,7 +433,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        match self.channel.call(&PeerRequest::Transfer(request), option.hard_ttl()).await {
+        match self.control.call(&PeerRequest::Transfer(request), option.hard_ttl()).await {
             Ok(PeerResponse::Transfer(Ok(()))) => Ok(Ok(())),
             Ok(PeerResponse::Transfer(Err(why))) => Err(unreachable(&io::Error::other(why))),
             Ok(other) => Err(unreachable(&unexpected(other))),
@@ -432,6 +445,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt, SinkExt};
+    use tokio::io::AsyncReadExt;
     use tokio::net::{TcpListener, TcpStream};
     use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
@@ -443,6 +457,7 @@ mod tests {
     use crate::keyspace::Memory;
     use crate::raft::identity::IdentityStore;
     use crate::raft::metrics::Metrics;
+    use crate::raft::node_test::tuning;
     use crate::raft::offline::folder::Nobody;
     use crate::raft::state::snapshot::Folder;
     use crate::raft::types::{CommittedLeader, RaftLogId};
@@ -483,20 +498,14 @@ mod tests {
         let store = IdentityStore::open(&folder.join("state")).unwrap();
         let card = Card { cluster: 1, member: 1, incarnation: 1, folder: 1, run: 1, previous: 0 };
         let gate = Gate::open(card, BTreeMap::new(), state.clone(), store).unwrap();
-        let peers = Peers::new(
-            Arc::new(gate),
-            Arc::new(Statistics::new(metrics)),
-            state,
-            given_up,
-            Dialer::default(),
-        );
+        let peers =
+            Peers::new(Arc::new(gate), Arc::new(Statistics::new(metrics)), state, given_up, &tuning());
         let url = format!("http://{}", listener.local_addr().unwrap());
         peers.link(2, &Peer { name: String::new(), peer_urls: vec![url] }, Lane::Log)
     }
 
-    /// With the first one unanswered, its answer would count for the second one as well: both end with the same entry.
     #[tokio::test]
-    async fn an_append_goes_out_only_when_the_one_before_is_answered() {
+    async fn an_append_to_a_near_member_goes_out_only_when_the_one_before_is_answered() {
         let folder = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let mut link = link(folder.path(), &listener);

@@ -17,12 +17,14 @@ use super::appends;
 use super::appends::Order;
 use super::callers::{Crowded, Seat};
 use super::card::{Card, Dismissal, Refusal};
+use super::dial::CONNECT_TIMEOUT;
 use super::hello::{self, Hello, Refused, Welcome};
 use super::incoming::{Part, Receiver};
 use super::listener::{HELLO_TIMEOUT, PeerListener};
 use super::wire;
 use super::wire::{PeerRequest, PeerResponse};
 use crate::format::{LOWEST, Version};
+use crate::raft::leader::election::{VoteRound, answer_candidate};
 use crate::raft::membership::inquiry;
 use crate::raft::node::Node;
 use crate::raft::state::machine::SnapshotFile;
@@ -32,7 +34,7 @@ use crate::trust::{ReadHalf, Stream, WriteHalf};
 use openraft::alias::SnapshotOf;
 
 /// Requests of one connection that are worked on at a time.
-const OPEN_REQUESTS: usize = 128;
+const OPEN_REQUESTS: usize = 1024;
 
 /// Bytes of the requests of one connection that are worked on at a time; one more is taken in while they are fewer.
 const OPEN_BYTES: usize = 16 << 20;
@@ -51,6 +53,7 @@ type Sink = FramedWrite<WriteHalf, LengthDelimitedCodec>;
 
 /// Serves `listener` until `stop`; all its connections have ended then.
 pub async fn serve(node: Arc<Node>, listener: Arc<PeerListener>, stop: CancellationToken) {
+    let _guard = node.state().alarm().guard("the peer listener");
     let connections = TaskTracker::new();
     accept(&node, &listener, &stop, &connections).await;
     connections.close();
@@ -304,8 +307,11 @@ async fn meet(node: &Node, hello: &Hello) -> Result<(), Refusal> {
 /// else, says nothing.
 async fn runs_elsewhere(node: &Node, caller: &Card) -> bool {
     let Some(peer) = node.members().remove(&caller.member) else { return false };
-    let there =
-        tokio::time::timeout(LOOK_LIMIT, inquiry::card_at(node.peers.dialer(), &peer.peer_urls)).await;
+    let there = tokio::time::timeout(
+        node.timeouts().extend(LOOK_LIMIT).min(CONNECT_TIMEOUT / 2),
+        inquiry::card_at(node.peers.dialer(), &peer.peer_urls),
+    )
+    .await;
     there.ok().flatten().is_some_and(|there| {
         (there.member, there.incarnation, there.folder) == (caller.member, caller.incarnation, caller.folder)
             && there.run != caller.run
@@ -339,12 +345,12 @@ async fn answer(node: &Node, order: &Order, request: PeerRequest) -> PeerRespons
     let failed = |error: &dyn std::fmt::Display| PeerResponse::Failed(error.to_string());
     match request {
         PeerRequest::Append { clock, entries } => appends::take(node, order, clock, entries).await,
-        PeerRequest::Vote(request) => {
-            node.raft().vote(request).await.map_or_else(|e| failed(&e), PeerResponse::Vote)
-        }
-        PeerRequest::PreVote(request) => {
-            node.raft().pre_vote(request).await.map_or_else(|e| failed(&e), PeerResponse::Vote)
-        }
+        PeerRequest::Vote(request) => answer_candidate(node, VoteRound::Vote, request)
+            .await
+            .map_or_else(|e| failed(&e), PeerResponse::Vote),
+        PeerRequest::PreVote(request) => answer_candidate(node, VoteRound::PreVote, request)
+            .await
+            .map_or_else(|e| failed(&e), PeerResponse::Vote),
         PeerRequest::Transfer(request) => match node.raft().handle_transfer_leader(request).await {
             Ok(Ok(())) => PeerResponse::Transfer(Ok(())),
             Ok(Err(why)) => PeerResponse::Transfer(Err(why.to_string())),

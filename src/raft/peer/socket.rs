@@ -6,8 +6,9 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::TcpStream;
 
-/// How long sent data may stay unacknowledged by the other machine's TCP (tcp(7), TCP_USER_TIMEOUT).
-const UNACKNOWLEDGED_LIMIT: Duration = Duration::from_secs(3);
+/// How long sent data may stay unacknowledged by the other machine's TCP (tcp(7), TCP_USER_TIMEOUT). Allows three
+/// retransmissions at a round trip of 400 ms.
+const UNACKNOWLEDGED_LIMIT: Duration = Duration::from_secs(5);
 
 /// After so long a silence the system asks whether the other machine is still there, and how often it asks. When it does
 /// not answer for [`UNACKNOWLEDGED_LIMIT`], the connection ends.

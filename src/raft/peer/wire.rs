@@ -29,7 +29,7 @@ pub const FRAME_LIMIT: usize = 64 << 20;
 pub const GREETING_LIMIT: usize = 64 << 10;
 
 /// Bytes of a snapshot that go in one request.
-pub const CHUNK_BYTES: usize = 1 << 20;
+pub const CHUNK_BYTES: usize = 256 << 10;
 
 /// A request from one member to another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -221,6 +221,18 @@ pub fn decode<T: DeserializeOwned>(mut frame: BytesMut) -> io::Result<(u64, Resu
     }
     let number = frame.get_u64();
     Ok((number, crate::format::decode(&frame)))
+}
+
+/// Turns a reply that does not fit its request into an error.
+pub fn unexpected(response: PeerResponse) -> io::Error {
+    match response {
+        PeerResponse::Failed(why) => io::Error::other(why),
+        PeerResponse::Unknown { kind, version } => {
+            let why = format!("unknown request (kind {kind}), that member speaks version {version}");
+            io::Error::new(io::ErrorKind::Unsupported, why)
+        }
+        other => io::Error::new(io::ErrorKind::InvalidData, format!("unexpected answer {other:?}")),
+    }
 }
 
 /// The answer to a request that cannot be read.

@@ -4,7 +4,7 @@ use std::io;
 use std::mem;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 
 use futures_util::{Stream, StreamExt};
@@ -158,22 +158,17 @@ impl StateMachine {
     }
 
     /// This node's reading of the cluster clock; stamps in the log set it.
-    pub fn clock(&self) -> &Mutex<ClusterClock> {
-        &self.0.clock
+    pub fn clock(&self) -> MutexGuard<'_, ClusterClock> {
+        self.0.clock.lock().expect("cluster clock lock poisoned")
     }
 
     /// Takes over the reading of the cluster clock that the leader of `term` told.
     pub fn follow(&self, term: u64, reading: i64) {
-        self.0.clock.lock().expect("cluster clock lock poisoned").follow(term, reading, Instant::now());
-    }
-
-    /// As the leader: lets the cluster clock run up to now and reads it, in nanoseconds.
-    pub fn drive(&self) -> i64 {
-        self.0.clock.lock().expect("cluster clock lock poisoned").drive(Instant::now())
+        self.clock().follow(term, reading, Instant::now());
     }
 
     fn observe(&self, stamp: i64) {
-        self.0.clock.lock().expect("cluster clock lock poisoned").observe(stamp, Instant::now());
+        self.clock().observe(stamp, Instant::now());
     }
 
     /// Raised by a panic while entries are applied or a snapshot takes the place of the replica: what is in memory may
@@ -395,8 +390,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let folder = self.0.folder.clone();
         let look = move || {
-            let Some(path) = folder.newest()? else { return Ok(None) };
-            let meta = snapshot::read_meta(&path)?;
+            let Some((path, meta)) = folder.read_newest(snapshot::read_meta)? else { return Ok(None) };
             Ok(Some(Snapshot { meta: to_openraft(&meta), snapshot: SnapshotFile(path) }))
         };
         tokio::task::spawn_blocking(look).await.map_err(io::Error::other)?

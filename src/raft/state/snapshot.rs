@@ -316,6 +316,21 @@ impl Folder {
         Ok(self.files("snap")?.pop())
     }
 
+    /// Calls `read` on the newest snapshot. Tries again if a newer one has replaced the file since the folder was listed.
+    ///
+    /// # Errors
+    /// The folder cannot be read, or `read` fails for another reason.
+    pub fn read_newest<T>(&self, read: impl Fn(&Path) -> io::Result<T>) -> io::Result<Option<(PathBuf, T)>> {
+        while let Some(path) = self.newest()? {
+            match read(&path) {
+                Err(error)
+                    if error.kind() == io::ErrorKind::NotFound && self.newest()?.as_ref() > Some(&path) => {}
+                result => return Ok(Some((path, result?))),
+            }
+        }
+        Ok(None)
+    }
+
     fn sent(&self) -> MutexGuard<'_, Vec<Sent>> {
         self.1.lock().expect("list of sent snapshots lock poisoned")
     }
@@ -496,5 +511,20 @@ mod tests {
             assert!(std::time::Instant::now() < until, "it was not removed");
             std::thread::yield_now();
         }
+    }
+
+    #[test]
+    fn a_snapshot_that_is_replaced_between_listing_and_opening_is_no_error() {
+        let root = tempfile::tempdir().unwrap();
+        let folder = Folder::open(root.path().to_path_buf()).unwrap();
+        let [old, new] = [1, 2].map(|index| root.path().join(format!("{index:020}.snap")));
+        std::fs::write(&old, "old").unwrap();
+        let read_late = |path: &Path| {
+            std::fs::write(&new, "new")?;
+            folder.keep_newest()?;
+            std::fs::read_to_string(path)
+        };
+        assert_eq!(folder.read_newest(read_late).unwrap(), Some((new.clone(), "new".into())));
+        assert!(folder.read_newest(|_| File::open(&old)).is_err(), "another missing file stays an error");
     }
 }

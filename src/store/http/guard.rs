@@ -169,7 +169,7 @@ impl Pass {
         }
         let news = self.store.wait_for(Consistency::Linearizable);
         // Without a quorum there is no news, and what is known here decides.
-        let _ = tokio::time::timeout(NEWS_TIMEOUT, news).await;
+        let _ = tokio::time::timeout(self.store.node().timeouts().extend(NEWS_TIMEOUT), news).await;
         if self.auth.has_changed().unwrap_or(false) && self.check().await.0 { Ok(self) } else { Err(Denied) }
     }
 

@@ -66,6 +66,7 @@ pub async fn serve(
     stop: CancellationToken,
     connections: TaskTracker,
 ) {
+    let _guard = store.node().state().alarm().guard("the client listener");
     let pages = Arc::new(Router::new(store.clone(), stop.clone()));
     loop {
         let accepted = tokio::select! {

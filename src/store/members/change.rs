@@ -1,10 +1,11 @@
 //! Changes of the cluster's members. The log decides who belongs to it; raft's membership follows by itself.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use super::list::added_id;
-use crate::client::{Member, MemberStatus, MemberStatuses, Role};
+use crate::client::{Member, MemberStatus, MemberStatuses, Reachability, Role};
 use crate::clock::wall_nanos;
 use crate::keyspace::{Command, KeyError, MemberError};
 use crate::raft::{MemberProgress, NodeError, has_quorum};
@@ -104,7 +105,8 @@ impl Store {
 
     /// Why the members that run would no longer be a majority without `id`; `None` when they would.
     async fn harm_without(&self, id: u64) -> Result<Option<String>, StoreError> {
-        let progress = self.node.member_progress(Instant::now() + PROGRESS_LIMIT).await?;
+        let progress =
+            self.node.member_progress(Instant::now() + self.node.timeouts().extend(PROGRESS_LIMIT)).await?;
         let mut voters = progress.voters();
         {
             let replica = self.node.state().read();
@@ -117,7 +119,7 @@ impl Store {
         }
         let lately: BTreeSet<u64> = voters.intersection(&progress.running()).copied().collect();
         // A change that begins without them would keep everybody from writing until it is given up.
-        let alive = self.node.answering(&lately, ANSWER_LIMIT).await;
+        let alive = self.node.answering(&lately, self.node.timeouts().extend(ANSWER_LIMIT)).await;
         if has_quorum(&voters, &alive) {
             return Ok(None);
         }
@@ -148,10 +150,13 @@ impl Store {
 
     /// Every member with how far it has come, and the cluster's version. Without a leader that answers in time, roles are those that this node knows.
     pub async fn member_statuses(&self) -> MemberStatuses {
-        let deadline = Instant::now() + PROGRESS_LIMIT;
+        let deadline = Instant::now() + self.node.timeouts().extend(PROGRESS_LIMIT);
         // Members are counted as of now where a quorum says what that is: whoever joins goes by them.
         let (asked, _) = tokio::join!(self.node.member_progress(deadline), self.node.read_barrier(deadline));
         let asked = asked.ok();
+        if let Some(progress) = &asked {
+            self.node.retry_failed_pings(&progress.running()).await;
+        }
         let leader = asked.as_ref().map(|progress| format!("{:x}", progress.leader));
         let progress_of = |id: &str| {
             let id = u64::from_str_radix(id, 16).ok()?;
@@ -176,12 +181,24 @@ impl Store {
                 .and_then(|progress| Some(progress.last.saturating_sub(known.as_ref()?.matched?)));
             let running = asked.as_ref().map(|_| known.as_ref().is_some_and(|known| known.running));
             let version = replica_version(id);
-            MemberStatus { leader: leader.as_ref() == Some(&member.id), member, role, running, lag, version }
+            let ping = self.node.ping_result(id);
+            let reachability = ping.map(|result| match result {
+                Ok(_) => Reachability::Reachable,
+                Err(ErrorKind::ConnectionRefused) => Reachability::Refused,
+                Err(_) => Reachability::Unreachable,
+            });
+            let round_trip_ms = ping.and_then(Result::ok).map(millis);
+            let leader = leader.as_ref() == Some(&member.id);
+            MemberStatus { leader, member, role, running, lag, version, reachability, round_trip_ms }
         };
         let members = self.members().into_iter().map(status).collect();
         let version = Some(self.node.state().versions().reached().to_string());
-        MemberStatuses { members, version }
+        MemberStatuses { members, version, election_timeout_ms: Some(millis(self.node.timeouts().election)) }
     }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn is(error: &StoreError, expected: &[MemberError]) -> bool {

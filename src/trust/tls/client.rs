@@ -1,4 +1,5 @@
-//! The calling side of TLS. What is shown and who is believed lies in files, which are looked at with each handshake.
+//! The calling side of TLS. What is shown and who is believed lies in files, which are checked for changes before each
+//! handshake, on a thread that may block.
 
 use std::io;
 use std::path::PathBuf;
@@ -23,7 +24,10 @@ use crate::trust::{Certificate, TrustError};
 
 /// Handshakes with those who are called. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Client(Arc<ClientConfig>);
+pub struct Client {
+    config: Arc<ClientConfig>,
+    files: Arc<Files>,
+}
 
 /// What lies in the files, read when it is needed first and again when they change.
 #[derive(Debug)]
@@ -31,6 +35,8 @@ struct Files {
     tls: ClientTls,
     provider: Arc<CryptoProvider>,
     current: Mutex<Option<Current>>,
+    /// Held while the files are read; handshakes take only `current`.
+    reloading: Mutex<()>,
 }
 
 #[derive(Clone, Debug)]
@@ -49,8 +55,12 @@ impl Client {
     /// They cannot be used.
     pub fn new(tls: &ClientTls) -> Result<Self, TrustError> {
         let provider = provider::with_suites(&tls.cipher_suites)?;
-        let files =
-            Arc::new(Files { tls: tls.clone(), provider: provider.clone(), current: Mutex::new(None) });
+        let files = Arc::new(Files {
+            tls: tls.clone(),
+            provider: provider.clone(),
+            current: Mutex::new(None),
+            reloading: Mutex::new(()),
+        });
         if tls.trusted_ca_file.is_some() || tls.skip_verification {
             files.fresh()?;
         } else if let Some(identity) = &tls.identity {
@@ -60,23 +70,31 @@ impl Client {
             .with_protocol_versions(provider::versions(tls.min_version))?
             .dangerous()
             .with_custom_certificate_verifier(files.clone())
-            .with_client_cert_resolver(files);
+            .with_client_cert_resolver(files.clone());
         if tls.identity.is_some() {
             // Whoever takes up a session is known by the certificate that was shown when it began. That may have been replaced, and
             // not be good any more. Connections are kept here, so that little is saved by it.
             config.resumption = Resumption::disabled();
         }
-        Ok(Self(Arc::new(config)))
+        Ok(Self { config: Arc::new(config), files })
     }
 
-    /// For a library that makes its own connections.
+    /// Reads the files again if they have changed.
+    pub async fn reload(&self) {
+        let files = self.files.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files.fresh()).await {
+            tracing::warn!(%error, "cannot load the TLS client files");
+        }
+    }
+
+    /// For a library that makes its own connections; it must call [`Client::reload`] before each.
     pub fn config(&self) -> ClientConfig {
-        (*self.0).clone()
+        (*self.config).clone()
     }
 
-    /// The certificate that is shown now. Its common name is whom the other end takes this one for.
+    /// The certificate that is shown, as of the last reload. Its common name is whom the other end takes this one for.
     pub fn shown(&self) -> Option<Certificate> {
-        let shown = self.0.client_auth_cert_resolver.resolve(&[], &[])?;
+        let shown = self.config.client_auth_cert_resolver.resolve(&[], &[])?;
         Certificate::read(shown.cert.first()?).ok()
     }
 
@@ -87,7 +105,8 @@ impl Client {
     pub async fn connect(&self, stream: TcpStream, host: &str) -> io::Result<Stream> {
         let host = host.trim_matches(['[', ']']).to_string();
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
-        let io = TlsConnector::from(self.0.clone()).connect(name, stream).await?;
+        self.reload().await;
+        let io = TlsConnector::from(self.config.clone()).connect(name, stream).await?;
         let shown = io.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let certificate = shown.map(|leaf| Certificate::read(leaf)).transpose().map_err(io::Error::other)?;
         Ok(Stream::secured(TlsStream::Client(io), certificate))
@@ -95,11 +114,21 @@ impl Client {
 }
 
 impl Files {
+    fn cached(&self) -> Option<Current> {
+        self.current.lock().expect("certificates lock poisoned").clone()
+    }
+
+    /// The result of the last reload. Reads the files only if none has succeeded, so that the handshake names the cause.
+    fn loaded(&self) -> Result<Current, TrustError> {
+        self.cached().map_or_else(|| self.fresh(), Ok)
+    }
+
     fn fresh(&self) -> Result<Current, TrustError> {
+        let _reloading = self.reloading.lock().expect("certificate reload lock poisoned");
         let stamps = Stamps::of(self.watched());
         let now = clock::wall_time().as_second();
-        let mut current = self.current.lock().expect("certificates lock poisoned");
-        if let Some(known) = &*current
+        let current = self.cached();
+        if let Some(known) = &current
             && known.stamps == stamps
             && known.until.is_none_or(|until| until >= now)
         {
@@ -110,7 +139,7 @@ impl Files {
         for error in &faults {
             tracing::warn!(%error, "new certificates are not used; the old ones are kept");
         }
-        *current = Some(loaded.clone());
+        *self.current.lock().expect("certificates lock poisoned") = Some(loaded.clone());
         Ok(loaded)
     }
 
@@ -153,7 +182,7 @@ impl ServerCertVerifier for Files {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.fresh().map_err(unusable)?.called.verify(leaf, between, host, ocsp, now)
+        self.loaded().map_err(unusable)?.called.verify(leaf, between, host, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -183,7 +212,7 @@ impl ServerCertVerifier for Files {
 
 impl ResolvesClientCert for Files {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        match self.fresh() {
+        match self.loaded() {
             Ok(current) => current.material.identity,
             Err(error) => {
                 tracing::warn!(%error, "no certificate is shown");

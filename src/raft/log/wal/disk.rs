@@ -78,7 +78,7 @@ impl Disk {
     pub fn start(self) -> io::Result<mpsc::Sender<Job>> {
         let (jobs, queue) = mpsc::channel();
         let run = if faults::acknowledges_early() { Self::run_early } else { Self::run };
-        std::thread::Builder::new().name("log-flush".into()).spawn(move || run(self, &queue))?;
+        crate::raft::tasks::spawn_essential_thread("log-flush", move || run(self, &queue))?;
         Ok(jobs)
     }
 

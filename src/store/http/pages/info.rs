@@ -133,20 +133,21 @@ pub fn version() -> Response {
 
 /// `GET /health`: healthy when this node can read what the whole cluster has acknowledged, and has made itself known.
 pub async fn health(store: &Store) -> Response {
-    let check = tokio::time::timeout(HEALTH_TIMEOUT, store.wait_for(Consistency::Linearizable));
-    let checked = check.await;
-    store.metrics().health.count(matches!(checked, Ok(Ok(()))) && store.is_published());
-    match checked {
-        Ok(Ok(())) if store.is_published() => {
-            // etcd reads the root of its store to find out.
-            store.count_gets(Tally { success: 1, fail: 0 });
-            typed(StatusCode::OK, "text/plain; charset=utf-8", Bytes::from_static(b"{\"health\":\"true\"}"))
-        }
-        _ => {
-            let body = Bytes::from_static(b"{\"health\":\"false\"}\n");
-            typed(StatusCode::SERVICE_UNAVAILABLE, "text/plain; charset=utf-8", body)
-        }
+    let node = store.node();
+    let read = tokio::time::timeout(
+        node.timeouts().extend(HEALTH_TIMEOUT),
+        store.wait_for(Consistency::Linearizable),
+    );
+    let is_healthy =
+        matches!(read.await, Ok(Ok(()))) && store.is_published() && !node.state().alarm().is_raised();
+    store.metrics().health.count(is_healthy);
+    if !is_healthy {
+        let body = Bytes::from_static(b"{\"health\":\"false\"}\n");
+        return typed(StatusCode::SERVICE_UNAVAILABLE, "text/plain; charset=utf-8", body);
     }
+    // etcd reads the root of its store to find out.
+    store.count_gets(Tally { success: 1, fail: 0 });
+    typed(StatusCode::OK, "text/plain; charset=utf-8", Bytes::from_static(b"{\"health\":\"true\"}"))
 }
 
 fn plain(page: &impl Serialize) -> Bytes {

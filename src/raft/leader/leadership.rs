@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use openraft::ServerState;
 use openraft::async_runtime::{Instant as _, WatchReceiver};
 
-use super::node::Node;
+use crate::raft::node::Node;
 
 impl Node {
     /// The member that leads, as far as this node knows.
@@ -14,36 +14,35 @@ impl Node {
         self.raft().server_metrics().borrow_watched().current_leader
     }
 
-    /// The member that leads and has a quorum behind it, as far as this node knows. A leader that no quorum has
-    /// answered for an election's time does not count, nor one that this node has not heard from for twice as long.
+    /// The member that leads and has a quorum behind it, as far as this node knows.
     pub fn acting_leader(&self) -> Option<u64> {
-        let metrics = self.raft().metrics();
-        let metrics = metrics.borrow_watched();
-        let alone = metrics.membership_config.membership().voter_ids().count() == 1;
-        let deposed = match metrics.state {
-            ServerState::Leader => {
-                let acked = metrics.last_quorum_acked.as_ref();
-                !alone && acked.is_none_or(|acked| acked.elapsed() > self.election)
-            }
+        let is_in_touch = if self.is_leader() {
+            !self.has_lost_quorum()
+        } else {
             // With Pre-Vote a member that is cut off goes on naming the leader it had.
-            _ => self.statistics().silence() > self.election * 2,
+            self.statistics().silence() <= self.timeouts().member_lost()
         };
-        metrics.current_leader.filter(|_| !deposed)
+        self.leader().filter(|_| is_in_touch)
     }
 
-    /// Whether this node leads and no quorum has answered it for an election's time. A new leader has that time, too.
-    pub(super) fn has_lost_quorum(&self) -> bool {
+    /// Whether this node leads and no quorum has acknowledged it for too long.
+    pub(in crate::raft) fn has_lost_quorum(&self) -> bool {
+        self.quorum_silence() > self.timeouts().quorum_lost()
+    }
+
+    /// Age of the newest message that a quorum has acknowledged; before the first one, the time since the election. Zero on
+    /// a follower and on the only voter.
+    pub(in crate::raft) fn quorum_silence(&self) -> Duration {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
-        if metrics.state != ServerState::Leader {
-            return false;
+        let mut voters = metrics.membership_config.membership().get_joint_config().iter().flatten();
+        if metrics.state != ServerState::Leader || voters.all(|id| *id == self.identity.member) {
+            return Duration::ZERO;
         }
-        let silence = match &metrics.last_quorum_acked {
-            Some(acked) => Some(acked.elapsed()),
-            None => self.statistics().leads_for(self.identity.member),
-        };
-        let alone = || metrics.membership_config.membership().voter_ids().count() == 1;
-        silence.is_some_and(|silence| silence > self.election) && !alone()
+        match &metrics.last_quorum_acked {
+            Some(acked) => acked.elapsed(),
+            None => self.statistics().leads_for(self.identity.member).unwrap_or_default(),
+        }
     }
 
     /// Whether this node leads.
@@ -71,7 +70,7 @@ impl Node {
     }
 
     /// Has one of `heirs` lead instead of this node within `limit`. `true` when another leads.
-    pub(super) async fn hand_over_to(&self, heirs: &BTreeSet<u64>, limit: Duration) -> bool {
+    pub(in crate::raft) async fn hand_over_to(&self, heirs: &BTreeSet<u64>, limit: Duration) -> bool {
         let me = self.identity.member;
         let until = Instant::now() + limit;
         while self.leader() == Some(me) {
@@ -89,7 +88,7 @@ impl Node {
         self.leader().is_some_and(|leader| leader != me)
     }
 
-    /// The voter among `heirs`, beside this one, whose log has come furthest.
+    /// The voter among `heirs`, beside this one, with the longest log; among equals, the one that replied last.
     fn heir(&self, heirs: &BTreeSet<u64>) -> Option<u64> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -97,6 +96,7 @@ impl Node {
         voters.retain(|id| *id != self.identity.member && heirs.contains(id));
         let progress = metrics.replication.as_ref()?;
         let others = progress.iter().filter(|(id, _)| voters.contains(id));
-        others.max_by_key(|(_, matched)| matched.map(|id| id.index)).map(|(id, _)| *id)
+        let replied_at = |id: &u64| metrics.heartbeat.as_ref()?.get(id)?.map(|at| *at);
+        others.max_by_key(|(id, matched)| (matched.map(|id| id.index), replied_at(id))).map(|(id, _)| *id)
     }
 }

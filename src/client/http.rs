@@ -1,0 +1,21 @@
+//! The base of every HTTP client.
+
+use reqwest::ClientBuilder;
+use tower::util::MapFutureLayer;
+
+use crate::trust;
+
+/// Starts a client without a proxy. If it `uses_tls`, it reloads changed certificate files before each new connection.
+pub(super) fn builder(tls: &trust::Client, uses_tls: bool) -> ClientBuilder {
+    let builder = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls.config());
+    if !uses_tls {
+        return builder;
+    }
+    let tls = tls.clone();
+    builder.connector_layer(MapFutureLayer::new(move |connecting| reload_before(tls.clone(), connecting)))
+}
+
+async fn reload_before<F: Future>(tls: trust::Client, connecting: F) -> F::Output {
+    tls.reload().await;
+    connecting.await
+}

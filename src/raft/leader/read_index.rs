@@ -1,0 +1,67 @@
+//! ReadIndex (Raft dissertation, 6.4): the leader notes its commit index, then has a quorum confirm that it still leads.
+//!
+//! Openraft's own ReadIndex must not be used. It credits a reply to every open AppendEntries that ends at the same entry,
+//! so with pipelining an old reply could confirm a new read. It also waits for the heartbeat under way, which doubles the
+//! latency between distant members.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::{RaftState, ServerState};
+
+use crate::raft::membership::plan::has_quorum;
+use crate::raft::peer::network::{Lane, Peers};
+use crate::raft::peer::wire::{PeerRequest, PeerResponse};
+use crate::raft::types::{RaftMembership, RaftVote, TypeConfig};
+
+/// A leader's read index that no quorum has confirmed yet.
+pub struct UnconfirmedRead {
+    index: u64,
+    vote: RaftVote,
+    membership: Arc<RaftMembership>,
+}
+
+impl UnconfirmedRead {
+    /// Takes the read index from Raft's state; `None` if this node does not lead.
+    pub fn from_state(state: &RaftState<TypeConfig>) -> Option<Self> {
+        if state.server_state != ServerState::Leader {
+            return None;
+        }
+        let vote = *state.vote_ref();
+        // Until a new leader has committed an entry, it knows only that its log holds everything that was committed.
+        let committed =
+            state.local_committed().filter(|id| **id.committed_leader_id() == vote.leader_id.term);
+        let index = committed.or(state.log_ids.last())?.index;
+        Some(Self { index, vote, membership: state.membership_state.effective().clone() })
+    }
+
+    /// Sends a heartbeat to every voter, and returns the index as soon as a quorum has accepted it. `clock` is the leader's
+    /// reading of the cluster clock. The caller sets the timeout.
+    pub async fn confirm(self, peers: &Peers, clock: i64) -> Option<u64> {
+        let Self { index, vote, membership } = self;
+        let (membership, me) = (membership.membership(), vote.leader_id.voted_for);
+        let entries =
+            AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        let heartbeat = PeerRequest::Append { clock, entries };
+        let mut replies = FuturesUnordered::new();
+        for id in membership.voter_ids().filter(|id| *id != me) {
+            // The periodic heartbeats reconnect; reads would try it thousands of times a second.
+            if let Some(connection) =
+                peers.channel(id, membership.get_node(&id)?, Lane::Control).open_connection()
+                && let Ok((_, reply)) = connection.send(&heartbeat)
+            {
+                replies.push(async move { (id, reply.await) });
+            }
+        }
+        let mut confirmed = BTreeSet::from([me]);
+        while !membership.get_joint_config().iter().all(|voters| has_quorum(voters, &confirmed)) {
+            if let (id, Ok(PeerResponse::Append(AppendEntriesResponse::Success))) = replies.next().await? {
+                confirmed.insert(id);
+            }
+        }
+        Some(index)
+    }
+}

@@ -1,0 +1,87 @@
+//! Raft's timeouts as a function of the `election_timeout` setting and the measured round trip.
+
+use std::time::Duration;
+
+/// Number of failed elections after which the random part of the election timeout stops doubling.
+const MAX_BACKOFF_DOUBLINGS: u32 = 5;
+
+/// The inputs from which every timeout between members is derived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timeouts {
+    /// The `election_timeout` setting.
+    pub election: Duration,
+    /// Round trip to the farthest voter.
+    pub round_trip: Duration,
+}
+
+impl Timeouts {
+    /// Extends `base` by what distance adds to a request: two round trips through the leader, and two for a lost packet.
+    pub fn extend(self, base: Duration) -> Duration {
+        base + self.round_trip * 4
+    }
+
+    /// Time after a message from its leader during which a follower refuses to vote.
+    pub fn vote_lease(self) -> Duration {
+        self.election / 2 + self.round_trip * 2
+    }
+
+    /// Time without a message from the leader after which a follower campaigns. `jitter` is in 0..1.
+    pub fn leader_lost(self, jitter: f64) -> Duration {
+        self.election * 9 / 10 + self.round_trip * 3 + self.jitter_range().mul_f64(jitter)
+    }
+
+    /// Time between campaigns while there is no leader. A Pre-Vote, a vote and the first heartbeat take three round trips.
+    pub fn campaign_retry(self, failed_elections: u32, jitter: f64) -> Duration {
+        let range = self.jitter_range() * (1 << failed_elections.min(MAX_BACKOFF_DOUBLINGS));
+        self.election * 2 / 5
+            + self.round_trip * 3
+            + range.min(self.extend(self.election * 2)).mul_f64(jitter)
+    }
+
+    /// Age of the last quorum acknowledgement at which the leader pauses the cluster clock.
+    pub fn clock_pause(self) -> Duration {
+        self.extend(self.election / 2)
+    }
+
+    /// Age of the last quorum acknowledgement at which the leader refuses writes.
+    pub fn quorum_lost(self) -> Duration {
+        self.extend(self.election)
+    }
+
+    /// Time without a message after which a member counts as unreachable.
+    pub fn member_lost(self) -> Duration {
+        self.extend(self.election * 2)
+    }
+
+    /// Two candidates split the vote if they start within half a round trip of each other.
+    fn jitter_range(self) -> Duration {
+        (self.election / 10).max(self.round_trip * 3)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(round_trip_ms: u64) -> Timeouts {
+        Timeouts { election: Duration::from_secs(1), round_trip: Duration::from_millis(round_trip_ms) }
+    }
+
+    #[test]
+    fn on_a_local_network_a_follower_campaigns_within_the_election_timeout() {
+        assert_eq!([0.0, 1.0].map(|jitter| at(0).leader_lost(jitter).as_millis()), [900, 1000]);
+    }
+
+    #[test]
+    fn the_vote_lease_ends_before_the_first_follower_campaigns() {
+        for timeouts in [0, 1, 120, 400, 2000].map(at) {
+            assert!(timeouts.vote_lease() + timeouts.round_trip < timeouts.leader_lost(0.0), "{timeouts:?}");
+        }
+    }
+
+    #[test]
+    fn failed_elections_back_off_up_to_a_limit() {
+        let latest = |failed| at(0).campaign_retry(failed, 1.0).as_millis();
+        assert_eq!([0, 1, 2, 5, u32::MAX].map(latest), [500, 600, 800, 2400, 2400]);
+    }
+}

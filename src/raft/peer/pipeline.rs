@@ -1,0 +1,68 @@
+//! Keeps several requests under way on one connection, so that distance does not limit throughput.
+
+use std::collections::VecDeque;
+use std::task::Poll;
+
+use futures_util::{Stream, StreamExt, stream};
+
+/// Most requests that wait for their replies.
+const MAX_OPEN_REQUESTS: usize = 512;
+
+/// No further request is sent while this many bytes wait for their replies.
+const MAX_OPEN_BYTES: usize = 8 << 20;
+
+/// Returns the replies to `requests` in order. Each item is the size in bytes of a request that was just sent, and its reply.
+/// While `is_enabled` returns false, one request is under way at a time.
+///
+/// Only the oldest reply is polled, so a timeout inside a reply starts when the requests before it are done.
+pub fn pipelined<F: Future>(
+    requests: impl Stream<Item = (usize, F)>,
+    is_enabled: impl Fn() -> bool,
+) -> impl Stream<Item = F::Output> {
+    let mut requests = Box::pin(requests.fuse());
+    let (mut open, mut open_bytes) = (VecDeque::new(), 0);
+    stream::poll_fn(move |context| {
+        while (open.is_empty()
+            || open.len() < MAX_OPEN_REQUESTS && open_bytes < MAX_OPEN_BYTES && is_enabled())
+            && let Poll::Ready(Some((bytes, reply))) = requests.poll_next_unpin(context)
+        {
+            open_bytes += bytes;
+            open.push_back((bytes, Box::pin(reply)));
+        }
+        let Some((bytes, reply)) = open.front_mut() else {
+            return if requests.is_done() { Poll::Ready(None) } else { Poll::Pending };
+        };
+        let reply = std::task::ready!(reply.as_mut().poll(context));
+        open_bytes -= *bytes;
+        open.pop_front();
+        Poll::Ready(Some(reply))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// Counts the requests of `bytes` each that are sent to a peer that never replies.
+    fn sent_without_reply(bytes: usize, is_enabled: bool) -> usize {
+        let sent = Cell::new(0);
+        let requests = stream::repeat_with(|| {
+            sent.set(sent.get() + 1);
+            (bytes, std::future::pending::<()>())
+        });
+        assert!(Box::pin(pipelined(requests, || is_enabled)).next().now_or_never().is_none());
+        sent.get()
+    }
+
+    #[test]
+    fn open_requests_are_limited_in_number_and_bytes() {
+        assert_eq!(sent_without_reply(1, false), 1);
+        assert_eq!(sent_without_reply(1, true), MAX_OPEN_REQUESTS);
+        assert_eq!(sent_without_reply(MAX_OPEN_BYTES / 4, true), 4);
+        assert_eq!(sent_without_reply(MAX_OPEN_BYTES * 2, true), 1);
+    }
+}

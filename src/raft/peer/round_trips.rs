@@ -1,0 +1,95 @@
+//! The measured round trip to each other member.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::ErrorKind;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+/// Round trip from which requests are pipelined. Below it, waiting for the reply costs little and makes larger batches.
+pub const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(5);
+
+/// Number of pings of a member over which the median is taken.
+const MAX_SAMPLES: usize = 5;
+
+/// A round trip, or why the ping failed.
+pub type PingResult = Result<Duration, ErrorKind>;
+
+/// Ping results by member. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct RoundTrips(Arc<Mutex<Table>>);
+
+#[derive(Debug, Default)]
+struct Table {
+    members: BTreeMap<u64, PingHistory>,
+    voters: BTreeSet<u64>,
+}
+
+#[derive(Debug, Default)]
+struct PingHistory {
+    samples: VecDeque<Duration>,
+    /// Median of `samples`, so that one delayed reply does not count. Kept while the member is unreachable.
+    median: Duration,
+    latest_error: Option<ErrorKind>,
+}
+
+impl RoundTrips {
+    /// Forgets members that have left, and notes which ones vote.
+    pub fn set_members(&self, members: &BTreeSet<u64>, voters: BTreeSet<u64>) {
+        let mut table = self.lock();
+        table.members.retain(|id, _| members.contains(id));
+        table.voters = voters;
+    }
+
+    pub fn record(&self, id: u64, result: PingResult) {
+        let mut table = self.lock();
+        let history = table.members.entry(id).or_default();
+        history.latest_error = result.err();
+        let Ok(round_trip) = result else { return };
+        history.samples.push_front(round_trip);
+        history.samples.truncate(MAX_SAMPLES);
+        let mut sorted = Vec::from(history.samples.clone());
+        sorted.sort_unstable();
+        history.median = sorted[(sorted.len() - 1) / 2];
+    }
+
+    /// The usual round trip to member `id`, or why its latest ping failed; `None` before the first ping.
+    pub fn latest(&self, id: u64) -> Option<PingResult> {
+        self.lock().members.get(&id).map(|history| history.latest_error.map_or(Ok(history.median), Err))
+    }
+
+    /// The usual round trip to member `id`; zero if it has never replied.
+    pub fn to_member(&self, id: u64) -> Duration {
+        self.lock().members.get(&id).map(|history| history.median).unwrap_or_default()
+    }
+
+    pub fn to_farthest_voter(&self) -> Duration {
+        let table = self.lock();
+        let voters = table.voters.iter().filter_map(|id| table.members.get(id));
+        voters.map(|history| history.median).max().unwrap_or_default()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().expect("round trips lock poisoned")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_delayed_reply_a_learner_and_a_removed_member_do_not_extend_timeouts() {
+        let (round_trips, ms) = (RoundTrips::default(), Duration::from_millis);
+        round_trips.set_members(&[7, 8].into(), [7].into());
+        round_trips.record(8, Ok(ms(900)));
+        for sample in [100, 3000] {
+            round_trips.record(7, Ok(ms(sample)));
+        }
+        assert_eq!(round_trips.to_farthest_voter(), ms(100));
+        round_trips.record(7, Err(ErrorKind::TimedOut));
+        assert_eq!(round_trips.latest(7), Some(Err(ErrorKind::TimedOut)));
+        assert_eq!(round_trips.to_farthest_voter(), ms(100));
+        round_trips.set_members(&[8].into(), BTreeSet::new());
+        assert_eq!((round_trips.latest(7), round_trips.to_farthest_voter()), (None, Duration::ZERO));
+    }
+}
