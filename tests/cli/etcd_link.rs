@@ -1,6 +1,6 @@
 //! A link named `etcd` takes etcd's own command line.
 
-mod common;
+use crate::common;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

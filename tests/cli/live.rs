@@ -1,6 +1,6 @@
 //! The command line in a cluster that lives: tab completion in real shells, and `muster demo`.
 
-mod common;
+use crate::common;
 
 use std::io::{Read, Write};
 use std::path::Path;

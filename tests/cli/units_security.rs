@@ -1,6 +1,6 @@
 //! The units' sandboxes: no looser than they are promised to be.
 
-mod common;
+use crate::common;
 
 use std::path::Path;
 use std::process::Command;

@@ -11,6 +11,7 @@ pub mod etcd;
 pub mod http;
 pub mod lab;
 pub mod machines;
+pub mod network;
 pub mod ports;
 pub mod reboot;
 pub mod relay;

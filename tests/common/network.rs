@@ -1,11 +1,12 @@
 //! A network of its own for each node, joined by a router, from which the clients call: what passes between two nodes
-//! can be dropped, thinned out or slowed down, one way or both, without the nodes' sockets being told.
+//! can be dropped, thinned out, delayed or throttled, one way or both, without the nodes' sockets being told.
 
 use std::fmt::Write as _;
 use std::fs::File;
-use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::io::{BufRead, BufReader, Write as _};
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 
@@ -15,7 +16,9 @@ const PREFIX: &str = "muster-torture-";
 /// The namespaces; they go when dropped.
 pub struct Network {
     name: String,
-    count: usize,
+    pub count: usize,
+    /// The running `delay.py`.
+    delay: Option<Child>,
 }
 
 /// How much of what goes from one node to another is dropped, in percent.
@@ -32,12 +35,23 @@ impl Network {
         if !nix::unistd::geteuid().is_root() {
             return Some("network namespaces need root".into());
         }
-        ["ip", "nft", "tc", "nsenter"].into_iter().find_map(|name| {
+        ["ip", "nft", "tc", "nsenter", "python3"].into_iter().find_map(|name| {
             let found = Command::new(name).arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
-            found
-                .err()
-                .map(|_| format!("{name} is not on this machine (Debian: iproute2, nftables, util-linux)"))
+            found.err().map(|_| {
+                format!("{name} is not on this machine (Debian: iproute2, nftables, util-linux, python3)")
+            })
         })
+    }
+
+    /// Makes a network and moves this thread to its router; `None` if the test must be skipped.
+    pub fn enter_new(count: usize) -> Option<Self> {
+        if let Some(why) = Self::missing() {
+            super::skip(&why);
+            return None;
+        }
+        let network = Self::make(count);
+        network.enter();
+        Some(network)
     }
 
     /// Makes the namespaces for `count` nodes and removes those that a killed test left behind.
@@ -45,7 +59,7 @@ impl Network {
         static MADE: AtomicU32 = AtomicU32::new(0);
         remove_stale();
         let name = format!("{PREFIX}{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
-        let network = Self { name, count };
+        let network = Self { name, count, delay: None };
         let router = network.router();
         ip(&["netns", "add", &router]);
         for node in 0..count {
@@ -55,6 +69,8 @@ impl Network {
             ip(&["-n", &router, "link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &own]);
             ip(&["-n", &router, "address", "add", &format!("{subnet}.1/24"), "dev", &link]);
             ip(&["-n", &router, "link", "set", &link, "up"]);
+            // The table is empty unless packets are delayed.
+            ip(&["-n", &router, "rule", "add", "iif", &link, "lookup", "100"]);
             ip(&["-n", &own, "address", "add", &format!("{subnet}.2/24"), "dev", "eth0"]);
             ip(&["-n", &own, "link", "set", "lo", "up"]);
             ip(&["-n", &own, "link", "set", "eth0", "up"]);
@@ -64,7 +80,7 @@ impl Network {
             &network.entrance(&router),
             "sh",
             "-c",
-            "echo 1 >/proc/sys/net/ipv4/ip_forward",
+            "cd /proc/sys/net/ipv4 && echo 1 >ip_forward && echo 0 | tee conf/*/rp_filter",
         ]));
         network
     }
@@ -90,7 +106,7 @@ impl Network {
     /// Drops what `losses` says, and lets pass all else.
     pub fn drop_packets(&self, losses: &[Loss]) {
         let mut rules = String::from("table ip torture\ndelete table ip torture\ntable ip torture {\n");
-        rules += "chain pass {\ntype filter hook forward priority 0;\n";
+        rules += "chain pass {\ntype filter hook forward priority 0;\niifname \"delay\" accept\n";
         for Loss { from, to, percent } in losses {
             let (from, to) = (self.address(*from), self.address(*to));
             let chance =
@@ -105,6 +121,45 @@ impl Network {
             .expect("nft can be run");
         nft.stdin.take().expect("a pipe").write_all(rules.as_bytes()).expect("nft reads");
         assert!(nft.wait().expect("nft ends").success(), "nft refused:\n{rules}");
+    }
+
+    /// Drops `percent` of the packets between any two nodes, in each direction.
+    pub fn lose_everywhere(&self, percent: u32) {
+        let pairs =
+            (0..self.count).flat_map(|from| (0..self.count).map(move |to| Loss { from, to, percent }));
+        self.drop_packets(&pairs.collect::<Vec<_>>());
+    }
+
+    /// Puts each of the `distant` nodes `round_trip` away from every other node, and ends an earlier delay.
+    pub fn delay(&mut self, distant: &[usize], round_trip: Duration) {
+        self.end_delay();
+        if round_trip.is_zero() {
+            return;
+        }
+        let mut command = Command::new("nsenter");
+        // A real network does not get slower when the processors are busy.
+        command.args([
+            &self.entrance(&self.router()),
+            "nice",
+            "-n",
+            "-15",
+            "python3",
+            "-c",
+            include_str!("delay.py"),
+        ]);
+        command.arg((round_trip / 2).as_secs_f64().to_string());
+        command.args(distant.iter().map(|node| self.address(*node)));
+        let child =
+            self.delay.insert(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("nsenter"));
+        let ready = BufReader::new(child.stdout.take().expect("a pipe")).lines().next();
+        assert!(ready.is_some(), "delay.py has failed");
+    }
+
+    pub fn end_delay(&mut self) {
+        if let Some(mut child) = self.delay.take() {
+            // Waiting closes its input, which ends it.
+            child.wait().expect("delay.py ends");
+        }
     }
 
     /// Lets a node receive no more than so many kilobits a second; `None` takes the limit away.
@@ -127,7 +182,7 @@ impl Network {
         format!("{}-router", self.name)
     }
 
-    fn namespace(&self, node: usize) -> String {
+    pub fn namespace(&self, node: usize) -> String {
         format!("{}-n{node}", self.name)
     }
 
@@ -138,6 +193,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
+        self.end_delay();
         for node in 0..self.count {
             remove(&self.namespace(node));
         }

@@ -1,5 +1,6 @@
 //! Store nodes as processes of their own, on ports that the kernel chose.
 
+use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -8,11 +9,12 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use super::http::{self, Answer};
+use super::network::Network;
 use super::ports::free_ports;
 use super::wait_for;
 
 /// How long a start may take.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_LIMIT: Duration = Duration::from_secs(60);
 
 /// A cluster of store nodes; ends when dropped.
 pub struct Cluster {
@@ -23,6 +25,11 @@ pub struct Cluster {
 /// One node, running or not.
 pub struct Node {
     name: String,
+    /// The program and its first argument.
+    pub program: [OsString; 2],
+    /// Network namespace, if it has one of its own.
+    namespace: Option<String>,
+    address: String,
     client_port: u16,
     peer_port: u16,
     arguments: Vec<String>,
@@ -43,9 +50,35 @@ impl Cluster {
     pub fn start_prepared(count: usize, more: &[&str], prepare: impl Fn(&[String])) -> Self {
         let mut cluster = Self::prepare(count, more);
         cluster.nodes.iter().for_each(|node| prepare(&node.arguments));
-        cluster.nodes.iter_mut().for_each(Node::launch);
-        cluster.nodes.iter_mut().for_each(Node::wait_until_healthy);
+        cluster.start_all();
         cluster
+    }
+
+    /// As [`Cluster::start`], with one node in each namespace of `network`.
+    pub fn start_on(network: &Network, more: &[&str]) -> Self {
+        let mut cluster = Self::prepare(network.count, more);
+        cluster.spread_over(network);
+        cluster.start_all();
+        cluster
+    }
+
+    /// Starts all nodes and waits until each of them serves.
+    pub fn start_all(&mut self) {
+        self.nodes.iter_mut().for_each(Node::launch);
+        self.nodes.iter_mut().for_each(Node::wait_until_healthy);
+    }
+
+    /// Moves each node from loopback into its namespace of `network`. Call it before the node's first start.
+    pub fn spread_over(&mut self, network: &Network) {
+        for place in 0..self.nodes.len() {
+            let node = &mut self.nodes[place];
+            let old_urls = [node.url(), node.peer_url()];
+            (node.address, node.namespace) = (network.address(place), Some(network.namespace(place)));
+            for (old, new) in old_urls.into_iter().zip([node.url(), node.peer_url()]) {
+                let arguments = self.nodes.iter_mut().flat_map(|node| &mut node.arguments);
+                arguments.for_each(|argument| *argument = argument.replace(&old, &new));
+            }
+        }
     }
 
     /// `count` nodes with further arguments that know of each other, and are not started yet.
@@ -123,7 +156,21 @@ impl Node {
         arguments.extend(more.iter().map(|word| word.to_string()));
         let log = folder.join(format!("{name}.log"));
         let [client_port, peer_port] = ports;
-        Self { name, client_port, peer_port, arguments, data, log, child: None, environment: Vec::new() }
+        // This build's, or the one that somebody wants to see tested.
+        let binary = std::env::var_os("MUSTER_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_muster").into());
+        Self {
+            name,
+            program: [binary, "store".into()],
+            namespace: None,
+            address: "127.0.0.1".into(),
+            client_port,
+            peer_port,
+            arguments,
+            data,
+            log,
+            child: None,
+            environment: Vec::new(),
+        }
     }
 
     /// Its name.
@@ -133,7 +180,7 @@ impl Node {
 
     /// Its first peer URL.
     pub fn peer_url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.peer_port)
+        format!("http://{}:{}", self.address, self.peer_port)
     }
 
     /// Listens to other members on another port from its next start on.
@@ -191,7 +238,7 @@ impl Node {
 
     /// Its client URL.
     pub fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.client_port)
+        format!("http://{}:{}", self.address, self.client_port)
     }
 
     /// Starts it again with the same data and waits until it serves.
@@ -219,10 +266,13 @@ impl Node {
     /// Starts it without waiting.
     pub fn launch(&mut self) {
         let log = std::fs::OpenOptions::new().create(true).append(true).open(&self.log).expect("a log file");
-        // This build's, or the one that somebody wants to see tested.
-        let binary = std::env::var_os("MUSTER_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_muster").into());
-        let child = Command::new(binary)
-            .arg("store")
+        let mut command =
+            Command::new(if self.namespace.is_some() { "nsenter".as_ref() } else { &*self.program[0] });
+        if let Some(namespace) = &self.namespace {
+            command.arg(format!("--net=/run/netns/{namespace}")).arg(&self.program[0]);
+        }
+        let child = command
+            .arg(&self.program[1])
             .args(&self.arguments)
             .envs(self.environment.iter().cloned())
             .stdin(Stdio::null())
@@ -325,7 +375,15 @@ impl Node {
         http::request(&self.url(), method, target, form)
     }
 
-    fn leader_name(&self) -> Option<String> {
+    /// Runs a command of `muster` against this node, and returns its standard output and error.
+    pub fn muster(&self, arguments: &[&str]) -> String {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
+        let output =
+            command.args(["--endpoints", &self.url()]).args(arguments).output().expect("muster runs");
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    }
+
+    pub fn leader_name(&self) -> Option<String> {
         let answer = self.try_request("GET", "/v2/members/leader", None).ok().filter(|a| a.status == 200)?;
         // A member has no name until it has published it.
         answer.json()["name"].as_str().filter(|name| !name.is_empty()).map(str::to_string)

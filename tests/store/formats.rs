@@ -2,7 +2,7 @@
 //! zeros at the end of their files, whose whole sizes stand in `tests/data/VERSION/sizes.txt`.
 //!
 //! A version that writes something new gets a folder of its own, made by
-//! `cargo nextest run --run-ignored only --test store_formats record_a_data_folder`; the others stay as they are.
+//! `cargo nextest run --run-ignored only --test store record_a_data_folder`; the others stay as they are.
 
 use crate::common;
 

@@ -1,7 +1,7 @@
 //! The flags for TLS beside a real etcd: the same certificates on both, and what is let in and refused must be the same, but
 //! for what stands in [`STRICTER`].
 
-mod common;
+use crate::common;
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};

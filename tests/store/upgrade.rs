@@ -9,7 +9,6 @@ use crate::common;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use common::store::{Cluster, Node};
@@ -52,11 +51,7 @@ fn remarks(node: &Node) -> usize {
 
 /// `muster member ls` as people see it.
 fn listed(node: &Node) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_muster"))
-        .args(["--endpoints", &node.url(), "member", "ls"])
-        .output()
-        .expect("muster runs");
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    node.muster(&["member", "ls"])
 }
 
 /// Every file below a folder with its bytes.
@@ -177,4 +172,34 @@ fn a_node_that_went_back_while_the_others_went_on_is_told_so_and_ends() {
     play_next(node, true);
     node.start();
     wait_for("what is new", LIMIT, || remarks(&cluster.nodes[2]) == 3);
+}
+
+#[test]
+#[ignore = "needs a binary of the last release in MUSTER_RELEASED_BIN"]
+fn a_cluster_of_the_released_binary_is_upgraded_and_downgraded_one_member_at_a_time() {
+    let released = std::env::var_os("MUSTER_RELEASED_BIN").expect("MUSTER_RELEASED_BIN");
+    let mut cluster = Cluster::prepare(3, &["--snapshot-count", "50"]);
+    let current = cluster.nodes[0].program[0].clone();
+    cluster.nodes.iter_mut().for_each(|node| node.program[0].clone_from(&released));
+    cluster.start_all();
+    for (round, binary) in [current, released].iter().enumerate() {
+        for place in 0..3 {
+            let writing = writer(&cluster, &format!("{round}-{place}"));
+            cluster.nodes[place].terminate();
+            // Enough for the member to need a snapshot.
+            for _ in 0..600 {
+                assert!(
+                    cluster.nodes[(place + 1) % 3].request("PUT", "/v2/keys/k", Some("value=1")).status < 300
+                );
+            }
+            cluster.nodes[place].program[0].clone_from(binary);
+            cluster.nodes[place].start();
+            let leader = cluster.leader();
+            cluster.nodes[leader].kill();
+            cluster.nodes[(leader + 1) % 3].wait_until_healthy();
+            cluster.nodes[leader].start();
+            nothing_is_lost(writing, &cluster);
+        }
+    }
+    assert!(cluster.nodes.iter().any(|node| node.log().contains("snapshot sent")));
 }

@@ -1,4 +1,4 @@
-//! What etcdctl cannot be compared with.
+//! The link `etcdctl` and the commands that `muster kv` shares with it, beyond what etcdctl itself does.
 
 mod copies;
 mod dialogue;

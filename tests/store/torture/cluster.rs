@@ -10,8 +10,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::Stopwatch;
-use super::network::Network;
 use crate::common::http::{Answer, Connection};
+use crate::common::network::Network;
 
 /// How long nodes may take to come up or to agree.
 const LIMIT: Duration = Duration::from_secs(60);

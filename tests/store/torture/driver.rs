@@ -94,6 +94,7 @@ fn strike(
             println!("{:>6} s  {} operations, {faults} faults", watch.passed().as_secs(), history.count());
         }
     }
+    cluster.network.end_delay();
     cluster.heal()
 }
 

@@ -12,7 +12,7 @@ pub mod history;
 pub mod lifetimes;
 pub mod model;
 pub mod nemesis;
-pub mod network;
+mod tests;
 pub mod verdict;
 
 use std::time::{Duration, Instant};

@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use super::chance::Chance;
 use super::cluster::Cluster;
 use super::folders;
-use super::network::Loss;
+use crate::common::network::Loss;
 
 /// Kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +39,8 @@ pub enum Fault {
     Lossy,
     /// A node gets its packets late.
     Slow,
+    /// One node or all are 20 to 400 ms from the others, during this fault and the next ones.
+    Distant,
     /// A wall clock jumps by hours.
     Clock,
     /// All wall clocks jump, each by its own hours.
@@ -55,7 +57,7 @@ pub enum Fault {
     TwoEmpty,
 }
 
-const ALL: [Fault; 20] = [
+const ALL: [Fault; 21] = [
     Fault::Kill,
     Fault::KillLeader,
     Fault::KillAll,
@@ -69,6 +71,7 @@ const ALL: [Fault; 20] = [
     Fault::Ring,
     Fault::Lossy,
     Fault::Slow,
+    Fault::Distant,
     Fault::Clock,
     Fault::Clocks,
     Fault::Disk,
@@ -78,6 +81,9 @@ const ALL: [Fault; 20] = [
     Fault::TwoEmpty,
 ];
 
+/// Number of strikes that [`Fault::Distant`] lasts, so that other faults meet distant members.
+const DISTANT_STRIKES: u32 = 5;
+
 /// The torturer.
 pub struct Nemesis {
     chance: Chance,
@@ -85,13 +91,20 @@ pub struct Nemesis {
     coming: Vec<Fault>,
     /// What does not pass at present.
     losses: Vec<Loss>,
+    distant_strikes_left: u32,
     /// How often each was done.
     pub done: BTreeMap<Fault, usize>,
 }
 
 impl Nemesis {
     pub fn new(chance: Chance) -> Self {
-        Self { chance, coming: Vec::new(), losses: Vec::new(), done: BTreeMap::new() }
+        Self {
+            chance,
+            coming: Vec::new(),
+            losses: Vec::new(),
+            distant_strikes_left: 0,
+            done: BTreeMap::new(),
+        }
     }
 
     /// Does one thing, at times two at once, waits, and undoes it. Tells what it does.
@@ -111,6 +124,10 @@ impl Nemesis {
         folders::see_refused(cluster)?;
         cluster.heal()?;
         self.losses.clear();
+        self.distant_strikes_left = self.distant_strikes_left.saturating_sub(1);
+        if self.distant_strikes_left == 0 {
+            cluster.network.end_delay();
+        }
         tell("healed");
         std::thread::sleep(self.chance.between(Duration::from_millis(200), Duration::from_millis(1500)));
         Ok(())
@@ -160,6 +177,13 @@ impl Nemesis {
                 self.cut(cluster, losses.into_iter().map(thin).collect());
             }
             Fault::Slow => cluster.network.limit(node, Some(200)),
+            Fault::Distant => {
+                let distant =
+                    if self.chance.percent(50) { vec![node] } else { (0..cluster.count()).collect() };
+                let round_trip = self.chance.between(Duration::from_millis(20), Duration::from_millis(400));
+                cluster.network.delay(&distant, round_trip);
+                self.distant_strikes_left = DISTANT_STRIKES;
+            }
             Fault::Clock => cluster.shift_clock(node, self.hours()),
             Fault::Clocks => (0..cluster.count()).for_each(|node| cluster.shift_clock(node, self.hours())),
             Fault::Disk => cluster.spoil_disk(node),

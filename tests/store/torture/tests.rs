@@ -1,15 +1,14 @@
 //! The store under fire: see `torture`. The short run is one of the tests; `contrib/torture` makes long ones.
 
-mod common;
-mod torture;
+use crate::common;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use torture::driver::{Plan, history_file, run};
-use torture::history::{Act, Cell, Record, Told};
-use torture::network::Network;
-use torture::{checker, number};
+use super::driver::{Plan, history_file, run};
+use super::history::{Act, Cell, Record, Told};
+use super::{checker, number};
+use crate::common::network::Network;
 
 /// How long the short run lasts.
 const SHORT: Duration = Duration::from_secs(40);

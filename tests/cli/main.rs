@@ -1,0 +1,13 @@
+//! The command line, the links that stand in for etcd and etcdctl, and the files that packages install.
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod calendar;
+mod etcd_link;
+mod etcdctl_link;
+mod etcdctl_pairs;
+mod live;
+mod release_build;
+mod units_security;
+mod usage;

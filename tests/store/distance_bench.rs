@@ -1,0 +1,91 @@
+//! `contrib/bench distance`: three members of Muster and three of etcd, with default settings, under delay, packet loss
+//! and processor load.
+
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use crate::common::http::Connection;
+use crate::common::network::Network;
+use crate::common::store::{Cluster, Node};
+use crate::torture::number;
+
+const CLIENTS_PER_MEMBER: usize = 4;
+
+/// Round trip in milliseconds, percent of packets lost in each direction, number of busy processes.
+const CONDITIONS: [(u64, u32, usize); 6] =
+    [(120, 0, 0), (200, 0, 0), (400, 0, 0), (0, 5, 0), (400, 5, 0), (0, 0, 40)];
+
+/// A process that spins until it is dropped or this one ends.
+struct BusyProcess(Child);
+
+impl BusyProcess {
+    fn start() -> Self {
+        let spin = ["--pdeathsig", "KILL", "sh", "-c", "while :; do :; done"];
+        Self(Command::new("setpriv").args(spin).spawn().expect("setpriv (util-linux)"))
+    }
+}
+
+impl Drop for BusyProcess {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).expect("a busy process can be killed");
+    }
+}
+
+/// Sends one request after the other until `end`. Returns when each ended, and whether it succeeded.
+fn run_client(node: &Node, method: &str, end: Instant) -> Vec<(Instant, bool)> {
+    let mut connection = Connection::open(&node.url()).expect("the member listens");
+    let mut results = Vec::new();
+    while Instant::now() < end {
+        let reply =
+            connection.request(method, "/v2/keys/k?quorum=true", (method == "PUT").then_some("value=1"));
+        results.push((Instant::now(), reply.expect("the member replies").status < 300));
+    }
+    results
+}
+
+/// Returns table cells: requests a second, the longest time without a success, failed requests.
+fn measure(cluster: &Cluster, method: &str, length: Duration) -> String {
+    let start = Instant::now();
+    let end = start + length;
+    let results: Vec<(Instant, bool)> = std::thread::scope(|scope| {
+        let nodes = cluster.nodes.iter().flat_map(|node| [node; CLIENTS_PER_MEMBER]);
+        let clients: Vec<_> = nodes.map(|node| scope.spawn(move || run_client(node, method, end))).collect();
+        clients.into_iter().flat_map(|client| client.join().expect("no client panics")).collect()
+    });
+    let failed = results.iter().filter(|(_, ok)| !ok).count();
+    let mut times: Vec<Instant> =
+        results.iter().filter(|(at, ok)| *ok && *at <= end).map(|(at, _)| *at).collect();
+    let rate = times.len() as f64 / length.as_secs_f64();
+    times.extend([start, end]);
+    times.sort_unstable();
+    let gap = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+    format!("{rate:.1} | {} ms | {failed}", gap.as_millis())
+}
+
+#[test]
+#[ignore = "contrib/bench distance runs it"]
+fn beside_etcd() {
+    let length = Duration::from_secs(number("MUSTER_BENCH_SECONDS", 15));
+    println!(
+        "| round trip | loss | busy | store | writes/s | longest gap | failed | reads/s | longest gap | failed |"
+    );
+    for (round_trip_ms, loss, busy) in CONDITIONS {
+        for store in ["Muster", "etcd"] {
+            let mut network = Network::enter_new(3).expect("network namespaces");
+            network.delay(&[0, 1, 2], Duration::from_millis(round_trip_ms));
+            let mut cluster = Cluster::prepare(3, &[]);
+            if store == "etcd" {
+                cluster
+                    .nodes
+                    .iter_mut()
+                    .for_each(|node| node.program = ["etcd".into(), "--enable-v2".into()]);
+            }
+            cluster.spread_over(&network);
+            cluster.start_all();
+            network.lose_everywhere(loss);
+            let _busy: Vec<_> = (0..busy).map(|_| BusyProcess::start()).collect();
+            let [writes, reads] = ["PUT", "GET"].map(|method| measure(&cluster, method, length));
+            println!("| {round_trip_ms} ms | {loss} % | {busy} | {store} | {writes} | {reads} |");
+        }
+    }
+}

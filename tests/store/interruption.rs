@@ -1,0 +1,73 @@
+//! A node that loses its quorum, starts without one, or has a task panic.
+
+use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use crate::common::store::Cluster;
+use crate::common::wait_for;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[test]
+fn ttls_do_not_run_while_the_leader_has_no_quorum() {
+    let cluster = Cluster::start(3, &[]);
+    let place = cluster.leader();
+    let leader = &cluster.nodes[place];
+    let signal_followers = |signal| [1, 2].map(|step| cluster.nodes[(place + step) % 3].signal(signal));
+    assert_eq!(leader.request("PUT", "/v2/keys/lease", Some("value=1&ttl=4")).status, 201);
+    signal_followers(Signal::SIGSTOP);
+    // The read fails after 7 s, longer than the TTL.
+    assert!(leader.request("GET", "/v2/keys/lease", None).status >= 500);
+    signal_followers(Signal::SIGCONT);
+    let refreshed = leader.request("PUT", "/v2/keys/lease", Some("ttl=1&refresh=true&prevExist=true"));
+    assert_eq!(refreshed.status, 200, "{}", refreshed.text());
+    wait_for("the expiry", TIMEOUT, || leader.request("GET", "/v2/keys/lease", None).status == 404);
+}
+
+#[test]
+fn a_node_without_a_quorum_tells_systemd_that_it_is_ready_and_what_it_waits_for() {
+    let mut cluster = Cluster::prepare(2, &[]);
+    let path = cluster.folder().join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let expect = |message: &str| loop {
+        let mut buffer = [0; 512];
+        let length = systemd.recv(&mut buffer).unwrap_or_else(|error| panic!("no {message}: {error}"));
+        if buffer[..length].starts_with(message.as_bytes()) {
+            break;
+        }
+    };
+    cluster.nodes[0].environment.push(("NOTIFY_SOCKET".into(), path.display().to_string()));
+    cluster.nodes[0].launch();
+    expect("STATUS=no leader: waiting to join");
+    expect("READY=1");
+    cluster.nodes[1].start();
+    expect("STATUS=serving");
+    cluster.nodes[1].kill();
+    expect("STATUS=no leader");
+
+    cluster.nodes[0].kill();
+    cluster.nodes[0].launch();
+    expect("STATUS=no leader: waiting for a quorum");
+    expect("READY=1");
+    assert_eq!(cluster.nodes[0].request("GET", "/health", None).status, 503);
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn a_panic_in_a_task_of_the_store_ends_the_node_and_names_the_task() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    let request = cluster.folder().join("panic");
+    let node = &mut cluster.nodes[0];
+    node.environment.push(("MUSTER_TEST_PANIC_FILE".into(), request.display().to_string()));
+    node.environment.push(("RUST_BACKTRACE".into(), "0".into()));
+    for task in ["the write batcher", "the read batcher", "key expiry", "the election timer"] {
+        node.start();
+        std::fs::write(&request, task).unwrap();
+        assert_eq!(node.wait_for_end(TIMEOUT).code(), Some(1));
+        assert!(node.log().contains(&format!("a panic ended {task}")), "{}", node.log());
+        std::fs::remove_file(&request).unwrap();
+    }
+}
