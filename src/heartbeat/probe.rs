@@ -207,4 +207,18 @@ mod tests {
         let seen = looks.map(|well| streak.saw(well, thresholds));
         assert_eq!(seen, [true, true, true, true, true, true, false, false, false, false, true]);
     }
+
+    #[tokio::test]
+    async fn a_check_that_panics_counts_as_failed() {
+        let fake = crate::systemd::fake::Fake::default();
+        fake.panic_once("self_report");
+        let prober = Prober {
+            systemd: Some((Systemd::new(fake), "a.service".parse().unwrap())),
+            bus: None,
+            checks: vec![Check::Watchdog],
+            every: PATIENCE,
+            thresholds: Thresholds::default(),
+        };
+        assert!(prober.look().await.unwrap_err().contains("panicked"));
+    }
 }

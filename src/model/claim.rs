@@ -170,4 +170,11 @@ mod tests {
         suspicion.forget();
         assert!(!suspicion.confirmed_by(&seen("past", 8, "13:00"), s(100), s(100)));
     }
+
+    #[test]
+    fn a_duplicate_id_is_detected_through_a_distant_store() {
+        let (mut suspicion, latency) = (Suspicion::default(), Duration::from_millis(1500));
+        assert!(!suspicion.confirmed_by(&seen("twin", 8, "12:08"), s(0), latency));
+        assert!(suspicion.confirmed_by(&seen("twin", 8, "12:20"), s(12), s(12) + latency));
+    }
 }

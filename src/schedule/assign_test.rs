@@ -293,3 +293,33 @@ fn another_text_for_a_machine_that_may_not_have_heard_of_it_does_not_shorten_how
         assert_eq!(held(&cluster), Some(bound), "{partition:?}");
     }
 }
+
+/// An `OnPartition=stop` unit that is assigned to m1, not reported yet, and now placed on m2.
+fn moved_before_first_report() -> Cluster {
+    let mut cluster = cut_off();
+    cluster.machines.insert(id("m1"), Machine::default());
+    cluster
+}
+
+#[test]
+fn an_unreported_guarded_assignment_is_revoked_first_and_deleted_only_with_a_proof() {
+    for is_destroyed in [false, true] {
+        let mut cluster = moved_before_first_report();
+        if is_destroyed {
+            (cluster.units, cluster.schedule) = Default::default();
+        }
+        let revoked = AssignmentRecord { stop_within: Some(20), ..told(Desired::Inactive, None) };
+        let change = |record, after| Change { machine: id("m1"), unit: unit("a.service"), record, after };
+        assert_eq!(changes(&cluster).now, [change(Some(revoked.clone()), vec![])]);
+        cluster.assignments.insert(id("m1"), [(unit("a.service"), Some(revoked))].into());
+        assert_eq!(changes(&cluster).now[0], change(None, vec![Proof::Silent(id("m1"))]));
+    }
+}
+
+#[test]
+fn a_guarded_unit_waits_for_a_machine_that_reports_it_without_an_assignment() {
+    let mut cluster = moved_before_first_report();
+    cluster.assignments.clear();
+    reports(&mut cluster, &["m1"]);
+    assert_eq!(held(&cluster), Some(None));
+}

@@ -435,4 +435,12 @@ mod tests {
         assert_eq!(cluster.reported[&unit("a.service")].len(), 2);
         assert_eq!(cluster.assignments[&m1][&unit("a.service")], None);
     }
+
+    #[test]
+    fn a_machine_with_invalid_settings_counts_as_cordoned() {
+        let info = ("/muster/machines/m1/info", r#"{"id":"m1","hostname":"one","boot_id":"b"}"#);
+        let is_cordoned = |store: &[(&str, &str)]| read(store).0.machines.values().next().unwrap().cordon;
+        assert!(!is_cordoned(&[info]));
+        assert!(is_cordoned(&[info, ("/muster/settings/m1", r#"{"cordon":tru"#)]));
+    }
 }

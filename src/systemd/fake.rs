@@ -30,6 +30,8 @@ struct State {
     hosts: BTreeMap<UnitName, Origin>,
     refuse_reload: Option<String>,
     refuse_origins: Option<String>,
+    refuse_status: Option<String>,
+    panic_in: Option<&'static str>,
     hidden: BTreeSet<UnitName>,
     kept: BTreeSet<UnitName>,
     searched: Vec<PathBuf>,
@@ -91,6 +93,21 @@ impl Fake {
     /// Lets systemd refuse to tell where units come from, with this message, until it is taken back.
     pub fn refuse_origins(&self, message: Option<&str>) {
         self.state().refuse_origins = message.map(Into::into);
+    }
+
+    /// Fails status queries with `message`, until called with `None`.
+    pub fn refuse_status(&self, message: Option<&str>) {
+        self.state().refuse_status = message.map(Into::into);
+    }
+
+    /// Makes the next call of `method` panic: `start`, `last_lines` or `self_report`.
+    pub fn panic_once(&self, method: &'static str) {
+        self.state().panic_in = Some(method);
+    }
+
+    fn panic_if_scripted(&self, method: &str) {
+        let scripted = self.state().panic_in.take_if(|name| *name == method);
+        assert!(scripted.is_none(), "scripted panic in {method}");
     }
 
     /// Lets systemd remember that there is no `unit` until it reads its files.
@@ -206,6 +223,7 @@ impl Manager for Fake {
         unit: &'a UnitName,
         queued: Queued<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
+        self.panic_if_scripted("start");
         queued();
         self.job("start", unit).boxed()
     }
@@ -228,6 +246,7 @@ impl Manager for Fake {
     }
 
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>> {
+        self.panic_if_scripted("last_lines");
         async move { vec![format!("the last line of {unit}")] }.boxed()
     }
 
@@ -298,6 +317,7 @@ impl Manager for Fake {
     }
 
     fn self_report<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Result<SelfReport, BusError>> {
+        self.panic_if_scripted("self_report");
         async { Ok(SelfReport::default()) }.boxed()
     }
 
@@ -308,6 +328,9 @@ impl Manager for Fake {
     fn status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>> {
         async move {
             let state = self.state();
+            if let Some(message) = &state.refuse_status {
+                return Err(failure("GetAll", message.clone()));
+            }
             let of = |unit: &UnitName| {
                 let linked = state.linked.contains_key(unit);
                 let mut status =

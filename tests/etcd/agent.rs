@@ -1,5 +1,7 @@
 //! What agents do and leave undone, against a real etcd.
 
+mod faults;
+
 use crate::common;
 
 use std::time::{Duration, Instant};
