@@ -26,10 +26,10 @@ pub struct Change {
     pub after: Vec<Proof>,
 }
 
-/// What shows that a machine does not run a unit, once it was told to stop it: a key that must not be there.
+/// What shows that a machine does not run a unit, once it was told to stop it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proof {
-    /// The machine says nothing of the unit. It would before it starts it.
+    /// The machine is registered and reports no state for the unit. It writes one before every start.
     Silent(MachineId),
     /// The machine has no guard, and had none for so long that it has stopped the unit.
     Unguarded(MachineId),
@@ -51,6 +51,8 @@ enum Rest {
     Tell(AssignmentRecord),
     /// There is nothing to tell.
     Nothing,
+    /// The assignment is deleted once the store confirms [`Proof::Silent`].
+    DeleteIfUnreported,
     /// What it was told stands.
     Same,
 }
@@ -97,6 +99,7 @@ fn decide(cluster: &Cluster, wanted: &Wanted<'_>, all: BTreeSet<(&MachineId, &Un
     let mut changes = Changes::default();
     let mut change = |(id, unit): (&MachineId, &UnitName)| {
         let before = cluster.assignments.get(id).and_then(|units| units.get(unit)).map(Option::as_ref);
+        let mut after = Vec::new();
         let record = match wanted.get(&(id, unit)) {
             // What it runs is what it was told last, and others go by that. It hears of the rest when it is back.
             Some(_) if before.flatten().is_some() && !cluster.machines.contains_key(id) => {
@@ -109,6 +112,10 @@ fn decide(cluster: &Cluster, wanted: &Wanted<'_>, all: BTreeSet<(&MachineId, &Un
             None => match rest(cluster, id, unit, before.flatten()) {
                 Rest::Tell(record) => Some(record),
                 Rest::Nothing => None,
+                Rest::DeleteIfUnreported => {
+                    after.push(Proof::Silent(id.clone()));
+                    None
+                }
                 Rest::Same => return None,
             },
         };
@@ -119,12 +126,13 @@ fn decide(cluster: &Cluster, wanted: &Wanted<'_>, all: BTreeSet<(&MachineId, &Un
         if is_told {
             return None;
         }
-        let mut after = Vec::new();
         let is_start = record.as_ref().is_some_and(|record| {
             record.stop_within.is_some() && record.desired > Desired::Inactive && record.moved_to.is_none()
         });
         if is_start {
-            for other in cluster.assignments.keys().filter(|other| *other != id) {
+            let reporting = cluster.reported.get(unit).into_iter().flatten();
+            let unassigned = reporting.filter(|other| !cluster.assignments.contains_key(*other));
+            for other in cluster.assignments.keys().chain(unassigned).filter(|other| *other != id) {
                 match hold(cluster, other, unit) {
                     Hold::None => {}
                     Hold::Unless(proof) => after.push(proof),
@@ -153,9 +161,9 @@ enum Hold {
 
 fn hold(cluster: &Cluster, id: &MachineId, unit: &UnitName) -> Hold {
     let told = cluster.assignments.get(id).and_then(|units| units.get(unit));
-    let Some(told) = told else { return Hold::None };
-    let is_gone = cluster.machines.get(id).is_some_and(|machine| !machine.agent_stopped)
-        && cluster.reported.get(unit).is_none_or(|machines| !machines.contains(id));
+    let is_reported = cluster.reported.get(unit).is_some_and(|machines| machines.contains(id));
+    let Some(told) = told else { return if is_reported { Hold::For(None) } else { Hold::None } };
+    let is_gone = cluster.machines.get(id).is_some_and(|machine| !machine.agent_stopped) && !is_reported;
     // Before it was told to stop, it might start it again.
     let was_told = told.as_ref().is_some_and(|told| told.desired == Desired::Inactive);
     if is_gone && was_told {
@@ -282,7 +290,17 @@ fn rest(cluster: &Cluster, id: &MachineId, unit: &UnitName, told: Option<&Assign
     };
     let is_over = machine.is_some_and(|machine| !machine.agent_stopped)
         && cluster.reported.get(unit).is_none_or(|machines| !machines.contains(id));
-    if is_over { Rest::Nothing } else { Rest::Tell(leaves) }
+    if !is_over {
+        return Rest::Tell(leaves);
+    }
+    let is_guarded = told.is_some_and(|told| told.stop_within.is_some())
+        || record.is_some_and(|record| record.partition == Partition::Stop);
+    // The machine may be starting the unit right now, and only the assignment records that.
+    match told {
+        _ if !is_guarded => Rest::Nothing,
+        Some(told) if told.desired == Desired::Inactive => Rest::DeleteIfUnreported,
+        _ => Rest::Tell(known()),
+    }
 }
 
 #[cfg(test)]

@@ -139,7 +139,10 @@ impl Cluster {
                 && let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value)
             {
                 let settings = trees.settings.get(&model::settings(&id));
-                let settings = settings.and_then(|file| serde_json::from_str(&file.value).ok());
+                // Invalid settings may have been meant as a cordon or a drain.
+                let cordoned = |_| MachineSettings { cordon: true, ..MachineSettings::default() };
+                let settings =
+                    settings.map(|file| serde_json::from_str(&file.value).unwrap_or_else(cordoned));
                 self.machines.insert(id, Machine::new(&info, &settings.unwrap_or_default()));
             }
         }

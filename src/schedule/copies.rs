@@ -6,7 +6,6 @@ use crate::client::{Client, Feed, Mirror};
 use crate::ids::MachineId;
 use crate::model::budget::{BUDGETS, Budget, budget_key};
 use crate::model::run::{Progress, RUNS, call_key};
-use crate::model::tree::Tree;
 use crate::model::{
     self, ASSIGNMENTS, BALANCE, BALANCE_REQUEST, GUARDS, MACHINES, MachineKey, REBOOT, REBOOT_LOCK, SCHEDULE,
     SETTINGS, UNITS, reboot,
@@ -15,6 +14,18 @@ use crate::model::{
 use super::budget;
 use super::cluster::Trees;
 use super::runs::Runs;
+use super::writer::{ReadIndexes, index_entry};
+
+/// The budgets and runs that one round plans with.
+#[derive(Default)]
+pub(super) struct BudgetSnapshot {
+    pub budgets: BTreeMap<String, Budget>,
+    /// The store's members are not filled in.
+    pub runs: Runs,
+    /// Why `budgets` may be incomplete. No slot is granted while this is set.
+    pub error: Option<String>,
+    pub indexes: ReadIndexes,
+}
 
 /// The copies. Clones share them, and each hears of changes by itself.
 #[derive(Clone)]
@@ -32,7 +43,7 @@ pub(super) struct Copies {
     /// Who has a guard.
     guards: Mirror,
     /// Whether somebody wants the machines' loads evened out.
-    balance: Mirror,
+    pub balance: Mirror,
     /// Which machines are about to reboot.
     reboots: Mirror,
     /// How many may be away.
@@ -98,41 +109,60 @@ impl Copies {
         (of_units, [settings, guards, balance, reboots, budgets, locks, runs].map(Mirror::feed))
     }
 
-    /// Whether somebody has asked for the loads to be evened out.
-    pub fn wants_balance(&self) -> bool {
-        self.balance.read(|tree| tree.files.contains_key(BALANCE_REQUEST)).unwrap_or_default()
+    /// Returns the index of the pending request to balance the machines' loads.
+    pub fn balance_request(&self) -> Option<u64> {
+        self.balance.read(|tree| tree.files.get(BALANCE_REQUEST).map(|file| file.modified_index))?
     }
 
-    /// The budgets that can be read. None while nothing of them is known: units that must move do not wait for that.
-    pub fn budgets(&self) -> BTreeMap<String, Budget> {
-        let all = self.budgets.read(Tree::clone).unwrap_or_default();
-        let named = all.files.iter().filter_map(|(key, file)| {
-            let name = budget_key(key)?;
-            Some((name.to_string(), serde_json::from_str(&file.value).ok()?))
-        });
-        named.collect()
+    pub fn budget_snapshot(&self) -> BudgetSnapshot {
+        let mut snapshot = BudgetSnapshot::default();
+        // Budgets are left out while the runs are unknown, because the slots of runs would look unused.
+        if self.read_runs(&mut snapshot).is_none() {
+            snapshot.error = Some(format!("{RUNS} has not been loaded"));
+        } else if self.read_budgets(&mut snapshot).is_none() {
+            snapshot.error = Some(format!("{BUDGETS} has not been loaded"));
+        }
+        snapshot
     }
 
-    /// Whether somebody has taken anything away, or is about to.
-    pub fn are_budgets_used(&self) -> bool {
-        self.budgets().values().any(|budget| !budget.holders.is_empty())
+    fn read_budgets(&self, snapshot: &mut BudgetSnapshot) -> Option<()> {
+        self.budgets.read(|tree| {
+            snapshot.indexes.extend(tree.files.iter().map(index_entry));
+            snapshot.runs.budgets = budget::names(tree).into_iter().collect();
+            for (key, file) in &tree.files {
+                let Some(name) = budget_key(key) else { continue };
+                match serde_json::from_str(&file.value) {
+                    Ok(budget) => drop(snapshot.budgets.insert(name.into(), budget)),
+                    Err(cause) => {
+                        let error = budget::BudgetError::Unreadable { name: name.into(), cause };
+                        snapshot.error = Some(error.to_string());
+                    }
+                }
+            }
+        })
     }
 
-    /// Commands that people run on many machines, and who was called for them. Where the store's members are has to be asked.
-    pub fn runs(&self) -> Runs {
-        let values = |tree: &Tree| {
+    fn read_runs(&self, snapshot: &mut BudgetSnapshot) -> Option<()> {
+        let all = self.runs.read(|tree| {
+            snapshot.indexes.extend(tree.files.iter().map(index_entry));
             Progress::read(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str())))
-        };
-        let Some(all) = self.runs.read(values) else { return Runs::default() };
-        let calls = self.assignments.read(|tree| {
-            let calls = tree.files.iter().filter_map(|(key, file)| {
-                // One that nobody understands is a call all the same.
-                Some((call_key(key)?, serde_json::from_str(&file.value).unwrap_or_default()))
-            });
-            calls.collect()
-        });
-        let budgets = self.budgets.read(budget::names).unwrap_or_default();
-        Runs { all, calls: calls.unwrap_or_default(), members: None, budgets: budgets.into_iter().collect() }
+        })?;
+        self.assignments.read(|tree| {
+            snapshot.runs.all = all;
+            for (key, file) in &tree.files {
+                let Some(call) = call_key(key) else { continue };
+                snapshot.indexes.insert(key.clone(), file.modified_index);
+                // An invalid call still counts as a call.
+                snapshot.runs.calls.insert(call, serde_json::from_str(&file.value).unwrap_or_default());
+            }
+        })
+    }
+
+    /// Whether any budget has a slot taken.
+    pub fn are_budgets_used(&self) -> bool {
+        let mut snapshot = BudgetSnapshot::default();
+        self.read_budgets(&mut snapshot);
+        snapshot.budgets.values().any(|budget| !budget.holders.is_empty())
     }
 
     /// The machines that have a guard; `None` while that is not known.

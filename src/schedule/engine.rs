@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::claim::Standing;
-use crate::client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions, Write};
+use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::Moment;
@@ -20,21 +20,23 @@ use crate::model::unit::ScheduleRecord;
 use crate::model::{self, BALANCE_REQUEST};
 
 use super::Contact;
-use super::assign::{self, Change, Changes, Proof};
+use super::assign::{self, Change, Changes};
 use super::balance;
 use super::calm::Calm;
 use super::cluster::{Cluster, Failure};
-use super::copies::Copies;
+use super::copies::{BudgetSnapshot, Copies};
 use super::lease::{self, Held};
 use super::ledger;
 use super::metrics::Metrics;
 use super::placing::{announce, placement};
 use super::plan::{Action, plan};
+use super::proof;
 use super::renew::Touched;
 use super::retry;
-use super::runs::{Place, Runs, Step};
+use super::runs::{Place, Step};
 use super::survey::{Scope, Survey};
 use super::vigil::Vigil;
+use super::writer::{ReadIndexes, Writer};
 
 /// Least and longest pause between two rounds. The first change after a pause is acted on at once, and those that come
 /// meanwhile together.
@@ -74,11 +76,11 @@ impl Engine {
         let lease = lease::keep(self.client.clone(), self.me.clone(), self.lease_ttl, sender, stop.clone());
         let decide = async {
             loop {
-                if held.wait_for(Option::is_some).await.is_err() {
+                let Ok(Some(tenure)) = held.wait_for(Option::is_some).await.map(|tenure| *tenure) else {
                     return;
-                }
+                };
                 self.metrics.begins();
-                Leader::new(&self, held.clone()).lead().await;
+                Leader::new(&self, held.clone(), tenure.term).lead().await;
                 self.metrics.ends();
             }
         };
@@ -92,11 +94,9 @@ impl Engine {
 /// An engine that holds the lease.
 struct Leader<'a> {
     engine: &'a Engine,
-    held: Held,
+    writer: Writer,
     /// What there is to be known of the cluster. Whoever does not decide reads none of it.
     copies: Copies,
-    /// The highest index that a write of ours was answered with: later placements must have a greater generation.
-    floor: u64,
     /// The cluster as they show it.
     survey: Survey,
     /// What follows from a change of few units; nothing while more is to be done.
@@ -115,17 +115,25 @@ struct Leader<'a> {
     moved: Option<Instant>,
     /// Units that wait for the end of another machine's copy, so that the log tells each once.
     held_back: BTreeSet<UnitName>,
+    /// The last error about unreadable budgets that was logged.
+    budget_error: Option<String>,
 }
 
 impl<'a> Leader<'a> {
-    fn new(engine: &'a Engine, held: Held) -> Self {
+    fn new(engine: &'a Engine, held: Held, term: u64) -> Self {
         let copies = Copies::open(&engine.client);
         Self {
             engine,
-            held,
+            writer: Writer {
+                client: engine.client.clone(),
+                standing: engine.standing.clone(),
+                metrics: engine.metrics.clone(),
+                held,
+                term,
+                floor: 0,
+            },
             survey: Survey::new(&copies),
             copies,
-            floor: 0,
             calm: None,
             check: None,
             unreadable: BTreeSet::new(),
@@ -134,19 +142,20 @@ impl<'a> Leader<'a> {
             slots: Vigil::default(),
             moved: None,
             held_back: BTreeSet::new(),
+            budget_error: None,
         }
     }
 
     /// Decides until the lease is lost.
     async fn lead(&mut self) {
         let mut news = self.copies.clone();
-        let mut held = self.held.clone();
+        let mut held = self.writer.held.clone();
         let mut due = Some(Instant::now());
         let mut rested = Instant::now();
         loop {
             tokio::select! {
                 () = news.changed() => {}
-                () = lost(&mut held) => return,
+                () = lost(&mut held, self.writer.term) => return,
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     let began = Instant::now();
                     due = self.round().await;
@@ -186,7 +195,9 @@ impl<'a> Leader<'a> {
         let Some(changes) = assign::changes_of(cluster, touched.keys()) else { return false };
         let (told, next) = self.tell(changes).await;
         if !placed || !told || next.is_some() {
-            return false;
+            // `cluster` lacks the assignments just written: read it again before planning more.
+            self.check = Some(Instant::now());
+            return true;
         }
         self.calm = Some(calm);
         self.check.get_or_insert_with(|| Instant::now() + CHECK);
@@ -209,21 +220,21 @@ impl<'a> Leader<'a> {
         let (even, later) = self.even_out(cluster).await;
         let actions: Vec<Action> = plan(cluster).into_iter().chain(even).collect();
         metrics.planned(began.elapsed());
-        let runs = self.runs().await;
-        let wants_balance = self.engine.rebalance.is_some() || self.copies.wants_balance();
-        let is_calm = actions.is_empty() && !wants_balance && runs.are_over();
-        let (actions, steps, slots) = self.within_budgets(actions, &runs, cluster).await;
+        let mut snapshot = self.budget_snapshot().await;
+        let wants_balance = self.engine.rebalance.is_some() || self.copies.balance_request().is_some();
+        let is_calm = actions.is_empty() && !wants_balance && snapshot.runs.are_over();
+        let (actions, steps, slots) = self.within_budgets(actions, &mut snapshot, cluster).await;
         let placed = self.place(actions, cluster, index).await;
         let changes = assign::changes(cluster);
         let is_calm =
             is_calm && changes.now.is_empty() && steps.is_empty() && !self.copies.are_budgets_used();
         let (told, next) = self.tell(changes).await;
-        let conducted = self.conduct(steps).await;
+        let conducted = self.conduct(steps, &mut snapshot.indexes).await;
         let retry = (!placed || !told || !conducted).then(|| Instant::now() + RETRY);
         let wait = retry::retries(cluster).map(|retry| retry.wait.max(PAUSE)).min();
         let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
         // No watch tells of the store's members.
-        let members = runs.are_careful().then(|| Instant::now() + MEMBERS);
+        let members = snapshot.runs.are_careful().then(|| Instant::now() + MEMBERS);
         let next = [again, retry, next, later, slots, members].into_iter().flatten().min();
         self.calm = Calm::new(cluster).filter(|_| is_calm && next.is_none());
         next
@@ -232,20 +243,18 @@ impl<'a> Leader<'a> {
     /// The next move that evens out how many units machines have, if anybody wants that and everything else is at rest. Says when to
     /// look again without having heard of any change.
     async fn even_out(&mut self, cluster: &Cluster) -> (Option<Action>, Option<Instant>) {
-        let is_asked = self.copies.wants_balance();
-        let pause = if is_asked { Some(Duration::ZERO) } else { self.engine.rebalance };
+        let request = self.copies.balance_request();
+        let pause = if request.is_some() { Some(Duration::ZERO) } else { self.engine.rebalance };
         let Some(pause) = pause.filter(|_| cluster.may_bury && balance::unrest(cluster).is_empty()) else {
             return (None, None);
         };
         let Some(action) = balance::next_move(cluster) else {
-            if is_asked {
+            if let Some(index) = request {
                 // Whoever asked waits for that.
-                let done = self.engine.client.delete(BALANCE_REQUEST, &DeleteOptions::default()).await;
-                let failed = done.err().filter(|error| !error.is_not_found());
-                if let Some(error) = &failed {
-                    tracing::warn!(key = BALANCE_REQUEST, %error, "cannot be removed");
-                }
-                return (None, failed.map(|_| Instant::now() + RETRY));
+                let mut seen = ReadIndexes::from([(BALANCE_REQUEST.into(), index)]);
+                let delete = vec![(BALANCE_REQUEST.into(), None)];
+                let written = self.writer.write(&self.copies.balance, &mut seen, delete).await;
+                return (None, written.contains(&false).then(|| Instant::now() + RETRY));
             }
             return (None, None);
         };
@@ -257,23 +266,23 @@ impl<'a> Leader<'a> {
         (Some(action), None)
     }
 
-    /// Commands that people run on many machines, with what has to be known for them.
-    async fn runs(&self) -> Runs {
-        let mut runs = self.copies.runs();
-        if runs.are_careful() {
+    /// Reads budgets and runs, and the store's members if a run needs them.
+    async fn budget_snapshot(&self) -> BudgetSnapshot {
+        let mut snapshot = self.copies.budget_snapshot();
+        if snapshot.runs.are_careful() {
             match self.engine.client.members().await {
                 Ok(members) => {
                     let voters = members.into_iter().filter(|member| !member.is_learner);
-                    runs.members = Some(voters.map(|member| member.client_urls).collect());
+                    snapshot.runs.members = Some(voters.map(|member| member.client_urls).collect());
                 }
                 Err(error) => tracing::debug!(%error, "nobody knows where the store's members are"),
             }
         }
-        runs
+        snapshot
     }
 
     /// Tells machines whose turn it is with such a command. False: not all that was to be done is.
-    async fn conduct(&mut self, steps: Vec<Step>) -> bool {
+    async fn conduct(&mut self, steps: Vec<Step>, seen: &mut ReadIndexes) -> bool {
         let now = Moment::new(wall_time());
         let (mut calls, mut notes, mut budgets) = (Vec::new(), Vec::new(), Vec::new());
         for step in steps {
@@ -284,10 +293,10 @@ impl<'a> Leader<'a> {
                 Place::Budgets => budgets.push((key, value)),
             }
         }
-        let Copies { runs, assignments, budgets: books, .. } = self.copies.clone();
-        let mut written = self.write(&assignments, calls).await;
-        written.extend(self.write(&runs, notes).await);
-        written.extend(self.write(&books, budgets).await);
+        let Copies { runs, assignments, budgets: books, .. } = &self.copies;
+        let mut written = self.writer.write(assignments, seen, calls).await;
+        written.extend(self.writer.write(runs, seen, notes).await);
+        written.extend(self.writer.write(books, seen, budgets).await);
         written.into_iter().all(|written| written)
     }
 
@@ -295,11 +304,12 @@ impl<'a> Leader<'a> {
     async fn within_budgets(
         &mut self,
         actions: Vec<Action>,
-        runs: &Runs,
+        snapshot: &mut BudgetSnapshot,
         cluster: &Cluster,
     ) -> (Vec<Action>, Vec<Step>, Option<Instant>) {
-        let budgets = self.copies.budgets();
-        if budgets.is_empty() && runs.all.is_empty() && runs.calls.is_empty() {
+        let BudgetSnapshot { budgets, runs, error, indexes } = snapshot;
+        self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
+        if error.is_none() && budgets.is_empty() && runs.all.is_empty() && runs.calls.is_empty() {
             return (actions, Vec::new(), None);
         }
         let named = |(name, budget): (&String, &Budget)| {
@@ -307,11 +317,16 @@ impl<'a> Leader<'a> {
         };
         let held = self.slots.look(budgets.iter().flat_map(named).collect(), self.engine.epoch.elapsed());
         let now = Moment::new(wall_time());
-        let books = ledger::keep(cluster, &budgets, actions, runs, &held, now);
+        let planned = actions.len();
+        let books = ledger::keep(cluster, budgets, error.as_deref(), actions, runs, &held, now);
+        if books.actions.len() < planned && self.budget_error != *error {
+            tracing::warn!(error = error.as_deref(), "cannot read the budgets; running units are not moved");
+            self.budget_error.clone_from(error);
+        }
         let write =
             |(name, budget): (&String, &Budget)| (budget::budget(name), serde_json::to_string(budget).ok());
         let written =
-            self.write(&self.copies.budgets.clone(), books.budgets.iter().map(write).collect()).await;
+            self.writer.write(&self.copies.budgets, indexes, books.budgets.iter().map(write).collect()).await;
         let retry = written.contains(&false).then(|| Instant::now() + RETRY);
         let names = books.budgets.keys().zip(written).filter(|(_, written)| *written);
         let names: BTreeSet<&String> = names.map(|(name, _)| name).collect();
@@ -326,8 +341,8 @@ impl<'a> Leader<'a> {
 
     /// Writes where units are from now on, into the store and into `cluster`. False: not all of it.
     async fn place(&mut self, actions: Vec<Action>, cluster: &mut Cluster, index: u64) -> bool {
-        let tenure = self.held.borrow().map_or(0, |tenure| tenure.index);
-        let generation = index.max(self.floor).max(tenure);
+        let tenure = self.writer.held.borrow().map_or(0, |tenure| tenure.index);
+        let generation = index.max(self.writer.floor).max(tenure);
         let since = format!("{:.0}", wall_time());
         actions.iter().for_each(|action| self.engine.metrics.decided(cluster, action));
         let records = actions.into_iter().map(|action| placement(action, cluster, generation, &since));
@@ -335,7 +350,8 @@ impl<'a> Leader<'a> {
         let write = |(unit, record): &(UnitName, Option<ScheduleRecord>)| {
             (model::schedule(unit), record.as_ref().and_then(|record| serde_json::to_string(record).ok()))
         };
-        let written = self.write(&self.copies.schedule.clone(), records.iter().map(write).collect()).await;
+        let writes = records.iter().map(write).collect();
+        let written = self.writer.write(&self.copies.schedule, &mut self.survey.indexes, writes).await;
         let all = written.iter().all(|written| *written);
         for ((unit, record), _) in records.into_iter().zip(written).filter(|(_, written)| *written) {
             announce(&unit, record.as_ref());
@@ -356,78 +372,20 @@ impl<'a> Leader<'a> {
         }
         let next = held.values().filter_map(|(_, time)| *time).min().map(|time| Instant::now() + time);
         self.held_back = held.into_keys().collect();
-        let mut all = true;
+        let planned = now.len();
+        let proven = proof::proven(&self.engine.client, now).await;
+        let all = proven.len() == planned;
         let mut writes = Vec::new();
-        for Change { machine, unit, record, after } in now {
-            if !self.are_true(&unit, &after).await {
-                all = false;
-                continue;
-            }
+        for Change { machine, unit, record, .. } in proven {
             let value = record.and_then(|record| serde_json::to_string(&record).ok());
             writes.push((model::assignment(&machine, &unit), value));
         }
         // A machine hears of a socket before it hears that the service behind it is to start: the other way round systemd refuses it.
         let (sockets, rest) = writes.into_iter().partition(|(key, _)| key.ends_with(".socket"));
-        let copy = self.copies.assignments.clone();
-        let mut written = self.write(&copy, sockets).await;
-        written.extend(self.write(&copy, rest).await);
+        let (copy, seen) = (&self.copies.assignments, &mut self.survey.indexes);
+        let mut written = self.writer.write(copy, seen, sockets).await;
+        written.extend(self.writer.write(copy, seen, rest).await);
         (all && written.into_iter().all(|written| written), next)
-    }
-
-    /// Whether the store itself, and not only a copy, says that machines do not run a unit.
-    async fn are_true(&self, unit: &UnitName, proofs: &[Proof]) -> bool {
-        for proof in proofs {
-            let key = match proof {
-                Proof::Silent(machine) => model::machine_unit(machine, unit),
-                Proof::Unguarded(machine) => model::guard(machine),
-            };
-            let found = self.engine.client.get(&key, &GetOptions::linearizable()).await;
-            if !found.is_err_and(|error| error.is_not_found()) {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Writes each on the condition that nobody has changed the key since `copy` was made. Says of each whether it was done.
-    async fn write(&mut self, copy: &Mirror, writes: Vec<(String, Option<String>)>) -> Vec<bool> {
-        let leads = self.held.borrow().is_some_and(|tenure| tenure.until > Instant::now());
-        // The lease, or the machine's id, may not be ours any more.
-        if !leads || !self.engine.standing.holds() {
-            return vec![false; writes.len()];
-        }
-        let conditional = |(key, value): (String, Option<String>)| {
-            let seen = copy.read(|tree| tree.files.get(&key).map(|file| file.modified_index)).flatten();
-            match value {
-                Some(_) => {
-                    let prev_exist = seen.is_none().then_some(false);
-                    Write::Put(key, PutOptions { value, prev_index: seen, prev_exist, ..Default::default() })
-                }
-                None => Write::Delete(key, DeleteOptions { prev_index: seen, ..Default::default() }),
-            }
-        };
-        let writes: Vec<Write> = writes.into_iter().map(conditional).collect();
-        let mut done = Vec::new();
-        for outcome in self.engine.client.write_all(&writes).await {
-            done.push(match outcome {
-                Ok(answer) => {
-                    self.floor = self.floor.max(answer.index).max(answer.node.modified_index);
-                    copy.absorb(&answer);
-                    true
-                }
-                // The copy that the plan was made from is behind, or another engine decides: the watch will tell.
-                Err(error) if error.is_compare_failed() || error.is_exists() || error.is_not_found() => {
-                    self.engine.metrics.overtaken();
-                    tracing::debug!(%error, "overtaken");
-                    false
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "a decision cannot be written");
-                    false
-                }
-            });
-        }
-        done
     }
 
     /// Whether absent machines count as dead; if not, when to look again.
@@ -465,8 +423,8 @@ impl<'a> Leader<'a> {
     }
 }
 
-/// Waits until the lease is not held any more.
-async fn lost(held: &mut Held) {
+/// Waits until the lease term ends, even if the next one has begun already.
+async fn lost(held: &mut Held, term: u64) {
     // An error means that nobody keeps the lease any more.
-    let _ = held.wait_for(Option::is_none).await;
+    let _ = held.wait_for(|tenure| tenure.is_none_or(|tenure| tenure.term != term)).await;
 }

@@ -18,7 +18,7 @@ use crate::model::{ENGINE_LEASE, machine::EngineLease};
 /// Pause after a request that failed.
 const RETRY: Duration = Duration::from_millis(250);
 /// How long giving the lease back may take at the end.
-const RELEASE: Duration = Duration::from_secs(1);
+const RELEASE: Duration = Duration::from_secs(3);
 
 /// A lease that is held.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +28,8 @@ pub(super) struct Tenure {
     /// The store's index when it was last taken or renewed: greater than whatever an earlier holder wrote while it
     /// held the lease.
     pub index: u64,
+    /// Store index at which the lease was acquired. Renewals keep it.
+    pub term: u64,
 }
 
 /// The lease as it is held; `None` while it is not.
@@ -150,32 +152,33 @@ impl Lease {
 
     fn held(&mut self, asked: Instant, index: u64) -> Tenure {
         self.index = index;
-        Tenure { until: asked + self.ttl, index }
+        Tenure { until: asked + self.ttl, index, term: index }
     }
 
     /// Renews until that fails for good.
     async fn renew(&mut self, held: &watch::Sender<Option<Tenure>>, taken: Tenure) {
         let mut until = taken.until;
-        let mut pause = self.ttl / 3;
+        // Counted from when the last renewal was sent, so that latency is not added to the interval.
+        let lead_time = self.ttl - self.ttl / 3;
+        let mut next = until - lead_time;
         loop {
-            let next = Instant::now() + pause;
             tokio::time::sleep_until(next.min(until)).await;
             if Instant::now() >= until {
                 tracing::warn!("the engine's lease could not be renewed in time");
                 return;
             }
-            pause = match timeout(until - Instant::now(), self.renew_once()).await {
+            next = match timeout(until - Instant::now(), self.renew_once()).await {
                 Ok(Ok(Some(renewed))) => {
                     until = renewed.until;
-                    held.send_replace(Some(renewed));
-                    self.ttl / 3
+                    held.send_replace(Some(Tenure { term: taken.term, ..renewed }));
+                    until - lead_time
                 }
                 Ok(Ok(None)) => return,
                 Ok(Err(error)) => {
                     tracing::debug!(%error, "the engine's lease cannot be renewed yet");
-                    RETRY
+                    Instant::now() + RETRY
                 }
-                Err(_) => RETRY,
+                Err(_) => until,
             };
         }
     }
@@ -204,7 +207,8 @@ impl Lease {
     }
 
     async fn release(&self) {
-        let options = DeleteOptions { prev_index: Some(self.index), ..Default::default() };
+        // A renewal that was cancelled in flight may have changed the index.
+        let options = DeleteOptions { prev_value: Some(self.value.clone()), ..Default::default() };
         match timeout(RELEASE, self.client.delete(ENGINE_LEASE, &options)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::debug!(%error, "the engine's lease was not given back"),

@@ -27,9 +27,11 @@ pub struct Books {
 }
 
 /// Keeps the books: `held` says of slots how long they have been seen, `now` is written into new ones.
+/// If `read_error` is set, `budgets` may be incomplete and everything that needs a slot waits.
 pub fn keep(
     cluster: &Cluster,
     budgets: &BTreeMap<String, Budget>,
+    read_error: Option<&str>,
     actions: Vec<Action>,
     runs: &Runs,
     held: &BTreeMap<(String, Slot), Duration>,
@@ -37,14 +39,21 @@ pub fn keep(
 ) -> Books {
     let mut ledger = Ledger::open(cluster, budgets, runs, held);
     let mut books = Books::default();
+    let mut take = |slots: &[Slot]| match read_error {
+        Some(error) if !slots.is_empty() => Err(error.to_string()),
+        _ => ledger.take(slots),
+    };
     for action in actions {
         // What is not allowed now is planned again when something has changed.
-        if let Ok(needed) = ledger.take(price(cluster, &action, now).as_slice()) {
+        if let Ok(needed) = take(price(cluster, &action, now).as_slice()) {
             books.actions.push((action, needed));
         }
     }
     let slots = |run: &RunId, machine: &MachineId| runs::price(cluster, run, machine, now);
-    books.steps = runs::steps(cluster, runs, |run, machine| ledger.take(&slots(run, machine)));
+    books.steps = runs::steps(cluster, runs, |run, machine| match cluster.locked {
+        Some(_) => take(&slots(run, machine)),
+        None => Err("the reboot records have not been loaded".into()),
+    });
     books.budgets =
         ledger.now.into_iter().filter(|(name, budget)| budgets.get(name) != Some(budget)).collect();
     books
@@ -109,7 +118,10 @@ impl Ledger {
 /// The slot that an action needs: it takes a unit from a machine where it runs well.
 fn price(cluster: &Cluster, action: &Action, now: Moment) -> Option<Slot> {
     let Action::Place { unit, machine, reason } = action else { return None };
-    let from = cluster.schedule.get(unit)?.machine.as_ref().filter(|from| *from != machine)?;
+    // A unit that is waiting for a machine has no placement, but keeps running on its previous machine.
+    let running_on = || cluster.running.get(unit).and_then(|all| all.get(machine).or(all.first()));
+    let from =
+        cluster.schedule.get(unit)?.machine.as_ref().or_else(running_on).filter(|from| *from != machine)?;
     let is_there = cluster.machines.contains_key(from) && runs(cluster, unit);
     is_there.then(|| Slot {
         what: unit.to_string(),
@@ -195,19 +207,19 @@ mod tests {
     fn of_a_drained_machines_units_as_many_move_at_a_time_as_may_be_away() {
         let (mut cluster, mut budgets) = scene(&[("db1", "m1"), ("db2", "m1"), ("web", "m1")]);
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
-        let books = keep(&cluster, &budgets, plan(&cluster), &Runs::default(), &BTreeMap::new(), now());
+        let books = keep(&cluster, &budgets, None, plan(&cluster), &Runs::default(), &BTreeMap::new(), now());
         assert_eq!(names(&books), ["db1.service", "web.service"]);
         budgets.extend(books.budgets);
         assert_eq!(budgets["db"].holders[0].what, "db1.service");
 
         // It is on its way: nothing else goes.
         cluster.schedule.get_mut(&unit("db1")).unwrap().machine = Some(id("m2"));
-        let books = keep(&cluster, &budgets, plan(&cluster), &Runs::default(), &BTreeMap::new(), now());
+        let books = keep(&cluster, &budgets, None, plan(&cluster), &Runs::default(), &BTreeMap::new(), now());
         assert!(!names(&books).contains(&"db2.service".to_string()) && books.budgets.is_empty());
 
         // It runs there and there alone.
         cluster.running.insert(unit("db1"), [id("m2")].into());
-        let books = keep(&cluster, &budgets, plan(&cluster), &Runs::default(), &BTreeMap::new(), now());
+        let books = keep(&cluster, &budgets, None, plan(&cluster), &Runs::default(), &BTreeMap::new(), now());
         assert!(names(&books).contains(&"db2.service".to_string()));
         assert_eq!(books.budgets["db"].holders.len(), 1);
     }
@@ -217,7 +229,7 @@ mod tests {
         let (mut cluster, budgets) = scene(&[("db1", "m1"), ("db2", "m1")]);
         cluster.machines.remove(&id("m1"));
         cluster.running.clear();
-        let books = keep(&cluster, &budgets, plan(&cluster), &Runs::default(), &BTreeMap::new(), now());
+        let books = keep(&cluster, &budgets, None, plan(&cluster), &Runs::default(), &BTreeMap::new(), now());
         assert_eq!(names(&books), ["db1.service", "db2.service"]);
     }
 
@@ -236,11 +248,31 @@ mod tests {
         cluster.rebooting.insert(id("m1"));
         let books = |cluster: &Cluster, held| {
             let held = BTreeMap::from([(("db".to_string(), stop.clone()), held)]);
-            keep(cluster, &budgets, Vec::new(), &Runs::default(), &held, now()).budgets
+            keep(cluster, &budgets, None, Vec::new(), &Runs::default(), &held, now()).budgets
         };
         assert!(books(&cluster, Duration::ZERO).is_empty());
         assert_eq!(books(&cluster, GRACE)["db"].holders[0].by, Cause::Reboot);
         cluster.rebooting.clear();
         assert_eq!(books(&cluster, GRACE)["db"].holders, []);
+    }
+
+    #[test]
+    fn unreadable_budgets_block_a_drain_but_not_a_failover() {
+        let (mut cluster, _) = scene(&[("db1", "m1"), ("db2", "m2")]);
+        cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
+        cluster.machines.remove(&id("m2"));
+        cluster.running.remove(&unit("db2"));
+        let (budgets, runs, held) = Default::default();
+        let books = keep(&cluster, &budgets, Some("not loaded"), plan(&cluster), &runs, &held, now());
+        assert_eq!(names(&books), ["db2.service"]);
+    }
+
+    #[test]
+    fn running_units_that_waited_for_a_machine_move_within_the_budget() {
+        let (mut cluster, budgets) = scene(&[("db1", "m1"), ("db2", "m1")]);
+        cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
+        cluster.schedule.values_mut().for_each(|placement| placement.machine = None);
+        let books = keep(&cluster, &budgets, None, plan(&cluster), &Runs::default(), &BTreeMap::new(), now());
+        assert_eq!(names(&books), ["db1.service"]);
     }
 }

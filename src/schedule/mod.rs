@@ -21,12 +21,14 @@ mod ledger;
 mod metrics;
 mod placing;
 pub mod plan;
+mod proof;
 mod reason;
 pub mod renew;
 mod retry;
 mod runs;
 mod survey;
 pub mod vigil;
+mod writer;
 
 pub use cluster::{Cluster, Machine};
 pub use contact::Contact;

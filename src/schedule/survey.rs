@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, Trees};
 use super::copies::Copies;
 use super::renew::Touched;
+use super::writer::{ReadIndexes, index_entry};
 use crate::client::{Changed, Feed};
 use crate::ids::UnitName;
 use crate::model::{self, MachineKey};
@@ -16,6 +17,8 @@ const FEW: usize = 100;
 pub(super) struct Survey {
     /// The cluster. Whoever decides notes in it what has been written.
     pub cluster: Cluster,
+    /// Indexes of the placements and assignments in `cluster`.
+    pub indexes: ReadIndexes,
     /// Units whose records cannot be read, and why.
     pub complaints: BTreeMap<UnitName, String>,
     /// Of copies from which units' parts are read.
@@ -38,8 +41,8 @@ pub(super) enum Scope {
 impl Survey {
     pub fn new(copies: &Copies) -> Self {
         let (of_units, others) = copies.feeds();
-        let (cluster, complaints) = Default::default();
-        Self { cluster, complaints, of_units, others, is_partial: true }
+        let (cluster, indexes, complaints) = Default::default();
+        Self { cluster, indexes, complaints, of_units, others, is_partial: true }
     }
 
     /// Brings the cluster up to date, as a whole if that is `all`. `None` while a copy is missing or makes no sense. Gives the index up to which
@@ -50,9 +53,12 @@ impl Survey {
         let scope = if all || self.is_partial { Scope::Everything } else { scope };
         self.is_partial = true;
         let (cluster, complaints) = (&mut self.cluster, &mut self.complaints);
-        let looked = copies.look(|trees| match &scope {
-            Scope::Everything => (*cluster, *complaints) = Cluster::read(trees),
-            Scope::Units(touched) => cluster.renew(trees, touched, complaints),
+        let looked = copies.look(|trees| {
+            match &scope {
+                Scope::Everything => (*cluster, *complaints) = Cluster::read(trees),
+                Scope::Units(touched) => cluster.renew(trees, touched, complaints),
+            }
+            update_indexes(&mut self.indexes, trees, &scope);
         });
         let ((), index) = looked?;
         self.is_partial = false;
@@ -84,5 +90,22 @@ impl Survey {
             return Scope::Everything;
         }
         Scope::Units(touched)
+    }
+}
+
+/// Updates only the keys in `scope`: an index must never be newer than the value in the cluster.
+fn update_indexes(indexes: &mut ReadIndexes, trees: &Trees<'_>, scope: &Scope) {
+    let Scope::Units(touched) = scope else {
+        *indexes = trees.assignments.iter().chain(trees.schedule).map(index_entry).collect();
+        return;
+    };
+    for (unit, machines) in touched {
+        let assignments = machines.iter().map(|id| (trees.assignments, model::assignment(id, unit)));
+        for (files, key) in assignments.chain([(trees.schedule, model::schedule(unit))]) {
+            match files.get(&key) {
+                Some(file) => indexes.insert(key, file.modified_index),
+                None => indexes.remove(&key),
+            };
+        }
     }
 }
