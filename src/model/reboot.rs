@@ -74,8 +74,7 @@ pub struct Holder {
     /// Index of the request that this reboot answers: a later one asks for another reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_index: Option<u64>,
-    /// What of the machine itself, such as a file, asked for a reboot when it left: this reboot answers it. Left over is what is still
-    /// the same afterwards.
+    /// Triggers, such as sentinel files, that were set when the machine left. This reboot answers those that are unchanged afterwards.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub signs: Vec<Fingerprint>,
     /// The machine's host name: it is not present for a part of its way.
@@ -96,6 +95,9 @@ pub struct Holder {
     /// When it was about to go down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left: Option<Moment>,
+    /// Store index of the write that entered `leaving`; the lowest leaves first. Absent in that write and in records of older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leaving_index: Option<u64>,
     /// Another program reboots the machine, which has asked through FleetLock: it may once the machine is `ready`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fleetlock: bool,
@@ -131,6 +133,7 @@ impl Holder {
             method: None,
             userspace: None,
             left: None,
+            leaving_index: None,
             fleetlock: false,
             now: false,
             drains: false,

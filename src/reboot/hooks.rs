@@ -1,5 +1,6 @@
 //! The programs that people put beside a reboot: every one of a folder, in the order of their names.
 
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -9,9 +10,15 @@ pub const BEFORE: &str = "pre-reboot.d";
 pub const AFTER: &str = "post-reboot.d";
 
 /// The programs in a folder: files that may be executed, but for hidden ones and copies that editors and package managers leave.
-pub fn programs(folder: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = std::fs::read_dir(folder) else { return Vec::new() };
-    let mut programs: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
+///
+/// # Errors
+/// The folder exists and cannot be listed.
+pub fn programs(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match std::fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut programs = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     programs.retain(|path| {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or(".");
         let is_left = [".dpkg-", ".rpm", "~", ".bak", ".swp"].iter().any(|end| name.contains(end));
@@ -20,7 +27,7 @@ pub fn programs(folder: &Path) -> Vec<PathBuf> {
         !name.starts_with('.') && !is_left && may_run
     });
     programs.sort();
-    programs
+    Ok(programs)
 }
 
 #[cfg(test)]
@@ -38,10 +45,11 @@ mod tests {
             std::fs::set_permissions(&path, PermissionsExt::from_mode(mode)).unwrap();
         }
         let names: Vec<_> = programs(folder.path())
+            .unwrap()
             .iter()
             .map(|path| path.file_name().unwrap().to_str().unwrap().to_string())
             .collect();
         assert_eq!(names, ["10-a", "20-b"]);
-        assert!(programs(Path::new("/no/such/folder")).is_empty());
+        assert!(programs(Path::new("/no/such/folder")).unwrap().is_empty());
     }
 }

@@ -58,6 +58,15 @@ impl Records {
         self.remove(&self.group.holder(id), None, "remove the record of a reboot").await
     }
 
+    /// Removes another machine's record unless it has changed since `index`. Returns whether the record is gone.
+    ///
+    /// # Errors
+    /// `Store`, `Record`.
+    pub async fn remove_holder_at(&self, id: &MachineId, index: u64) -> Result<bool, RebootError> {
+        self.remove(&self.group.holder(id), Some(index), "remove the record of a reboot").await?;
+        Ok(self.holder(id).await?.is_none())
+    }
+
     /// All machines on their way.
     ///
     /// # Errors

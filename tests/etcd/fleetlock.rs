@@ -10,6 +10,7 @@ use std::time::Duration;
 use common::daemon::Daemon;
 use common::ports::free_ports;
 use common::reboot::*;
+use common::relay::{Act, Relay};
 use muster::client::PutOptions;
 use muster::config::RebootdSettings;
 use muster::model::Moment;
@@ -291,4 +292,20 @@ async fn thousands_that_ask_at_once_for_one_slot_are_all_answered() {
         ask(port, *winner, "steady-state").await.expect("an answer");
         assert_eq!(story.lock().read().await.expect("the lock").semaphore.available(), 1);
     }
+}
+
+#[tokio::test]
+async fn a_store_outage_does_not_count_towards_lost_after() {
+    const LOST_AFTER: Duration = Duration::from_millis(300);
+    let Some(mut story) = Story::begin() else { return };
+    let relay = Relay::start(&story.etcd.url(), |_| Act::Pass);
+    story.client = common::machines::client_with(&relay.url, Duration::from_secs(2));
+    story.lock().acquire(&id("rebooting")).await.expect("a slot");
+    let server = server(&story, RebootdSettings { lost_after: Some(LOST_AFTER), ..settings() });
+    let grant = async || server.grant(&caller("m2")).await.map_err(|refusal| refusal.kind);
+    assert_eq!(grant().await, Err("lock_held"));
+    relay.cut();
+    assert_eq!(tokio::join!(grant(), tokio::time::sleep(LOST_AFTER)).0, Err("store_error"));
+    relay.heal();
+    assert_eq!(grant().await, Err("lock_held"), "the holder had no time to register again");
 }

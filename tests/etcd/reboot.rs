@@ -11,6 +11,7 @@ use std::time::Duration;
 use common::etcd::Etcd;
 use common::reboot::*;
 use common::relay::{Act, Relay};
+use common::store::{Cluster, Node};
 use jiff::Timestamp;
 use muster::client::{Client, DeleteOptions, GetOptions, PutOptions};
 use muster::config::{RebootdSettings, Strategy};
@@ -874,4 +875,84 @@ async fn a_group_or_a_machine_that_there_is_not_is_an_error_before_anything_is_d
     }
     let (code, said) = on_the_command_line(&story, &["request", "--all"]);
     assert!(code == Some(1) && said.contains("no machine of group default is present"), "{said}");
+}
+
+/// Starts three members, of which coordinators take only the first for local: the others advertise 127.0.0.1 as an IPv4-mapped
+/// address, which does not count as a loopback.
+fn cluster_with_one_local_member() -> Cluster {
+    let mut cluster = Cluster::prepare(3, &[]);
+    for node in &mut cluster.nodes[1..] {
+        let url = node.url();
+        let mapped = url.replace("127.0.0.1", "[::ffff:127.0.0.1]");
+        node.take_arguments(&["--listen-client-urls", "--advertise-client-urls", &url]);
+        node.add_arguments(&["--listen-client-urls", &url, "--advertise-client-urls", &mapped]);
+    }
+    cluster.nodes.iter_mut().for_each(Node::launch);
+    common::wait_for("healthy members", LIMIT, || cluster.nodes.iter().all(Node::is_healthy));
+    cluster
+}
+
+#[tokio::test]
+async fn a_machine_that_rewrites_its_record_during_a_slow_shutdown_keeps_its_place() {
+    let cluster = cluster_with_one_local_member();
+    let client = client_of(&cluster.nodes[0].url());
+    let members = async || client.members().await.expect("the members");
+    common::machines::until("client URLs", async || {
+        members().await.iter().all(|m| !m.client_urls.is_empty())
+    })
+    .await;
+    let lock = Lock::new(client.clone(), &Group::default());
+    let records = Records::new(client.clone(), Group::default());
+    lock.set_max(2).await.expect("two slots");
+    let (slow, next) = (Machine::new("slow"), Machine::new("next"));
+    for (machine, node) in [(&slow, "n1"), (&next, "n0")] {
+        let member = members().await.into_iter().find(|member| member.name == node).map(|member| member.id);
+        ask(&client, &machine.id).await;
+        lock.acquire(&machine.id).await.expect("a slot");
+        records
+            .put_holder(&machine.id, &Holder { member, ..on_its_way(Phase::Leaving) })
+            .await
+            .expect("a record");
+    }
+    let mut tasks = JoinSet::new();
+    let keeps_quorum = RebootdSettings { keep_quorum: true, ..settings() };
+    tasks.spawn(live(next.clone(), Arc::default(), client.clone(), keeps_quorum));
+    until(&client, "blocked by the first machine", |overview| {
+        overview
+            .machines
+            .iter()
+            .any(|line| line.waits_for.as_ref().is_some_and(|why| why.contains("(n1 away)")))
+    })
+    .await;
+
+    // The coordinator rewrites the record and requests the shutdown. Its member keeps answering.
+    slow.says("stopping");
+    let driver = Driver::new(client.clone(), Boot(slow.clone()), slow.id.clone(), settings());
+    tokio::select! {
+        ended = driver.run() => panic!("{ended:?}"),
+        requested = tokio::time::timeout(LIMIT, slow.down.notified()) => requested.expect("a shutdown"),
+    }
+    let polls = next.looks.load(Ordering::SeqCst);
+    common::machines::until("more polls", async || {
+        next.boots() > 1 || next.looks.load(Ordering::SeqCst) > polls + 5
+    })
+    .await;
+    assert_eq!(next.boots(), 1, "two of three members were down");
+
+    records.remove_holder(&slow.id).await.expect("the record");
+    lock.release(&slow.id).await.expect("the slot");
+    until(&client, "rebooted in its turn", |_| next.boots() == 2).await;
+}
+
+#[tokio::test]
+async fn an_unreadable_hook_directory_blocks_the_reboot() {
+    let Some(mut story) = Story::begin() else { return };
+    let hooks = tempfile::tempdir().expect("a folder");
+    // Unlike missing permissions, a link to itself also stops root.
+    std::os::unix::fs::symlink("pre-reboot.d", hooks.path().join("pre-reboot.d")).expect("a link");
+    story.live(RebootdSettings { hooks: hooks.path().into(), ..settings() });
+    story.ask().await;
+    story.until("decided", |overview| does_not_get_on(overview) || story.machine.boots() > 1).await;
+    assert_eq!(story.machine.boots(), 1, "it rebooted without its hooks");
+    until_it_says(&story, "waiting-for-lock", "pre-reboot.d").await;
 }

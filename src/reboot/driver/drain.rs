@@ -130,8 +130,9 @@ impl<H: Host> Driver<H> {
         let told = told.map_err(RebootError::store("read what this machine has to do"))?;
         let stays = told.files.iter().filter_map(|(key, file)| {
             let (_, unit) = model::assignment_key(key)?;
-            let record: AssignmentRecord = serde_json::from_str(&file.value).ok()?;
-            (record.desired == Desired::Launched).then(|| unit.to_string())
+            // A unit with an unreadable record may be running, so it needs a budget slot.
+            let record = serde_json::from_str::<AssignmentRecord>(&file.value).ok();
+            record.is_none_or(|record| record.desired == Desired::Launched).then(|| unit.to_string())
         });
         Ok(stays.collect())
     }

@@ -78,6 +78,14 @@ impl<H: Host> Driver<H> {
     /// # Errors
     /// The slot is another's, it is not the time, or the store does not answer.
     pub async fn grant(&self, caller: &Caller) -> Result<(), Refusal> {
+        let outcome = self.try_grant(caller).await;
+        if outcome.as_ref().is_err_and(|refusal| refusal.status.is_server_error()) {
+            self.reset_absences().await;
+        }
+        outcome
+    }
+
+    async fn try_grant(&self, caller: &Caller) -> Result<(), Refusal> {
         let lock = self.lock_of(caller).await?;
         let id = self.who(caller, &lock).await?;
         if id == self.id {

@@ -24,8 +24,8 @@ impl<H: Host> Driver<H> {
     /// any longer meanwhile, or if somebody or something keeps the machine from going down: then the lock goes back, for others may
     /// use it. Otherwise the machine goes down, and this process with it.
     pub(super) async fn leave(&self, way: &mut Way) -> Result<Event, RebootError> {
-        let mut asked = false;
         loop {
+            let asked = way.is_shutdown_requested;
             if way.holder.fleetlock
                 && way.holder.ready
                 && let Some(event) = self.let_go(way).await?
@@ -38,6 +38,7 @@ impl<H: Host> Driver<H> {
             if !asked {
                 let before = way.holder.clone();
                 self.take_up(way).await?;
+                way.holder.leaving_index.get_or_insert(way.index);
                 if way.holder != before || way.is_unwritten {
                     self.write(way).await?;
                 }
@@ -47,7 +48,7 @@ impl<H: Host> Driver<H> {
                     return self.give_way(way, inhibitor, self.settings.check_interval).await;
                 }
             }
-            // Before the quorum is looked at: what is written changes who came first.
+            // Before the quorum is looked at: for older versions, each write changes who came first.
             let method = match self.decide(way).await? {
                 Ok(method) => method,
                 Err(why) => {
@@ -57,11 +58,7 @@ impl<H: Host> Driver<H> {
             let members = self.survey().await?;
             // Two that leave at once must not both rely on the other to stay. Each has announced itself before it
             // looks, so the one that came later sees the one that came first, and lets it go.
-            let own = way.index;
-            let came_first = |_: &MachineId, holder: &Holder, index| {
-                let is_let_go = holder.fleetlock && holder.ready;
-                holder.phase == Phase::Leaving && (index < own || is_let_go)
-            };
+            let came_first = |_: &MachineId, other: &Holder, index| leaves_first(other, index, way);
             if let Err(obstacle) = self.quorum_stays(&members, came_first).await? {
                 self.note(way, &obstacle).await?;
                 tokio::time::sleep(self.settings.check_interval).await;
@@ -81,10 +78,13 @@ impl<H: Host> Driver<H> {
                 // An answer may be lost with the bus, when the machine goes down already.
                 tokio::time::sleep(self.settings.check_interval).await;
                 if self.stays_up().await {
-                    return self.give_way(way, refusal, super::BLOCKED).await;
+                    // Inhibitors are polled before the lock is taken again, so they need no backoff.
+                    let is_inhibited = matches!(self.inhibitor().await, Ok(Some(_)));
+                    let delay = if is_inhibited { self.settings.check_interval } else { super::BLOCKED };
+                    return self.give_way(way, refusal, delay).await;
                 }
             }
-            asked = true;
+            way.is_shutdown_requested = true;
             tokio::time::sleep(SHUTDOWN_MAX).await;
             let minutes = SHUTDOWN_MAX.as_secs() / 60;
             self.note(way, &format!("the machine was to go down {minutes} min ago and still runs")).await?;
@@ -148,6 +148,39 @@ impl<H: Host> Driver<H> {
                 self.succeeds("method", &self.settings.method_command, &way.holder.reason).await
             }
             _ => self.host.leave(method).await.map_err(|refusal| refusal.to_string()),
+        }
+    }
+}
+
+/// Whether the machine with the record `other`, last modified at `other_index`, leaves before this one.
+fn leaves_first(other: &Holder, other_index: u64, own: &Way) -> bool {
+    let is_earlier = match (other.leaving_index, own.holder.leaving_index) {
+        (Some(other), Some(own)) => other < own,
+        // An older version compares modified indexes, and both sides must agree on the order.
+        _ => other_index < own.index,
+    };
+    other.phase == Phase::Leaving && (is_earlier || other.fleetlock && other.ready)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Moment;
+
+    fn leaving(leaving_index: Option<u64>, modified_index: u64) -> Way {
+        let holder = Holder::new(Moment::new(jiff::Timestamp::UNIX_EPOCH), "boot".into(), "test".into());
+        Way::new(Holder { phase: Phase::Leaving, leaving_index, ..holder }, modified_index)
+    }
+
+    #[test]
+    fn two_machines_agree_on_the_order_in_any_mix_of_versions() {
+        for (first, second) in [
+            (leaving(Some(5), 9), leaving(Some(7), 8)),
+            (leaving(None, 7), leaving(Some(5), 9)),
+            (leaving(Some(5), 6), leaving(None, 7)),
+        ] {
+            assert!(leaves_first(&first.holder, first.index, &second));
+            assert!(!leaves_first(&second.holder, second.index, &first));
         }
     }
 }

@@ -51,6 +51,11 @@ impl<H: Host> Driver<H> {
         Ok(false)
     }
 
+    /// Restarts the `lost_after` timers after a store error: no machine can register while the store is unavailable.
+    pub(super) async fn reset_absences(&self) {
+        self.absent.lock().await.clear();
+    }
+
     async fn is_present(&self, id: &MachineId) -> Result<bool, RebootError> {
         self.is_there(&model::machine_info(id)).await
     }

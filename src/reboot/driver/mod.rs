@@ -75,12 +75,14 @@ struct Way {
     rest: Option<(Instant, String)>,
     /// The store may not have the record as it is here.
     is_unwritten: bool,
+    /// This process has requested the shutdown. Kept here so that it survives a step that fails and is retried.
+    is_shutdown_requested: bool,
 }
 
 impl Way {
     /// The way that the store has under `index`, or does not have yet.
     fn new(holder: Holder, index: u64) -> Self {
-        Self { holder, index, rest: None, is_unwritten: false }
+        Self { holder, index, rest: None, is_unwritten: false, is_shutdown_requested: false }
     }
 }
 
@@ -163,6 +165,9 @@ impl<H: Host> Driver<H> {
                     | RebootError::Duplicate(_)),
                 ) => return Err(error),
                 Err(error) => {
+                    if matches!(error, RebootError::Store { .. }) {
+                        self.reset_absences().await;
+                    }
                     tracing::warn!("{error}; trying again in {pause:?}");
                     notify::status(&format!("trying again in {pause:?}: {error}"));
                     tokio::time::sleep(pause).await;
@@ -242,6 +247,7 @@ impl<H: Host> Driver<H> {
         let from = way.holder.phase;
         let to = lifecycle::on(from, event)?;
         way.holder.phase = to;
+        way.holder.leaving_index = None;
         way.holder.waits_for = way.rest.as_ref().map(|(_, why)| why.clone());
         // What it had was given back or taken away.
         way.holder.took_lock &= to >= Phase::Draining;

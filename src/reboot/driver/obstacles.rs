@@ -148,7 +148,9 @@ impl<H: Host> Driver<H> {
     /// # Errors
     /// The first that does not succeed, and how it ended.
     pub(super) async fn run_hooks(&self, folder: &str, reason: &str) -> Result<(), String> {
-        for program in hooks::programs(&self.settings.hooks.join(folder)) {
+        let folder = self.settings.hooks.join(folder);
+        let programs = hooks::programs(&folder);
+        for program in programs.map_err(|error| format!("cannot list {}: {error}", folder.display()))? {
             self.succeeds("hook", &[program.display().to_string()], reason).await?;
         }
         Ok(())

@@ -119,7 +119,7 @@ impl<H: Host> Driver<H> {
                 free_since = None;
                 self.leave_to_others(way).await?;
                 self.note(way, &obstacle).await?;
-                tokio::time::sleep(time).await;
+                self.rest(Instant::now() + time).await;
                 continue;
             }
             if !self.needs_lock() {
