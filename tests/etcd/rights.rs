@@ -5,6 +5,7 @@ use crate::common;
 
 use std::cell::Cell;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, LazyLock, Mutex};
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use common::reboot::{Machine, live};
 use common::store::Cluster;
+use muster::agent::api::Api;
 use muster::agent::{certificates, guard};
 use muster::claim;
 use muster::client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions, Right};
@@ -31,8 +33,11 @@ use muster::model::unit::{Desired, UnitRecord};
 use muster::model::{self, BALANCE_REQUEST, BARRED, ENGINE_LEASE, unitfile};
 use muster::reboot::overview::Overview;
 use muster::reboot::records::Records;
+use muster::serve::Door;
 use muster::systemd::Systemd;
 use muster::systemd::fake::Fake;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio_util::sync::CancellationToken;
 
@@ -66,7 +71,7 @@ struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Write for Log {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().expect("the log").write(bytes)
+        Write::write(&mut *self.0.lock().expect("the log"), bytes)
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
@@ -375,4 +380,59 @@ fn helpers_work_with_exactly_their_rights_and_say_which_one_is_missing() {
             root.grant_right(&role, &pattern, right).await.expect("the right again");
         }
     });
+}
+
+/// Runs the test `name` in a child process whose `journalctl` prints lines for ever. Returns false in that child.
+fn rerun_with_fake_journalctl(name: &str) -> bool {
+    const IS_CHILD: &str = "TEST_HAS_FAKE_JOURNALCTL";
+    if std::env::var_os(IS_CHILD).is_some() {
+        return false;
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    let program = folder.path().join("journalctl");
+    std::fs::write(&program, "#!/bin/sh\nwhile echo entry; do /bin/sleep 0.1; done\n").expect("a script");
+    std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("a mode");
+    let mut child = std::process::Command::new(std::env::current_exe().expect("the test binary"));
+    let output = child.args(["--exact", name]).env(IS_CHILD, "1").env("PATH", folder.path()).output();
+    let report = String::from_utf8(output.expect("the test starts").stdout).expect("UTF-8");
+    assert!(report.contains("ok. 1 passed"), "{report}");
+    true
+}
+
+#[tokio::test]
+async fn a_log_stream_ends_when_its_reader_loses_the_right() {
+    if rerun_with_fake_journalctl("rights::a_log_stream_ends_when_its_reader_loses_the_right") {
+        return;
+    }
+    let cluster = Cluster::start(1, &[]);
+    let url = cluster.nodes[0].url();
+    let (root, roles) = (client(&url, "root"), [rights::OPERATOR.to_string()]);
+    for user in ["root", "ann"] {
+        root.put_user(user, "secret").await.expect("a user");
+    }
+    root.ensure_role(&rights::guest()).await.expect("a role");
+    root.ensure_shared_roles().await.expect("roles");
+    root.grant_roles("ann", &roles).await.expect("a role");
+    root.control_access(true).await.expect("access control");
+    let fragment = ClientFragment { endpoints: Some(vec![url]), ..ClientFragment::default() };
+    let api = Api::new(root.clone(), fragment.try_into().expect("settings"), None).expect("an API");
+    let door = Door::plain("127.0.0.1:0".parse().expect("an address")).await.expect("a listener");
+    let mut stream = TcpStream::connect(door.address().expect("its address")).await.expect("a connection");
+    tokio::spawn(Arc::new(api).serve(door));
+
+    // The credentials are ann:secret.
+    let request = "GET /muster/v1/journal?unit=a.service&output=short HTTP/1.0\r\nAuthorization: Basic YW5uOnNlY3JldA==\r\n\r\n";
+    stream.write_all(request.as_bytes()).await.expect("a request");
+    let mut lines = BufReader::new(stream).lines();
+    while lines.next_line().await.expect("a line").expect("an entry") != "entry" {}
+    root.revoke_roles("ann", &roles).await.expect("the role");
+    let (revoked, mut last) = (Instant::now(), String::new());
+    while let Some(line) = lines.next_line().await.expect("a line") {
+        assert!(
+            revoked.elapsed() < Duration::from_secs(20),
+            "entries still arrive after the role was revoked"
+        );
+        last = line;
+    }
+    assert!(last.starts_with(r#"{"error":"#) && last.contains("ann may not"), "{last}");
 }

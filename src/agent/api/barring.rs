@@ -74,8 +74,10 @@ impl Barring {
             return refuse("the certificate has ended");
         }
         // Whoever has copied the key of an authority that was replaced may have connected before.
-        let authorities = self.authorities.as_ref().and_then(|path| std::fs::read_to_string(path).ok());
-        if authorities.is_some_and(|text| Lineage::of(&text).has_forgotten(shown)) {
+        let authorities = self.authorities.as_ref().map(std::fs::read).transpose().map_err(|error| {
+            Problem::new(StatusCode::SERVICE_UNAVAILABLE, format!("cannot read the trusted CA file: {error}"))
+        })?;
+        if authorities.is_some_and(|pem| Lineage::of(&String::from_utf8_lossy(&pem)).has_forgotten(shown)) {
             return refuse("the authority of the certificate was replaced");
         }
         let Some(admission) = admission(shown) else { return Ok(()) };

@@ -11,6 +11,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::{Instant, sleep, timeout_at};
 use url::form_urlencoded;
 
 use super::Api;
@@ -35,6 +36,12 @@ const LINES: u32 = 10;
 
 /// How often somebody who follows hears that this machine is still there.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
+
+/// Time between two checks of the rights of a client whose stream is open.
+const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time after which a stream is closed if the store has not confirmed the client's rights.
+const REAUTHORIZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Answers a request for one of these pages; `None` if it is for none of them.
 pub(super) async fn answer(api: &Api, request: &Request<Bytes>) -> Option<Response<Content>> {
@@ -86,11 +93,36 @@ async fn journal(api: &Api, request: &Request<Bytes>) -> Result<Response<Content
     let place = api.readers.clone().try_acquire_owned();
     let place = place.map_err(|_| Problem::new(StatusCode::SERVICE_UNAVAILABLE, busy))?;
     let (parts, told) = mpsc::channel(PARTS);
-    let bad = api.clients.barring.clone().until_bad(shown(request).cloned());
+    let (clients, request, units) = (api.clients.clone(), request.clone(), query.units.clone());
+    let bad = async move {
+        let authorize = || clients.expect_reader(&request, &units);
+        tokio::select! {
+            problem = clients.barring.clone().until_bad(shown(&request).cloned()) => problem,
+            problem = until_unauthorized(authorize, REAUTHORIZE_INTERVAL, REAUTHORIZE_TIMEOUT) => problem,
+        }
+    };
     tokio::spawn(tell(query, how, parts, bad, place));
     let mut response = Response::new(Content::Stream(told));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
     Ok(response)
+}
+
+/// Calls `authorize` every `interval`. Returns its first denial, or a 503 once it has not succeeded for `timeout`.
+async fn until_unauthorized<F: Future<Output = Result<(), Problem>>>(
+    mut authorize: impl FnMut() -> F,
+    interval: Duration,
+    timeout: Duration,
+) -> Problem {
+    let mut deadline = Instant::now() + timeout;
+    while Instant::now() < deadline {
+        sleep(interval).await;
+        match timeout_at(deadline, authorize()).await {
+            Ok(Ok(())) => deadline = Instant::now() + timeout,
+            Ok(Err(problem)) if problem.status.is_client_error() => return problem,
+            Ok(Err(_)) | Err(_) => {}
+        }
+    }
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the store does not confirm the client's rights")
 }
 
 /// Tells what the journal says until that ends, nobody listens any more, or whoever does may not any more.
@@ -114,7 +146,14 @@ async fn tell(
             Err(error) => error.to_string(),
         },
         () = end.closed() => return,
-        problem = bad => problem.message,
+        problem = bad => {
+            if problem.status.is_server_error() {
+                // Clients give up after an error line, but reconnect if the stream just ends.
+                tracing::warn!(error = problem.message, "cannot authorize a log stream; closing it");
+                return;
+            }
+            problem.message
+        }
     };
     // Whoever has gone does not need to know.
     let _ = end.send(line(&json!({ "error": why }))).await;
@@ -218,6 +257,20 @@ fn internal(error: JournalError) -> Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_stream_survives_a_short_store_outage_but_not_a_long_one() {
+        use std::future::{pending, ready};
+        let tick = Duration::from_millis(1);
+        let (unavailable, denied) = (StatusCode::SERVICE_UNAVAILABLE, StatusCode::FORBIDDEN);
+        let failure = |status| Err(Problem::new(status, ""));
+        let mut replies = [failure(unavailable), Ok(()), failure(denied)].into_iter();
+        let short = until_unauthorized(|| ready(replies.next().unwrap()), tick, REAUTHORIZE_TIMEOUT);
+        assert_eq!(short.await.status, denied);
+        let failing = until_unauthorized(|| ready(failure(unavailable)), tick, 10 * tick);
+        assert_eq!(failing.await.status, unavailable);
+        assert_eq!(until_unauthorized(pending, tick, 10 * tick).await.status, unavailable);
+    }
 
     #[test]
     fn a_question_is_understood_as_a_whole_or_refused() {

@@ -26,7 +26,7 @@ use fleet::Pages;
 
 /// What answers need.
 pub struct Api {
-    clients: Clients,
+    clients: Arc<Clients>,
     pages: Pages,
     /// So many read the journal at a time.
     readers: Arc<Semaphore>,
@@ -46,7 +46,7 @@ impl Api {
     ) -> Result<Self, ClientError> {
         let readers = Arc::new(Semaphore::new(journal::READERS));
         Ok(Self {
-            clients: Clients::new(machine, person, authorities)?,
+            clients: Arc::new(Clients::new(machine, person, authorities)?),
             pages: Pages::default(),
             readers,
             metrics: None,
