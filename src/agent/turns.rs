@@ -3,19 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use nix::unistd::User;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
+use tokio::task::{Id, JoinSet};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::driver::Parts;
 use crate::chain::chain;
 use crate::claim::Standing;
-use crate::client::{Client, GetOptions, Mirror, PutOptions};
+use crate::client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::Moment;
@@ -50,14 +49,11 @@ pub(super) struct Turns {
     standing: Standing,
 }
 
-/// Is told when one of them has ended.
-type Ended = Arc<Notify>;
-
 /// One that is under way.
 struct UnderWay {
     /// Whether it is to end.
     stop: watch::Sender<bool>,
-    task: AbortOnDropHandle<()>,
+    task: Id,
 }
 
 impl Turns {
@@ -74,7 +70,8 @@ impl Turns {
 
     /// Does what it is called for until `stop`. Commands go on then.
     pub async fn run(mut self, stop: CancellationToken) {
-        let (mut turns, ended): (BTreeMap<RunId, UnderWay>, Ended) = Default::default();
+        let mut turns: BTreeMap<RunId, UnderWay> = BTreeMap::new();
+        let mut tasks = JoinSet::new();
         loop {
             let calls = self.calls.read(|tree| {
                 let calls = tree.files.iter().filter_map(|(key, file)| {
@@ -84,10 +81,8 @@ impl Turns {
                 calls.collect::<BTreeMap<_, _>>()
             });
             if let Some(calls) = calls.filter(|_| self.standing.holds()) {
-                // One that is called again begins again, if there is anything to begin.
-                turns.retain(|_, turn| !turn.task.is_finished());
                 for (run, call) in calls {
-                    let turn = turns.entry(run.clone()).or_insert_with(|| self.begin(run, &ended));
+                    let turn = turns.entry(run.clone()).or_insert_with(|| self.begin(run, &mut tasks));
                     turn.stop.send_if_modified(|stop| std::mem::replace(stop, call.stop) != call.stop);
                 }
             }
@@ -95,12 +90,23 @@ impl Turns {
                 () = stop.cancelled() => return,
                 () = self.calls.changed() => {}
                 () = self.standing.changed() => {}
-                () = ended.notified() => {}
+                Some(ended) = tasks.join_next_with_id() => {
+                    let task = match ended {
+                        Ok((task, ())) => task,
+                        Err(error) => {
+                            tracing::error!(%error, "the task of a run panicked; resuming from the stored record");
+                            sleep(RETRY).await;
+                            error.id()
+                        }
+                    };
+                    // If the call still exists, the next iteration spawns a new task for it.
+                    turns.retain(|_, turn| turn.task != task);
+                }
             }
         }
     }
 
-    fn begin(&self, run: RunId, ended: &Ended) -> UnderWay {
+    fn begin(&self, run: RunId, tasks: &mut JoinSet<()>) -> UnderWay {
         let (stop, stopping) = watch::channel(false);
         let turn = OneTurn {
             client: self.client.clone(),
@@ -110,13 +116,7 @@ impl Turns {
             boot_id: self.boot_id.clone(),
             run,
         };
-        let ended = ended.clone();
-        let task = tokio::spawn(async move {
-            turn.take(stopping).await;
-            // The task itself has ended a moment later.
-            tokio::spawn(async move { ended.notify_one() });
-        });
-        UnderWay { stop, task: AbortOnDropHandle::new(task) }
+        UnderWay { stop, task: tasks.spawn(turn.take(stopping)).id() }
     }
 }
 
@@ -129,32 +129,38 @@ struct OneTurn {
     run: RunId,
 }
 
-/// What the store says of it.
+/// Result of claiming an execution: its record and the modified index of that record.
 enum Claim {
     /// It begins now.
-    Begin(Turn),
+    Begin(Turn, u64),
     /// It had begun before.
-    GoOn(Turn),
+    GoOn(Turn, u64),
     /// There is nothing to do.
     Over,
 }
 
 impl OneTurn {
     async fn take(self, mut stop: watch::Receiver<bool>) {
-        let Some(run) = self.wanted().await else {
+        // Any machine can write a call, so the run itself has to name this machine.
+        let Some(Progress { run, .. }) = self.progress().await.filter(|it| it.concerns(&self.me)) else {
             // As long as the call is there it is taken up again.
             sleep(RETRY).await;
             return;
         };
-        let (turn, began) = match self.claim().await {
+        let (turn, index, began) = match self.claim().await {
             Claim::Over => {
                 // The call goes once the engine has heard of the end.
                 sleep(RETRY).await;
                 return;
             }
-            Claim::Begin(turn) => (turn, true),
-            Claim::GoOn(turn) => (turn, false),
+            Claim::Begin(turn, index) => (turn, index, true),
+            Claim::GoOn(turn, index) => (turn, index, false),
         };
+        // The claim cannot be conditional on other keys, so the run is read again after it. A stop or failure that precedes the claim
+        // shows here; a later one finds this machine running.
+        if began && !self.progress().await.is_some_and(|progress| progress.may_start(&self.me)) {
+            return self.withdraw_claim(index).await;
+        }
         let (bus, since) = (Bus::system(), Instant::now());
         let shown: String = run.command.join(" ").chars().take(SHOWN).collect();
         tracing::info!("{} runs here: {shown}", self.run);
@@ -175,26 +181,26 @@ impl OneTurn {
             self.forget(&bus).await;
             self.end(&bus).await;
         }
-        let last_words = journal::last_output(&self.run.unit()).await;
+        // If the command did not start, the journal only has output of earlier attempts.
+        let last_words = if is_here { journal::last_output(&self.run.unit()).await } else { Vec::new() };
         let took = match began {
             true => u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
             // Whoever has begun it is not there any more.
             false => turn.since.seconds_until(wall_time()) * 1000,
         };
-        self.tell(Turn { outcome: Some(outcome), took: Some(took), last_words, ..turn }).await;
+        self.tell(Turn { outcome: Some(outcome), took: Some(took), last_words, ..turn }, index).await;
         if is_here {
             self.forget(&bus).await;
         }
     }
 
-    /// What is to be run here, if that is still wanted: any machine can call another.
-    async fn wanted(&self) -> Option<Run> {
+    /// Reads the run, retrying until the store answers. Returns `None` if the run was removed.
+    async fn progress(&self) -> Option<Progress> {
         loop {
             match self.client.tree(&self.run.folder()).await {
                 Ok(tree) => {
                     let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
-                    let progress = Progress::read(files).remove(&self.run)?;
-                    return progress.concerns(&self.me).then_some(progress.run);
+                    return Progress::read(files).remove(&self.run);
                 }
                 Err(error) => tracing::debug!(run = %self.run, %error, "nobody says what is to be run"),
             }
@@ -230,16 +236,17 @@ impl OneTurn {
                 Ok(_) => {}
             }
             let error = match self.client.put(&key, &put).await {
-                Ok(_) => return Claim::Begin(turn),
+                Ok(answer) => return Claim::Begin(turn, answer.node.modified_index),
                 Err(error) if error.is_exists() => {
                     match self.client.get(&key, &GetOptions::linearizable()).await {
                         Ok(answer) => {
+                            let index = answer.node.modified_index;
                             let text = answer.node.value.unwrap_or_default();
                             return match serde_json::from_str::<Turn>(&text) {
                                 Ok(found) if found.is_over() => Claim::Over,
                                 // The answer to the first attempt was lost.
-                                Ok(found) if found.agent == self.agent => Claim::Begin(found),
-                                Ok(found) => Claim::GoOn(found),
+                                Ok(found) if found.agent == self.agent => Claim::Begin(found, index),
+                                Ok(found) => Claim::GoOn(found, index),
                                 Err(_) => Claim::Over,
                             };
                         }
@@ -249,6 +256,18 @@ impl OneTurn {
                 Err(error) => error,
             };
             tracing::debug!(run = %self.run, %error, "this machine's turn cannot be written down yet");
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Deletes the claim written at `index`, so that this machine counts as not started.
+    async fn withdraw_claim(&self, index: u64) {
+        let options = DeleteOptions { prev_index: Some(index), ..Default::default() };
+        while let Err(error) = self.client.delete(&self.run.turn(&self.me), &options).await {
+            if error.is_not_found() || error.is_compare_failed() {
+                return;
+            }
+            tracing::debug!(run = %self.run, %error, "cannot withdraw the claim of a run; retrying");
             sleep(RETRY).await;
         }
     }
@@ -309,16 +328,17 @@ impl OneTurn {
     }
 
     /// Writes down what came of it, however long that takes. Nobody needs it when the run was forgotten meanwhile.
-    async fn tell(&self, turn: Turn) {
+    /// The write is conditional on `claim_index`, so that a delayed request cannot overwrite a later execution.
+    async fn tell(&self, turn: Turn, claim_index: u64) {
         let put = PutOptions {
             value: serde_json::to_string(&turn).ok(),
-            prev_exist: Some(true),
+            prev_index: Some(claim_index),
             ..Default::default()
         };
         loop {
             match self.client.put(&self.run.turn(&self.me), &put).await {
                 Ok(_) => return,
-                Err(error) if error.is_not_found() => return,
+                Err(error) if error.is_not_found() || error.is_compare_failed() => return,
                 Err(error) => {
                     tracing::debug!(run = %self.run, %error, "what came of it cannot be written down yet");
                 }

@@ -359,6 +359,11 @@ impl Progress {
         self.run.machines.contains(machine) && (has_begun || may_begin)
     }
 
+    /// Whether `machine`, which has just written its claim, may start the command: the run is open and the scheduler has not given it up.
+    pub fn may_start(&self, machine: &MachineId) -> bool {
+        !self.is_closed() && self.running().any(|running| running == machine)
+    }
+
     /// Whether nobody else begins any more.
     pub fn is_closed(&self) -> bool {
         let has_failed =
@@ -451,6 +456,8 @@ mod tests {
         assert!(!given_up.concerns(&m1));
         given_up.doubtful.insert(m1.clone());
         assert!(given_up.concerns(&m1), "it is at it still");
+        assert!(!given_up.may_start(&m1) && !scene.may_start(&m1));
+        assert!(progress(true, &[("m1", None)]).may_start(&m1));
     }
 
     #[test]
