@@ -227,6 +227,51 @@ fn no_poisoned_lock_is_passed_over() {
     }
 }
 
+/// Files that open standard output or standard error: the filter, the log (which calls the filter), the binary backup stream and
+/// etcdctl's `--debug` trace of its own requests.
+const OUTPUT_WRITERS: [&str; 4] =
+    ["cli/terminal/say.rs", "cli/logging.rs", "cli/backup/file.rs", "cli/etcdctl/session.rs"];
+
+/// Files that print unfiltered text other than JSON: values that programs read, and cursor movements.
+const VERBATIM_WRITERS: [&str; 9] = [
+    "cli/completion/mod.rs",
+    "cli/fleetctl/lists.rs",
+    "cli/heartbeat/ls.rs",
+    "cli/heartbeat/render.rs",
+    "cli/kv/output.rs",
+    "cli/lock/observe.rs",
+    "cli/terminal/say.rs",
+    "cli/terminal/screen.rs",
+    "cli/unit/show.rs",
+];
+
+#[test]
+fn all_output_passes_the_control_character_filter() {
+    let mut violations = Vec::new();
+    for source in sources() {
+        let path = source.path.as_str();
+        for (number, line) in (1..).zip(source.code.lines()) {
+            let is_query = line.contains("is_terminal()") || line.contains("tcgetwinsize(");
+            let opens =
+                ["stdout()", "stderr()", "io::stdout", "io::stderr"].iter().any(|word| names(line, word));
+            let prints =
+                ["print!", "println!", "eprint!", "eprintln!", "dbg!"].iter().any(|word| names(line, word));
+            let is_unfiltered = prints
+                || opens && !is_query && !OUTPUT_WRITERS.contains(&path)
+                || names(line, "verbatim") && !VERBATIM_WRITERS.contains(&path);
+            let filters_json = names(line, "outln!") && (names(line, "serde_json") || names(line, "json!"));
+            if is_unfiltered || filters_json {
+                violations.push(format!("src/{path}:{number}"));
+            }
+        }
+    }
+    assert!(
+        violations.is_empty(),
+        "{} lines break the rules of cli/terminal/say.rs: {violations:?}",
+        violations.len()
+    );
+}
+
 #[test]
 fn modules_depend_downwards_only() {
     for source in sources() {

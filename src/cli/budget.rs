@@ -128,9 +128,7 @@ async fn set(client: &Client, args: Set) -> Result<(), Failure> {
                 let count = books::account(&cluster, &name, &after).members.len();
                 outln!("{name}: at most {max_unavailable} of {count} may be away");
                 if count == 0 {
-                    eprintln!(
-                        "muster: nothing that it counts is there yet: muster unit ls, muster machine ls"
-                    );
+                    errln!("muster: nothing that it counts is there yet: muster unit ls, muster machine ls");
                 }
                 return Ok(());
             }
@@ -176,7 +174,7 @@ async fn ls(client: &Client, output: Format) -> Result<(), Failure> {
         }
     }
     match output {
-        Format::Json => outln!("{}", serde_json::to_string(&documents).map_err(Failure::new)?),
+        Format::Json => jsonln!(serde_json::to_string(&documents).map_err(Failure::new)?),
         Format::Simple | Format::Extended => {
             out!("{}", table::render(&["BUDGET", "COUNTS", "MAX", "AWAY", "BY", "FOR", "REASON"], &rows));
         }

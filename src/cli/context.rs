@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 
 use super::Failure;
 use super::terminal::password;
-use super::terminal::say::Voice;
+use super::terminal::say::{Format, Voice};
 use crate::config::{
     ClientFragment, ClientSettings, ClientTlsFragment, Config, DEFAULT_PATHS, Section, Span,
 };
@@ -78,18 +78,6 @@ pub struct Global {
     #[arg(long, global = true, env = "MUSTER_CONFIG", hide_env_values = true, value_delimiter = ':')]
     #[arg(value_name = "PATH")]
     config: Option<Vec<PathBuf>>,
-}
-
-/// How values are printed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Format {
-    /// For people: values and tables
-    #[default]
-    Simple,
-    /// Simple with more columns or headers
-    Extended,
-    /// For programs: one JSON document
-    Json,
 }
 
 /// What `--output` takes.

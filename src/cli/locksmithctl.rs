@@ -70,7 +70,7 @@ pub(super) fn main() -> ExitCode {
         // locksmithctl says it without its name.
         Err(Failure { code, message }) => {
             if !message.is_empty() {
-                eprintln!("{message}");
+                errln!("{message}");
             }
             ended(Err(Failure::with_code(code, "")))
         }

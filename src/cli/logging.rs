@@ -6,13 +6,16 @@ use std::io::IsTerminal;
 
 use tracing::Metadata;
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{Targets, filter_fn};
-use tracing_subscriber::fmt::layer;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FormatFields, layer};
 use tracing_subscriber::{Layer, layer::SubscriberExt, reload, util::SubscriberInitExt};
 
 use super::Failure;
 use super::audit_lines::Lines;
 use super::journal_lines::JournalLines;
+use super::terminal::say::printable_lines;
 use crate::store::audit::AUDIT;
 use crate::store::log_level;
 
@@ -56,23 +59,45 @@ pub(super) fn init_as(level: LevelFilter, output: Output) -> Result<(), Failure>
     let (audit, rest) = (filter_fn(is_audit), filter_fn(|event| !is_audit(event)));
     match (journal, output) {
         (Some(changes), _) => {
-            let log = layer().event_format(JournalLines).with_writer(std::io::stderr).with_ansi(false);
+            let log = layer()
+                .fmt_fields(PrintableFields)
+                .event_format(JournalLines)
+                .with_writer(std::io::stderr)
+                .with_ansi(false);
             // Its fields have names of their own.
             let changes = changes.with_syslog_identifier("muster".into()).with_field_prefix(None);
             registry.with(log.with_filter(rest)).with(changes.with_filter(audit)).init();
         }
         (None, Output::Stdout) => {
-            let lines = layer().with_ansi(std::io::stdout().is_terminal()).with_filter(rest);
+            let lines = layer()
+                .fmt_fields(PrintableFields)
+                .with_ansi(std::io::stdout().is_terminal())
+                .with_filter(rest);
             registry.with(lines).with(layer().event_format(Lines).with_filter(audit)).init();
         }
         (None, Output::Journal | Output::Stderr) => {
             let colours = std::io::stderr().is_terminal();
-            let lines = layer().with_writer(std::io::stderr).with_ansi(colours).with_filter(rest);
+            let lines = layer()
+                .fmt_fields(PrintableFields)
+                .with_writer(std::io::stderr)
+                .with_ansi(colours)
+                .with_filter(rest);
             let changes = layer().event_format(Lines).with_writer(std::io::stderr).with_filter(audit);
             registry.with(lines).with(changes).init();
         }
     }
     Ok(())
+}
+
+/// Formats fields without escape sequences; the default formatter writes `%value` fields unchanged.
+struct PrintableFields;
+
+impl<'writer> FormatFields<'writer> for PrintableFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&printable_lines(&text))
+    }
 }
 
 /// Whether an event says who has changed what.
@@ -127,6 +152,19 @@ mod tests {
     use tracing::Level;
 
     use super::*;
+
+    #[test]
+    fn log_fields_lose_escape_sequences() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let log = layer()
+            .fmt_fields(PrintableFields)
+            .event_format(JournalLines)
+            .with_writer(file.reopen().unwrap());
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(log), || {
+            tracing::warn!(host = %"a\x1b[2Jb", "refused");
+        });
+        assert_eq!(std::fs::read_to_string(file.path()).unwrap(), "<4>refused host=ab\n");
+    }
 
     #[test]
     fn levels_are_read_for_everything_and_for_modules() {

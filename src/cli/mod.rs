@@ -42,8 +42,9 @@ mod token;
 mod unit;
 mod watchdog;
 
-pub use context::{Context, Format, Global};
+pub use context::{Context, Global};
 pub use failure::{Failure, USAGE};
+pub use terminal::say::Format;
 
 use std::process::ExitCode;
 
@@ -136,9 +137,7 @@ fn ended(outcome: Result<(), Failure>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.message.is_empty() {
-                // Others' words may be in it.
-                let lines: Vec<String> = failure.message.lines().map(journal::printable).collect();
-                eprintln!("muster: {}", lines.join("\n"));
+                errln!("muster: {}", failure.message.trim_end_matches('\n'));
             }
             ExitCode::from(failure.code)
         }
@@ -206,7 +205,7 @@ fn usage(error: &clap::Error) -> ExitCode {
                 .filter(|line| !line.is_empty())
                 .collect();
             let line = line.join(" ");
-            eprintln!("muster: {} (see --help)", line.strip_prefix("error: ").unwrap_or(&line));
+            errln!("muster: {} (see --help)", line.strip_prefix("error: ").unwrap_or(&line));
             ExitCode::from(USAGE)
         }
     }

@@ -108,7 +108,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             })?;
             let made = block_on(self::create(&client, &folder, &wish))?;
             match context.output {
-                Format::Json => outln!("{}", made.document()),
+                Format::Json => jsonln!(made.document()),
                 Format::Simple | Format::Extended => outln!("{}", made.line()),
             }
             Ok(())
@@ -189,7 +189,7 @@ async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
     let all = all(client).await?;
     if format == Format::Json {
         let documents: Vec<_> = all.iter().map(|(id, token)| json!({ "id": id, "token": token })).collect();
-        outln!("{}", serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
         return Ok(());
     }
     let now = wall_time();

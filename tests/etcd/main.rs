@@ -5,6 +5,7 @@ mod common;
 
 mod agent;
 mod client;
+mod commands;
 mod complaints;
 mod fleet;
 mod fleetlock;

@@ -90,7 +90,7 @@ impl Target {
         if self.file.is_some()
             && let Err(error) = std::fs::remove_file(&self.part)
         {
-            eprintln!("muster: cannot remove {}: {error}", self.part.display());
+            errln!("muster: cannot remove {}: {error}", self.part.display());
         }
     }
 

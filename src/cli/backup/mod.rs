@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::{Context, Failure, block_on};
+use crate::cli::terminal::say;
 use crate::client::{Client, Download, TransferError};
 use crate::store::{self, BackupError, BackupReader, BackupSummary, Counts, FoundError, read_backup};
 use file::Target;
@@ -44,7 +45,7 @@ pub struct Args {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if let Some(path) = args.verify {
         let summary = verify(&path)?;
-        out!("{}", render(&path, &summary, context.output)?);
+        say::formatted(context.output, &render(&path, &summary, context.output)?)?;
         return Ok(());
     }
     let path = args.file.ok_or_else(|| Failure::usage("say where to write the backup"))?;
@@ -64,9 +65,9 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     target.finish()?;
     let text = render(&path, &summary, context.output)?;
     if on_stdout {
-        eprint!("{text}");
+        err!("{text}");
     } else {
-        out!("{text}");
+        say::formatted(context.output, &text)?;
     }
     Ok(())
 }
@@ -106,7 +107,7 @@ async fn fetch(client: &Client, target: &mut Target) -> Result<BackupSummary, Fa
         if tried >= tries || !target.start_over()? {
             return Err(failure);
         }
-        eprintln!("muster: {}; trying another endpoint", failure.message);
+        errln!("muster: {}; trying another endpoint", failure.message);
     }
 }
 
@@ -178,14 +179,15 @@ impl Progress {
         }
         self.shown = Some(Instant::now());
         let keys = counts.map_or_else(String::new, |counts| format!(", {} keys", counts.keys));
-        eprint!("\r\x1b[K{}: {} MiB{keys}", self.what, bytes >> 20);
+        say::erase_lines(0);
+        err!("{}: {} MiB{keys}", self.what, bytes >> 20);
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
         if self.shown.is_some() {
-            eprint!("\r\x1b[K");
+            say::erase_lines(0);
         }
     }
 }

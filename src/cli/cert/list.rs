@@ -29,7 +29,7 @@ pub(super) async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         let document = |(admission, admitted, barred): &(_, Admitted, bool)| json!({ "admission": admission, "admitted": admitted, "barred": barred });
         let documents: Vec<_> = all.iter().map(document).collect();
-        outln!("{}", serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
         return Ok(());
     }
     let now = Moment::new(wall_time());

@@ -66,7 +66,7 @@ impl RotateCa {
         })?;
         let signs = scene.authorities.first().cloned().unwrap_or_default();
         match context.output {
-            Format::Json => outln!("{}", json!({ "authority": signs, "since": scene.trusted.since })),
+            Format::Json => jsonln!(json!({ "authority": signs, "since": scene.trusted.since })),
             Format::Simple | Format::Extended => {
                 outln!("the cluster has a new authority, SHA-256 {signs}");
                 outln!("join tokens from before let nobody in any more: muster token create makes new ones");
@@ -111,7 +111,7 @@ async fn status(client: &Client, format: Format) -> Result<(), Failure> {
                 let missing: Vec<&String> = change.missing.iter().map(|bearer| &bearer.shown).collect();
                 json!({ "stage": change.stage, "all": change.all, "missing": missing })
             });
-            outln!("{}", json!({ "authorities": scene.authorities, "change": change }));
+            jsonln!(json!({ "authorities": scene.authorities, "change": change }));
         }
         (_, Some(change)) => outln!("{change}"),
         (_, None) => outln!("the authority is not being changed"),

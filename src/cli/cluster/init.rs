@@ -82,7 +82,7 @@ impl Init {
             let wish = Wish { part: Part::Auto, machines: Some(FIRST_MACHINES), lasts: Some(FIRST_TOKEN) };
             let made = token::create(&client, &folder, &wish).await?;
             match output {
-                Format::Json => outln!("{}", made.document()),
+                Format::Json => jsonln!(made.document()),
                 Format::Simple | Format::Extended => {
                     let what = match changed {
                         true => "is the first machine of the cluster. On the next two",

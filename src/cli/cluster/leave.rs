@@ -152,7 +152,7 @@ impl Leave {
         // Nobody waits for anything from here on that could be taken back.
         tokio::spawn(async move {
             ending.recv().await;
-            eprintln!("muster: broken off: run muster leave again, with --force if it asks for that");
+            errln!("muster: broken off: run muster leave again, with --force if it asks for that");
             std::process::exit(INTERRUPTED.into());
         });
         if let Some((node, member)) = node {

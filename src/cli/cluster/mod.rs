@@ -22,7 +22,7 @@ use crate::config::ClientSettings;
 
 /// Tells a person what was done or is waited for. Standard output is kept for what programs read.
 macro_rules! progress {
-    ($($what:tt)+) => { eprintln!("{}", format_args!($($what)+)) };
+    ($($what:tt)+) => { errln!("{}", format_args!($($what)+)) };
 }
 pub(super) use progress;
 

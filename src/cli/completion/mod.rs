@@ -9,6 +9,7 @@ use clap::CommandFactory;
 use clap_complete::env::{CompleteEnv, Elvish, Fish, Powershell, Shells, Zsh};
 
 use super::{Cli, Failure, manual};
+use crate::cli::terminal::say;
 
 /// The variable by which a shell's script says that it asks, and which shell it is.
 const ASKING: &str = "_MUSTER_COMPLETE";
@@ -37,7 +38,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
             b"[[ ${funcstack[1]} != _muster ]] || _clap_dynamic_completer_muster \"$@\"\n",
         );
     }
-    out!("{}", String::from_utf8_lossy(&script));
+    say::verbatim(&String::from_utf8_lossy(&script))?;
     Ok(())
 }
 

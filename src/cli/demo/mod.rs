@@ -130,7 +130,7 @@ async fn wait_until_well(client: &Client, began: Instant) -> Result<String, Fail
     loop {
         let (is_well, text) = status::board(client).await;
         if is_well {
-            eprintln!("demo: a cluster of three is up after {:.1} s", began.elapsed().as_secs_f32());
+            errln!("demo: a cluster of three is up after {:.1} s", began.elapsed().as_secs_f32());
             return Ok(text);
         }
         if began.elapsed() > PATIENCE {

@@ -53,9 +53,9 @@ pub(super) fn main() -> ExitCode {
     match run(&arguments) {
         Ok(()) => ExitCode::SUCCESS,
         Err(refusal) => {
-            eprintln!("{}", refusal.message);
+            errln!("{}", refusal.message);
             if refusal.code == BAD_LINE {
-                eprintln!("{}", help::USAGE);
+                errln!("{}", help::USAGE);
             }
             ExitCode::from(refusal.code)
         }

@@ -157,7 +157,7 @@ async fn exec_watch(given: &Parsed, session: &Session) -> Result<(), Failure> {
 fn end_by_sigterm() -> Failure {
     // Only returns if it fails.
     let error = std::process::Command::new("/bin/sh").args(["-c", "kill -TERM $$"]).exec();
-    eprintln!("cannot end by SIGTERM: {error}");
+    errln!("cannot end by SIGTERM: {error}");
     Failure::with_code(TERMINATED, "")
 }
 

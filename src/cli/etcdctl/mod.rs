@@ -89,7 +89,7 @@ fn topic(commands: &'static [Command], above: &str, name: Option<&String>, all: 
     match commands::find(commands, name) {
         Some(command) => out!("{}", help::topic(&format!("{above} {name}"), command)),
         None => {
-            eprintln!("No help topic for '{name}'");
+            errln!("No help topic for '{name}'");
             return Err(Failure::with_code(UNKNOWN_COMMAND, ""));
         }
     }
@@ -123,7 +123,7 @@ fn incorrect_usage(wrong: Wrong, stop: &str, page: &str) -> Failure {
         Wrong::TwoForms(text) => crate::cli::terminal::say::text(format_args!("{text}\n{page}")),
     };
     let (Wrong::Syntax(text) | Wrong::TwoForms(text)) = wrong;
-    eprintln!("{text}");
+    errln!("{text}");
     said.err().unwrap_or_else(|| Failure::with_code(BAD_ARGUMENTS, ""))
 }
 
@@ -145,7 +145,7 @@ async fn carry_out(command: &str, given: &Parsed, global: &Parsed) -> Result<(),
 /// Our data has one folder, and nothing of API 3 in it.
 async fn backup(given: &Parsed) -> Result<(), Failure> {
     let refused = |problem: &str| {
-        eprintln!("{problem}");
+        errln!("{problem}");
         Failure::with_code(BAD_ARGUMENTS, "")
     };
     let (from, to) = (given.text("data-dir"), given.text("backup-dir"));

@@ -48,7 +48,7 @@ impl Session {
         let settings = settings(global).await?;
         if global.on("debug") {
             show_requests();
-            eprintln!("Cluster-Endpoints: {}", list(&settings.endpoints, ", "));
+            errln!("Cluster-Endpoints: {}", list(&settings.endpoints, ", "));
         }
         Ok(Self { client: client(settings, global)?, output: output(global) })
     }
@@ -64,15 +64,15 @@ impl Session {
         }
         if !global.on("no-sync") {
             if global.on("debug") {
-                eprintln!("start to sync cluster using endpoints({})", list(&settings.endpoints, ","));
+                errln!("start to sync cluster using endpoints({})", list(&settings.endpoints, ","));
             }
             settings.endpoints = sync(settings.clone(), global).await?;
             if global.on("debug") {
-                eprintln!("got endpoints({}) after sync", list(&settings.endpoints, ","));
+                errln!("got endpoints({}) after sync", list(&settings.endpoints, ","));
             }
         }
         if global.on("debug") {
-            eprintln!("Cluster-Endpoints: {}", list(&settings.endpoints, ", "));
+            errln!("Cluster-Endpoints: {}", list(&settings.endpoints, ", "));
         }
         Ok(Self { client: client(settings, global)?, output: output(global) })
     }
@@ -83,16 +83,16 @@ impl Session {
 async fn sync(settings: ClientSettings, global: &Parsed) -> Result<Vec<Url>, Failure> {
     let known = settings.endpoints.clone();
     if limits(global).1.is_none() {
-        eprintln!("Error:  context deadline exceeded");
+        errln!("Error:  context deadline exceeded");
         return Err(Failure::with_code(NO_CONNECTION, ""));
     }
     match client(settings, global)?.members().await {
         Ok(members) => {
             let texts: Vec<String> = members.into_iter().flat_map(|member| member.client_urls).collect();
             if texts.is_empty() {
-                eprintln!("etcd cluster has no published client endpoints.");
+                errln!("etcd cluster has no published client endpoints.");
                 let known = list(&known, ",");
-                eprintln!(
+                errln!(
                     "Try '--no-sync' if you want to access non-published client endpoints({known}).\n\
                      Error:  client: no endpoints available"
                 );
@@ -103,7 +103,7 @@ async fn sync(settings: ClientSettings, global: &Parsed) -> Result<Vec<Url>, Fai
         }
         Err(ClientError::Unavailable { attempts }) if attempts.iter().all(|attempt| attempt.disconnected) => {
             let error = ClientError::Unavailable { attempts };
-            eprintln!("Error:  {}", output(global).words(&error));
+            errln!("Error:  {}", output(global).words(&error));
             Err(Failure::with_code(NO_CONNECTION, ""))
         }
         Err(_) => Ok(known),
@@ -132,7 +132,7 @@ async fn discovered(global: &Parsed) -> Result<Vec<Url>, String> {
     }
     let (secure, plain): (Vec<Url>, Vec<Url>) = found.into_iter().partition(|url| url.scheme() == "https");
     for url in plain {
-        eprintln!("ignoring discovered insecure endpoint {:?}", url.as_str().trim_end_matches('/'));
+        errln!("ignoring discovered insecure endpoint {:?}", url.as_str().trim_end_matches('/'));
     }
     Ok(secure)
 }
@@ -145,7 +145,7 @@ fn is_insecure(global: &Parsed) -> bool {
 
 async fn settings(global: &Parsed) -> Result<ClientSettings, Failure> {
     let bad = |problem: String| {
-        eprintln!("{problem}");
+        errln!("{problem}");
         Failure::with_code(BAD_ARGUMENTS, "")
     };
     let mut endpoints = discovered(global).await.map_err(bad)?;

@@ -23,7 +23,7 @@ pub(in crate::cli::etcdctl) async fn carry_out(
 }
 
 fn wrong(problem: &str) -> Failure {
-    eprintln!("{problem}");
+    errln!("{problem}");
     Failure::with_code(1, "")
 }
 

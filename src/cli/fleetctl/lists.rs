@@ -6,6 +6,7 @@ use super::fleet::{Fleet, Machine};
 use super::line::Line;
 use crate::agent::api::fleet::entity::{self, Unit};
 use crate::cli::Failure;
+use crate::cli::terminal::say;
 use crate::cli::unit::unit_name;
 use crate::model::unitfile;
 
@@ -159,7 +160,7 @@ pub(super) async fn cat(fleet: &Fleet, names: &[String]) -> Result<(), Failure> 
     let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
     let unit = fleet.unit(&name).await?.ok_or_else(|| Failure::new(format!("Unit {name} not found")))?;
     let text = entity::text(&unit.options.unwrap_or_default()).map_err(Failure::new)?;
-    out!("{text}");
+    say::verbatim(&text)?;
     Ok(())
 }
 

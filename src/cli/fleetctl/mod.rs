@@ -68,7 +68,7 @@ pub(super) fn main() -> ExitCode {
         Err(failure) => failure,
     };
     if !failure.message.is_empty() {
-        eprintln!("{}", failure.message);
+        errln!("{}", failure.message);
     }
     ExitCode::from(failure.code)
 }
@@ -103,7 +103,7 @@ async fn on_cluster(command: &str, names: &[String], line: &Line) -> Result<(), 
         matches!(command, "submit" | "load" | "start" | "stop" | "unload" | "destroy" | "restart");
     if needs_units && names.is_empty() {
         // With fleetctl that is no failure.
-        eprintln!("No units given");
+        errln!("No units given");
         return Ok(());
     }
     match command {

@@ -10,8 +10,8 @@ use super::fleet::{Fleet, Machine};
 use super::line::Line;
 use crate::cli::Failure;
 use crate::cli::failure::as_ended;
-use crate::cli::journal::printable;
 use crate::cli::ssh::is_host;
+use crate::cli::terminal::say::printable;
 use crate::cli::terminal::this_machine;
 use crate::cli::unit::unit_name;
 use crate::client::Lines;
@@ -39,7 +39,7 @@ async fn ask(fleet: &Fleet, machine: &Machine, page: &str, parameters: &[(&str, 
     match agents.get(&id, page, parameters).await {
         Ok(lines) => Some(lines),
         Err(why) => {
-            eprintln!("{}'s agent: {why}", machine.id);
+            errln!("{}'s agent: {why}", machine.id);
             None
         }
     }

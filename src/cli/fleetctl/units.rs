@@ -48,7 +48,7 @@ async fn create_one(fleet: &Fleet, word: &str, name: &UnitName, replace: bool) -
     if let Some(known) = fleet.unit(name).await? {
         match on_disk.filter(|options| known.options.as_ref() != Some(options)) {
             Some(options) if replace => fleet.put(name, &json!({ "name": name, "options": options })).await?,
-            Some(_) => eprintln!(
+            Some(_) => errln!(
                 "WARNING: Unit {name} in registry differs from local unit file {word}. Add --replace to override."
             ),
             None => {}
@@ -85,7 +85,7 @@ async fn known(fleet: &Fleet, words: &[String]) -> Result<Vec<(UnitName, Unit)>,
     }
     if known.is_empty() {
         // With fleetctl that is no failure.
-        eprintln!("Units not found in registry");
+        errln!("Units not found in registry");
     }
     Ok(known)
 }
@@ -170,7 +170,7 @@ async fn back(
     Waiter::new(fleet, line, verb).await?.wait(&waited, desired).await?;
     if !line.is_on("no-block") {
         let names: Vec<&str> = waited.iter().map(UnitName::as_str).collect();
-        eprintln!("Successfully {done} units [{}].", names.join(" "));
+        errln!("Successfully {done} units [{}].", names.join(" "));
     }
     Ok(())
 }

@@ -70,7 +70,7 @@ impl<'a> Waiter<'a> {
                 && let Some(reason) = self.fleet.reason(name).await
                 && said.as_ref() != Some(&reason)
             {
-                eprintln!("Unit {name} waits: {reason}");
+                errln!("Unit {name} waits: {reason}");
                 said = Some(reason);
             }
             sleep(LOOK_EVERY).await;

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 
+use crate::cli::terminal::say;
 use crate::cli::terminal::table;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
@@ -29,11 +30,11 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let lines = listing.lines;
     if let Some(form) = context.form {
         let domain = DnsSettings::try_from(context.section::<DnsFragment>()?)?.domain;
-        out!("{}", discovery::render(&lines, form, domain.trim_end_matches('.')));
+        say::verbatim(&discovery::render(&lines, form, domain.trim_end_matches('.')))?;
         return Ok(());
     }
     match context.output {
-        Format::Json => outln!("{}", serde_json::to_string(&lines).map_err(Failure::new)?),
+        Format::Json => jsonln!(serde_json::to_string(&lines).map_err(Failure::new)?),
         Format::Simple | Format::Extended => out!("{}", table(&lines, wall_time())),
     }
     Ok(())

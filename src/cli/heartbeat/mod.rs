@@ -152,7 +152,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             block_on(async {
                 let beaten = pulse.beat().await.map_err(Failure::new)?;
                 if beaten == Beaten::Began && !pulse.has_address().await {
-                    eprintln!(
+                    errln!(
                         "muster: {name} beats, but nobody is told where it is, as no agent runs on its machine; give --address"
                     );
                 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::{Instant, timeout};
 
+use crate::cli::terminal::say;
 use crate::cli::terminal::signals::Ending;
 use crate::cli::{Context, Failure, block_on, logging};
 use crate::client::Client;
@@ -123,7 +124,7 @@ impl Args {
         let text = render(&read(&self.template)?, &lines);
         let text = text.map_err(|why| Failure::new(format!("{}: {why}", self.template.display())))?;
         if target == Path::new("-") {
-            out!("{text}");
+            say::verbatim(&text)?;
             return self.reload().await.map(|()| true);
         }
         let before = fs::read(target).ok();

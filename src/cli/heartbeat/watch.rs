@@ -2,6 +2,7 @@
 
 use tokio::process::Command;
 
+use crate::cli::terminal::say;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
@@ -28,13 +29,13 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     block_on(async {
         let command = args.exec.as_deref();
         let tell = |change: BeatChange| async move {
-            outln!("{}", line(&change, output));
+            say::formatted(output, &(line(&change, output) + "\n"))?;
             if let Some(command) = command {
                 hook(command, &change).await;
             }
             Ok::<_, Failure>(())
         };
-        let trouble = |trouble| eprintln!("muster: {trouble}; watching on");
+        let trouble = |trouble| errln!("muster: {trouble}; watching on");
         match watch(&client, args.name.as_deref(), tell, trouble).await? {}
     })
 }
@@ -63,7 +64,7 @@ async fn hook(command: &str, change: &BeatChange) {
         .await;
     match status {
         Ok(status) if status.success() => {}
-        Ok(status) => eprintln!("muster: {command}: {status}"),
-        Err(error) => eprintln!("muster: cannot run {command}: {error}"),
+        Ok(status) => errln!("muster: {command}: {status}"),
+        Err(error) => errln!("muster: cannot run {command}: {error}"),
     }
 }

@@ -5,6 +5,7 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::cli::terminal::say::printable;
 use crate::ids::MachineId;
 
 /// An entry.
@@ -140,33 +141,6 @@ impl Entry {
         }
         lines.map(|line| format!("{head}{line}\n")).collect()
     }
-}
-
-/// A line without what steers a terminal: colours, and whatever else begins with an escape (ECMA-48).
-pub(in crate::cli) fn printable(line: &str) -> String {
-    let mut plain = String::new();
-    let mut characters = line.chars();
-    while let Some(character) = characters.next() {
-        match character {
-            '\u{1b}' => {
-                let rest = characters.as_str();
-                if rest.starts_with('[') {
-                    characters.next();
-                    // It ends with the first letter, or a few other characters.
-                    let _ = characters.find(|character| ('@'..='~').contains(character));
-                } else if rest.starts_with([']', 'P', '^', '_']) {
-                    // A text for the terminal, such as a title, to the next bell or escape.
-                    let _ = characters.find(|character| ['\u{7}', '\u{1b}'].contains(character));
-                    characters =
-                        characters.as_str().strip_prefix('\\').unwrap_or(characters.as_str()).chars();
-                }
-            }
-            '\t' => plain.push(character),
-            _ if character.is_control() => {}
-            _ => plain.push(character),
-        }
-    }
-    plain
 }
 
 #[cfg(test)]

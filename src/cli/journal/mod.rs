@@ -5,7 +5,8 @@ mod follow;
 mod moment;
 mod past;
 
-pub(super) use entry::{Entry, Style, printable};
+pub(super) use super::terminal::say::printable;
+pub(super) use entry::{Entry, Style};
 pub(super) use follow::{Followers, Heard};
 pub(super) use moment::moment;
 pub(super) use past::past;

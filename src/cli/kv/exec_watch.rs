@@ -61,7 +61,7 @@ pub(in crate::cli) async fn run_at_changes(
             signal = signals.next() => return Ok(signal),
         };
         if event.node.dir {
-            eprintln!("Ignored dir {} change", event.node.key);
+            errln!("Ignored dir {} change", event.node.key);
             continue;
         }
         if let Some(signal) = wait(start(command, &event)?, signals).await? {

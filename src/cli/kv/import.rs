@@ -54,7 +54,7 @@ pub(in crate::cli) async fn import(
         return Err(Failure::with_code(1, ""));
     };
     let snapshot = Snapshot::parse(&bytes).map_err(|problem| {
-        eprintln!("cannot use {}: {problem}", path.display());
+        errln!("cannot use {}: {problem}", path.display());
         Failure::with_code(1, "")
     })?;
     outln!("starting to import snapshot {} with {clients} clients", path.display());
@@ -62,7 +62,7 @@ pub(in crate::cli) async fn import(
     let mut steps = Vec::new();
     for tree in std::iter::once("/").chain(hidden.iter().map(String::as_str)) {
         let Some(found) = snapshot.steps(tree, now) else {
-            eprintln!("Error:  100: Key not found ({tree}) [{}]", snapshot.index());
+            errln!("Error:  100: Key not found ({tree}) [{}]", snapshot.index());
             return Err(Failure::with_code(REFUSED, ""));
         };
         steps.extend(found);
@@ -79,21 +79,21 @@ pub(in crate::cli) async fn import(
 async fn carry_out(step: Step, client: &Client, output: &Output) -> Result<(), Failure> {
     let (key, value, ttl) = match step {
         Step::Enter(dir) => {
-            eprintln!("entering dir: {dir}");
+            errln!("entering dir: {dir}");
             return Ok(());
         }
         Step::Write { key, value, ttl } => (key, value, ttl),
     };
-    eprintln!("copying key: {key}");
+    errln!("copying key: {key}");
     let ttl = ttl.filter(|ttl| *ttl != 0).map(|ttl| {
         if ttl < SHORTEST_TTL_S {
-            eprintln!("extending key {key}'s ttl to {SHORTEST_TTL_S} seconds");
+            errln!("extending key {key}'s ttl to {SHORTEST_TTL_S} seconds");
         }
         ttl.max(SHORTEST_TTL_S).unsigned_abs()
     });
     let options = PutOptions { value: Some(value), ttl, ..PutOptions::default() };
     client.put(&key, &options).await.map(drop).map_err(|error| {
-        eprintln!("failed to copy key: {}", output.words(&error));
+        errln!("failed to copy key: {}", output.words(&error));
         Failure::with_code(1, "")
     })
 }

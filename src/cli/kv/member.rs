@@ -60,7 +60,7 @@ impl MemberCommand {
 pub(in crate::cli) async fn list(client: &Client, output: &Output) -> Result<(), Failure> {
     let members = client.members().await.map_err(|error| output.declined(error))?;
     let leader = client.leader().await.map_err(|error| {
-        eprintln!("Failed to get leader:  {}", output.words(&error));
+        errln!("Failed to get leader:  {}", output.words(&error));
         Failure::with_code(1, "")
     })?;
     let text: String = members.iter().map(|member| line(member, member.id == leader.id)).collect();
@@ -121,23 +121,24 @@ pub(in crate::cli) async fn add(
 /// Removes a member; one that is not there is refused without asking the store to.
 pub(in crate::cli) async fn remove(id: &str, client: &Client, output: &Output) -> Result<(), Failure> {
     let members = client.members().await.map_err(|error| {
-        eprintln!("Error while verifying ID against known members: {}", output.words(&error));
+        errln!("Error while verifying ID against known members: {}", output.words(&error));
         Failure::with_code(1, "")
     })?;
     for member in members.iter().filter(|member| member.name == id) {
-        eprintln!(
+        errln!(
             "Found a member named {}; if this is correct, please use its ID, eg:\n\tetcdctl member remove {}",
-            member.name, member.id
+            member.name,
+            member.id
         );
     }
     if !members.iter().any(|member| member.id == id) {
-        eprintln!("Couldn't find a member in the cluster with an ID of {id}.");
+        errln!("Couldn't find a member in the cluster with an ID of {id}.");
         return Err(Failure::with_code(1, ""));
     }
     // Whoever knows of force is told why a member stays; etcd's own words do not say it.
     let force = (output.voice == Voice::Muster).then_some(false);
     client.remove_member(id, force).await.map_err(|error| {
-        eprintln!("Received an error trying to remove member {id}: {}", output.words(&error));
+        errln!("Received an error trying to remove member {id}: {}", output.words(&error));
         Failure::with_code(1, "")
     })?;
     output.lines(&format!("Removed member {id} from cluster\n"), &json!({"id": id}))

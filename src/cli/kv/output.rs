@@ -42,7 +42,7 @@ impl Output {
     /// Prints a change; `named` puts a line with action and key before the value.
     pub fn event(&self, event: &Event, named: bool) -> Result<(), Failure> {
         if named && self.wants_heading() {
-            out!("{}", render::heading(event));
+            say::verbatim(&render::heading(event))?;
         }
         self.print(|format| render::response(&Shown::from(event), format))
     }
@@ -63,7 +63,7 @@ impl Output {
     /// Prints lines for people, or one JSON document where that was asked for.
     pub fn lines(&self, text: &str, json: &impl serde::Serialize) -> Result<(), Failure> {
         if self.voice == Voice::Muster && self.form == Form::Known(Format::Json) {
-            outln!("{}", serde_json::to_string(json).map_err(Failure::new)?);
+            jsonln!(serde_json::to_string(json).map_err(Failure::new)?);
             return Ok(());
         }
         say::text(format_args!("{text}"))
@@ -82,9 +82,9 @@ impl Output {
 
     fn print(&self, text: impl FnOnce(Format) -> String) -> Result<(), Failure> {
         match &self.form {
-            Form::Known(format) => say::text(format_args!("{}", text(*format))),
+            Form::Known(format) => say::verbatim(&text(*format)),
             Form::Unknown(name) => {
-                eprintln!("Unsupported output format: {name}");
+                errln!("Unsupported output format: {name}");
                 Ok(())
             }
         }
@@ -92,13 +92,13 @@ impl Output {
 
     /// The store's refusal or silence, worded as etcdctl does: status 4.
     pub fn refused(&self, error: ClientError) -> Failure {
-        eprintln!("Error:  {}", self.words(&error));
+        errln!("Error:  {}", self.words(&error));
         Failure::with_code(REFUSED, "")
     }
 
     /// As [`Output::refused`] for verbs about members, users and roles: the bare words and status 1.
     pub fn declined(&self, error: ClientError) -> Failure {
-        eprintln!("{}", self.words(&error));
+        errln!("{}", self.words(&error));
         Failure::with_code(1, "")
     }
 
@@ -119,6 +119,6 @@ impl Output {
 
 /// An argument that shows at run time only to be of no use: status 1.
 pub(in crate::cli) fn bad_argument(problem: impl Display) -> Failure {
-    eprintln!("Error:  {problem}");
+    errln!("Error:  {problem}");
     Failure::with_code(1, "")
 }

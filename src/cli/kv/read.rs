@@ -39,7 +39,7 @@ pub(in crate::cli) async fn get(
 ) -> Result<(), Failure> {
     let answer = client.get(key, options).await.map_err(|error| output.refused(error))?;
     if answer.node.dir {
-        eprintln!("{}: is a directory", answer.node.key);
+        errln!("{}: is a directory", answer.node.key);
         return Err(Failure::with_code(1, ""));
     }
     output.answer(&answer)

@@ -134,7 +134,7 @@ fn canonical(path: &str) -> Result<String, String> {
 /// Creates a role that must not exist.
 pub(in crate::cli) async fn add(name: &str, client: &Client, output: &Output) -> Result<(), Failure> {
     if client.role(name).await.is_ok() {
-        eprintln!("Role {name} already exists");
+        errln!("Role {name} already exists");
         return Err(Failure::with_code(1, ""));
     }
     client.add_role(name).await.map_err(|error| output.declined(error))?;

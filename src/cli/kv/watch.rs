@@ -71,10 +71,7 @@ impl Watch {
                 Err(Stopped::Ended(failure)) => return Err(failure),
                 Err(Stopped::Refused(ClientError::Cleared { refusal })) if self.forever => {
                     let after = watch.index().unwrap_or_default();
-                    eprintln!(
-                        "muster: {refusal}: changes between index {after} and {} are lost",
-                        refusal.index
-                    );
+                    errln!("muster: {refusal}: changes between index {after} and {} are lost", refusal.index);
                     watch = client.watch(&self.key, self.target.recursive, Some(refusal.index));
                 }
                 Err(Stopped::Refused(error)) => return Err(output.refused(error)),

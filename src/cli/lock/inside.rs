@@ -50,7 +50,7 @@ async fn hold(wanted: &Wanted, client: Client) -> Result<(), Failure> {
             .collect();
         let names = names.join(", ");
         if said != names {
-            eprintln!("muster: waiting for {names}");
+            errln!("muster: waiting for {names}");
             said = names;
         }
     };
@@ -95,7 +95,7 @@ async fn hold(wanted: &Wanted, client: Client) -> Result<(), Failure> {
         Err(failure) => Err(failure),
     };
     if timeout(FAREWELL, session.leave()).await.is_err() {
-        eprintln!("muster: the store does not answer: others get the lock when it has expired");
+        errln!("muster: the store does not answer: others get the lock when it has expired");
     }
     ended
 }
@@ -173,7 +173,7 @@ async fn attend(
     };
     // From here on systemd gives it as long as it takes to end, and no longer.
     notify::stopping();
-    eprintln!("muster: the lock may be lost: ending the command");
+    errln!("muster: the lock may be lost: ending the command");
     group.signal(Signal::SIGTERM);
     // Somebody else has it at the end of the TTL at the earliest, or has it already.
     let last = match loss {

@@ -1,5 +1,6 @@
 //! Who holds locks, and who leads.
 
+use crate::cli::terminal::say;
 use crate::cli::terminal::table;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::{Client, ClientError};
@@ -24,7 +25,7 @@ pub(super) fn list(name: Option<String>, context: &Context) -> Result<(), Failur
     })?;
     if context.output == Format::Json {
         let all = queues.into_iter().map(|(name, queue)| serde_json::json!({ "name": name, "queue": queue }));
-        outln!("{}", serde_json::Value::from_iter(all));
+        jsonln!(serde_json::Value::from_iter(all));
         return Ok(());
     }
     let now = wall_time();
@@ -80,9 +81,12 @@ pub(super) fn leader(name: &str, once: bool, context: &Context) -> Result<(), Fa
 
 fn say(leads: Option<&Place>, output: Format) -> Result<(), Failure> {
     match (leads, output) {
-        (leads, Format::Json) => outln!("{}", serde_json::json!(leads)),
-        (Some(place), _) => outln!("{}", place.ticket.value.as_ref().unwrap_or(&place.ticket.hostname)),
-        (None, _) => eprintln!("muster: nobody leads"),
+        (leads, Format::Json) => jsonln!(serde_json::json!(leads)),
+        (Some(place), _) => match &place.ticket.value {
+            Some(value) => say::verbatim(&format!("{value}\n"))?,
+            None => outln!("{}", place.ticket.hostname),
+        },
+        (None, _) => errln!("muster: nobody leads"),
     }
     Ok(())
 }

@@ -118,7 +118,7 @@ async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
     let view = View::load(client).await?;
     match format {
         Format::Json => {
-            outln!("{}", serde_json::to_string_pretty(&documents(&view)).map_err(Failure::new)?);
+            jsonln!(serde_json::to_string_pretty(&documents(&view)).map_err(Failure::new)?);
         }
         Format::Simple => out!("{}", simple(&view)),
         Format::Extended => {

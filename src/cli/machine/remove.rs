@@ -135,7 +135,7 @@ async fn outlast(client: &Client, id: &MachineId, name: &str) -> Result<(), Fail
     let unbound: Vec<&str> =
         there.iter().filter(|(_, bound)| bound.is_none()).map(|(unit, _)| unit.as_str()).collect();
     if !unbound.is_empty() {
-        eprintln!(
+        errln!(
             "muster: {} may go on there for ever: see to it that the machine is off, or it runs twice",
             unbound.join(", ")
         );
@@ -144,7 +144,7 @@ async fn outlast(client: &Client, id: &MachineId, name: &str) -> Result<(), Fail
     let rest = Duration::from_secs(*bound) + guard::MARGIN;
     let units: Vec<&str> = there.keys().map(UnitName::as_str).collect();
     let most = (guard::TTL + rest).as_secs();
-    eprintln!("{name}: waiting for the certain end of {} there, {most} s at most", units.join(", "));
+    errln!("{name}: waiting for the certain end of {} there, {most} s at most", units.join(", "));
     // Nobody keeps it alive any more, and one that somebody has written without a TTL is none.
     let expired = Instant::now() + guard::TTL;
     while Instant::now() < expired {
@@ -161,11 +161,12 @@ async fn outlast(client: &Client, id: &MachineId, name: &str) -> Result<(), Fail
 /// What is known of the machine's node of the store, if it has been given one.
 async fn seat(client: &Client, id: &MachineId) -> Result<Option<Seat>, Failure> {
     let seats = match client.get(SEATS, &GetOptions::linearizable()).await {
-        Ok(answer) => answer.node.value,
-        Err(error) if error.is_not_found() => None,
+        Ok(answer) => answer.node.value.unwrap_or_default(),
+        Err(error) if error.is_not_found() => return Ok(None),
         Err(error) => return Err(Failure::new(error)),
     };
-    let mut seats: Seats = seats.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+    let mut seats: Seats = serde_json::from_str(&seats)
+        .map_err(|error| Failure::new(format!("nothing was changed: cannot parse {SEATS}: {error}")))?;
     Ok(seats.0.remove(id))
 }
 

@@ -1,7 +1,7 @@
 //! `muster machine status`.
 
 use super::{absent_document, document, find, refusal, refused};
-use crate::cli::journal::printable;
+use crate::cli::terminal::say::printable;
 use crate::cli::unit::{View, rows, table};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
@@ -19,7 +19,7 @@ pub(super) async fn status(client: &Client, named: &[String], format: Format) ->
                 None => absent_document(&view, id),
             })
             .collect();
-        outln!("{}", serde_json::to_string_pretty(&all).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&all).map_err(Failure::new)?);
         return Ok(());
     }
     let blocks: Vec<String> = machines.iter().map(|(id, name)| block(&view, id, name)).collect();

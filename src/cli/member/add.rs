@@ -57,11 +57,14 @@ impl Add {
         if self.name.is_empty() || self.name.contains(['=', ',']) {
             return Err(Failure::usage("the name must not be empty nor contain '=' or ','"));
         }
-        self.expect_free_name(client).await?;
+        let before = self.expect_free_name(client).await?;
         let mut added = client.add_member(&self.urls, self.read_replica).await.map_err(Failure::new)?;
         added.name.clone_from(&self.name);
         // It was added: what follows only helps to start it.
-        let members = client.members().await.unwrap_or_default();
+        let members = client.members().await.unwrap_or_else(|error| {
+            errln!("muster: cannot list the members again; using the list from before the change: {error}");
+            before
+        });
         let environment = Environment {
             etcd_name: self.name.clone(),
             etcd_initial_cluster: initial_cluster(&members, &added),
@@ -86,13 +89,13 @@ impl Add {
         }
     }
 
-    /// Refuses a name that a member has already: a list with both would start neither.
-    async fn expect_free_name(&self, client: &Client) -> Result<(), Failure> {
+    /// Refuses a name that a member has already: a list with both would start neither. Returns the current members.
+    async fn expect_free_name(&self, client: &Client) -> Result<Vec<Member>, Failure> {
         let mut left = LOOKS;
         loop {
             let members = client.members().await.map_err(Failure::new)?;
-            let Some(taken) = members.into_iter().find(|member| member.name == self.name) else {
-                return Ok(());
+            let Some(taken) = members.iter().find(|member| member.name == self.name) else {
+                return Ok(members);
             };
             left -= 1;
             if left == 0 {

@@ -8,6 +8,7 @@ mod restart;
 use clap::Subcommand;
 
 use super::{Context, Failure, Format, block_on};
+use crate::cli::terminal::say;
 use crate::client::{Client, Member};
 
 /// Look at the members of the store's cluster and change them
@@ -59,8 +60,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             Verb::Restart(verb) => verb.run(client).await,
         }
     })?;
-    out!("{text}");
-    Ok(())
+    say::formatted(format, &text)
 }
 
 /// The member with this id or, if there is none, the one with this name.

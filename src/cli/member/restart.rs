@@ -107,7 +107,7 @@ impl Turn {
         };
         let told = async {
             sleep(SILENCE).await;
-            eprintln!(
+            errln!(
                 "muster: waiting for the store, which does not answer; --force restarts the node all the same"
             );
             std::future::pending::<Infallible>().await
@@ -126,7 +126,7 @@ impl Turn {
             let names: Vec<&str> = holders.iter().map(|place| place.ticket.hostname.as_str()).collect();
             let names = names.join(", ");
             if names != said {
-                eprintln!("muster: waiting for {names}, whose turn it is");
+                errln!("muster: waiting for {names}, whose turn it is");
                 said = names;
             }
         };
@@ -170,7 +170,7 @@ impl Turn {
                 return Err(Failure::with_code(IN_VAIN, format!("waited in vain until {what}: {why}")));
             }
             if why != said {
-                eprintln!("muster: waiting until {what}: {why}");
+                errln!("muster: waiting until {what}: {why}");
                 said = why;
             }
             sleep(LOOK_EVERY).await;

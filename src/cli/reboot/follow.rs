@@ -174,7 +174,7 @@ impl Follow {
                 let state = known.told(&state);
                 if trail.said != state {
                     match self.output {
-                        Format::Json => outln!("{}", serde_json::json!({"machine": id, "state": state})),
+                        Format::Json => jsonln!(serde_json::json!({"machine": id, "state": state})),
                         Format::Simple | Format::Extended => outln!("{} {state}", known.name(id)),
                     }
                     trail.said = state;
@@ -220,7 +220,7 @@ impl Follow {
         // One that is paused, or that no window lets go, has no end to wait for.
         let until = ends.filter(|ends| ends.len() == left).and_then(|ends| ends.into_iter().max());
         if self.output == Format::Json {
-            outln!("{}", serde_json::json!({"left": left, "until": until.map(Moment::new)}));
+            jsonln!(serde_json::json!({"left": left, "until": until.map(Moment::new)}));
             return Ok(());
         }
         let all = self.trails.len();
@@ -277,7 +277,7 @@ async fn patiently<T>(ask: impl AsyncFn() -> Result<T, RebootError>) -> Result<T
             Ok(answer) => return Ok(answer),
             Err(error @ RebootError::NoGroup(_)) => return Err(Failure::new(error)),
             Err(error) => {
-                eprintln!("muster: {error}; still waiting");
+                errln!("muster: {error}; still waiting");
                 tokio::time::sleep(PAUSE).await;
             }
         }

@@ -209,7 +209,7 @@ async fn known(client: &Client, overview: &Overview) -> Result<Machines, Failure
 async fn status(client: &Client, group: &Group, output: Format) -> Result<(), Failure> {
     let overview = Overview::read(client, group).await.map_err(Failure::new)?;
     match output {
-        Format::Json => outln!("{}", serde_json::to_string(&overview).map_err(Failure::new)?),
+        Format::Json => jsonln!(serde_json::to_string(&overview).map_err(Failure::new)?),
         Format::Simple | Format::Extended => {
             let known = known(client, &overview).await?;
             out!("{}", render::overview(&overview, &known));
@@ -239,7 +239,7 @@ async fn give_back(lock: &Lock, records: &Records, chosen: &Chosen, output: Form
         |why: &dyn Display| Failure::new(format!("cannot give back the reboot lock of {name}: {why}"));
     let changed = lock.release(id).await.map_err(|error| failed(&error))?;
     // Read afterwards: a machine that begins to leave only now finds that it does not hold the lock.
-    let holder = records.holder(id).await.map_err(Failure::new)?.map(|(holder, _)| holder);
+    let holder = records.holder(id).await.map_err(Failure::new)?;
     // Nobody is there who would end what it had begun.
     let is_gone = !chosen.known.all_present().any(|present| present == id);
     if changed.outcome == Outcome::None && (holder.is_none() || !is_gone) {
@@ -247,13 +247,12 @@ async fn give_back(lock: &Lock, records: &Records, chosen: &Chosen, output: Form
     }
     let free = free(&changed.after);
     print(output, &changed.after, &format!("{name} does not hold the lock any longer, {free}"))?;
-    let Some(holder) = holder else { return Ok(()) };
-    if is_gone {
-        records.remove_holder(id).await.map_err(Failure::new)?;
+    let Some((holder, index)) = holder else { return Ok(()) };
+    if is_gone && records.remove_holder_at(id, index).await.map_err(Failure::new)? {
         records.remove_request(id, None).await.map_err(Failure::new)?;
-        eprintln!("muster: {name} is absent: its reboot is forgotten");
+        errln!("muster: {name} is absent: its reboot is forgotten");
     } else if holder.phase == Phase::Leaving {
-        eprintln!("muster: {name} is leaving: if logind has been asked already, it reboots without the lock");
+        errln!("muster: {name} is leaving: if logind has been asked already, it reboots without the lock");
     }
     Ok(())
 }
@@ -284,7 +283,7 @@ async fn set_max(lock: &Lock, records: &Records, max: Limit, output: Format) -> 
 /// For programs the document itself, for people a sentence.
 fn print(output: Format, semaphore: &Semaphore, sentence: &str) -> Result<(), Failure> {
     match output {
-        Format::Json => outln!("{}", semaphore.render()),
+        Format::Json => jsonln!(semaphore.render()),
         Format::Simple | Format::Extended => outln!("{sentence}"),
     }
     Ok(())

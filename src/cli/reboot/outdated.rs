@@ -9,7 +9,7 @@ pub(super) fn run(output: Format) -> Result<(), Failure> {
     let found = outdated::find()
         .map_err(|error| Failure::with_code(2, format!("cannot look at the processes: {error}")))?;
     if output == Format::Json {
-        outln!("{}", serde_json::to_string(&found).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string(&found).map_err(Failure::new)?);
     } else if found.is_empty() {
         outln!("no program uses files that were replaced");
     } else {

@@ -61,7 +61,7 @@ pub(super) async fn plan_ahead(
             .collect();
         let (paused, pauses) = (&overview.paused, &overview.pauses);
         let group = group.as_str();
-        outln!("{}", json!({ "group": group, "paused": paused, "pauses": pauses, "turns": documents }));
+        jsonln!(json!({ "group": group, "paused": paused, "pauses": pauses, "turns": documents }));
         return Ok(());
     }
     if let Some(why) = &overview.paused {

@@ -68,7 +68,7 @@ pub(super) async fn request(args: Args, client: Client, group: Group, output: Fo
     for id in &chosen.machines {
         asked.insert(id.clone(), records.put_request(id, &request).await.map_err(Failure::new)?);
         match output {
-            Format::Json => outln!("{}", serde_json::json!({"machine": id, "requested": request})),
+            Format::Json => jsonln!(serde_json::json!({"machine": id, "requested": request})),
             Format::Simple | Format::Extended => {
                 outln!("{} was asked to reboot: {}", chosen.known.name(id), request.reason);
             }
@@ -85,7 +85,7 @@ pub(super) async fn watch(client: Client, group: Group, output: Format) -> Resul
     let follow = Follow::begin(&client, &group, output).await?;
     let overview = Overview::read(&client, &group).await.map_err(Failure::new)?;
     if !overview.machines.iter().any(Line::is_under_way) {
-        eprintln!("muster: no machine of group {group} is on its way");
+        errln!("muster: no machine of group {group} is on its way");
         return Ok(());
     }
     let known = super::known(&client, &overview).await?;

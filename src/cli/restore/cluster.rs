@@ -1,6 +1,6 @@
 //! A backup back into the running cluster.
 
-use std::io::{IsTerminal, Read, Write};
+use std::io::{IsTerminal, Read};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -34,7 +34,7 @@ pub(super) fn run(path: &Path, yes: bool, context: &Context) -> Result<(), Failu
     match context.output {
         Format::Json => {
             let page = Page { index, keys: counts.keys, directories: counts.directories, sha256 };
-            outln!("{}", serde_json::to_string(&page).map_err(Failure::new)?);
+            jsonln!(serde_json::to_string(&page).map_err(Failure::new)?);
         }
         Format::Simple | Format::Extended => {
             outln!("Restored: {} keys\nIndex: {index}\nSHA-256: {sha256}", counts.keys);
@@ -51,10 +51,9 @@ fn confirm(path: &Path, summary: &BackupSummary, client: &Client) -> Result<(), 
         ));
     }
     let endpoints: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
-    eprint!("{}", render(path, summary, Format::Extended)?);
-    eprint!("Replace ALL keys of the cluster at {} by these? Type yes: ", endpoints.join(","));
+    err!("{}", render(path, summary, Format::Extended)?);
+    err!("Replace ALL keys of the cluster at {} by these? Type yes: ", endpoints.join(","));
     let failed = |e: std::io::Error| Failure::new(format!("cannot ask: {e}"));
-    std::io::stderr().flush().map_err(failed)?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).map_err(failed)?;
     if answer.trim() == "yes" { Ok(()) } else { Err(Failure::new("nothing was changed")) }

@@ -34,7 +34,7 @@ pub(super) fn run(path: &Path, new: New, context: &Context) -> Result<(), Failur
     match context.output {
         Format::Json => {
             let page = Page { data_dir, member, cluster, index, keys, sha256 };
-            outln!("{}", serde_json::to_string(&page).map_err(Failure::new)?);
+            jsonln!(serde_json::to_string(&page).map_err(Failure::new)?);
         }
         Format::Simple | Format::Extended => {
             outln!("Data folder: {}\nMember: {member}\nCluster: {cluster}", data_dir.display());

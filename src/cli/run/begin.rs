@@ -14,6 +14,7 @@ use crate::ids::MachineId;
 use crate::model::budget::{self, Budget, Limit};
 use crate::model::machine::metadata;
 use crate::model::run::{KEPT_SECONDS, Progress, Run, RunId};
+use crate::model::tree::Tree;
 use crate::model::{Moment, machine_info};
 use crate::schedule::budget as books;
 
@@ -138,7 +139,10 @@ fn who() -> String {
 
 /// A run as it is now.
 pub(super) async fn progress(client: &Client, id: &RunId) -> Result<Progress, Failure> {
-    let tree = client.tree(&id.folder()).await.map_err(Failure::new)?;
+    parse_progress(&client.tree(&id.folder()).await.map_err(Failure::new)?, id)
+}
+
+fn parse_progress(tree: &Tree, id: &RunId) -> Result<Progress, Failure> {
     let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
     Progress::read(files)
         .remove(id)
@@ -147,7 +151,7 @@ pub(super) async fn progress(client: &Client, id: &RunId) -> Result<Progress, Fa
 
 /// Has everybody begin anew who has failed, or of whom nobody knows what came of it, and those begin that were absent and are back.
 pub(super) async fn again(client: &Client, id: &RunId) -> Result<(), Failure> {
-    let progress = settled(client, id).await?;
+    let (progress, tree) = settled(client, id).await?;
     let unsuccessful = |outcome: &crate::model::run::Outcome| !outcome.is_success();
     let anew = progress.turns.iter().filter(|(machine, turn)| {
         // Of one that is away nobody knows whether it has ended.
@@ -156,10 +160,8 @@ pub(super) async fn again(client: &Client, id: &RunId) -> Result<(), Failure> {
     let anew: Vec<&MachineId> = anew.map(|(machine, _)| machine).collect();
     let mut back = BTreeSet::new();
     for machine in &progress.run.absent {
-        match client.get(&machine_info(machine), &GetOptions::linearizable()).await {
-            Ok(_) => drop(back.insert(machine.clone())),
-            Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(Failure::new(error)),
+        if is_present(client, machine).await? {
+            back.insert(machine.clone());
         }
     }
     if anew.is_empty() && back.is_empty() && !progress.run.stopped {
@@ -177,7 +179,13 @@ pub(super) async fn again(client: &Client, id: &RunId) -> Result<(), Failure> {
     })
     .await?;
     for key in anew.into_iter().flat_map(|machine| [id.turn(machine), id.given_up(machine)]) {
-        match client.delete(&key, &DeleteOptions::default()).await {
+        // A newer record belongs to a concurrent retry; deleting it would run the command once more.
+        let Some(file) = tree.files.get(&key) else { continue };
+        let unchanged = DeleteOptions { prev_index: Some(file.modified_index), ..Default::default() };
+        match client.delete(&key, &unchanged).await {
+            Err(error) if error.is_compare_failed() => {
+                errln!("muster: {key} has just changed; not retrying it")
+            }
             Err(error) if !error.is_not_found() => return Err(Failure::new(error)),
             _ => {}
         }
@@ -185,17 +193,26 @@ pub(super) async fn again(client: &Client, id: &RunId) -> Result<(), Failure> {
     Ok(())
 }
 
+async fn is_present(client: &Client, machine: &MachineId) -> Result<bool, Failure> {
+    match client.get(&machine_info(machine), &GetOptions::linearizable()).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.is_not_found() => Ok(false),
+        Err(error) => Err(Failure::new(error)),
+    }
+}
+
 /// The run once all machines have said how they fared that were lost in the middle and are back.
-async fn settled(client: &Client, id: &RunId) -> Result<Progress, Failure> {
+async fn settled(client: &Client, id: &RunId) -> Result<(Progress, Tree), Failure> {
     let until = Instant::now() + PATIENCE;
     loop {
-        let progress = progress(client, id).await?;
+        let tree = client.tree(&id.folder()).await.map_err(Failure::new)?;
+        let progress = parse_progress(&tree, id)?;
         let mut waits = false;
         for machine in &progress.doubtful {
-            waits |= client.get(&machine_info(machine), &GetOptions::linearizable()).await.is_ok();
+            waits |= is_present(client, machine).await?;
         }
         if !waits {
-            return Ok(progress);
+            return Ok((progress, tree));
         }
         if Instant::now() > until {
             return Err(Failure::new(format!("{id}: it runs still on a machine that was lost for a while")));

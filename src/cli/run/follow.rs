@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 
 use super::{begin, list};
-use crate::cli::journal::{Entry, Followers, Heard, Question, printable};
+use crate::cli::journal::{Entry, Followers, Heard, Question};
 use crate::cli::terminal::lines::Lines;
 use crate::cli::terminal::{signals, table, this_machine};
 use crate::cli::unit::View;
@@ -120,7 +120,7 @@ impl Screen {
             Heard::Entry(entry) => self.tell(&entry, progress),
             Heard::Lost(machine, why) => {
                 self.lines.clear();
-                eprintln!("muster: what {} says cannot be read: {why}", self.view.name(&machine));
+                errln!("muster: what {} says cannot be read: {why}", self.view.name(&machine));
                 Ok(())
             }
             Heard::Refused(why) => Err(Failure::new(why)),
@@ -149,7 +149,7 @@ impl Screen {
         self.lines.clear();
         let name = self.name(machine);
         for line in text.lines().chain(text.is_empty().then_some("")) {
-            outln!("{name}: {}", printable(line));
+            outln!("{name}: {line}");
         }
         Ok(())
     }
@@ -160,7 +160,7 @@ impl Screen {
         if turn.last_words.len() >= LAST_WORDS {
             self.lines.clear();
             let name = self.view.name(machine);
-            eprintln!(
+            errln!(
                 "muster: these are the last lines of {name}, whose agent does not answer over the network"
             );
         }
@@ -192,7 +192,7 @@ impl Screen {
         if self.format == Format::Json {
             let mut document = list::document(id, progress);
             document["output"] = json!(self.output);
-            outln!("{}", serde_json::to_string_pretty(&document).map_err(Failure::new)?);
+            jsonln!(serde_json::to_string_pretty(&document).map_err(Failure::new)?);
         } else {
             let row = |machine: &MachineId| {
                 let turn = progress.turns.get(machine);

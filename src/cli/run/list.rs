@@ -38,7 +38,7 @@ pub(super) async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
     let all = all(client).await?;
     if format == Format::Json {
         let documents: Vec<_> = all.iter().map(|(id, progress)| document(id, progress)).collect();
-        outln!("{}", serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
         return Ok(());
     }
     let mut newest: Vec<(&RunId, &Progress)> = all.iter().collect();

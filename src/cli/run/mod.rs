@@ -109,7 +109,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 let run = begin::begin(&client, &args.new).await?;
                 if args.new.detach {
                     match context.output {
-                        Format::Json => outln!("{}", serde_json::json!({ "id": run })),
+                        Format::Json => jsonln!(serde_json::json!({ "id": run })),
                         Format::Simple | Format::Extended => outln!("{run}"),
                     }
                     return Ok(());

@@ -1,8 +1,8 @@
 //! Lines on a terminal that are written anew while something is waited for.
 
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 
-use crate::cli::journal::printable;
+use super::say::{self, printable};
 
 /// How large a terminal is that does not say so.
 const USUAL: (usize, usize) = (80, 24);
@@ -31,16 +31,14 @@ impl Lines {
             .filter(|size| size.ws_col > 0 && size.ws_row > 0);
         let (width, height) = size.map_or(USUAL, |size| (size.ws_col.into(), size.ws_row.into()));
         let lines = fit(lines.collect(), width, height);
-        // A terminal that cannot be written to is no reason to give up.
-        let _ =
-            write!(std::io::stderr(), "{}", lines.iter().map(|line| format!("{line}\n")).collect::<String>());
+        err!("{}", lines.iter().map(|line| format!("{line}\n")).collect::<String>());
         self.shown = lines.len();
     }
 
     /// Takes them away.
     pub fn clear(&mut self) {
         if self.shown > 0 {
-            let _ = write!(std::io::stderr(), "\x1b[{}A\x1b[J", self.shown);
+            say::erase_lines(self.shown);
             self.shown = 0;
         }
     }

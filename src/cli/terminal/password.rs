@@ -19,7 +19,7 @@ const INTERRUPTED: u8 = 130;
 /// Standard input cannot be read: status 1. Interrupted at the terminal: silently, status 130.
 pub(in crate::cli) fn ask(prompt: &str, voice: Voice) -> Result<String, Failure> {
     match voice {
-        Voice::Muster => eprint!("{prompt}"),
+        Voice::Muster => err!("{prompt}"),
         Voice::Etcdctl => out!("{prompt}"),
     }
     let line = read().map_err(|error| match error.kind() {
@@ -27,7 +27,7 @@ pub(in crate::cli) fn ask(prompt: &str, voice: Voice) -> Result<String, Failure>
         _ => Failure::new(format!("cannot read the password from standard input: {error}")),
     });
     match voice {
-        Voice::Muster => eprintln!(),
+        Voice::Muster => errln!(),
         Voice::Etcdctl => outln!(),
     }
     line

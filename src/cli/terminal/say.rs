@@ -1,4 +1,7 @@
-//! Printing to standard output without a panic when the reader has gone, as `| head` does.
+//! The only way to standard output and standard error; `tests/layout.rs` enforces that.
+//!
+//! Host names, reasons and errors come from other machines, so `out!`, `outln!`, `err!` and `errln!` remove whatever controls a terminal.
+//! Data that programs read bypasses the filter through `jsonln!`, [`formatted`] or [`verbatim`]. Nothing here panics on a closed pipe.
 
 use std::fmt::Arguments;
 use std::io::{ErrorKind, Write};
@@ -7,6 +10,18 @@ use crate::cli::Failure;
 
 /// Exit status of a program whose reader went away: 128 and the number of SIGPIPE, as shells report it.
 const READER_GONE: u8 = 141;
+
+/// How values are printed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Format {
+    /// For people: values and tables
+    #[default]
+    Simple,
+    /// Simple with more columns or headers
+    Extended,
+    /// For programs: one JSON document
+    Json,
+}
 
 /// Who speaks: that is heard on standard error only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,13 +32,73 @@ pub(in crate::cli) enum Voice {
     Etcdctl,
 }
 
-/// Prints text as it is.
+/// A line without what steers a terminal: colours, and whatever else begins with an escape (ECMA-48).
+pub(in crate::cli) fn printable(line: &str) -> String {
+    let mut plain = String::new();
+    let mut characters = line.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '\u{1b}' => {
+                let rest = characters.as_str();
+                if rest.starts_with('[') {
+                    characters.next();
+                    // It ends with the first letter, or a few other characters.
+                    let _ = characters.find(|character| ('@'..='~').contains(character));
+                } else if rest.starts_with([']', 'P', '^', '_']) {
+                    // A text for the terminal, such as a title, to the next bell or escape.
+                    let _ = characters.find(|character| ['\u{7}', '\u{1b}'].contains(character));
+                    characters =
+                        characters.as_str().strip_prefix('\\').unwrap_or(characters.as_str()).chars();
+                }
+            }
+            '\t' => plain.push(character),
+            _ if character.is_control() => {}
+            _ => plain.push(character),
+        }
+    }
+    plain
+}
+
+/// Applies [`printable`] to each line and keeps the line feeds.
+pub(in crate::cli) fn printable_lines(text: &str) -> String {
+    text.split('\n').map(printable).collect::<Vec<_>>().join("\n")
+}
+
+/// Prints filtered text to standard error.
+pub(in crate::cli) fn error(text: Arguments<'_>) {
+    write_stderr(&printable_lines(&text.to_string()));
+}
+
+/// Erases the cursor's line and `above` more lines on standard error, which must be a terminal.
+pub(in crate::cli) fn erase_lines(above: usize) {
+    match above {
+        0 => write_stderr("\r\x1b[K"),
+        _ => write_stderr(&format!("\x1b[{above}A\x1b[J")),
+    }
+}
+
+fn write_stderr(text: &str) {
+    // There is no other place to report this error.
+    let _ = std::io::stderr().write_all(text.as_bytes());
+}
+
+/// Prints filtered text to standard output. Fails like [`verbatim`].
+pub(in crate::cli) fn text(text: Arguments<'_>) -> Result<(), Failure> {
+    verbatim(&printable_lines(&text.to_string()))
+}
+
+/// Prints text that was rendered in `format`: JSON unchanged, anything else filtered. Fails like [`verbatim`].
+pub(in crate::cli) fn formatted(format: Format, text: &str) -> Result<(), Failure> {
+    if format == Format::Json { verbatim(text) } else { verbatim(&printable_lines(text)) }
+}
+
+/// Prints text to standard output without filtering it.
 ///
 /// # Errors
 /// Standard output cannot be written; when its reader has gone, silently with status 141.
-pub(in crate::cli) fn text(text: Arguments<'_>) -> Result<(), Failure> {
+pub(in crate::cli) fn verbatim(text: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
-    out.write_fmt(text).and_then(|()| out.flush()).map_err(|error| match error.kind() {
+    out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(|error| match error.kind() {
         ErrorKind::BrokenPipe => Failure::with_code(READER_GONE, ""),
         _ => Failure::new(format!("cannot write to standard output: {error}")),
     })
@@ -38,4 +113,32 @@ macro_rules! out {
 macro_rules! outln {
     () => { $crate::cli::terminal::say::text(format_args!("\n"))? };
     ($($what:tt)+) => { $crate::cli::terminal::say::text(format_args!("{}\n", format_args!($($what)+)))? };
+}
+
+/// Prints a JSON document and a line feed. JSON leaves DEL and C1 controls unescaped, so the filter would change its values.
+macro_rules! jsonln {
+    ($document:expr) => {
+        $crate::cli::terminal::say::verbatim(&format!("{}\n", $document))?
+    };
+}
+
+/// Filtered `eprint!`.
+macro_rules! err {
+    ($($what:tt)+) => { $crate::cli::terminal::say::error(format_args!($($what)+)) };
+}
+
+/// Filtered `eprintln!`.
+macro_rules! errln {
+    () => { err!("\n") };
+    ($($what:tt)+) => { err!("{}\n", format_args!($($what)+)) };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unterminated_sequence_does_not_hide_later_lines() {
+        assert_eq!(printable_lines("a\x1b]0;title\n\tb\r\x08\u{9b}\n"), "a\n\tb\n");
+    }
 }

@@ -2,7 +2,8 @@
 
 use std::io::{IsTerminal, stdout};
 
-use crate::cli::Failure;
+use super::say::{self, printable_lines};
+use crate::cli::{Failure, Format};
 
 /// How large a terminal is that does not say so.
 const USUAL: (usize, usize) = (80, 24);
@@ -19,6 +20,9 @@ fn size() -> (usize, usize) {
     let size = rustix::termios::tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
     size.map_or(USUAL, |size| (size.ws_col.into(), size.ws_row.into()))
 }
+
+/// Escape sequences that [`Paint::paint`] emits.
+const PALETTE: [&str; 5] = ["\x1b[0m", "\x1b[1m", "\x1b[31m", "\x1b[32m", "\x1b[33m"];
 
 /// What colours say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +71,25 @@ impl Paint {
             Some(line) => format!("\x1b[{code}m{line}\x1b[0m\n"),
             None => format!("\x1b[{code}m{line}\x1b[0m"),
         };
-        text.split_inclusive('\n').map(line).collect()
+        printable_lines(text).split_inclusive('\n').map(line).collect()
+    }
+
+    /// Filters text that has painted parts. If colours are on, the sequences of [`PALETTE`] remain.
+    fn filter(self, text: &str) -> String {
+        let (mut filtered, mut start) = (String::new(), 0);
+        for (at, _) in text.match_indices('\x1b').filter(|_| self.0) {
+            if let Some(colour) = PALETTE.iter().find(|colour| text[at..].starts_with(**colour)) {
+                filtered.push_str(&printable_lines(&text[start..at]));
+                filtered.push_str(colour);
+                start = at + colour.len();
+            }
+        }
+        filtered + &printable_lines(&text[start..])
+    }
+
+    /// Like [`say::formatted`], but keeps the colours of painted parts.
+    pub fn print(self, format: Format, text: &str) -> Result<(), Failure> {
+        if format == Format::Json { say::verbatim(text) } else { say::verbatim(&self.filter(text)) }
     }
 }
 
@@ -75,22 +97,29 @@ impl Paint {
 #[derive(Debug, Default)]
 pub(in crate::cli) struct Screen {
     last: Option<String>,
+    is_json: bool,
 }
 
 impl Screen {
+    /// Creates a screen for text rendered in `format`. JSON is not filtered.
+    pub fn new(format: Format) -> Self {
+        Self { last: None, is_json: format == Format::Json }
+    }
+
     /// Shows a text.
     ///
     /// # Errors
     /// Standard output cannot be written.
     pub fn show(&mut self, text: String) -> Result<(), Failure> {
+        let text = if self.is_json { text } else { Paint::for_output().filter(&text) };
         if self.last.as_ref() == Some(&text) {
             return Ok(());
         }
         if stdout().is_terminal() {
             let begin = if self.last.is_none() { "\x1b[2J" } else { "" };
-            out!("{begin}{}", over(&text, size().1));
+            say::verbatim(&format!("{begin}{}", over(&text, size().1)))?;
         } else {
-            out!("{}{text}", if self.last.is_none() { "" } else { "\n" });
+            say::verbatim(&format!("{}{text}", if self.last.is_none() { "" } else { "\n" }))?;
         }
         self.last = Some(text);
         Ok(())
@@ -114,6 +143,16 @@ fn over(text: &str, height: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_filter_keeps_only_the_palette() {
+        let paint = Paint::fixed(true);
+        for colour in [Colour::Green, Colour::Yellow, Colour::Red, Colour::Bold] {
+            let text = paint.paint("a\x1b[32m", colour) + "\x1b[8m\x1b[2Jb";
+            assert_eq!(paint.filter(&text), paint.paint("a", colour) + "b");
+            assert_eq!(Paint::fixed(false).filter(&text), "ab");
+        }
+    }
 
     #[test]
     fn a_text_is_written_over_the_last_one_and_leaves_no_screen() {

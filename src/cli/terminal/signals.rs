@@ -73,7 +73,7 @@ pub(in crate::cli) fn end_with(words: String) -> Result<(), Failure> {
             // Whoever has started this waits for it.
             let _ = ready.send(Ok(()));
             ending.recv().await;
-            eprintln!("{words}");
+            errln!("{words}");
             std::process::exit(INTERRUPTED.into());
         });
     };

@@ -87,7 +87,7 @@ pub(super) async fn start(
                     return Ok((unit, Goal::Started(generation)));
                 }
                 Some(_) => {
-                    eprintln!(
+                    errln!(
                         "muster: {unit} is stored with another text than the file's: the stored one is started; \
                          --replace takes the file's"
                     );
@@ -129,7 +129,7 @@ fn tell_instances(view: &View, template: &UnitName, text: &Text) {
     let behind: Vec<&str> = view.units.iter().filter(is_behind).map(|(unit, _)| unit.as_str()).collect();
     if !behind.is_empty() {
         let names = behind.join(" ");
-        eprintln!(
+        errln!(
             "muster: instances keep their text; to start them with this one: muster unit start --replace {names}"
         );
     }
@@ -317,7 +317,7 @@ pub(super) async fn put_in_place(
     let before = names::instances(client, std::slice::from_ref(unit)).await?;
     if before.first().is_some_and(|first| first != unit) && text.record.options.replicas.is_none() {
         budget::ask(client, &before, "its template has no replicas any more", false).await?;
-        eprintln!("muster: {unit} has no Replicas= any more: its {} instances end", before.len());
+        errln!("muster: {unit} has no Replicas= any more: its {} instances end", before.len());
     }
     Ok(registry::put_in_place(client, unit, text, also).await?)
 }

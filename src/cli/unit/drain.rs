@@ -59,23 +59,23 @@ pub(in crate::cli) async fn drain(
             if first {
                 if !open.is_empty() {
                     let names: Vec<&str> = open.keys().map(UnitName::as_str).collect();
-                    eprintln!("waiting until what runs here runs elsewhere: {}", names.join(", "));
+                    errln!("waiting until what runs here runs elsewhere: {}", names.join(", "));
                 }
                 ask().await?;
             }
             open.retain(|unit, at| match settled(&view, unit, machine) {
                 Settled::Elsewhere(how) => {
-                    eprintln!("{unit}: {how}");
+                    errln!("{unit}: {how}");
                     drained.moved.push(unit.clone());
                     false
                 }
                 Settled::Failed(why) => {
-                    eprintln!("{unit}: has left, and does not run: {why}");
+                    errln!("{unit}: has left, and does not run: {why}");
                     drained.failed.push((unit.clone(), why));
                     false
                 }
                 Settled::Nowhere(why) => {
-                    eprintln!("{unit}: runs nowhere else: {why}");
+                    errln!("{unit}: runs nowhere else: {why}");
                     drained.left.push((unit.clone(), why));
                     false
                 }
@@ -96,7 +96,7 @@ pub(in crate::cli) async fn drain(
     }
     let Some(open) = open else { return Err(Failure::new("the store does not answer")) };
     for (unit, at) in open {
-        eprintln!("{unit}: {at}, and time is up");
+        errln!("{unit}: {at}, and time is up");
         drained.left.push((unit, at));
     }
     Ok(drained)

@@ -15,7 +15,7 @@ pub(super) async fn drift(client: &Client, which: &Which, format: Format) -> Res
     let mut rows = list::found(&view, which)?;
     rows.retain(|row| row.state.as_ref().is_some_and(|state| !state.drift.is_empty()));
     if format == Format::Json {
-        outln!("{}", serde_json::to_string_pretty(&rows).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&rows).map_err(Failure::new)?);
     } else if rows.is_empty() {
         outln!("all units are as the cluster has given them");
     } else {

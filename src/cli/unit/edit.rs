@@ -53,7 +53,7 @@ pub(super) async fn edit(client: &Client, argument: &str, how: Wait) -> Result<(
 
 /// Whether the editor is to be opened once more after this complaint.
 fn ask_again(failure: &Failure) -> Result<bool, Failure> {
-    eprint!("muster: {}\nEdit it again? [Y/n] ", failure.message);
+    err!("muster: {}\nEdit it again? [Y/n] ", failure.message);
     let mut answer = String::new();
     let read = std::io::stdin().read_line(&mut answer).map_err(Failure::new)?;
     Ok(read > 0 && !answer.trim().eq_ignore_ascii_case("n"))

@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use super::view::{Live, View};
 use super::{names, summary};
+use crate::cli::terminal::say;
 use crate::cli::terminal::{screen::Screen, table};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
@@ -97,7 +98,7 @@ pub(super) async fn ls(client: &Client, which: &Which, watch: bool, format: Form
     let rows = which.rows(&view);
     let unknown = which.expect_all(&rows);
     if unknown.is_ok() || !rows.is_empty() {
-        out!("{}", shown(&view, &rows, format)?);
+        say::formatted(format, &shown(&view, &rows, format)?)?;
     }
     unknown
 }
@@ -114,7 +115,7 @@ pub(super) fn found(view: &View, which: &Which) -> Result<Vec<Row>, Failure> {
 /// Shows the list again with each change: on a terminal in the place of the last one.
 async fn follow(client: &Client, which: &Which, format: Format) -> Result<(), Failure> {
     let mut live = Live::open(client);
-    let mut screen = Screen::default();
+    let mut screen = Screen::new(format);
     loop {
         if let Some(view) = live.view() {
             screen.show(shown(&view, &which.rows(&view), format)?)?;

@@ -120,7 +120,7 @@ pub(super) async fn logs(
                 [] => String::new(),
                 names => format!("; absent, and not asked: {}{more}", names.join(", ")),
             };
-            eprintln!("muster: nothing is found{absent}");
+            errln!("muster: nothing is found{absent}");
         }
         return complete;
     }
@@ -165,7 +165,7 @@ async fn follow(
             tokio::select! {
                 heard = followers.next() => match heard {
                     Heard::Entry(entry) => teller.tell(&entry)?,
-                    Heard::Lost(machine, why) => eprintln!("muster: {}: {why}; it is called again", view.name(&machine)),
+                    Heard::Lost(machine, why) => errln!("muster: {}: {why}; it is called again", view.name(&machine)),
                     Heard::Refused(why) => return Err(Failure::new(why)),
                 },
                 () = live.changed() => if let Some(view) = live.view() { break view },
@@ -251,17 +251,17 @@ fn complain(
     let mut missing = None;
     let absent: BTreeSet<&MachineId> = units.iter().filter_map(|unit| view.absent_with(unit)).collect();
     for machine in absent {
-        eprintln!("muster: {} is absent, and what the unit wrote there is missing", view.name(machine));
+        errln!("muster: {} is absent, and what the unit wrote there is missing", view.name(machine));
         missing = Some(());
     }
     for (machine, why) in problems {
-        eprintln!("muster: {}: {why}", view.name(machine));
+        errln!("muster: {}: {why}", view.name(machine));
         missing = missing.or(homes.contains(machine).then_some(()));
     }
     if !silent.is_empty() {
         let names: Vec<String> = silent.iter().take(3).map(|machine| view.name(machine)).collect();
         let more = if silent.len() > 3 { format!(" and {} more", silent.len() - 3) } else { String::new() };
-        eprintln!(
+        errln!(
             "muster: not asked, because their agents do not answer over the network ([agent] listen in muster-agent(8)): {}{more}",
             names.join(", ")
         );
@@ -287,7 +287,7 @@ impl Teller {
     fn tell(&self, entry: &Entry) -> Result<(), Failure> {
         let name = self.names.get(&entry.machine).map_or(entry.machine.short(), String::as_str);
         match self.format {
-            Format::Json => outln!("{}", serde_json::to_string(entry).map_err(Failure::new)?),
+            Format::Json => jsonln!(serde_json::to_string(entry).map_err(Failure::new)?),
             Format::Simple => out!("{}", entry.shown(name, Style::Short)),
             Format::Extended => out!("{}", entry.shown(name, Style::Long)),
         }

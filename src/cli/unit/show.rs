@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::view::View;
 use super::{names, source, summary};
-use crate::cli::journal::printable;
+use crate::cli::terminal::say::{self, printable};
 use crate::cli::terminal::this_machine;
 use crate::cli::{Failure, Format};
 use crate::client::{Agents, Client};
@@ -29,7 +29,7 @@ pub(super) async fn cat(client: &Client, arguments: &[String]) -> Result<(), Fai
         if several {
             outln!("# {unit}");
         }
-        out!("{text}");
+        say::verbatim(&text)?;
         if !text.ends_with('\n') {
             outln!();
         }
@@ -65,7 +65,7 @@ pub(super) async fn status(
     }
     if format == Format::Json {
         let all: Vec<_> = units.iter().map(|unit| document(&view, unit)).collect();
-        outln!("{}", serde_json::to_string_pretty(&all).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&all).map_err(Failure::new)?);
     } else {
         let told = told(settings, &view, &units).await?;
         let blocks: Vec<String> = units.iter().map(|unit| block(&view, unit, &told)).collect();

@@ -78,7 +78,7 @@ pub(super) async fn wait(client: &Client, goals: BTreeMap<UnitName, Goal>, how: 
         });
         lines.clear();
         for sentence in complaints {
-            eprintln!("{sentence}");
+            errln!("{sentence}");
         }
         for sentence in reached {
             outln!("{sentence}");
