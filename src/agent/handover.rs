@@ -1,8 +1,10 @@
 //! Units that another machine has now: here they are kept running until they run there.
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::task::JoinSet;
 
 use crate::client::{Client, ClientError, GetOptions};
@@ -46,7 +48,11 @@ impl Handovers {
                 );
                 let (client, name, wait) = (self.client.clone(), unit.clone(), handover.clone());
                 let wait = self.waits.spawn(async move {
-                    until_active(&client, &name, &wait).await;
+                    while AssertUnwindSafe(until_active(&client, &name, &wait)).catch_unwind().await.is_err()
+                    {
+                        tracing::error!(unit = %name, "handover task panicked; restarting it");
+                        tokio::time::sleep(RETRY).await;
+                    }
                     (name, wait)
                 });
                 self.under_way.insert(unit.clone(), (handover.clone(), wait));

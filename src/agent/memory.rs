@@ -73,7 +73,7 @@ pub async fn keep(folder: PathBuf, mut news: watch::Receiver<Memory>) {
     while news.changed().await.is_ok() {
         let (memory, place) = (news.borrow_and_update().clone(), folder.clone());
         let written = tokio::task::spawn_blocking(move || write(&place, &memory)).await;
-        if let Ok(Err(error)) = written {
+        if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
             tracing::warn!(folder = %folder.display(), %error, "the units that run here are forgotten at the next boot");
         }
     }

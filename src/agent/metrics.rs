@@ -12,8 +12,9 @@ use prometheus::{
 use super::presence::States;
 use crate::schedule;
 
-/// Active states that systemd has (org.freedesktop.systemd1(5)): each is told of, also when no unit is in it.
-const STATES: [&str; 6] = ["active", "reloading", "inactive", "failed", "activating", "deactivating"];
+/// Active states that systemd has (org.freedesktop.systemd1(5)), and `unknown`: each is told of, also when no unit is in it.
+const STATES: [&str; 7] =
+    ["active", "reloading", "inactive", "failed", "activating", "deactivating", "unknown"];
 
 /// The figures of one agent.
 #[derive(Debug)]

@@ -49,6 +49,12 @@ pub fn nothing(problem: &str) -> UnitState {
     }
 }
 
+/// Returns the state of a unit for which systemd has not answered yet.
+pub fn unknown(hash: &str) -> UnitState {
+    let [load, active, sub] = ["unknown"; 3].map(String::from);
+    UnitState { load, active, sub, hash: hash.into(), ..nothing("") }
+}
+
 /// Microseconds since 1970 in RFC 3339, whole milliseconds; empty for never.
 fn timestamp(microseconds: u64) -> String {
     let milliseconds = i64::try_from(microseconds / 1000).unwrap_or_default();

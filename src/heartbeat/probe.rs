@@ -1,7 +1,9 @@
 //! Looks again and again whether a service is well, beside systemd's word.
 
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
@@ -139,7 +141,10 @@ impl Prober {
         // A third of the TTL: who hangs is known to do so before that is over.
         let patience = self.every.min(PATIENCE);
         let looks = self.checks.iter().map(|check| async move {
-            let look = timeout(patience, self.one(check)).await;
+            // An uncaught panic would end the probing task and freeze its last result.
+            let look = AssertUnwindSafe(self.one(check)).catch_unwind();
+            let look = look.map(|result| result.unwrap_or_else(|_| Err("the check panicked".into())));
+            let look = timeout(patience, look).await;
             look.unwrap_or_else(|_| Err(format!("no answer in {patience:?}")))
                 .map_err(|why| format!("{check}: {why}"))
         });

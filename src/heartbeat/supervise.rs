@@ -11,8 +11,8 @@ use super::tally::Tally;
 use crate::ids::UnitName;
 use crate::systemd::{BusError, Systemd, UnitChange, UnitStatus};
 
-/// How long the last request may take when somebody waits for the process to end.
-pub const FAREWELL: Duration = Duration::from_secs(2);
+/// How long the last request may take when somebody waits for the process to end. A first beat takes two requests.
+pub const FAREWELL: Duration = Duration::from_secs(4);
 
 /// What a unit's state says of its heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,7 +145,7 @@ pub async fn unit(beater: &mut Beater, systemd: &Systemd, unit: &UnitName, mut h
         }
         ended &= judged == Verdict::Stop;
         last = Some(now);
-        let next = tokio::time::sleep(beater.interval());
+        let next = tokio::time::sleep_until(epoch + time + beater.interval());
         tokio::pin!(next);
         loop {
             tokio::select! {

@@ -11,9 +11,9 @@ use super::machine::MachineInfo;
 
 /// How much longer than its TTL a presence is given to expire.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// An answer that took longer says nothing of how much time the store has counted meanwhile: its clock stands still
-/// during an election.
-const SLOW: Duration = Duration::from_secs(1);
+/// An answer that took this long says nothing of how much time the store has counted meanwhile: its clock stands still
+/// during an election. Answers of a distant store take up to 1.5 s.
+const SLOW: Duration = Duration::from_secs(2);
 
 /// Whom a machine's presence belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl Suspicion {
     /// True: somebody keeps the presence alive. That it is still there after its TTL does not tell that, for the store's
     /// clock may have stood still; it must have been refreshed as well.
     pub fn confirmed_by(&mut self, seen: &Sighting<'_>, began: Duration, now: Duration) -> bool {
-        if now.saturating_sub(began) > SLOW {
+        if now.saturating_sub(began) >= SLOW {
             self.suspect = None;
         }
         match &mut self.suspect {

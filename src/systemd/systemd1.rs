@@ -4,6 +4,7 @@
 //! takes. It must never wait: a stalled listener would hold up every answer on the connection.
 
 use std::collections::BTreeSet;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -155,7 +156,9 @@ async fn listen(
     loop {
         let closed = signals.connection.clone();
         tokio::select! {
-            () = relay(&mut signals, &jobs, &changes) => {}
+            ended = AssertUnwindSafe(relay(&mut signals, &jobs, &changes)).catch_unwind() => if ended.is_err() {
+                tracing::error!("the listener for systemd's signals panicked; subscribing again");
+            },
             () = closed.closed() => {}
         }
         tracing::warn!("lost the connection to the system bus");

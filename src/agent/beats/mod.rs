@@ -5,12 +5,13 @@ mod ledger;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::io;
 use std::time::Duration;
 
 use futures_util::future::select_all;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::chain::chain;
 use crate::claim::Standing;
@@ -171,28 +172,30 @@ impl Beats {
         let mut is_known = false;
         loop {
             let states = self.states.borrow_and_update().clone();
-            self.read_wishes(&states, &mut beaters);
+            let is_complete = self.read_wishes(&states, &mut beaters).await;
             others = self.others_states(others).await;
             let known = states.iter().chain(&others);
             let mut wanted = BTreeMap::new();
-            let mut next = ROUND_MAX;
+            let mut next = if is_complete { ROUND_MAX } else { self.presence_ttl / 3 };
             for (unit, state) in known {
                 let Some((_, Some(beater))) = beaters.get_mut(unit) else { continue };
                 let time = self.epoch.elapsed();
                 if beater.tally.is_due(time) {
                     beater.says = supervise::says(&self.systemd, unit).await;
                 }
-                let Some((key, entry)) = self.entry(unit, state, beater, time) else { continue };
+                let Some((key, entry)) = self.entry(unit, state, beater, time).await else { continue };
                 if entry.is_mortal {
                     next = next.min(Duration::from_secs(entry.ttl) / 3);
                 }
                 wanted.insert(key, entry);
             }
             next = next.min(self.look_for_losses(&states, &mut beaters));
+            // Fixed before the writes, so that their latency is not added to the interval.
+            let mut next = Instant::now() + next;
             if self.standing.holds() {
                 is_known = is_known || self.adopt(ledger).await;
                 if !is_known || !self.write(ledger, &wanted).await {
-                    next = RETRY;
+                    next = Instant::now() + RETRY;
                 }
             }
             let health = beaters.values_mut().filter_map(|(_, beater)| beater.as_mut()?.health.as_mut());
@@ -204,7 +207,7 @@ impl Beats {
                 }
             };
             tokio::select! {
-                () = sleep(next) => {}
+                () = sleep_until(next) => {}
                 () = health => {}
                 () = self.standing.changed() => is_known = false,
                 changed = self.states.changed() => if changed.is_err() {
@@ -247,8 +250,19 @@ impl Beats {
         next
     }
 
-    /// Finds out which units beat, by their texts.
-    fn read_wishes(&self, states: &States, beaters: &mut Beaters) {
+    /// Runs file I/O on a thread for blocking work: this task also renews the scheduler's lease.
+    async fn with_files<T: Send + 'static>(
+        &self,
+        unit: &UnitName,
+        access: impl FnOnce(&Files, &UnitName) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (files, unit) = (self.files.clone(), unit.clone());
+        tokio::task::spawn_blocking(move || access(&files, &unit)).await?
+    }
+
+    /// Finds out which units beat, by their texts. Returns false if a text could not be read.
+    async fn read_wishes(&self, states: &States, beaters: &mut Beaters) -> bool {
+        let mut is_complete = true;
         let others: BTreeSet<&UnitName> = self.others.iter().collect();
         beaters.retain(|unit, _| states.contains_key(unit) || others.contains(unit));
         for (unit, state) in states {
@@ -256,14 +270,27 @@ impl Beats {
             if is_known || state.hash.is_empty() {
                 continue;
             }
-            let text = std::fs::read_to_string(self.files.unit(unit)).unwrap_or_default();
+            let read = self.with_files(unit, |files, unit| {
+                Ok((std::fs::read_to_string(files.unit(unit))?, files.beats(unit)))
+            });
+            let (text, course) = match read.await {
+                Ok(texts) => texts,
+                Err(error) => {
+                    // The driver may have removed the unit meanwhile.
+                    if self.states.borrow().contains_key(unit) {
+                        tracing::warn!(%unit, %error, "cannot read the unit's heartbeat options; retrying");
+                    }
+                    is_complete = false;
+                    continue;
+                }
+            };
             // It was looked at when it was submitted.
             let wish = beating::wish(unit, &text).ok().flatten();
             let options = Options::read(unit, &text).unwrap_or_default();
             let beater = wish.map(|wish| Beater {
                 on_lost: options.on_lost,
                 is_given_up: options.on_failure.is_give_up(),
-                course: serde_json::from_str(&self.files.beats(unit)).unwrap_or_default(),
+                course: serde_json::from_str(&course).unwrap_or_default(),
                 ..self.beater(unit, wish)
             });
             beaters.insert(unit.clone(), (state.hash.clone(), beater));
@@ -273,6 +300,7 @@ impl Beats {
                 .entry(unit.clone())
                 .or_insert_with(|| (String::new(), Some(self.beater(unit, Wish::default()))));
         }
+        is_complete
     }
 
     fn beater(&self, unit: &UnitName, wish: Wish) -> Beater {
@@ -304,13 +332,14 @@ impl Beats {
                 tracing::warn!("systemd does not tell how units are that beat: {error}");
                 // They may run out, and have not ended.
                 let unknown = |(unit, state)| (unit, UnitState { active: String::new(), ..state });
-                before.into_iter().map(unknown).collect()
+                let all = self.others.iter().map(|unit| (unit.clone(), report::unknown("")));
+                all.chain(before.into_iter().map(unknown)).collect()
             }
         }
     }
 
     /// The key of a unit's heartbeat, and what it is to be; `None` for one that has no name there.
-    fn entry(
+    async fn entry(
         &self,
         unit: &UnitName,
         state: &UnitState,
@@ -323,7 +352,7 @@ impl Beats {
         let is_well = beater.is_well();
         let by_systemd = verdict(&state.active);
         if by_systemd == Verdict::Beat && beater.course.saw(run_of(state), is_well, now) {
-            self.remember(unit, beater);
+            self.remember(unit, beater).await;
         }
         let verdict = if by_systemd == Verdict::Beat && !is_well { Verdict::Wait } else { by_systemd };
         beater.tally.saw(verdict == Verdict::Beat, state.main_pid, Duration::from_secs(ttl), now);
@@ -354,12 +383,14 @@ impl Beats {
     }
 
     /// Has the next agent know of a unit's runs, if anything is to be done about a loss.
-    fn remember(&self, unit: &UnitName, beater: &Beater) {
+    async fn remember(&self, unit: &UnitName, beater: &Beater) {
         if beater.on_lost.is_nothing() {
             return;
         }
         let known = serde_json::to_string(&beater.course).unwrap_or_default();
-        if let Err(error) = self.files.write_beats(unit, &known) {
+        let write = self
+            .with_files(unit, move |files, unit| files.write_beats(unit, &known).map_err(io::Error::other));
+        if let Err(error) = write.await {
             tracing::warn!(error = %chain(&error), "{unit}: a new agent will not know that it was well");
         }
     }

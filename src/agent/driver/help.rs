@@ -11,7 +11,7 @@ use crate::systemd::Bus;
 use crate::systemd::transient::{self, Command, Outcome as Ended};
 
 use super::Driver;
-use super::jobs::Outcome;
+use super::jobs::{Outcome, PANICKED};
 
 /// How long such a program may take.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -44,7 +44,8 @@ impl Driver {
         // Once, whatever becomes of this agent; and nobody waits for it.
         self.done(&unit, Done { ticket, problem: String::new(), failed: false });
         self.helping.insert(unit.clone());
-        self.jobs.spawn(async move {
+        let on_panic = move |unit| Outcome::Called { unit, ticket, problem: PANICKED.into() };
+        self.spawn(unit.clone(), on_panic, async move {
             let problem = match transient::run(&Bus::system(), &command).await {
                 Ok(Ended::Exited(0)) => String::new(),
                 Ok(ended) => format!("what was to help it {ended}: {}", command.words.join(" ")),

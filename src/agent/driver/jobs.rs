@@ -1,8 +1,11 @@
 //! What takes its time: systemd's jobs and texts from the store. Each runs beside the others.
 
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -72,11 +75,30 @@ pub(super) struct Ended {
     took: Duration,
 }
 
+/// Shown with a unit whose background task has panicked.
+pub(super) const PANICKED: &str = "an agent task panicked; see journalctl -u muster-agent";
+
 impl Driver {
+    /// Runs `job` in the background. If it panics, `on_panic` supplies the outcome that releases the unit.
+    pub(super) fn spawn(
+        &mut self,
+        unit: UnitName,
+        on_panic: impl FnOnce(UnitName) -> Outcome + Send + 'static,
+        job: impl Future<Output = Outcome> + Send + 'static,
+    ) -> AbortHandle {
+        self.jobs.spawn(AssertUnwindSafe(job).catch_unwind().map(move |outcome| {
+            outcome.unwrap_or_else(|_| {
+                tracing::error!(%unit, "unit job task panicked");
+                on_panic(unit)
+            })
+        }))
+    }
+
     pub(super) fn fetch(&mut self, unit: UnitName, hash: String) {
         let (client, name) = (self.parts.client.clone(), unit.clone());
         let number = self.next_number();
-        let task = self.jobs.spawn(async move {
+        let on_panic = |unit| Outcome::Held { unit, problem: PANICKED.into() };
+        let task = self.spawn(unit.clone(), on_panic, async move {
             let text = text::fetch(&client, &unit, &hash).await;
             Outcome::Fetched { unit, hash, text }
         });
@@ -98,7 +120,18 @@ impl Driver {
             (self.parts.systemd.clone(), self.parts.client.clone(), self.parts.me.clone());
         let (goes_by_memory, files) = (self.goes_by_memory, self.parts.files.clone());
         let has_failed = self.statuses.get(&unit).is_some_and(|status| status.active == "failed");
-        let task = self.jobs.spawn(async move {
+        let has_queued = Arc::new(AtomicBool::new(false));
+        let was_queued = has_queued.clone();
+        let on_panic = move |unit| {
+            if !was_queued.load(Ordering::Relaxed) {
+                return Outcome::Held { unit, problem: PANICKED.into() };
+            }
+            // systemd completes a queued job; a retry would run it twice.
+            let result = Err(BusError::Lost { what: doing.into() });
+            let ended = Ended { result, unread: false, queued: true, took: Duration::ZERO };
+            Outcome::Job { unit, number, ticket, start, ended }
+        };
+        let task = self.spawn(unit.clone(), on_panic, async move {
             // After a time without contact, old news come before the new.
             if let (true, false, Some(ticket)) = (start, goes_by_memory, &ticket)
                 && let Err(problem) = leave::confirm(&client, &me, &unit, ticket.generation).await
@@ -112,7 +145,7 @@ impl Driver {
             {
                 tracing::debug!(error = %chain(&error), "{unit}: its failures stay counted");
             }
-            let (has_queued, began) = (AtomicBool::new(false), Instant::now());
+            let began = Instant::now();
             let queued = || {
                 has_queued.store(true, Ordering::Relaxed);
                 // Should this agent end now, the next one does not do it again.
@@ -148,7 +181,8 @@ impl Driver {
         for (unit, since_us) in new {
             self.last_words.insert(unit.clone(), (since_us, None));
             let (systemd, readers) = (self.parts.systemd.clone(), self.readers.clone());
-            self.jobs.spawn(async move {
+            let on_panic = move |unit| Outcome::LastWords { unit, since_us, lines: Vec::new() };
+            self.spawn(unit.clone(), on_panic, async move {
                 let _place = readers.acquire().await;
                 let lines = systemd.last_lines(&unit).await;
                 Outcome::LastWords { unit, since_us, lines }
@@ -202,9 +236,8 @@ impl Driver {
                 self.note_again(&unit);
                 self.hold_up(unit, problem);
             }
-            Err(error) if error.is_cancelled() => {}
-            // A panic inside a job; the unit stays busy and is shown as it is.
-            Err(error) => tracing::error!(%error, "a job broke off"),
+            // The job was replaced by another one; `spawn` catches panics.
+            Err(_) => {}
         }
     }
 

@@ -145,7 +145,8 @@ impl Driver {
         match driver.parts.systemd.unread(&units).await {
             Ok(unread) => driver.unread.extend(unread),
             Err(error) => {
-                tracing::warn!(error = %chain(&error), "systemd does not tell what it has not read")
+                tracing::warn!(error = %chain(&error), "systemd does not tell what it has not read");
+                driver.unread.extend(units);
             }
         }
         driver.publish();
@@ -169,8 +170,12 @@ impl Driver {
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             }
             sleep_until(rested).await;
-            while let Ok(change) = self.changes.try_recv() {
-                self.heard(Ok(change));
+            loop {
+                match self.changes.try_recv() {
+                    Ok(change) => self.heard(Ok(change)),
+                    Err(broadcast::error::TryRecvError::Lagged(_)) => self.heard(Ok(UnitChange::Everything)),
+                    Err(_) => break,
+                }
             }
             while let Some(outcome) = self.jobs.try_join_next() {
                 self.ended(outcome);

@@ -54,7 +54,18 @@ impl Driver {
         });
         let barred = self.held_up.iter().filter(|(unit, _)| self.bars(unit));
         let barred = barred.map(|(unit, (_, problem))| (unit.clone(), report::nothing(problem)));
-        let states: States = known.filter_map(state).chain(barred).chain(self.vetting.states()).collect();
+        let mut states: States = known.filter_map(state).chain(barred).chain(self.vetting.states()).collect();
+        // The scheduler takes a missing state as proof that the unit does not run here.
+        for (unit, disk) in &self.managed {
+            let needs_state = disk.stop_within.is_some() || !self.statuses.contains_key(unit);
+            if needs_state && !states.contains_key(unit) {
+                let mut state = report::unknown(&disk.hash);
+                if self.work.get(unit).is_some_and(|work| work.starts) {
+                    state.active = "activating".into();
+                }
+                states.insert(unit.clone(), state);
+            }
+        }
         self.parts.states.send_if_modified(|published| {
             let differs = *published != states;
             if differs {

@@ -41,7 +41,8 @@ impl Keeper {
     /// Runs until the registration is over, and says what became of it.
     pub async fn run(self) -> &'static str {
         let refresh = refresh(self.ttl);
-        let mut refresh_at = Instant::now() + self.ttl / 3;
+        // Counted from when the last refresh was sent, so that latency is not added to the interval.
+        let mut refresh_at = *self.until.borrow() - (self.ttl - self.ttl / 3);
         let mut retry = RETRY;
         let mut is_cut_off = false;
         loop {
@@ -54,7 +55,7 @@ impl Keeper {
                         tracing::info!("the store answers again");
                     }
                     self.until.send_replace(sent + self.ttl);
-                    refresh_at = Instant::now() + self.ttl / 3;
+                    refresh_at = sent + self.ttl / 3;
                     retry = RETRY;
                 }
                 Err(error) if error.is_not_found() => return "expired",

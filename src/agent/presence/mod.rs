@@ -36,7 +36,7 @@ use publish::{Publisher, Trouble};
 /// Pause after a request that failed.
 const RETRY: Duration = Duration::from_millis(250);
 /// How long the farewell may take.
-const FAREWELL: Duration = Duration::from_secs(1);
+const FAREWELL: Duration = Duration::from_secs(3);
 
 /// The states to publish, by unit.
 pub type States = BTreeMap<UnitName, UnitState>;

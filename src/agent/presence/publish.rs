@@ -88,6 +88,8 @@ impl Publisher {
                 (Err(error), None) if error.is_not_found() => drop(self.confirmed.remove(&key)),
                 (Err(error), _) => {
                     tracing::debug!(key, %error, "cannot be published yet");
+                    // The write may have been applied. No state is empty, so the key is written or deleted again.
+                    self.confirmed.insert(key, String::new());
                     all = Err(Trouble::Later);
                 }
             }

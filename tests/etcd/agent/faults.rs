@@ -255,10 +255,13 @@ fn a_unit_change_that_overflows_the_signal_queue_is_noticed() {
     with_a_machine(async |_etcd, machine, client| {
         launch(&client, "a.service", PLAIN).await;
         wait_for_state(&client, "a.service", "active").await;
-        // The first signal wakes the driver; the queue overflows while it pauses before its next round.
+        // Steady signals keep the driver in its pause between rounds, where the queue then overflows.
         let other = name("other.service");
-        machine.systemd.set(&other, "active");
-        tokio::task::yield_now().await;
+        for _ in 0..20 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            machine.systemd.set(&other, "active");
+            tokio::task::yield_now().await;
+        }
         machine.systemd.set(&name("a.service"), "inactive");
         (0..10_000).for_each(|_| machine.systemd.set(&other, "active"));
         wait_for_state(&client, "a.service", "inactive").await;
