@@ -74,8 +74,11 @@ pub(super) fn run(_: Args, context: &Context) -> Result<(), Failure> {
         Ok(all)
     })?;
     match context.output {
-        Format::Json => outln!("{}", serde_json::to_string_pretty(&findings).map_err(Failure::new)?),
-        Format::Simple | Format::Extended => out!("{}", shown(&findings, Paint::for_output())),
+        Format::Json => jsonln!(serde_json::to_string_pretty(&findings).map_err(Failure::new)?),
+        Format::Simple | Format::Extended => {
+            let paint = Paint::for_output();
+            paint.print(context.output, &shown(&findings, paint))?;
+        }
     }
     match findings.iter().any(|finding| finding.state == State::Wrong) {
         true => Err(Failure::new("")),

@@ -57,17 +57,17 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             if let Some(error) = report.unreachable() {
                 let health = if report.denied { Health::Refused } else { Health::NoQuorum };
                 if context.output == Format::Json {
-                    outln!("{}", json!({ "health": health, "problems": [error] }));
+                    jsonln!(json!({ "health": health, "problems": [error] }));
                 }
                 return Err(Failure::with_code(health.status(), error));
             }
-            out!("{}", shown(&report, context.output, look)?);
+            look.paint.print(context.output, &shown(&report, context.output, look)?)?;
             return match judge(&report, wall_time()).0.status() {
                 0 => Ok(()),
                 code => Err(Failure::with_code(code, "")),
             };
         };
-        let mut screen = Screen::default();
+        let mut screen = Screen::new(context.output);
         loop {
             let report = fetch::report(&client, &group).await;
             screen.show(match report.unreachable() {
