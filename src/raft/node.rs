@@ -127,13 +127,9 @@ impl Node {
         let (tasks, alarm, barred) = (Tasks::default(), state.alarm().clone(), Barred::default());
         let looking = statistics::follow_leader(raft.clone(), statistics.clone());
         tasks.spawn(&alarm, "the look-out for leaders", looking);
-        let compacting = compaction::run(
-            raft.clone(),
-            log.clone(),
-            state.clone(),
-            peers.purge_holds().clone(),
-            tuning.kept_entries(),
-        );
+        let holds = peers.purge_holds().clone();
+        let compacting =
+            compaction::run(raft.clone(), log.clone(), state.clone(), holds, tuning.kept_entries());
         tasks.spawn(&alarm, "compaction of the log", compacting);
         let following = barred::follow(state.clone(), peers.dialer().clone(), barred.clone());
         tasks.spawn(&alarm, "the list of barred certificates", following);

@@ -11,8 +11,9 @@ use super::gate::Seen;
 use crate::client::{Client, ClientError, GetOptions, Member};
 use crate::model::reboot::Group;
 
-/// Time limit of one question to one member: one that takes longer is not one to rely on.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Time limit of one question to one member: one that takes longer is not one to rely on. A health check over a new
+/// TLS connection takes five round trips, which is 2 s to the most distant supported member.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Asks every member. `addresses` are those of this machine; members that listen for clients on one of them, or on the
 /// loopback, are `here`.
@@ -54,7 +55,7 @@ async fn ask(client: &Client, member: &Member, here: bool) -> Seen {
 
 /// `/health` says `{"health":"true"}`, with or without a blank, or a plain `true` (etcd 2.3 to 3.5).
 async fn is_healthy(client: &Client, endpoint: &Url) -> bool {
-    let answer = tokio::time::timeout(PATIENCE, client.get_raw(endpoint, "/health")).await;
+    let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.get_raw(endpoint, "/health")).await;
     let Ok(Ok((200, body))) = answer else { return false };
     let Ok(body) = serde_json::from_str::<serde_json::Value>(&body) else { return false };
     match body.get("health") {
@@ -69,7 +70,10 @@ async fn index(client: &Client, endpoint: &Url) -> Option<u64> {
     let client = client.at(endpoint.clone());
     let own_copy = GetOptions { quorum: Some(false), ..GetOptions::default() };
     // A key that every coordinator may read; a missing one tells the index as well.
-    match tokio::time::timeout(PATIENCE, client.get(&Group::default().semaphore(), &own_copy)).await.ok()? {
+    match tokio::time::timeout(REQUEST_TIMEOUT, client.get(&Group::default().semaphore(), &own_copy))
+        .await
+        .ok()?
+    {
         Ok(answer) => Some(answer.index),
         Err(error) => error.api().map(|api| api.index).filter(|index| *index > 0),
     }
