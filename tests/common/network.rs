@@ -62,6 +62,7 @@ impl Network {
         let network = Self { name, count, delay: None };
         let router = network.router();
         ip(&["netns", "add", &router]);
+        ip(&["-n", &router, "link", "set", "lo", "up"]);
         for node in 0..count {
             let own = network.namespace(node);
             ip(&["netns", "add", &own]);

@@ -33,14 +33,19 @@ pub struct Written {
 impl Writer {
     /// Starts one that talks to the first node of `urls` until that fails it, then to the next.
     pub fn start(urls: Vec<String>, folder: &str) -> Self {
+        Self::start_paced(urls, folder, PACE)
+    }
+
+    /// As [`Writer::start`], with `interval` between two writes.
+    pub fn start_paced(urls: Vec<String>, folder: &str, interval: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(Mutex::new(Vec::new()));
         let thread = std::thread::spawn({
             let (stop, acknowledged, folder) = (stop.clone(), acknowledged.clone(), folder.to_string());
-            move || write(&urls, &folder, &stop, &acknowledged)
+            move || write(&urls, &folder, interval, &stop, &acknowledged)
         });
         let writer = Self { folder: folder.to_string(), stop, acknowledged, thread: Some(thread) };
-        wait_for("the first writes", Duration::from_secs(10), || {
+        wait_for("the first writes", Duration::from_secs(30), || {
             writer.acknowledged.lock().expect("the writer has not panicked").len() > 10
         });
         writer
@@ -90,7 +95,13 @@ impl Written {
 }
 
 /// A write without an answer may have happened or not: its number is not used again.
-fn write(urls: &[String], folder: &str, stop: &AtomicBool, acknowledged: &Mutex<Vec<(u64, Instant)>>) {
+fn write(
+    urls: &[String],
+    folder: &str,
+    interval: Duration,
+    stop: &AtomicBool,
+    acknowledged: &Mutex<Vec<(u64, Instant)>>,
+) {
     let mut nodes = urls.iter().cycle();
     let mut connection = None;
     for number in 0.. {
@@ -104,7 +115,7 @@ fn write(urls: &[String], folder: &str, stop: &AtomicBool, acknowledged: &Mutex<
             }
             Err(_) => connection = None,
         }
-        std::thread::sleep(PACE);
+        std::thread::sleep(interval);
     }
 }
 

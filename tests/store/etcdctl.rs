@@ -15,6 +15,8 @@ const LIMIT: Duration = Duration::from_secs(20);
 
 fn etcdctl(url: &str, words: &[&str]) -> Command {
     let mut command = Command::new("etcdctl");
+    // The default of 2 s is too short for bcrypt on a busy computer.
+    command.args(["--timeout", "20s", "--total-timeout", "20s"]);
     command.env("ETCDCTL_API", "2").env("ETCDCTL_ENDPOINTS", url).args(words).stdin(Stdio::null());
     command
 }
@@ -117,6 +119,12 @@ fn without_names(url: &str, mut text: String) -> String {
         }
         text = text.replace(member["id"].as_str().expect("an id"), "ID");
         text = text.replace(&format!("name={}", member["name"].as_str().expect("a name")), "name=NAME");
+    }
+    // A few seconds may pass between the write of a TTL of 100 s and its read.
+    for left in 95..100 {
+        for label in ["\"ttl\":", "TTL: "] {
+            text = text.replace(&format!("{label}{left}"), &format!("{label}100"));
+        }
     }
     match text.split_once("\"expiration\":\"") {
         Some((before, after)) => {

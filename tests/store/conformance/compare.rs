@@ -150,8 +150,9 @@ fn timeless(body: &[u8]) -> (Vec<u8>, Vec<i64>) {
             times.extend(left);
             out.extend_from_slice(b"\"ttl\":");
         } else {
-            out.push(rest[0]);
-            rest = &rest[1..];
+            let next_quote = rest[1..].iter().position(|b| *b == b'"').map_or(rest.len(), |at| at + 1);
+            out.extend_from_slice(&rest[..next_quote]);
+            rest = &rest[next_quote..];
         }
     }
     (out, times)
