@@ -258,7 +258,7 @@ fn all_output_passes_the_control_character_filter() {
                 ["print!", "println!", "eprint!", "eprintln!", "dbg!"].iter().any(|word| names(line, word));
             let is_unfiltered = prints
                 || opens && !is_query && !OUTPUT_WRITERS.contains(&path)
-                || names(line, "verbatim") && !VERBATIM_WRITERS.contains(&path);
+                || (names(line, "verbatim") || names(line, "say::data")) && !VERBATIM_WRITERS.contains(&path);
             let filters_json = names(line, "outln!") && (names(line, "serde_json") || names(line, "json!"));
             if is_unfiltered || filters_json {
                 violations.push(format!("src/{path}:{number}"));

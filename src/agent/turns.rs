@@ -224,6 +224,7 @@ impl OneTurn {
             prev_exist: Some(false),
             ..Default::default()
         };
+        let mut may_have_claimed = false;
         loop {
             // It may have been taken back while the store was away.
             match self.client.get(&self.run.call(&self.me), &GetOptions::linearizable()).await {
@@ -245,7 +246,9 @@ impl OneTurn {
                             return match serde_json::from_str::<Turn>(&text) {
                                 Ok(found) if found.is_over() => Claim::Over,
                                 // The answer to the first attempt was lost.
-                                Ok(found) if found.agent == self.agent => Claim::Begin(found, index),
+                                Ok(found) if may_have_claimed && found.agent == self.agent => {
+                                    Claim::Begin(found, index)
+                                }
                                 Ok(found) => Claim::GoOn(found, index),
                                 Err(_) => Claim::Over,
                             };
@@ -253,7 +256,10 @@ impl OneTurn {
                         Err(error) => error,
                     }
                 }
-                Err(error) => error,
+                Err(error) => {
+                    may_have_claimed = true;
+                    error
+                }
             };
             tracing::debug!(run = %self.run, %error, "this machine's turn cannot be written down yet");
             sleep(RETRY).await;

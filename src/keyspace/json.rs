@@ -136,7 +136,7 @@ pub(super) fn boundary(bytes: &[u8], at: usize) -> usize {
 
 /// Whether a byte stands for itself, whatever is beside it.
 fn is_plain(byte: u8) -> bool {
-    (0x20..0x80).contains(&byte) && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
+    matches!(byte, 0x20..0x80) && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
 }
 
 fn escape(out: &mut Vec<u8>, text: &str) {

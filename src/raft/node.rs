@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -53,6 +54,8 @@ pub struct Node {
     barred: Barred,
     pub(super) election: Duration,
     pub(super) tasks: Tasks,
+    /// The latest term in which this node began a leadership transfer; 0 if none.
+    pub(super) transfer_term: AtomicU64,
 }
 
 /// Why a proposal or a read did not come about.
@@ -146,6 +149,7 @@ impl Node {
             barred,
             election: tuning.election,
             tasks,
+            transfer_term: AtomicU64::new(0),
         }))
     }
 
@@ -178,9 +182,10 @@ impl Node {
         Timeouts { election: self.election, round_trip: self.peers.round_trips().to_farthest_voter() }
     }
 
-    /// Whether a voter is so far away that requests should not wait for earlier ones.
-    pub fn has_distant_voter(&self) -> bool {
-        self.timeouts().round_trip >= DISTANT_ROUND_TRIP
+    /// Whether a voter is so far away that requests should not wait for earlier ones. False without a leader, when more
+    /// open requests would only cause more retries.
+    pub fn should_pipeline(&self) -> bool {
+        self.timeouts().round_trip >= DISTANT_ROUND_TRIP && self.acting_leader().is_some()
     }
 
     pub(super) fn vote(&self) -> RaftVote {
@@ -404,8 +409,9 @@ impl Node {
     /// As the leader: the index up to which must be applied to see everything acknowledged so far.
     pub(super) async fn read_index_here(&self) -> PeerResponse {
         let read = match self.raft.with_raft_state(UnconfirmedRead::from_state).await {
-            Ok(Some(read)) => read,
-            Ok(None) => return PeerResponse::NotLeader(self.leader()),
+            // Openraft never cancels a transfer: if it fails, only an election ends it, which reads must not hold off.
+            Ok(Some(read)) if read.term() > self.transfer_term.load(Ordering::Acquire) => read,
+            Ok(_) => return PeerResponse::NotLeader(self.leader()),
             Err(error) => return PeerResponse::Failed(error.to_string()),
         };
         let clock = self.state.clock().reading();

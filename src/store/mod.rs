@@ -80,6 +80,9 @@ pub enum Consistency {
 /// How long after its start a node does not answer from its own copy, unless it has found a leader.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(3);
 
+/// Round trips added to [`CATCH_UP_LIMIT`], for connecting, an election and the first commit.
+const CATCH_UP_ROUND_TRIPS: u32 = 12;
+
 /// A node's store.
 pub struct Store {
     node: Arc<Node>,
@@ -262,12 +265,15 @@ impl Store {
         if self.is_published() {
             return;
         }
-        let told = self.publishing.notified();
-        let left = CATCH_UP_LIMIT.saturating_sub(self.started.1.elapsed());
-        // It may have been told in between.
-        if !self.is_published() {
+        loop {
+            let told = self.publishing.notified();
+            // The round trip is not known at first, so the limit may grow.
+            let limit = CATCH_UP_LIMIT + self.node.timeouts().round_trip * CATCH_UP_ROUND_TRIPS;
+            let left = limit.saturating_sub(self.started.1.elapsed());
             // Without a majority there is nothing newer to be had.
-            let _ = tokio::time::timeout(left, told).await;
+            if self.is_published() || left.is_zero() || tokio::time::timeout(left, told).await.is_ok() {
+                return;
+            }
         }
     }
 

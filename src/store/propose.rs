@@ -185,7 +185,7 @@ impl Batcher {
     async fn gather(&mut self) -> Option<Batch> {
         let mut batch = Batch::default();
         batch.add(self.queue.recv().await?);
-        let max_open = if self.node.has_distant_voter() { OPEN_BATCHES_DISTANT } else { OPEN_BATCHES };
+        let max_open = if self.node.should_pipeline() { OPEN_BATCHES_DISTANT } else { OPEN_BATCHES };
         let mut patience = std::pin::pin!(tokio::time::sleep(LINGER));
         loop {
             batch.take(&mut self.queue);

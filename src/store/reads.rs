@@ -32,7 +32,7 @@ pub async fn run(node: Arc<Node>, mut queue: mpsc::Receiver<Waiter>) {
         let round = tokio::select! {
             biased;
             permit = rounds.clone().acquire_owned() => permit.ok(),
-            () = tokio::time::sleep(DISTANT_ROUND_INTERVAL), if node.has_distant_voter() => None,
+            () = tokio::time::sleep(DISTANT_ROUND_INTERVAL), if node.should_pipeline() => None,
         };
         let mut waiters = vec![first];
         // Those that are about to ask get the chance to.

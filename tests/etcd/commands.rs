@@ -128,6 +128,10 @@ async fn messages_lose_escape_sequences_and_data_keeps_them() {
         async |arguments: &[&str]| String::from_utf8(muster(&url, arguments).await.stdout).expect("UTF-8");
     set(&url, "/key", WITH_ESCAPES);
     assert_eq!(stdout(&["kv", "get", "/key"]).await, format!("{WITH_ESCAPES}\n"));
+    let get = format!("'{}' --endpoints {url} kv get /key", env!("CARGO_BIN_EXE_muster"));
+    let on_terminal =
+        std::process::Command::new("script").args(["-qec", &get, "/dev/null"]).output().expect("script(1)");
+    assert_eq!(String::from_utf8_lossy(&on_terminal.stdout).trim(), "abcd");
     let unit = format!("# \u{9b}\r\n{PLAIN}");
     launch(&client(&etcd), "a.service", &unit).await;
     assert_eq!(stdout(&["unit", "cat", "a.service"]).await, unit);

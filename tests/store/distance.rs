@@ -118,29 +118,27 @@ fn a_round_trip_above_the_election_timeout_is_named_with_the_setting() {
 
 #[test]
 fn a_member_behind_a_slow_link_catches_up_with_one_snapshot_under_writes() {
-    let Some(network) = Network::enter_new(3) else { return };
-    let mut cluster = Cluster::start_on(&network, &["--snapshot-count", "50"]);
-    let leader = cluster.leader();
-    let slow = (leader + 1) % 3;
-    cluster.nodes[slow].kill();
-    let large = format!("value={}", "x".repeat(100_000));
-    for key in 0..400 {
-        let value = if key < 20 { &large } else { "value=1" };
-        assert_eq!(cluster.nodes[leader].request("PUT", &format!("/v2/keys/{key}"), Some(value)).status, 201);
-    }
-    let has_late_snapshot = || {
-        let files = std::fs::read_dir(cluster.nodes[leader].data().join("snapshots")).unwrap().flatten();
+    let Some(network) = Network::enter_new(2) else { return };
+    let mut cluster = Cluster::prepare(1, &["--snapshot-count", "50"]);
+    cluster.spread_over(&network);
+    cluster.start_all();
+    cluster.newcomer(&["--join", &cluster.nodes[0].url()]);
+    cluster.spread_over(&network);
+    let [leader, slow] = &mut cluster.nodes[..] else { unreachable!() };
+    let large = format!("value={}", "x".repeat(500_000));
+    assert_eq!(leader.request("PUT", "/v2/keys/large", Some(&large)).status, 201);
+    let writers = ["a", "b"].map(|folder| Writer::start(vec![leader.url()], folder));
+    wait_for("a snapshot well after the first purge", TIMEOUT, || {
+        let files = std::fs::read_dir(leader.data().join("snapshots")).unwrap().flatten();
         files
             .filter_map(|file| file.file_name().to_str()?.strip_suffix(".snap")?.parse().ok())
-            .any(|index: u64| index > 320)
-    };
-    wait_for("a snapshot that lets the leader purge", TIMEOUT, has_late_snapshot);
-    // The transfer takes 8 s, in which the writers cause several snapshots.
-    network.limit(slow, Some(4000));
-    let writers = ["a", "b"].map(|folder| Writer::start(vec![cluster.nodes[leader].url()], folder));
-    cluster.nodes[slow].start();
+            .any(|index: u64| index > 500)
+    });
+    // The transfer takes at least 4 s, in which the writers cause several snapshots.
+    network.limit(1, Some(1000));
+    slow.start();
     for written in writers.map(Writer::stop) {
-        wait_for("every write", TIMEOUT, || written.missing_on(&cluster.nodes[slow].url()).is_empty());
+        wait_for("every write", TIMEOUT, || written.missing_on(&slow.url()).is_empty());
     }
-    assert_eq!(cluster.nodes[leader].log().matches("snapshot sent").count(), 1);
+    assert_eq!(leader.log().matches("snapshot sent").count(), 1);
 }

@@ -55,6 +55,44 @@ fn a_node_without_a_quorum_tells_systemd_that_it_is_ready_and_what_it_waits_for(
     assert_eq!(cluster.nodes[0].request("GET", "/health", None).status, 503);
 }
 
+#[test]
+fn reads_do_not_hold_off_the_election_after_a_failed_leadership_transfer() {
+    let mut cluster = Cluster::start(3, &[]);
+    let place = cluster.leader();
+    cluster.nodes[(place + 1) % 3].kill();
+    let (leader, dead) = (&cluster.nodes[place], &cluster.nodes[(place + 1) % 3]);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            // The dead member still counts as running for 2 s.
+            leader.muster(&["member", "move-leader", dead.name()]);
+            wait_for("a write", TIMEOUT, || {
+                leader.request("PUT", "/v2/keys/k", Some("value=1")).status < 300
+            });
+        });
+        wait_for("the writer", TIMEOUT * 2, || {
+            leader.request("GET", "/v2/keys/k", None);
+            writer.is_finished()
+        });
+    });
+}
+
+#[test]
+fn a_new_member_at_a_reused_address_is_not_mistaken_for_its_predecessor() {
+    let mut cluster = Cluster::start(1, &[]);
+    cluster.newcomer(&["--join", &cluster.nodes[0].url()]);
+    let [first, second] = &mut cluster.nodes[..] else { unreachable!() };
+    second.start();
+    // Too many entries for one message, so that the successor sees the old membership for a while.
+    for _ in 0..600 {
+        assert!(first.request("PUT", "/v2/keys/k", Some("value=1")).status < 300);
+    }
+    first.muster(&["member", "remove", second.name()]);
+    second.wait_for_end(TIMEOUT);
+    second.wipe();
+    second.start();
+    assert!(!second.log().contains("the cluster looks for another member here"), "{}", second.log());
+}
+
 #[cfg(debug_assertions)]
 #[test]
 fn a_panic_in_a_task_of_the_store_ends_the_node_and_names_the_task() {

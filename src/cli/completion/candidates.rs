@@ -16,8 +16,8 @@ use crate::model::budget::BUDGETS;
 use crate::model::{self, UNITS};
 use crate::schedule::budget;
 
-/// Nobody waits for longer while typing.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Nobody waits for longer while typing. A new TLS connection and a read through a distant follower take 2 s.
+const PATIENCE: Duration = Duration::from_millis(2500);
 
 /// Commands that take units' files as well as their names.
 const TAKE_FILES: [&str; 2] = ["start", "submit"];

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::Finding;
 use crate::cli::cluster::reason;
+use crate::store::Phase;
 use crate::systemd::plain::{properties, version};
 
 /// The oldest systemd that Muster's units are made for.
@@ -20,7 +21,7 @@ const UNITS: [(&str, &str, &str); 3] = [
 /// What a service said last, beside its properties.
 const REASON: &str = "reason";
 
-const PROPERTIES: [&str; 9] = [
+const PROPERTIES: [&str; 10] = [
     "LoadState",
     "ActiveState",
     "Result",
@@ -30,6 +31,7 @@ const PROPERTIES: [&str; 9] = [
     "DropInPaths",
     "MainPID",
     "NRestarts",
+    "StatusText",
 ];
 
 /// Looks at them.
@@ -53,7 +55,7 @@ pub(super) async fn look() -> Vec<Finding> {
     for (check, unit, text) in UNITS {
         found.extend(match properties(unit, &PROPERTIES).await {
             Some(mut said) => {
-                if said.get("ActiveState").is_some_and(|state| state == "failed" || state == "activating")
+                if (is_starting(&said) || said.get("ActiveState").is_some_and(|state| state == "failed"))
                     && let Some(reason) = reason(unit).await
                 {
                     said.insert(REASON.into(), reason);
@@ -64,6 +66,13 @@ pub(super) async fn look() -> Vec<Finding> {
         });
     }
     found
+}
+
+/// Whether a unit is activating, or is a store node that has not joined its cluster yet.
+fn is_starting(properties: &BTreeMap<String, String>) -> bool {
+    let is = |name: &str, value: &str| properties.get(name).is_some_and(|found| found == value);
+    is("ActiveState", "activating")
+        || is("ActiveState", "active") && is("StatusText", Phase::Joining.status())
 }
 
 /// What is wrong with one unit; one line if nothing is.
@@ -91,7 +100,7 @@ fn judge(check: &'static str, said: &BTreeMap<String, String>, text: &str) -> Ve
             format!("journalctl -u {check} says why, systemctl restart {check} tries again"),
         )),
         // Again and again.
-        "activating" if !matches!(of("NRestarts"), "" | "0") && !of(REASON).is_empty() => {
+        _ if is_starting(said) && !matches!(of("NRestarts"), "" | "0") && !of(REASON).is_empty() => {
             found.push(wrong(
                 &format!("does not come up: {}", of(REASON)),
                 format!("do what it says (journalctl -u {check} says more)"),
@@ -169,6 +178,9 @@ mod tests {
             ["is not meant to run here"]
         );
         assert_eq!(found(&[("UnitFileState", "disabled")]), ["runs, and will not after the next boot"]);
+        let joining =
+            [("StatusText", Phase::Joining.status()), ("NRestarts", "2"), (REASON, "unknown member")];
+        assert_eq!(found(&joining), ["does not come up: unknown member"]);
         let both = found(&[
             ("NeedDaemonReload", "yes"),
             ("FragmentPath", "/etc/systemd/system/muster-agent.service"),

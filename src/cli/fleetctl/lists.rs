@@ -160,7 +160,7 @@ pub(super) async fn cat(fleet: &Fleet, names: &[String]) -> Result<(), Failure> 
     let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
     let unit = fleet.unit(&name).await?.ok_or_else(|| Failure::new(format!("Unit {name} not found")))?;
     let text = entity::text(&unit.options.unwrap_or_default()).map_err(Failure::new)?;
-    say::verbatim(&text)?;
+    say::data(&text)?;
     Ok(())
 }
 

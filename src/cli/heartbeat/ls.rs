@@ -30,7 +30,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let lines = listing.lines;
     if let Some(form) = context.form {
         let domain = DnsSettings::try_from(context.section::<DnsFragment>()?)?.domain;
-        say::verbatim(&discovery::render(&lines, form, domain.trim_end_matches('.')))?;
+        say::data(&discovery::render(&lines, form, domain.trim_end_matches('.')))?;
         return Ok(());
     }
     match context.output {

@@ -124,7 +124,7 @@ impl Args {
         let text = render(&read(&self.template)?, &lines);
         let text = text.map_err(|why| Failure::new(format!("{}: {why}", self.template.display())))?;
         if target == Path::new("-") {
-            say::verbatim(&text)?;
+            say::data(&text)?;
             return self.reload().await.map(|()| true);
         }
         let before = fs::read(target).ok();

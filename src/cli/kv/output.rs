@@ -42,7 +42,7 @@ impl Output {
     /// Prints a change; `named` puts a line with action and key before the value.
     pub fn event(&self, event: &Event, named: bool) -> Result<(), Failure> {
         if named && self.wants_heading() {
-            say::verbatim(&render::heading(event))?;
+            say::data(&render::heading(event))?;
         }
         self.print(|format| render::response(&Shown::from(event), format))
     }
@@ -82,7 +82,7 @@ impl Output {
 
     fn print(&self, text: impl FnOnce(Format) -> String) -> Result<(), Failure> {
         match &self.form {
-            Form::Known(format) => say::verbatim(&text(*format)),
+            Form::Known(format) => say::data(&text(*format)),
             Form::Unknown(name) => {
                 errln!("Unsupported output format: {name}");
                 Ok(())

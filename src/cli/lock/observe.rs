@@ -83,7 +83,7 @@ fn say(leads: Option<&Place>, output: Format) -> Result<(), Failure> {
     match (leads, output) {
         (leads, Format::Json) => jsonln!(serde_json::json!(leads)),
         (Some(place), _) => match &place.ticket.value {
-            Some(value) => say::verbatim(&format!("{value}\n"))?,
+            Some(value) => say::data(&format!("{value}\n"))?,
             None => outln!("{}", place.ticket.hostname),
         },
         (None, _) => errln!("muster: nobody leads"),

@@ -40,6 +40,7 @@ topics! {
     "members", "members";
     "metrics", "metrics";
     "moving", "moving";
+    "network", "network";
     "production", "production";
     "reboots", "reboots";
     "runs", "run";

@@ -130,6 +130,7 @@ mod tests {
     fn report(denied: bool) -> Report {
         Report {
             authority: vec![],
+            slow_links: vec![],
             members: Part::Read(vec![]),
             cluster: missing(),
             reboot: missing(),

@@ -1,10 +1,10 @@
 //! The only way to standard output and standard error; `tests/layout.rs` enforces that.
 //!
 //! Host names, reasons and errors come from other machines, so `out!`, `outln!`, `err!` and `errln!` remove whatever controls a terminal.
-//! Data that programs read bypasses the filter through `jsonln!`, [`formatted`] or [`verbatim`]. Nothing here panics on a closed pipe.
+//! Data that programs read bypasses the filter through `jsonln!`, [`formatted`] or [`data`]. Nothing here panics on a closed pipe.
 
 use std::fmt::Arguments;
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, IsTerminal, Write};
 
 use crate::cli::Failure;
 
@@ -90,6 +90,11 @@ pub(in crate::cli) fn text(text: Arguments<'_>) -> Result<(), Failure> {
 /// Prints text that was rendered in `format`: JSON unchanged, anything else filtered. Fails like [`verbatim`].
 pub(in crate::cli) fn formatted(format: Format, text: &str) -> Result<(), Failure> {
     if format == Format::Json { verbatim(text) } else { verbatim(&printable_lines(text)) }
+}
+
+/// Prints keys, values or unit files: filtered on a terminal, byte for byte into a pipe or file. Fails like [`verbatim`].
+pub(in crate::cli) fn data(text: &str) -> Result<(), Failure> {
+    if std::io::stdout().is_terminal() { verbatim(&printable_lines(text)) } else { verbatim(text) }
 }
 
 /// Prints text to standard output without filtering it.

@@ -29,7 +29,7 @@ pub(super) async fn cat(client: &Client, arguments: &[String]) -> Result<(), Fai
         if several {
             outln!("# {unit}");
         }
-        say::verbatim(&text)?;
+        say::data(&text)?;
         if !text.ends_with('\n') {
             outln!();
         }

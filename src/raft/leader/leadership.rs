@@ -1,6 +1,7 @@
 //! Who leads, whether with a quorum, and how a leader hands over.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::ServerState;
@@ -75,6 +76,7 @@ impl Node {
         let until = Instant::now() + limit;
         while self.leader() == Some(me) {
             let Some(heir) = self.heir(heirs) else { return false };
+            self.transfer_term.store(self.vote().leader_id.term, Ordering::Release);
             if self.raft().trigger().transfer_leader(heir).await.is_err() {
                 return false;
             }

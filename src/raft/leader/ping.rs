@@ -49,7 +49,9 @@ pub async fn run(node: Arc<Node>) {
     let mut metrics = node.raft().server_metrics();
     loop {
         let members = node.members();
-        let others = members.iter().filter(|(id, _)| **id != node.identity.member);
+        // A new member first replays memberships from before it joined; their addresses may have been reused.
+        let me = node.identity.member;
+        let others = members.iter().filter(|(id, _)| **id != me && members.contains_key(&me));
         let pinging = join_all(others.map(|(id, peer)| keep_pinging(&node, *id, peer)));
         let members_changed = async {
             while node.members() == members {

@@ -17,6 +17,9 @@ use crate::raft::peer::network::{Lane, Peers};
 use crate::raft::peer::wire::{PeerRequest, PeerResponse};
 use crate::raft::types::{RaftMembership, RaftVote, TypeConfig};
 
+/// Unanswered requests from which a voter is left out of a confirmation, if the other voters are a quorum.
+const BACKLOG_REQUESTS: usize = 128;
+
 /// A leader's read index that no quorum has confirmed yet.
 pub struct UnconfirmedRead {
     index: u64,
@@ -38,7 +41,11 @@ impl UnconfirmedRead {
         Some(Self { index, vote, membership: state.membership_state.effective().clone() })
     }
 
-    /// Sends a heartbeat to every voter, and returns the index as soon as a quorum has accepted it. `clock` is the leader's
+    pub fn term(&self) -> u64 {
+        self.vote.leader_id.term
+    }
+
+    /// Sends a heartbeat to the voters, and returns the index as soon as a quorum has accepted it. `clock` is the leader's
     /// reading of the cluster clock. The caller sets the timeout.
     pub async fn confirm(self, peers: &Peers, clock: i64) -> Option<u64> {
         let Self { index, vote, membership } = self;
@@ -46,18 +53,26 @@ impl UnconfirmedRead {
         let entries =
             AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
         let heartbeat = PeerRequest::Append { clock, entries };
+        let is_quorum =
+            |ids: &BTreeSet<u64>| membership.get_joint_config().iter().all(|voters| has_quorum(voters, ids));
+        // The periodic heartbeats reconnect; reads would try it thousands of times a second.
+        let connected =
+            |id| Some((id, peers.channel(id, membership.get_node(&id)?, Lane::Control).open_connection()?));
+        let mut voters: Vec<_> =
+            membership.voter_ids().filter(|id| *id != me).filter_map(connected).collect();
+        let prompt = voters.iter().filter(|(_, connection)| connection.unanswered() < BACKLOG_REQUESTS);
+        let prompt: BTreeSet<u64> = prompt.map(|(id, _)| *id).chain([me]).collect();
+        if is_quorum(&prompt) {
+            voters.retain(|(id, _)| prompt.contains(id));
+        }
         let mut replies = FuturesUnordered::new();
-        for id in membership.voter_ids().filter(|id| *id != me) {
-            // The periodic heartbeats reconnect; reads would try it thousands of times a second.
-            if let Some(connection) =
-                peers.channel(id, membership.get_node(&id)?, Lane::Control).open_connection()
-                && let Ok((_, reply)) = connection.send(&heartbeat)
-            {
+        for (id, connection) in voters {
+            if let Ok((_, reply)) = connection.send(&heartbeat) {
                 replies.push(async move { (id, reply.await) });
             }
         }
         let mut confirmed = BTreeSet::from([me]);
-        while !membership.get_joint_config().iter().all(|voters| has_quorum(voters, &confirmed)) {
+        while !is_quorum(&confirmed) {
             if let (id, Ok(PeerResponse::Append(AppendEntriesResponse::Success))) = replies.next().await? {
                 confirmed.insert(id);
             }

@@ -16,7 +16,7 @@ use super::founding::{Charter, Decision, Heard, Known, Patience, Scene, Waiting,
 use super::inquiry::{self, Missed};
 use crate::raft::identity::Identity;
 use crate::raft::peer::card::Card;
-use crate::raft::peer::dial::Dialer;
+use crate::raft::peer::dial::{Address, Dialer};
 use crate::raft::peer::listener::PeerListener;
 use crate::raft::peer::lobby::Lobby;
 use crate::raft::peer::wire::{PeerRequest, PeerResponse};
@@ -29,6 +29,9 @@ pub const FOUND_GRACE: Duration = Duration::from_secs(5);
 /// How long one that is to found a cluster alone listens first whether somebody calls who knows it, at least. A member
 /// that leads calls with each heartbeat, one that has no leader about once in an election's time.
 const ALONE_GRACE: Duration = Duration::from_millis(1500);
+
+/// [`ALONE_GRACE`] for a node that other machines can call: allows for a distant caller with TLS and a lost packet.
+const NETWORK_ALONE_GRACE: Duration = Duration::from_secs(3);
 
 /// How long those who belong to a cluster may not know this node. A member that lags behind takes a moment to hear of
 /// one that was just added.
@@ -252,8 +255,11 @@ impl Entrance {
         let here = |heard: &&Heard| matches!(heard, Heard::Said(Word::Blank { .. } | Word::Bound { .. }));
         let enough = 1 + heard.values().filter(here).count() >= majority(listed.len());
         self.together = self.together.filter(|_| enough).or_else(|| enough.then(Instant::now));
+        let is_local =
+            self.candidate.peer_urls.iter().filter_map(|url| Address::of(url)).all(|at| at.is_loopback());
+        let alone_grace = if is_local { ALONE_GRACE } else { NETWORK_ALONE_GRACE };
         let grace = match listed.len() {
-            1 => ALONE_GRACE.max(self.candidate.heartbeat * 3).max(self.candidate.election * 3 / 2),
+            1 => alone_grace.max(self.candidate.heartbeat * 3).max(self.candidate.election * 3 / 2),
             _ => FOUND_GRACE,
         };
         let patience = match self.together.map(|since| since.elapsed()) {

@@ -329,6 +329,11 @@ impl Connection {
         Ok((Self(Arc::new(Open { gate, frames, version, waiting, _tasks: tasks })), card))
     }
 
+    /// Number of requests that have no reply yet.
+    pub fn unanswered(&self) -> usize {
+        self.0.waiting.lock().expect("open requests lock poisoned").requests.len()
+    }
+
     fn is_closed(&self) -> bool {
         self.0.waiting.lock().expect("open requests lock poisoned").closed
     }

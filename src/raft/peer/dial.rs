@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
@@ -32,6 +33,11 @@ impl Address {
         let url = Url::parse(url).ok()?;
         let (host, port) = (url.host_str()?.to_string(), url.port_or_known_default()?);
         Some(Self { host, port, secure: url.scheme() == "https" })
+    }
+
+    pub fn is_loopback(&self) -> bool {
+        self.host == "localhost"
+            || self.host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 }
 

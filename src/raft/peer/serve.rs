@@ -295,7 +295,9 @@ async fn meet(node: &Node, hello: &Hello) -> Result<(), Refusal> {
     }
     let refusal = Refusal::OtherMember(*to);
     // Whoever looks for a member that is none any more has old news: this one may have been added in its place.
-    let sought = node.state().read().keyspace.roster().get(*to).is_some();
+    // So has a roster without this member: it is from before the member joined.
+    let is_listed = |id: u64| node.state().read().keyspace.roster().get(id).is_some();
+    let sought = is_listed(node.identity.member) && is_listed(*to);
     if sought && card.cluster == gate.card().cluster {
         // Somebody of this cluster, even this member itself, takes this place for another member's.
         gate.was_told(Dismissal { refusal, by: card.member, leading: false });

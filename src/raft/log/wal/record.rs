@@ -193,7 +193,7 @@ pub fn scan(segment: &[u8], first: u64) -> Scan {
         number += 1;
     }
     let rest = &segment[end..];
-    let rest = if rest.iter().all(|byte| *byte == 0) { End::Clean } else { judge(rest, number, end) };
+    let rest = if is_zeroed(rest) { End::Clean } else { judge(rest, number, end) };
     Scan { records, end, rest }
 }
 
@@ -244,7 +244,12 @@ fn judge(rest: &[u8], number: u64, at: usize) -> End {
 /// did not get to.
 fn has_empty_sector(bytes: &[u8], at: usize) -> bool {
     let (first, rest) = bytes.split_at((SECTOR - at % SECTOR).min(bytes.len()));
-    std::iter::once(first).chain(rest.chunks(SECTOR)).any(|part| part.iter().all(|byte| *byte == 0))
+    std::iter::once(first).chain(rest.chunks(SECTOR)).any(is_zeroed)
+}
+
+/// Compares by sectors, because every start checks up to a whole segment.
+fn is_zeroed(bytes: &[u8]) -> bool {
+    bytes.chunks(SECTOR).all(|sector| *sector == [0; SECTOR][..sector.len()])
 }
 
 #[cfg(test)]
