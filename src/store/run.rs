@@ -95,10 +95,8 @@ pub async fn run(
     };
     if !doors.certificates.is_empty() {
         let left = store.metrics().http.certificate_seconds.clone();
-        node.supervise(
-            "the certificate check",
-            certificates::look_after(doors.certificates, left, inner_stop.clone()),
-        );
+        let check = certificates::look_after(doors.certificates, left, inner_stop.clone());
+        node.supervise("the certificate check", check);
     }
     let client_stop = CancellationToken::new();
     let connections = TaskTracker::new();

@@ -70,6 +70,8 @@ pub struct Entries {
     begun: Vec<u8>,
     /// The cursor of the last entry that was read.
     last: Option<String>,
+    /// Cursor of the entry that the reader has already.
+    skip: Option<String>,
     _bell: Option<Arc<Bell>>,
 }
 
@@ -101,6 +103,10 @@ impl Query {
             // Without the first, long texts are left out; elsewhere it lets through what steers terminals.
             command.args(["--all".to_string(), format!("--output-fields={FIELDS}")]);
         }
+        // Before systemd 254, --after-cursor skips the first matching entry even if the cursor is another unit's.
+        let skip = self.after.clone().filter(|_| form == "json" && self.lines.is_none());
+        let option = if skip.is_some() { "--cursor" } else { "--after-cursor" };
+        command.args(self.after.as_ref().map(|cursor| format!("{option}={cursor}")));
         let mut woken = None;
         if follows {
             command.arg("--follow");
@@ -120,7 +126,7 @@ impl Query {
         let mut journalctl = command.spawn()?;
         let output = journalctl.stdout.take().ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
         let lines = BufReader::with_capacity(64 << 10, output);
-        Ok(Entries { journalctl, lines, begun: Vec::new(), last: None, _bell: woken })
+        Ok(Entries { journalctl, lines, begun: Vec::new(), last: None, skip, _bell: woken })
     }
 
     fn options(&self) -> Vec<String> {
@@ -131,7 +137,6 @@ impl Query {
         options.extend(self.since.map(|since| format!("--since={}", seconds(since))));
         options.extend(self.until.map(|until| format!("--until={}", seconds(until))));
         options.extend(self.grep.as_ref().map(|pattern| format!("--grep={pattern}")));
-        options.extend(self.after.as_ref().map(|cursor| format!("--after-cursor={cursor}")));
         if self.this_boot {
             // In a container, the kernel tells a locked up service another boot than systemd.
             options.push(format!("--boot={}", boot_id().unwrap_or_default().replace('-', "")));
@@ -177,6 +182,9 @@ impl Entries {
             }
             let line = std::mem::take(&mut self.begun);
             if let Ok(Place { cursor }) = serde_json::from_slice(&line) {
+                if self.skip.as_ref() == Some(&cursor) {
+                    continue;
+                }
                 self.last = Some(cursor);
             }
             return Ok(Some(line));
