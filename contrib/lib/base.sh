@@ -2,7 +2,8 @@
 # Names, places and words that all parts of the lab share.
 
 MUSTER_LAB=${MUSTER_LAB:-lab}
-MUSTER_LAB_DIR=$(realpath -m "${MUSTER_LAB_DIR:-/var/lib/muster-lab}")
+MUSTER_LAB_DIR=${MUSTER_LAB_DIR:-/var/lib/muster-lab}
+[[ $MUSTER_LAB_DIR == /* ]] || MUSTER_LAB_DIR=$(realpath -m "$MUSTER_LAB_DIR")
 
 # Programs that were put aside for the lab: see image_nspawn.
 PATH=$PATH:$MUSTER_LAB_DIR/tools/bin
@@ -39,7 +40,7 @@ wait_until() {
     shift
     until "$@"; do
         [ "$SECONDS" -lt "$deadline" ] || return 1
-        sleep 0.05
+        sleep 0.1
     done
 }
 

@@ -5,25 +5,43 @@
 #   muster-lab/NAME/mI/keeper   the loop that boots machine I again after a reboot
 #   muster-lab/NAME/mI/box      systemd-nspawn and the machine
 
-# Mount points of all cgroup hierarchies, version 2 and version 1.
-cgroup_hierarchies() { awk '$3 == "cgroup" || $3 == "cgroup2" { print $2 }' /proc/self/mounts; }
-
-# The version 2 hierarchy, alone or beside version 1: it can kill and freeze.
-cgroup_unified() {
-    local mount
-    mount=$(awk '$3 == "cgroup2" { print $2; exit }' /proc/self/mounts)
-    [ -n "$mount" ] || die "no cgroup version 2 hierarchy is mounted"
-    printf '%s' "$mount"
+# Sets "hierarchies" to the mount points of all cgroup hierarchies, "unified" to that of version 2, which can kill and
+# freeze, and "lab_cgroup" to this lab's group there.
+cgroup_find_hierarchies() {
+    local mounts mount type
+    hierarchies=() unified=
+    # One pass: "read" on the file itself seeks after each line, and loses its place when another lab mounts something.
+    mapfile -t mounts </proc/self/mounts
+    for mount in "${mounts[@]}"; do
+        [[ $mount == *" cgroup"* ]] || continue
+        mount=${mount#* }
+        type=${mount#* }
+        case $type in
+            "cgroup "*) hierarchies+=("${mount%% *}") ;;
+            "cgroup2 "*) hierarchies+=("${mount%% *}") unified=${unified:-${mount%% *}} ;;
+        esac
+    done
+    [ -n "$unified" ] || die "no cgroup version 2 hierarchy is mounted"
+    lab_cgroup=$unified/muster-lab/$MUSTER_LAB
 }
 
-# The folder of a group in the version 2 hierarchy: cgroup_path [BELOW]
-cgroup_path() { printf '%s/muster-lab/%s%s' "$(cgroup_unified)" "$MUSTER_LAB" "${1:+/$1}"; }
+# Creates this lab's group with its share of the processors: cgroup_create_lab WEIGHT
+cgroup_create_lab() {
+    local hierarchy group
+    for hierarchy in "${hierarchies[@]}"; do
+        cgroup_make "$hierarchy" "muster-lab/$MUSTER_LAB"
+        group=$hierarchy/muster-lab/$MUSTER_LAB
+        [ ! -e "$group/cpu.weight" ] || echo "$1" >"$group/cpu.weight"
+        [ ! -e "$group/cpu.shares" ] || echo "$(($1 * 1024 / 100))" >"$group/cpu.shares"
+    done
+}
 
 # Moves this shell (not its parent) into a group of every hierarchy: cgroup_join BELOW
 # A machine whose systemd shared a hierarchy's root with another would fight over it.
 cgroup_join() {
     local hierarchy
-    for hierarchy in $(cgroup_hierarchies); do
+    mkdir -p "${hierarchies[@]/%//muster-lab/$MUSTER_LAB/$1}"
+    for hierarchy in "${hierarchies[@]}"; do
         cgroup_make "$hierarchy" "muster-lab/$MUSTER_LAB/$1"
         echo "$BASHPID" >"$hierarchy/muster-lab/$MUSTER_LAB/$1/cgroup.procs"
     done
@@ -31,33 +49,37 @@ cgroup_join() {
 
 # Makes a group and what is above it, so that it can hold processes and controllers: cgroup_make HIERARCHY GROUP
 cgroup_make() {
-    local at=$1 part controller
+    local at=$1 part controller file value
     for part in ${2//\// }; do
         if [ -e "$at/cgroup.subtree_control" ]; then
             for controller in cpu io memory pids; do
-                grep -qw "$controller" "$at/cgroup.controllers" || continue
+                [[ " $(<"$at/cgroup.controllers") " == *" $controller "* ]] || continue
                 # A controller that is bound to something else here is not needed to boot.
                 echo "+$controller" 2>/dev/null >"$at/cgroup.subtree_control" || true
             done
         fi
-        mkdir -p "$at/$part"
+        [ -d "$at/$part" ] || mkdir -p "$at/$part"
         # A version 1 cpuset takes no process before it has processors and memory.
         if [ -e "$at/cpuset.cpus" ] && [ ! -e "$at/cgroup.controllers" ]; then
-            cat "$at/cpuset.cpus" >"$at/$part/cpuset.cpus"
-            cat "$at/cpuset.mems" >"$at/$part/cpuset.mems"
+            for file in cpuset.cpus cpuset.mems; do
+                read -r value <"$at/$file"
+                echo "$value" >"$at/$part/$file"
+            done
         fi
         at=$at/$part
     done
 }
 
-cgroup_populated() { grep -qx 'populated 1' "$(cgroup_path "${1:-}")/cgroup.events" 2>/dev/null; }
+cgroup_populated() {
+    local event
+    read -r event 2>/dev/null <"$lab_cgroup/${1:-}/cgroup.events" && [ "$event" = "populated 1" ]
+}
 
 cgroup_empty() { ! cgroup_populated "${1:-}"; }
 
 # SIGKILLs everything in a group, at once: cgroup_kill [BELOW]
 cgroup_kill() {
-    local group
-    group=$(cgroup_path "${1:-}")
+    local group=$lab_cgroup/${1:-}
     [ -d "$group" ] || return 0
     echo 0 >"$group/cgroup.freeze"
     echo 1 >"$group/cgroup.kill"
@@ -65,11 +87,11 @@ cgroup_kill() {
 }
 
 # Removes the empty groups of a lab or of one machine: cgroup_remove [BELOW]
+# The group muster-lab stays: another lab may be creating its own group there.
 cgroup_remove() {
     local hierarchy group
-    for hierarchy in $(cgroup_hierarchies); do
+    for hierarchy in "${hierarchies[@]}"; do
         group=$hierarchy/muster-lab/$MUSTER_LAB${1:+/$1}
-        [ -d "$group" ] && find "$group" -depth -type d -exec rmdir {} +
-        rmdir "$hierarchy/muster-lab" 2>/dev/null || true # another lab may be running
+        [ ! -d "$group" ] || find "$group" -depth -type d -delete
     done
 }

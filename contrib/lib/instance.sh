@@ -16,6 +16,8 @@ instance_up() {
     instance_clean
     mkdir -p "$lab_dir"
     [ -z "$owner" ] || echo "$owner" >"$lab_dir/owner"
+    [ "${MUSTER_LAB_SYNC:-yes}" = yes ] || touch "$lab_dir/volatile"
+    cgroup_create_lab "${MUSTER_LAB_WEIGHT:-100}"
     payload_make "$count" "$with"
     network_up "$count"
     for ((i = 1; i <= count; i++)); do
@@ -37,7 +39,7 @@ instance_up() {
 # Waits for the end of a machine's boot and says how it went.
 instance_await() {
     local i=$1 state
-    wait_until 120 machine_booted "$i" ||
+    wait_until 120 machine_await_boot "$i" ||
         { instance_explain "$i"; die "m$i has not finished booting after 120 s (it says: $(machine_state "$i"))"; }
     state=$(machine_state "$i")
     say "m$i  $(machine_address "$i")  $state"

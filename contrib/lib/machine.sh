@@ -27,7 +27,7 @@ TEXT
 # mounts go with it however it ends.
 machine_start() {
     local i=$1 dir
-    machine_leader "$i" >/dev/null && machine_booted "$i" && die "m$i runs already"
+    machine_booted "$i" && die "m$i runs already"
     # It may still be on its way down.
     wait_until 20 cgroup_empty "m$i" || die "m$i runs already"
     dir=$(machine_dir "$i")
@@ -40,14 +40,19 @@ machine_start() {
 # The supervisor: boots the machine, and again after each reboot, until it is powered off or killed. It is given the mount
 # namespace that it must have left.
 machine_supervise() {
-    local i=$1 dir code
+    local i=$1 dir code options
     case ${2:-} in
         '' | "$(readlink /proc/self/ns/mnt)") wrong "supervise is what the lab itself runs; boot a machine with \"contrib/lab start $i\"" ;;
     esac
     dir=$(machine_dir "$i")
     cgroup_join "m$i/keeper"
-    mount -t overlay overlay \
-        -o "lowerdir=$(cat "$dir/layers"),upperdir=$dir/upper,workdir=$dir/work" "$dir/root"
+    options=lowerdir=$(<"$dir/layers"),upperdir=$dir/upper,workdir=$dir/work
+    if [ -e "$lab_dir/volatile" ]; then
+        options+=,volatile
+        # The previous mount's marker would refuse this one. Nothing was lost: the page cache outlives a killed machine.
+        rm -rf "$dir/work/work/incompat"
+    fi
+    mount -t overlay overlay -o "$options" "$dir/root"
     # systemd-nspawn keeps locks and sockets by machine name here; other labs have machines of the same names.
     mkdir -p /run/systemd/nspawn
     mount -t tmpfs -o mode=0755 tmpfs /run/systemd/nspawn
@@ -75,45 +80,62 @@ machine_boot() (
         --link-journal=no --resolv-conf=off --timezone=off --console=read-only </dev/null >>"$dir/console.log" 2>&1
 )
 
-# Prints the process id, as seen here, of the machine's process 1; fails while it has none.
-machine_leader() {
-    local scope pid
-    scope=$(machine_init_scope "$1") || return 1
-    while read -r pid; do
-        # Others may be in its cgroup: what was started from outside, or a child that is just being born.
-        awk '/^NSpid:/ { exit !($NF == 1) }' "/proc/$pid/status" 2>/dev/null && echo "$pid" && return 0
-    done <"$scope/cgroup.procs"
+# Sets "leader" to the process id, as seen here, of the machine's process 1, and "scope" to its cgroup; fails while it
+# has none.
+machine_find_leader() {
+    local pids field
+    for scope in "$lab_cgroup/m$1/box"/{payload/,}init.scope; do
+        mapfile -t pids 2>/dev/null <"$scope/cgroup.procs" || continue
+        for leader in "${pids[@]}"; do
+            # Others may be in its cgroup: what was started from outside, or a child that is just being born.
+            process_field "$leader" NSpid && [[ $field == *$'\t'1 ]] && return 0
+        done
+    done
     return 1
 }
 
-machine_is_up() { machine_leader "$1" >/dev/null; }
+# Sets "field" to a value from a process's status file; fails if the process is gone: process_field PID NAME
+process_field() {
+    local lines line
+    mapfile -t lines 2>/dev/null <"/proc/$1/status" || return 1
+    for line in "${lines[@]}"; do
+        [[ $line == "$2:"* ]] && field=${line#*$'\t'} && return 0
+    done
+    return 1
+}
 
-# The cgroup in which the machine's systemd put itself.
-machine_init_scope() {
-    local found
-    found=$(find "$(cgroup_path "m$1/box")" -maxdepth 2 -name init.scope -print -quit 2>/dev/null)
-    [ -n "$found" ] && printf '%s' "$found"
+machine_is_up_or_off() {
+    local leader scope
+    machine_find_leader "$1" || cgroup_empty "m$1"
 }
 
 # Runs a command in the machine in place of this shell: machine_shell I [COMMAND...]
 machine_shell() {
-    local i=$1 leader scope hierarchy group
+    local i=$1 leader scope hierarchy group field excess bit dropped=-sys_time
     shift
-    leader=$(machine_leader "$i") || die "m$i is not running"
-    scope=$(machine_init_scope "$i")
+    { machine_find_leader "$i" && process_field "$leader" CapBnd; } || die "m$i is not running"
+    # The command gets no capability that the machine's process 1 lacks: clock and kernel are this computer's.
+    excess=$((~16#$field))
+    process_field self CapBnd
+    for ((excess &= 16#$field, bit = 0; excess >> bit; bit++)); do
+        ((excess >> bit & 1)) && dropped+=,-cap_$bit
+    done
     # Beside the machine's process 1, so that freezing and killing the machine takes this along.
-    scope=${scope#"$(cgroup_unified)"}
-    for hierarchy in $(cgroup_hierarchies); do
-        group=$hierarchy$scope
+    for hierarchy in "${hierarchies[@]}"; do
+        group=$hierarchy${scope#"$unified"}
         [ -d "$group" ] || group=$hierarchy/muster-lab/$MUSTER_LAB/m$i/box
         echo "$BASHPID" >"$group/cgroup.procs"
     done
-    [ $# -gt 0 ] || set -- bash --login
+    case $# in
+        0) set -- bash --login ;;
+        1) set -- bash -c "$1" ;;
+    esac
     # A bash inside starts the command and waits for it, not nsenter: when systemd stops all processes at shutdown, nsenter
     # stops as well, never collects the command's remains, and the machine never ends. The command dies with that bash, which keeps its own words on the command's end to itself.
     exec nsenter --target="$leader" --all --no-fork env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin \
         HOME=/root USER=root SHELL=/bin/bash LANG=C.UTF-8 TERM="${TERM:-dumb}" \
-        bash -c 'exec 3>&2 2>/dev/null; setpriv --pdeathsig KILL "$@" 2>&3 3>&-; exit' lab "$@"
+        bash -c 'exec 3>&2 2>/dev/null; setpriv --pdeathsig KILL "$@" 2>&3 3>&-; exit' \
+        lab --bounding-set="$dropped" --inh-caps="$dropped" -- "$@"
 }
 
 machine_console() { cat "$(machine_dir "$1")/console.log"; }
@@ -130,14 +152,14 @@ machine_resume() { machine_freeze "$1" 0; }
 
 machine_freeze() {
     cgroup_populated "m$1" || die "m$1 is not running"
-    echo "$2" >"$(cgroup_path "m$1/box")/cgroup.freeze"
-    wait_until 10 grep -qx "frozen $2" "$(cgroup_path "m$1/box")/cgroup.events" || die "m$1 does not freeze or thaw"
+    echo "$2" >"$lab_cgroup/m$1/box/cgroup.freeze"
+    wait_until 10 grep -qx "frozen $2" "$lab_cgroup/m$1/box/cgroup.events" || die "m$1 does not freeze or thaw"
 }
 
 # Prints "running" or another word of systemctl, "off" or "paused".
 machine_state() {
     cgroup_populated "m$1" || { echo off; return; }
-    grep -qx 'frozen 1' "$(cgroup_path "m$1/box")/cgroup.events" 2>/dev/null && { echo paused; return; }
+    grep -qx 'frozen 1' "$lab_cgroup/m$1/box/cgroup.events" 2>/dev/null && { echo paused; return; }
     local said
     # Its exit status is not zero for every word but one; no word at all means that nobody listens yet.
     said=$( (machine_shell "$1" systemctl is-system-running) 2>/dev/null) || true
@@ -149,4 +171,11 @@ machine_booted() {
     local state
     state=$(machine_state "$1")
     [ "$state" = running ] || [ "$state" = degraded ]
+}
+
+# As machine_booted, but blocks for some seconds during a boot, which costs less than polling.
+machine_await_boot() {
+    local leader scope
+    machine_find_leader "$1" && [ -S "/proc/$leader/root/run/systemd/private" ] || return 1
+    (machine_shell "$1" timeout 5 systemctl is-system-running --wait) >/dev/null 2>&1 || machine_booted "$1"
 }

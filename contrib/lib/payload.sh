@@ -6,20 +6,49 @@ payload_dir() { printf '%s/payload/%s' "$lab_dir" "${1##*/}"; }
 
 # Files that all machines of a release share, as a read-only layer for each image: payload_make COUNT WITH
 payload_make() {
-    local count=$1 with=$2 package='' binary image payload
-    if [ "$with" != nothing ]; then
-        binary=$(payload_binary) || exit 1
-        # The others are links.
-        package=$("$checkout/packaging/deb" --uncompressed "$binary" "$lab_dir/packages" | grep '/muster_')
-    fi
+    local count=$1 with=$2 binary image payload
+    [ "$with" = nothing ] || binary=$(payload_binary) || exit 1
+    mkdir -p "$lab_dir/payload"
     for image in "${images[@]}"; do
         payload=$(payload_dir "$image")
         [ ! -d "$payload" ] || continue # a release may be named twice
+        [ "$with" = nothing ] || locked payload_from_cache "$binary" "$image" "$payload"
         mkdir -p "$payload/etc"
         payload_hosts "$count" >"$payload/etc/hosts"
-        [ "$with" = nothing ] || payload_install "$package" "$image" "$payload"
     done
     rm -rf "$lab_dir/packages"
+}
+
+# Number of installed packages that the cache keeps; the least recently used go first.
+payload_cache_size=4
+
+# Makes a payload of hard links into the cache, so that evicting an entry harms no running lab. The caller holds the
+# lock of all labs: payload_from_cache BINARY IMAGE PAYLOAD
+payload_from_cache() {
+    local cache=$MUSTER_LAB_DIR/cache entry
+    entry=$cache/${2##*/}-$(payload_cache_key "$1")
+    if [ ! -d "$entry" ]; then
+        [ -d "$lab_dir/packages" ] || "$checkout/packaging/deb" --uncompressed "$1" "$lab_dir/packages" >/dev/null
+        mkdir -p "$cache" "$3"
+        payload_install "$lab_dir"/packages/muster_*.deb "$2" "$3"
+        mv "$3" "$entry"
+    fi
+    touch "$entry"
+    cp -al "$entry" "$3"
+    find "$cache" -mindepth 1 -maxdepth 1 -printf '%T@ %f\n' | sort -rn | tail -n "+$((payload_cache_size + 1))" |
+        while read -r _ entry; do
+            # Renamed first: an interrupted removal must not leave half an entry.
+            mv "$cache/$entry" "$lab_dir/evicted"
+            rm -rf "$lab_dir/evicted"
+        done
+}
+
+# Prints a checksum of everything that the package is made from: payload_cache_key BINARY
+payload_cache_key() {
+    {
+        cksum <"$1"
+        (cd "$checkout" && find Cargo.toml contrib/lib/payload.sh packaging units -type f -exec cksum {} + | sort)
+    } | sha256sum | cut -c 1-16
 }
 
 payload_hosts() {
