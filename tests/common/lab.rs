@@ -1,22 +1,27 @@
 //! Real systemd machines for tests: a handle on one lab of `contrib/lab`.
 
 use std::fs::File;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
 use rustix::process::setpriority_process;
 
-use super::{http, wait_for};
+use super::http;
 
-/// How nice this thread is, and with it the machines that it boots: other tests beside them take what is left, so that what is measured is what
-/// machines of their own would do.
-const NICE: i32 = -10;
+/// Nice value of a timed test's threads, which take the measurements.
+const TIMED_NICE: i32 = -10;
+/// `MUSTER_LAB_WEIGHT` of a timed test's lab; other labs have 100.
+const TIMED_WEIGHT: &str = "400";
 
-/// Whether this test's machines wait for those of others.
-static PATIENT: AtomicBool = AtomicBool::new(false);
+/// Delay between two observations of a test that measures a time or watches an invariant.
+pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(150);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Answers everybody, and serves before it counts as started.
 pub const WEB_SERVER: &str = r#"#!/usr/bin/perl
@@ -36,53 +41,49 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Lets the machines of this test, which measures nothing, take what others leave. Call it before they boot.
-    pub fn patiently() {
-        PATIENT.store(true, Ordering::Relaxed);
-    }
-
     /// Boots `count` machines with Muster's package, which `muster init` and `muster join` make one cluster.
-    /// The binary is this build's, or the one that `MUSTER_BIN` names.
     #[track_caller]
     pub fn up(count: usize) -> Lab {
-        Lab::boot(count, &[], None)
+        Lab::boot(count, &[], &[])
+    }
+
+    /// As [`Lab::up`], for a test that asserts short times: it gets the processors before the labs beside it.
+    #[track_caller]
+    pub fn up_timed(count: usize) -> Lab {
+        setpriority_process(None, TIMED_NICE).expect("root may raise its priority");
+        Lab::boot(count, &[], &[("MUSTER_LAB_WEIGHT", TIMED_WEIGHT)])
     }
 
     /// As [`Lab::up`], with machines of several Debian releases, which they take in turns: `bookworm trixie`.
     #[track_caller]
     pub fn up_of(count: usize, releases: &str) -> Lab {
-        Lab::boot(count, &[], Some(releases))
+        Lab::boot(count, &[], &[("MUSTER_LAB_SUITE", releases)])
     }
 
     /// Boots `count` machines with Muster's package, on which nothing of it is set up or runs.
     #[track_caller]
     pub fn up_installed(count: usize) -> Lab {
-        Lab::boot(count, &["--installed"], None)
+        Lab::boot(count, &["--installed"], &[])
     }
 
     /// Boots `count` machines with nothing of Muster on them.
     #[track_caller]
     pub fn up_bare(count: usize) -> Lab {
-        Lab::boot(count, &["--bare"], None)
+        Lab::boot(count, &["--bare"], &[])
     }
 
+    /// Runs `contrib/lab up` with these options and environment variables.
     #[track_caller]
-    fn boot(count: usize, options: &[&str], releases: Option<&str>) -> Lab {
+    pub fn boot(count: usize, options: &[&str], environment: &[(&str, &str)]) -> Lab {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let process = std::process::id();
         let name = format!("test-{process}-{}", MADE.fetch_add(1, Ordering::Relaxed));
         let lab = Lab { name, count };
-        let nice = if PATIENT.load(Ordering::Relaxed) { 0 } else { NICE };
-        setpriority_process(None, nice).expect("root may be as little nice as it likes");
         let mut command = lab.command("up");
         command.args(options).arg(count.to_string()).env("MUSTER_LAB_OWNER", process.to_string());
-        if let Some(releases) = releases {
-            command.env("MUSTER_LAB_SUITE", releases);
-        }
-        if std::env::var_os("MUSTER_BIN").is_none() {
-            command.env("MUSTER_BIN", env!("CARGO_BIN_EXE_muster"));
-        }
-        expect_success(&mut command);
+        // Flushes would make each lab wait for the writes of all others. A killed machine keeps its page cache anyway.
+        command.env("MUSTER_LAB_SYNC", "no").env("MUSTER_BIN", binary()).envs(environment.iter().copied());
+        step("lab up", || expect_success(&mut command));
         lab
     }
 
@@ -278,6 +279,15 @@ impl Machine<'_> {
         });
     }
 
+    /// Starts its store member and waits until that serves reads, which is later than systemd reports it as started.
+    #[track_caller]
+    pub fn start_store(&self) {
+        self.ok(&["systemctl", "start", "muster-store"]);
+        wait_for(&format!("the store on m{} to serve", self.number), Duration::from_secs(90), || {
+            self.succeeds(&["muster", "--endpoints", &self.url(), "kv", "ls", "/"])
+        });
+    }
+
     /// Cuts it off the network: its link stays up and packets vanish.
     #[track_caller]
     pub fn cut(&self) {
@@ -318,6 +328,46 @@ impl Machine<'_> {
         let mut command = self.lab.command(verb);
         command.arg(self.number.to_string());
         command
+    }
+}
+
+/// Returns the path of the binary under test: `MUSTER_BIN`, or this build's.
+pub fn binary() -> &'static str {
+    static PATH: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("MUSTER_BIN").ok());
+    PATH.as_deref().unwrap_or(env!("CARGO_BIN_EXE_muster"))
+}
+
+/// Runs one step of a test and prints its duration. A failure names the step.
+#[track_caller]
+pub fn step<T>(name: &str, run: impl FnOnce() -> T) -> T {
+    // Printed first, so that the output of a test that is killed for its time ends with the step that hung.
+    println!("step {name}");
+    let began = Instant::now();
+    let Ok(result) = catch_unwind(AssertUnwindSafe(run)) else {
+        panic!("step {name} failed after {:.1?}", began.elapsed());
+    };
+    println!("  took {:.1?}", began.elapsed());
+    result
+}
+
+/// Waits until `condition` holds. Polls ever less often, because each poll starts processes on a machine.
+#[track_caller]
+pub fn wait_for(what: &str, limit: Duration, condition: impl FnMut() -> bool) {
+    poll(what, limit, |waited| (waited / 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL), condition);
+}
+
+/// As [`wait_for`] at a constant, short interval: for measured times, brief states and invariants.
+#[track_caller]
+pub fn sample_until(what: &str, limit: Duration, condition: impl FnMut() -> bool) {
+    poll(what, limit, |_| SAMPLE_INTERVAL, condition);
+}
+
+#[track_caller]
+fn poll(what: &str, limit: Duration, delay: fn(Duration) -> Duration, mut condition: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !condition() {
+        assert!(began.elapsed() < limit, "timed out after {limit:?} waiting for: {what}");
+        std::thread::sleep(delay(began.elapsed()));
     }
 }
 

@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, SAMPLE_INTERVAL, wait_for};
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(90);
@@ -28,10 +27,11 @@ fn count(value: &Value) -> usize {
 
 /// Which of the units run nowhere.
 fn away(lab: &Lab) -> Vec<&'static str> {
-    let runs = |unit: &str| {
-        lab.machines().any(|machine| machine.succeeds(&["systemctl", "is-active", "--quiet", unit]))
-    };
-    UNITS.into_iter().filter(|unit| !runs(unit)).collect()
+    let query = [&["systemctl", "is-active"], &UNITS[..]].concat();
+    let states: Vec<String> =
+        lab.machines().map(|machine| String::from_utf8_lossy(&machine.run(&query).stdout).into()).collect();
+    let runs = |index: usize| states.iter().any(|lines| lines.lines().nth(index) == Some("active"));
+    (0..UNITS.len()).filter(|index| !runs(*index)).map(|index| UNITS[index]).collect()
 }
 
 #[test]
@@ -79,6 +79,7 @@ fn reboots_drains_and_people_together_never_take_more_than_the_budget_allows() {
                     if sure.len() > most.len() {
                         most = sure;
                     }
+                    thread::sleep(SAMPLE_INTERVAL);
                 }
                 most
             });

@@ -5,8 +5,7 @@ use crate::common;
 use std::time::Duration;
 
 use common::http;
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -15,6 +14,13 @@ const DROP_IN: &str = "20-cloudinit.conf";
 
 fn store_url(machine: Machine<'_>) -> String {
     format!("http://{}:4001", machine.address())
+}
+
+#[track_caller]
+fn wait_until_serving(url: &str) {
+    wait_for(&format!("{url} to serve"), LIMIT, || {
+        http::request(url, "GET", "/v2/keys/?quorum=true", None).is_ok_and(|answer| answer.status == 200)
+    });
 }
 
 #[test]
@@ -26,6 +32,7 @@ fn three_machines_with_nothing_but_the_same_drop_in_become_a_cluster() {
     service.write("/etc/muster/muster.toml", "[store]\nlisten_client_urls = [\"http://0.0.0.0:2379\"]");
     service.ok(&["systemctl", "start", "muster-store.service"]);
     let service_url = format!("http://{}:2379", service.address());
+    wait_until_serving(&service_url);
     let url = http::request(&service_url, "GET", "/new?size=3", None).expect("an answer").text();
 
     for number in 1..=3 {
@@ -43,7 +50,6 @@ fn three_machines_with_nothing_but_the_same_drop_in_become_a_cluster() {
         }
         machine.write(&format!("/run/systemd/system/{unit}.d/{DROP_IN}"), &drop_in);
         machine.ok(&["systemctl", "daemon-reload"]);
-        // It is ready once the cluster is, and that needs the others.
         machine.ok(&["systemctl", "start", "--no-block", unit]);
     }
     for number in 1..=3 {
@@ -51,6 +57,7 @@ fn three_machines_with_nothing_but_the_same_drop_in_become_a_cluster() {
         wait_for("the unit to be ready", LIMIT, || {
             machine.succeeds(&["systemctl", "is-active", "--quiet", "muster-store.service"])
         });
+        wait_until_serving(&store_url(machine));
     }
     let members =
         http::request(&store_url(lab.machine(1)), "GET", "/v2/members", None).expect("an answer").json();
@@ -68,6 +75,7 @@ fn three_machines_with_nothing_but_the_same_drop_in_become_a_cluster() {
     service.kill();
     let second = lab.machine(2);
     second.ok(&["systemctl", "restart", "muster-store.service"]);
+    wait_until_serving(&store_url(second));
     let put = http::request(&store_url(second), "PUT", "/v2/keys/a", Some("value=x")).expect("an answer");
     assert_eq!(put.status, 201, "{}", put.text());
 }

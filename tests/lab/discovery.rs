@@ -8,8 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::http;
-use common::lab::{Lab, WEB_SERVER};
-use common::wait_for;
+use common::lab::{Lab, WEB_SERVER, binary, sample_until, wait_for};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -75,8 +74,6 @@ struct Outside<'a> {
     _programs: Vec<Program>,
 }
 
-const MUSTER: &str = env!("CARGO_BIN_EXE_muster");
-
 impl<'a> Outside<'a> {
     fn start(lab: &'a Lab) -> Self {
         let folder = TempDir::new().expect("a folder");
@@ -89,16 +86,16 @@ impl<'a> Outside<'a> {
         // The first file, for it to begin with.
         let template = path("haproxy.cfg.j2");
         let first =
-            lab.exec(&[MUSTER, "heartbeat", "render", &template, "--once"]).output().expect("it is run");
+            lab.exec(&[binary(), "heartbeat", "render", &template, "--once"]).output().expect("it is run");
         assert!(first.status.success(), "{first:?}");
         let programs = [
-            vec![MUSTER, "heartbeat", "watch", "web", "--exec", &hook],
-            vec![MUSTER, "dns"],
+            vec![binary(), "heartbeat", "watch", "web", "--exec", &hook],
+            vec![binary(), "dns"],
             vec!["haproxy", "-W", "-db", "-f", &path("haproxy.cfg"), "-p", &path("pid")],
         ]
         .map(|words| Program::start(lab, &words));
         wait_for("the load balancer", SOON, || folder.path().join("pid").exists());
-        let render = Program::start(lab, &[MUSTER, "heartbeat", "render", &template, "--exec", &reload]);
+        let render = Program::start(lab, &[binary(), "heartbeat", "render", &template, "--exec", &reload]);
         Self { lab, _programs: programs.into_iter().chain([render]).collect(), folder }
     }
 
@@ -128,15 +125,15 @@ impl<'a> Outside<'a> {
 
     /// Whether the store has a key for a unit.
     fn lists(&self, unit: &str) -> bool {
-        let output = self.lab.exec(&[MUSTER, "heartbeat", "ls", unit]).output().expect("it is run");
+        let output = self.lab.exec(&[binary(), "heartbeat", "ls", unit]).output().expect("it is run");
         String::from_utf8_lossy(&output.stdout).contains(unit)
     }
 
     /// Waits until all four know that a unit is gone by `event`, and says of each after how long.
-    fn gone(&self, unit: &str, event: &str, began: Instant) -> [Duration; 4] {
+    /// `heard` is the number of such events before the fault.
+    fn gone(&self, unit: &str, event: &str, heard: usize, began: Instant) -> [Duration; 4] {
         let name = format!("{unit}.muster");
         let event = format!("{event} {unit}");
-        let heard = self.heard(&event);
         let is_gone = |from: &str| match from {
             "the store" => !self.lists(unit),
             "the hook" => self.heard(&event) > heard,
@@ -144,7 +141,7 @@ impl<'a> Outside<'a> {
             _ => !self.balances(unit),
         };
         let wait = |from: &str| {
-            wait_for(&format!("{unit} to be gone from {from}"), SOON, || is_gone(from));
+            sample_until(&format!("{unit} to be gone from {from}"), SOON, || is_gone(from));
             began.elapsed()
         };
         let wait = &wait;
@@ -166,7 +163,7 @@ impl<'a> Outside<'a> {
 
     /// One unit is lost, and all are told of that between its time and a moment later.
     fn assert_lost(&self, how: &str, unit: &str, began: Instant, earliest: Duration) {
-        let times = self.gone(unit, "lost", began);
+        let times = self.gone(unit, "lost", self.heard(&format!("lost {unit}")), began);
         let [key, hook, dns, balancer] = times;
         println!("  {how}: key gone after {key:.1?}, hook {hook:.1?}, DNS {dns:.1?}, HAProxy {balancer:.1?}");
         assert!(times.iter().all(|time| *time >= earliest), "{how}: {times:?}");
@@ -177,7 +174,7 @@ impl<'a> Outside<'a> {
 
 /// Three machines with a web server each.
 fn site() -> Lab {
-    let lab = Lab::up(3);
+    let lab = Lab::up_timed(3);
     lab.enter_network();
     let one = lab.machine(1);
     for machine in lab.machines() {
@@ -202,11 +199,11 @@ fn who_beats_is_found_and_who_does_not_is_gone_in_time() {
     assert_eq!(outside.dig("web@8082.service.muster", "TXT"), ["\"rack=8082\""]);
     assert_eq!(outside.dig("m2.machine.muster", "A"), [lab.machine(2).address()]);
 
-    one_is_killed(&outside, units[0]);
-    one_hangs(&outside, units[1]);
-    its_machine_is_lost(&outside, units[2]);
-    its_machine_is_switched_off(&outside, units[0]);
-    a_store_that_is_away_is_no_death(&outside, &units);
+    step!(one_is_killed(&outside, units[0]));
+    step!(one_hangs(&outside, units[1]));
+    step!(its_machine_is_lost(&outside, units[2]));
+    step!(its_machine_is_switched_off(&outside, units[0]));
+    step!(a_store_that_is_away_is_no_death(&outside, &units));
 }
 
 fn one_is_killed(outside: &Outside<'_>, unit: &str) {
@@ -247,9 +244,10 @@ fn its_machine_is_lost(outside: &Outside<'_>, unit: &str) {
 /// That is an end on purpose: it is told before the network is gone, and nobody waits for a TTL.
 fn its_machine_is_switched_off(outside: &Outside<'_>, unit: &str) {
     let home = outside.lab.home(unit);
+    let heard = outside.heard(&format!("stopped {unit}"));
     let began = Instant::now();
     home.run(&["systemctl", "poweroff"]);
-    let times = outside.gone(unit, "stopped", began);
+    let times = outside.gone(unit, "stopped", heard, began);
     println!("  switched off: {times:.1?}");
     let [key, hook, dns, balancer] = times;
     assert!([key, hook, dns].iter().all(|time| *time <= TTL / 3) && balancer <= TTL / 3 + QUIET, "{times:?}");
@@ -267,7 +265,7 @@ fn a_store_that_is_away_is_no_death(outside: &Outside<'_>, units: &[&str]) {
         let nodes = || outside.lab.machines().take(count);
         nodes().for_each(|machine| drop(machine.ok(&["systemctl", "stop", "muster-store"])));
         let began = Instant::now();
-        wait_for("more than the TTL to pass", SOON, || {
+        sample_until("more than the TTL to pass", SOON, || {
             assert_eq!(outside.dig("web.service.muster", "A"), before, "{count} away");
             began.elapsed() > TTL + SLACK
         });

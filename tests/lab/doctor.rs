@@ -4,8 +4,7 @@ use crate::common;
 
 use std::time::Duration;
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -33,7 +32,6 @@ fn names(machine: Machine<'_>, check: &str, says: &str) -> String {
 
 #[test]
 fn whatever_is_broken_is_named_and_mended_by_what_it_says() {
-    Lab::patiently();
     let lab = Lab::up(3);
     let (one, three) = (lab.machine(1), lab.machine(3));
     wait_for("a cluster in which all is well", SOON, || wrong(one).is_empty());

@@ -5,8 +5,8 @@ use crate::common;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use common::lab::{Lab, Machine};
-use common::{skip, wait_for};
+use common::lab::{Lab, Machine, wait_for};
+use common::skip;
 
 const SOON: Duration = Duration::from_secs(60);
 const STORE: &str = "http://10.77.0.1:2379";

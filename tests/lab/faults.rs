@@ -3,10 +3,10 @@
 use crate::common;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::thread::sleep;
+use std::time::Duration;
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 
 const SOON: Duration = Duration::from_secs(120);
 
@@ -35,20 +35,32 @@ fn each_runs_once(homes: &Homes, count: usize) -> bool {
     homes.len() == count && homes.values().all(|places| places.len() == 1)
 }
 
-fn pass(time: Duration) {
-    let began = Instant::now();
-    wait_for("some time", SOON * 5, || began.elapsed() >= time);
-}
-
 #[test]
 fn outages_and_dying_agents_leave_every_unit_where_it_should_be() {
     let lab = Lab::up(3);
     let one = lab.machine(1);
     one.write("/root/u@.service", "[Service]\nExecStart=/bin/sleep infinity");
     one.ok(&["muster", "unit", "start", "/root/u@{1..6}.service"]);
-    the_store_is_away(&lab);
-    agents_die_while_units_start(&lab, one);
-    the_engine_dies_in_the_middle_of_a_drain(&lab, one);
+    step!(the_store_is_away(&lab));
+    step!(agents_die_while_units_start(&lab, one));
+    step!(the_engine_dies_in_the_middle_of_a_drain(&lab, one));
+    step!(a_machine_finishes_booting_without_a_quorum(&lab));
+}
+
+fn a_machine_finishes_booting_without_a_quorum(lab: &Lab) {
+    let [one, two, three] = [1, 2, 3].map(|number| lab.machine(number));
+    for machine in [two, three] {
+        machine.ok(&["systemctl", "stop", "muster-store"]);
+    }
+    let before = one.boot_id();
+    one.run(&["systemctl", "reboot"]);
+    one.wait_until_booted(before.as_deref());
+    assert_eq!(one.state(), "running");
+    let reports_no_leader =
+        || one.ok(&["systemctl", "status", "--lines=0", "muster-store"]).contains("no leader");
+    wait_for("the store's status to report no leader", SOON, reports_no_leader);
+    two.start_store();
+    wait_for("the store's status to report a leader", SOON, || !reports_no_leader());
 }
 
 /// `MUSTER_TEST_OUTAGES` says how long, in seconds: one outage after the other.
@@ -58,13 +70,13 @@ fn the_store_is_away(lab: &Lab) {
     let outages = std::env::var("MUSTER_TEST_OUTAGES").unwrap_or_else(|_| "12".into());
     for seconds in outages.split(',').map(|word| word.parse().expect("seconds")) {
         lab.machines().for_each(|machine| drop(machine.ok(&["systemctl", "stop", "muster-store"])));
-        pass(Duration::from_secs(seconds));
+        sleep(Duration::from_secs(seconds));
         lab.machines()
             .for_each(|machine| drop(machine.ok(&["systemctl", "start", "--no-block", "muster-store"])));
         let one = lab.machine(1);
         wait_for("all machines", SOON, || ["m1", "m2", "m3"].iter().all(|name| one.sees(name)));
         // Time enough to take the living for dead.
-        pass(Duration::from_secs(12));
+        sleep(Duration::from_secs(12));
         assert_eq!(homes(lab, "u@"), before, "after {seconds} s without a store");
     }
 }
@@ -79,7 +91,7 @@ fn agents_die_while_units_start(lab: &Lab, one: Machine<'_>) {
     for moment in MOMENTS {
         let (runs, works) = (format!("/root/k@{moment}.service"), format!("/root/w@{moment}.service"));
         one.ok(&["muster", "unit", "start", "--no-block", &runs, &works]);
-        pass(Duration::from_millis(moment));
+        sleep(Duration::from_millis(moment));
         let all: Vec<_> = lab
             .machines()
             .map(|m| m.command(&["systemctl", "kill", "-s", "KILL", "muster-agent"]).spawn())

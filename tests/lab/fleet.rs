@@ -87,8 +87,8 @@ fn fleetctl_prints_and_ends_as_it_did_with_fleet() {
     ends(machine, "cat gone.service", 1, ["", "Unit gone.service not found"]);
     ends(machine, "journal gone.service", 1, ["", "Unit gone.service does not exist."]);
     ends(machine, "destroy hello.service", 0, ["Destroyed hello.service", ""]);
-    replicas_are_units_as_well(machine);
-    the_same_through_the_socket(machine);
+    step!(replicas_are_units_as_well(machine));
+    step!(the_same_through_the_socket(machine));
 }
 
 /// fleet had none; its client can do with them what it can do with others.

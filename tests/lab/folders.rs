@@ -5,8 +5,7 @@ use crate::common;
 
 use std::time::Duration;
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 
 const SOON: Duration = Duration::from_secs(90);
 const STORE: &str = "muster-store.service";
@@ -16,9 +15,9 @@ fn folders_that_are_emptied_or_older_fail_the_unit_until_somebody_does_what_it_s
     let lab = Lab::up(3);
     let mut keys = Keys::default();
     keys.write(lab.machine(1));
-    one_is_emptied(&lab, &mut keys);
-    one_is_older(&lab, &mut keys);
-    two_are_emptied_at_once(&lab, &mut keys);
+    step!(one_is_emptied(&lab, &mut keys));
+    step!(one_is_older(&lab, &mut keys));
+    step!(two_are_emptied_at_once(&lab, &mut keys));
     lab.machines().for_each(|machine| keys.assert_on(machine));
 }
 
@@ -32,7 +31,7 @@ fn one_is_emptied(lab: &Lab, keys: &mut Keys) {
     keys.assert_on(first);
     first.ok(&["muster", "member", "remove", "m3"]);
     first.ok(&["muster", "member", "add", "m3", "https://10.77.0.13:2380"]);
-    emptied.ok(&["systemctl", "start", STORE]);
+    emptied.start_store();
     wait_for_voter(first, "m3");
     assert_ne!(id(first, "m3"), old);
     keys.assert_on(emptied);
@@ -42,7 +41,7 @@ fn one_is_older(lab: &Lab, keys: &mut Keys) {
     let older = lab.machine(2);
     older.ok(&["systemctl", "stop", STORE]);
     older.ok(&["cp", "-a", "/var/lib/muster/store", "/var/lib/muster/copy"]);
-    older.ok(&["systemctl", "start", STORE]);
+    older.start_store();
     keys.write(older);
     older.ok(&["systemctl", "stop", STORE]);
     older.ok(&["mv", "/var/lib/muster/store", "/var/lib/muster/newest"]);
@@ -51,7 +50,7 @@ fn one_is_older(lab: &Lab, keys: &mut Keys) {
     keys.write(lab.machine(1));
     older.ok(&["rm", "-rf", "/var/lib/muster/store"]);
     older.ok(&["mv", "/var/lib/muster/newest", "/var/lib/muster/store"]);
-    older.ok(&["systemctl", "start", STORE]);
+    older.start_store();
     wait_for_voter(lab.machine(1), "m2");
     keys.assert_on(older);
 }
@@ -73,12 +72,12 @@ fn two_are_emptied_at_once(lab: &Lab, keys: &mut Keys) {
     let (back, anew) = (both[0], both[1]);
     back.ok(&["rm", "-rf", "/var/lib/muster/store"]);
     back.ok(&["mv", "/var/lib/muster/newest", "/var/lib/muster/store"]);
-    back.ok(&["systemctl", "start", STORE]);
+    back.start_store();
     keys.write(back);
     back.ok(&["muster", "member", "remove", "m3"]);
     back.ok(&["muster", "member", "add", "m3", "https://10.77.0.13:2380"]);
     anew.ok(&["rm", "-rf", "/var/lib/muster/store"]);
-    anew.ok(&["systemctl", "start", STORE]);
+    anew.start_store();
     wait_for_voter(back, "m3");
 }
 
@@ -122,8 +121,10 @@ fn wait_until_refused(machine: Machine<'_>, words: &str) {
     wait_for("the store to fail", SOON, || shown("ActiveState") == "failed");
     assert_eq!((shown("ExecMainStatus"), shown("NRestarts")), ("4".into(), "0".into()));
     let invocation = shown("InvocationID");
-    let journal = machine.ok(&["journalctl", "-o", "cat", &format!("_SYSTEMD_INVOCATION_ID={invocation}")]);
-    assert!(journal.contains(words), "{words:?} is not said:\n{journal}");
+    let filter = format!("_SYSTEMD_INVOCATION_ID={invocation}");
+    wait_for(&format!("{words:?} in the journal"), SOON, || {
+        machine.ok(&["journalctl", "-o", "cat", &filter]).contains(words)
+    });
 }
 
 fn members(machine: Machine<'_>) -> Vec<serde_json::Value> {

@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use common::chance::Chance;
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, sample_until, wait_for};
 
 const SOON: Duration = Duration::from_secs(90);
 
@@ -29,6 +28,13 @@ fn beats(machine: Machine<'_>, file: &str, after: f64) -> Option<(f64, f64)> {
     let times: Vec<f64> =
         beats.lines().filter_map(|line| line.parse().ok()).filter(|time| *time > after).collect();
     Some((*times.first()?, *times.last()?))
+}
+
+/// Waits for the unit's first beat on a machine since `after` and returns its time. A unit is active before it writes.
+#[track_caller]
+fn first_beat(machine: Machine<'_>, after: f64) -> f64 {
+    wait_for("the unit's first beat", SOON, || ran(machine, after).is_some());
+    ran(machine, after).expect("the beats stay").0
 }
 
 fn now() -> f64 {
@@ -53,7 +59,7 @@ fn a_unit_that_must_not_run_twice_ends_where_it_is_cut_off_before_it_starts_else
     let pid = home.ok(&["systemctl", "show", "-P", "MainPID", "single"]);
     home.cut();
     let began = Instant::now();
-    wait_for("an outage of four seconds", SOON, || began.elapsed() > Duration::from_secs(4));
+    sample_until("an outage of four seconds", SOON, || began.elapsed() > Duration::from_secs(4));
     home.heal();
     home.ok(&["systemctl", "daemon-reload"]);
     home.ok(&["systemctl", "daemon-reexec"]);
@@ -65,11 +71,11 @@ fn a_unit_that_must_not_run_twice_ends_where_it_is_cut_off_before_it_starts_else
     let cut = now();
     home.cut();
     // Whoever starts it by hand meanwhile does not get it before the store has agreed.
-    wait_for("the unit to end", SOON, || !is_active(home));
+    sample_until("the unit to end", SOON, || !is_active(home));
     home.ok(&["systemctl", "start", "--no-block", "single"]);
     wait_for("the unit on another machine", SOON, || others.iter().any(|machine| is_active(*machine)));
     let second = *others.iter().find(|machine| is_active(**machine)).expect("it runs");
-    let (first, _) = ran(second, cut).expect("it has run there");
+    let first = first_beat(second, cut);
     let (_, last) = ran(home, cut).expect("it has run here");
     assert!(last < first, "it has run twice from {first} to {last}, cut off at {cut}");
     assert!(first - cut < 45.0, "it took {} s", first - cut);
@@ -83,7 +89,7 @@ fn a_unit_that_must_not_run_twice_ends_where_it_is_cut_off_before_it_starts_else
     let rest = || lab.machines().filter(|machine| machine.name() != second.name());
     wait_for("the unit on a third machine", SOON, || rest().any(|machine| is_active(machine)));
     let third = rest().find(|machine| is_active(*machine)).expect("it runs");
-    let (first, _) = ran(third, cut).expect("it has run there");
+    let first = first_beat(third, cut);
     let (_, last) = ran(second, cut).expect("it has run here");
     assert!(last < first, "it has run twice from {first} to {last}, cut off at {cut}");
     second.heal();
@@ -94,8 +100,7 @@ fn a_unit_that_must_not_run_twice_ends_where_it_is_cut_off_before_it_starts_else
     one.ok(&["muster", "machine", "drain", &name]);
     let fourth = lab.machines().find(|machine| is_active(*machine)).expect("it runs");
     assert_ne!(fourth.name(), name);
-    let ((first, _), (_, last)) =
-        (ran(fourth, moved).expect("it runs"), ran(third, moved).unwrap_or((0.0, 0.0)));
+    let (first, (_, last)) = (first_beat(fourth, moved), ran(third, moved).unwrap_or((0.0, 0.0)));
     assert!(last < first, "it has run twice from {first} to {last}, moved at {moved}");
     one.ok(&["muster", "unit", "destroy", "single"]);
     wait_for("the guard to be gone with the last unit", SOON, || {
@@ -229,7 +234,7 @@ fn whatever_befalls_its_machine_a_unit_never_runs_twice() {
         println!("MUSTER_TEST_SEED={seed}, round {round}: {faults:?} on {} for {time:?}", home.name());
         let began = Instant::now();
         faults.iter().for_each(|fault| fault.strike(home));
-        wait_for("the faults to last", SOON, || began.elapsed() >= time);
+        sample_until("the faults to last", SOON, || began.elapsed() >= time);
         // What is down hears of nothing before it is up.
         faults.iter().filter(|fault| matches!(fault, Fault::Kill)).take(1).for_each(|fault| fault.pass(home));
         if faults.iter().any(|fault| matches!(fault, Fault::Kill)) {

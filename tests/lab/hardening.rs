@@ -4,8 +4,7 @@ use crate::common;
 
 use std::time::Duration;
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 use muster::systemd::Bus;
 use muster::systemd::transient::{Command, Outcome, run};
 
@@ -28,8 +27,11 @@ fn last_sign(machine: Machine<'_>, unit: &str) -> Duration {
 
 /// Waits until every service has given signs of life for twice as long as its watchdog waits, each from the same process.
 fn outlives_its_watchdog(machine: Machine<'_>, services: &[&str]) {
-    for service in services {
-        let (pid, from) = (property(machine, service, "MainPID"), last_sign(machine, service));
+    let before: Vec<_> = services
+        .iter()
+        .map(|service| (property(machine, service, "MainPID"), last_sign(machine, service)))
+        .collect();
+    for (service, (pid, from)) in services.iter().zip(before) {
         wait_for(&format!("{service} to live on"), SOON, || {
             assert_eq!(property(machine, service, "MainPID"), pid, "{service} was restarted");
             last_sign(machine, service) > from + 2 * WATCHDOG
@@ -49,6 +51,7 @@ fn a_service_that_hangs_is_restarted_and_one_that_waits_is_not() {
     }
     one.ok(&["systemctl", "daemon-reload"]);
     one.ok(&["systemctl", "restart", "muster-store", "muster-agent", "muster-rebootd"]);
+    one.start_store();
 
     // A disk that takes for ever: a write waits, its node lives.
     one.ok(&["touch", "/var/lib/muster/hold"]);
@@ -141,7 +144,9 @@ async fn a_persons_command_runs_as_a_unit_of_its_own() {
     };
     let print = command("echo \"$MUSTER_EVENT in $PWD as $(id -un)\"; cat /proc/self/cgroup; exit 3");
     assert_eq!(run(&bus, &print).await.expect("systemd runs it"), Outcome::Exited(3));
-    let said = machine.ok(&["journalctl", "--no-pager", "-o", "cat", "-t", "sh"]);
+    let journal = || machine.ok(&["journalctl", "--no-pager", "-o", "cat", "-t", "sh"]);
+    wait_for("the command's last line in the journal", SOON, || journal().contains("0::/"));
+    let said = journal();
     assert!(said.contains("lost; or $HOME in /var as root"), "{said}");
     assert!(said.contains("/system.slice/muster-run-test-"), "{said}");
 

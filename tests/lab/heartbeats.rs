@@ -4,8 +4,7 @@ use crate::common;
 
 use std::time::{Duration, Instant};
 
-use common::lab::{Lab, Machine, WEB_SERVER};
-use common::wait_for;
+use common::lab::{Lab, Machine, WEB_SERVER, wait_for};
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -62,12 +61,13 @@ fn what_hangs_is_helped_and_a_store_that_is_away_is_no_reason_to_help() {
     }
     wait_until_all_beat(&lab);
     let before = process(&lab, "again.service");
-    a_service_hangs_while_the_store_is_away(&lab);
+    step!(a_service_hangs_while_the_store_is_away(&lab));
     assert_eq!(process(&lab, "again.service"), before);
 
-    freeze(&lab, "again.service");
+    let home = freeze(&lab, "again.service");
     wait_for("it to be started anew", SOON, || {
-        !beating(one, "again").is_empty() && process(&lab, "again.service") != before
+        let pid = home.ok(&["systemctl", "show", "-P", "MainPID", "again.service"]);
+        pid != "0" && pid != before && !beating(one, "again").is_empty()
     });
     let from = freeze(&lab, "away.service").name();
     wait_for("it to run elsewhere", SOON, || beating(one, "away").iter().any(|name| *name != from));

@@ -4,16 +4,22 @@ use crate::common;
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, binary, expect_success, wait_for};
 
 const SOON: Duration = Duration::from_secs(20);
 
 fn reaches(from: Machine<'_>, to: Machine<'_>) -> bool {
     from.succeeds(&["ping", "-q", "-c1", "-W1", &to.address()])
+}
+
+/// Starts a command that never ends, and waits until it runs on the machine.
+fn start_sleeper(machine: Machine<'_>) -> Child {
+    let sleeper = machine.spawn(&["sleep", "infinity"]);
+    wait_for("the command to run", SOON, || machine.succeeds(&["pgrep", "-x", "sleep"]));
+    sleeper
 }
 
 /// Mount tables and cgroups of this computer that still name the lab.
@@ -42,7 +48,7 @@ fn machines_reach_each_other_until_one_is_cut_off() {
         assert_eq!(machine.state(), "running");
         assert_eq!(machine.ok(&["hostname"]), machine.name());
     }
-    assert!(reaches(one, two) && reaches(two, one));
+    wait_for("the machines to reach each other", SOON, || reaches(one, two) && reaches(two, one));
 
     two.cut();
     assert!(!reaches(one, two) && !reaches(two, one));
@@ -64,7 +70,7 @@ fn a_reboot_keeps_the_files_and_the_identity_and_changes_the_boot_id() {
     machine.ok(&["sh", "-c", "echo kept >/root/file"]);
     let identity = machine.ok(&["cat", "/etc/machine-id"]);
     let before = machine.boot_id();
-    let mut sleeper = machine.spawn(&["sleep", "infinity"]);
+    let mut sleeper = start_sleeper(machine);
 
     machine.ok(&[
         "busctl",
@@ -88,7 +94,7 @@ fn a_killed_machine_stays_down_until_it_is_started() {
     let lab = Lab::up_bare(2);
     let (one, two) = (lab.machine(1), lab.machine(2));
     let before = two.boot_id();
-    let mut sleeper = two.spawn(&["sleep", "infinity"]);
+    let mut sleeper = start_sleeper(two);
 
     two.kill();
     assert!(!sleeper.wait().unwrap().success(), "what ran on it is gone");
@@ -159,11 +165,58 @@ fn two_labs_live_side_by_side_and_leave_nothing() {
 fn a_lab_whose_owner_is_gone_is_removed_by_the_next_one() {
     let name = format!("orphan-{}", std::process::id());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/lab");
-    // The shell is the owner, and gone when the lab is up.
-    let boot = format!("MUSTER_LAB_OWNER=$$ {script} up --bare 1");
-    common::lab::expect_success(Command::new("sh").args(["-c", &boot]).env("MUSTER_LAB", &name));
+    // The owner lives until its input closes: any test beside this one removes the lab from then on.
+    let mut owner = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+    let mut up = Command::new(script);
+    up.args(["up", "--bare", "1"]).env("MUSTER_LAB", &name).env("MUSTER_LAB_OWNER", owner.id().to_string());
+    expect_success(&mut up);
     assert!(!leftovers(&name).is_empty());
+    owner.wait().unwrap();
 
     let _next = Lab::up_bare(1);
     assert_eq!(leftovers(&name), Vec::<String>::new());
+}
+
+#[test]
+fn a_single_argument_is_a_shell_command_line() {
+    let lab = Lab::up_bare(1);
+    let machine = lab.machine(1);
+    assert_eq!(machine.ok(&["hostname | tr m M"]), "M1");
+    assert_eq!(machine.run(&["true | exit 7"]).status.code(), Some(7));
+    assert_eq!(machine.ok(&["echo", "a | b"]), "a | b", "several arguments are passed unchanged");
+}
+
+/// Reads capabilities only: an attempt to set the clock would, on failure of this test, set the host's.
+#[test]
+fn commands_lack_the_capability_to_set_the_clock() {
+    const CAP_SYS_TIME: u64 = 1 << 25;
+    let lab = Lab::up_bare(1);
+    let capabilities = |process: &str, set: &str| {
+        let line = lab.machine(1).ok(&["grep", set, &format!("/proc/{process}/status")]);
+        u64::from_str_radix(line.split_once('\t').expect("a name and a value").1, 16).expect("a bit mask")
+    };
+    for set in ["CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"] {
+        assert_eq!(capabilities("self", set) & CAP_SYS_TIME, 0, "{set}");
+    }
+    assert_eq!(capabilities("self", "CapBnd"), capabilities("1", "CapBnd"));
+}
+
+#[test]
+fn labs_share_an_installed_package_until_the_binary_changes() {
+    let folder = tempfile::tempdir().unwrap();
+    let copy = folder.path().join("muster").display().to_string();
+    expect_success(Command::new("strip").args(["-o", &copy, binary()]));
+    let boot = || Lab::boot(1, &["--installed"], &[("MUSTER_BIN", &copy)]);
+    let inode = |lab: &Lab| lab.machine(1).ok(&["stat", "-c", "%i", "/usr/bin/muster"]);
+    let first = boot();
+    assert_eq!(inode(&boot()), inode(&first));
+    expect_success(Command::new("truncate").args(["--size=+1", &copy]));
+    assert_ne!(inode(&boot()), inode(&first));
+}
+
+#[test]
+#[should_panic(expected = "step the_second_step failed")]
+fn a_failure_names_its_step() {
+    let the_second_step = |count: usize| assert_eq!(count, 2);
+    step!(the_second_step(1));
 }

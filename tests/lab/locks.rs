@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use common::chance::Chance;
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, sample_until, wait_for};
 
 const SOON: Duration = Duration::from_secs(90);
 
@@ -57,7 +56,7 @@ fn there_are_never_two_whatever_happens_to_the_one_that_has_the_lock() {
     let first = chance.below(3);
     for round in 0..rounds {
         let mut found = None;
-        wait_for("somebody to have the lock", SOON, || {
+        sample_until("somebody to have the lock", SOON, || {
             found = holder(&lab);
             found.is_some()
         });

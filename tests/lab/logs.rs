@@ -7,8 +7,7 @@ use std::process::{Child, Output};
 use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 
 const SOON: Duration = Duration::from_secs(30);
 /// It writes down when it writes.
@@ -25,7 +24,7 @@ fn refused(output: &Output, why: &str) {
 
 #[test]
 fn what_units_write_is_read_from_every_machine_and_followed_where_they_go() {
-    let lab = Lab::up(3);
+    let lab = Lab::up_timed(3);
     let one = lab.machine(1);
     one.write("/root/tick@.service", TICK);
     one.write("/root/all.service", &format!("{TICK}[X-Fleet]\nGlobal=true\n"));
@@ -37,12 +36,12 @@ fn what_units_write_is_read_from_every_machine_and_followed_where_they_go() {
             said.lines().count() == 3 && said.lines().all(|line| line.contains(" tick@1["))
         });
     }
-    several_are_told_in_the_order_of_time(one);
-    lines_come_at_once(one);
-    only_some_may_read_all(one);
-    whoever_is_revoked_hears_no_more(one);
-    a_follower_goes_with_the_unit(&lab);
-    a_reader_that_takes_nothing_costs_little(one);
+    step!(several_are_told_in_the_order_of_time(one));
+    step!(lines_come_at_once(one));
+    step!(only_some_may_read_all(one));
+    step!(whoever_is_revoked_hears_no_more(one));
+    step!(a_follower_goes_with_the_unit(&lab));
+    step!(a_reader_that_takes_nothing_costs_little(one));
 
     one.ok(&["muster", "unit", "destroy", "tick@1"]);
     let said = one.ok(&["muster", "unit", "logs", "-n", "5", "tick@1"]);
@@ -50,7 +49,7 @@ fn what_units_write_is_read_from_every_machine_and_followed_where_they_go() {
     refused(&one.run(&["muster", "unit", "logs", "nonsense"]), "nonsense.service is not known");
     refused(&one.run(&["muster", "unit", "logs", "all", "nonsense"]), "nonsense.service is not known");
     refused(&one.run(&["muster", "unit", "logs", "-g", "(", "all"]), "(");
-    the_last_ones_of_a_span_are_told(one);
+    step!(the_last_ones_of_a_span_are_told(one));
     let said = one.ok(&["muster", "-o", "json", "unit", "logs", "-n", "6", "-g", "^[0-9]", "all"]);
     let time = |line: &str| serde_json::from_str::<serde_json::Value>(line).ok()?["time_us"].as_i64();
     let times: Vec<i64> = said.lines().filter_map(time).collect();
@@ -60,7 +59,7 @@ fn what_units_write_is_read_from_every_machine_and_followed_where_they_go() {
         "any unit will do"
     );
 
-    whoever_cannot_be_asked_is_named(&lab);
+    step!(whoever_cannot_be_asked_is_named(&lab));
 }
 
 fn the_last_ones_of_a_span_are_told(one: Machine<'_>) {
@@ -81,7 +80,7 @@ fn the_last_ones_of_a_span_are_told(one: Machine<'_>) {
 fn several_are_told_in_the_order_of_time(one: Machine<'_>) {
     wait_for("all machines to have written", SOON, || {
         let said = one.ok(&["muster", "unit", "logs", "-n", "100", "all"]);
-        ["m1 ", "m2 ", "m3 "].iter().all(|name| said.contains(name))
+        ["m1 ", "m2 ", "m3 "].iter().all(|name| said.contains(name)) && said.lines().count() > 15
     });
     let said =
         one.ok(&["muster", "-o", "json", "unit", "logs", "--since", "10s", "-g", "^[0-9]", "all", "tick@*"]);

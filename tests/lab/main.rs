@@ -3,6 +3,13 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+/// Calls a function as a step of a test, named after the function.
+macro_rules! step {
+    ($function:ident($($argument:expr),*)) => {
+        crate::common::lab::step(stringify!($function), || $function($($argument),*))
+    };
+}
+
 mod budgets;
 mod cloudinit;
 mod discovery;

@@ -8,8 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use common::lab::{Lab, expect_success};
-use common::wait_for;
+use common::lab::{Lab, expect_success, wait_for};
 
 const SOON: Duration = Duration::from_secs(30);
 const SETTINGS: &str =

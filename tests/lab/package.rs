@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use common::lab::{Lab, Machine, expect_success};
-use common::wait_for;
+use common::lab::{Lab, Machine, binary, expect_success, sample_until, wait_for};
 use common::writer::Writer;
 use tempfile::TempDir;
 
@@ -29,7 +28,7 @@ fn packages(kind: &str, options: &[&str]) -> (TempDir, Vec<PathBuf>) {
     let folder = tempfile::tempdir().expect("a folder");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging").join(kind);
     let mut make = Command::new(script);
-    make.arg("--uncompressed").args(options).arg(env!("CARGO_BIN_EXE_muster")).arg(folder.path());
+    make.arg("--uncompressed").args(options).arg(binary()).arg(folder.path());
     let made = expect_success(&mut make).lines().map(PathBuf::from).collect();
     (folder, made)
 }
@@ -44,7 +43,6 @@ fn copy(machine: Machine<'_>, file: &Path) -> String {
 
 #[test]
 fn a_bare_machine_runs_a_unit_after_apt_install_and_init_and_forgets_all_when_purged() {
-    Lab::patiently();
     let (_folder, made) = packages("deb", &[]);
     let lab = Lab::up_bare(1);
     let machine = lab.machine(1);
@@ -100,10 +98,9 @@ const NEXT: &str = "for unit in muster-store muster-agent; do mkdir -p /etc/syst
 
 #[test]
 fn three_machines_are_upgraded_at_once_and_nothing_is_lost_nor_any_unit_restarted() {
-    Lab::patiently();
     let (_folder, made) = packages("deb", &["--version", "0.2.0"]);
     let package = made.iter().find(|path| path.to_string_lossy().contains("/muster_")).expect("the package");
-    let lab = Lab::up(3);
+    let lab = Lab::up_timed(3);
     let machines: Vec<Machine<'_>> = lab.machines().collect();
     let one = machines[0];
     one.write("/root/web@.service", &format!("{WEB}\n[X-Fleet]\nConflicts=web@*.service"));
@@ -128,7 +125,7 @@ fn three_machines_are_upgraded_at_once_and_nothing_is_lost_nor_any_unit_restarte
         machine.ok(&["dpkg", "--install", &place]);
     }
     let mut fewest = machines.len();
-    wait_for("every node to be restarted", Duration::from_secs(120), || {
+    sample_until("every node to be restarted", Duration::from_secs(120), || {
         let running = machines.iter().filter(|machine| is_active(**machine, "muster-store")).count();
         fewest = fewest.min(running);
         let now = processes("muster-store");
@@ -153,7 +150,6 @@ fn three_machines_are_upgraded_at_once_and_nothing_is_lost_nor_any_unit_restarte
 
 #[test]
 fn the_archive_installs_and_removes_itself_and_leaves_what_is_not_its_own() {
-    Lab::patiently();
     let (_folder, made) = packages("tarball", &[]);
     let lab = Lab::up_bare(1);
     let machine = lab.machine(1);
@@ -221,7 +217,6 @@ fn unit_of_butane() -> String {
 
 #[test]
 fn a_system_extension_joins_at_the_first_boot_and_is_there_after_the_next() {
-    Lab::patiently();
     let (folder, made) = packages("sysext", &[]);
     let lab = Lab::up_bare(2);
     let unpacked = folder.path().join("muster");

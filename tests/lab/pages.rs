@@ -14,8 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use common::daemon::Daemon;
-use common::lab::{Lab, expect_success};
-use common::wait_for;
+use common::lab::{Lab, expect_success, wait_for};
 
 /// How long a command may take that does not say what stands there.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -330,21 +329,18 @@ fn all_true(wrong: &[String]) {
 
 #[test]
 fn the_readmes_tour_is_true() {
-    Lab::patiently();
     let lab = Lab::up_installed(4);
     all_true(&check(&lab, "README.md", 4));
 }
 
 #[test]
 fn the_page_on_certificates_is_true() {
-    Lab::patiently();
     let lab = Lab::up_installed(3);
     all_true(&check(&lab, "contrib/doc/certificates.md", 3));
 }
 
 #[test]
 fn every_other_page_is_true() {
-    Lab::patiently();
     let lab = Lab::up_installed(4);
     let line = lab.machine(1).ok(&["muster", "init"]);
     for number in 2..=3 {

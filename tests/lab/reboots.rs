@@ -7,8 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::http::Connection;
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, SAMPLE_INTERVAL, wait_for};
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -55,10 +54,10 @@ fn machines_reboot_one_after_the_other_and_what_they_run_is_never_away() {
     let planned = one.ok(&["muster", "reboot", "plan", "--all"]);
     let turns: Vec<&str> = planned.lines().skip(1).collect();
     assert!(turns.len() == 3 && turns.iter().all(|turn| turn.contains("web@")), "{planned}");
-    its_units_run_elsewhere_before_a_machine_goes(&lab);
-    others_clients_meet_the_same_lock(one, two);
-    whoever_asks_through_fleetlock_is_granted_a_slot(&lab, three);
-    a_machine_that_does_not_become_well_stops_the_rest(one, two, three);
+    step!(its_units_run_elsewhere_before_a_machine_goes(&lab));
+    step!(others_clients_meet_the_same_lock(one, two));
+    step!(whoever_asks_through_fleetlock_is_granted_a_slot(&lab, three));
+    step!(a_machine_that_does_not_become_well_stops_the_rest(one, two, three));
 }
 
 /// Watches every instance while its machine goes: at any moment each runs somewhere.
@@ -73,10 +72,11 @@ fn its_units_run_elsewhere_before_a_machine_goes(lab: &Lab) {
     let began = Instant::now();
     let mut away = Vec::new();
     while began.elapsed() < REBOOT && waiting.try_wait().expect("its state").is_none() {
-        if !lab.machines().any(|machine| runs(machine, &unit)) {
+        // The old machine first: in another order a move between two queries would look like a gap.
+        if ![2, 1, 3].into_iter().any(|number| runs(lab.machine(number), &unit)) {
             away.push(began.elapsed());
         }
-        thread::sleep(Duration::from_millis(50));
+        thread::sleep(SAMPLE_INTERVAL);
     }
     let output = waiting.wait_with_output().expect("an end");
     let said = String::from_utf8_lossy(&output.stdout).into_owned();

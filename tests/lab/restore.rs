@@ -4,8 +4,7 @@ use crate::common;
 
 use std::time::Duration;
 
-use common::lab::Lab;
-use common::wait_for;
+use common::lab::{Lab, wait_for};
 
 const SOON: Duration = Duration::from_secs(60);
 const WEB: &str = "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nConflicts=web@*.service";
@@ -18,7 +17,6 @@ fn running(lab: &Lab, pattern: &str) -> usize {
 
 #[test]
 fn after_a_restore_machines_say_again_what_runs_and_nothing_runs_twice() {
-    Lab::patiently();
     let lab = Lab::up(3);
     let one = lab.machine(1);
     one.write("/root/web@.service", WEB);

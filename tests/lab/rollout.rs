@@ -11,8 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use common::http::Connection;
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, binary, sample_until, wait_for};
 use common::writer::{Writer, Written};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -190,7 +189,7 @@ struct Rollout {
 
 /// Runs `muster` on this computer, which stays up.
 fn muster(lab: &Lab, words: &[&str]) -> Output {
-    let output = lab.exec(&[&[env!("CARGO_BIN_EXE_muster")], words].concat()).output();
+    let output = lab.exec(&[&[binary()], words].concat()).output();
     output.expect("contrib/lab can be run")
 }
 
@@ -307,7 +306,7 @@ fn absence(machine: Machine<'_>, since: Timestamp) -> (Timestamp, Timestamp) {
 
 /// Machines that serve customers, whoever of them is away, and may reboot at any time.
 fn fleet() -> Lab {
-    let lab = Lab::up(MACHINES);
+    let lab = Lab::up_timed(MACHINES);
     lab.enter_network();
     for machine in lab.machines() {
         machine.write("/etc/muster/muster.toml.d/reboots.toml", SETTINGS);
@@ -358,7 +357,7 @@ fn in_phase<'a>(lab: &'a Lab, phase: &str) -> Option<Machine<'a>> {
 fn one_reboots_out_of_turn(lab: &Lab) {
     let mut by_hand = None;
     let night = roll_out(lab, "one reboots out of turn", || {
-        wait_for("one to leave", SOON, || in_phase(lab, "leaving").is_some());
+        sample_until("one to leave", SOON, || in_phase(lab, "leaving").is_some());
         by_hand = in_phase(lab, "waiting-for-lock");
         by_hand.expect("others wait").ok(&["systemctl", "reboot"]);
     });
@@ -368,7 +367,7 @@ fn one_reboots_out_of_turn(lab: &Lab) {
 
 fn the_store_is_down_for_a_while(lab: &Lab) {
     let night = roll_out(lab, "the store is down", || {
-        wait_for("one to leave", SOON, || in_phase(lab, "leaving").is_some());
+        sample_until("one to leave", SOON, || in_phase(lab, "leaving").is_some());
         let status = json(lab, &["reboot", "status"]);
         // One that is away has its node alone when it is back: that is no quorum.
         let nodes: Vec<_> = lab.machines().take(STORES).collect();
@@ -457,10 +456,10 @@ fn one_has_the_id_of_another(lab: &Lab) {
 #[test]
 fn whatever_happens_on_the_way_all_reboot_and_nobody_notices() {
     let lab = fleet();
-    one_after_the_other(&lab);
-    one_reboots_out_of_turn(&lab);
-    the_store_is_down_for_a_while(&lab);
-    coordinators_are_killed_in_each_phase(&lab);
-    one_comes_back_broken(&lab);
-    one_has_the_id_of_another(&lab);
+    step!(one_after_the_other(&lab));
+    step!(one_reboots_out_of_turn(&lab));
+    step!(the_store_is_down_for_a_while(&lab));
+    step!(coordinators_are_killed_in_each_phase(&lab));
+    step!(one_comes_back_broken(&lab));
+    step!(one_has_the_id_of_another(&lab));
 }

@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, SAMPLE_INTERVAL, sample_until, wait_for};
 
 const SOON: Duration = Duration::from_secs(60);
 const LONG: Duration = Duration::from_secs(240);
@@ -72,10 +71,10 @@ fn a_command_runs_once_on_every_machine_whoever_crashes() {
         "nothing is left out"
     );
 
-    whoever_has_asked_may_go(&lab);
-    who_was_cut_off_counts_until_it_has_done(&lab);
-    an_agent_that_crashes_does_nothing_twice(&lab);
-    a_machine_that_dies_leaves_a_question(&lab);
+    step!(whoever_has_asked_may_go(&lab));
+    step!(who_was_cut_off_counts_until_it_has_done(&lab));
+    step!(an_agent_that_crashes_does_nothing_twice(&lab));
+    step!(a_machine_that_dies_leaves_a_question(&lab));
 
     one.ok(&["muster", "run", "--detach", "--", "sleep", "300"]);
     let name = last(one);
@@ -107,7 +106,7 @@ fn whoever_has_asked_may_go(lab: &Lab) {
     let one = lab.machine(1);
     let script = counted("asked", "sleep 2; echo said later");
     let mut asked = one.spawn(&["muster", "run", "--max-away", "1", "--", "sh", "-c", &script]);
-    wait_for("the first to begin", SOON, || {
+    sample_until("the first to begin", SOON, || {
         lab.machines().any(|machine| machine.succeeds(&["test", "-e", "/root/asked"]))
     });
     asked.kill().expect("it runs");
@@ -125,13 +124,13 @@ fn who_was_cut_off_counts_until_it_has_done(lab: &Lab) {
         one.ok(&["muster", "run", "-m", "m2,m3", "--max-away", "1", "--detach", "--", "sh", "-c", script]);
     let has = |machine: Machine<'_>, file: &str| machine.succeeds(&["test", "-e", file]);
     let begun = || [2, 3].into_iter().find(|number| has(lab.machine(*number), "/root/cut"));
-    wait_for("the first to begin", SOON, || begun().is_some());
+    sample_until("the first to begin", SOON, || begun().is_some());
     let first = begun().expect("it has begun");
     let (first, other) = (lab.machine(first), lab.machine(5 - first));
     first.cut();
     wait_for("it to be missed", SOON, || !one.sees(&first.name()));
     first.heal();
-    wait_for("it to have done", SOON, || {
+    sample_until("it to have done", SOON, || {
         let is_early = has(other, "/root/cut") && !has(first, "/root/cut-done");
         assert!(!is_early, "two at a time");
         has(first, "/root/cut-done")
@@ -145,7 +144,7 @@ fn an_agent_that_crashes_does_nothing_twice(lab: &Lab) {
     let script = counted("crashed", "sleep 4; echo done it");
     let name = one.ok(&["muster", "run", "--detach", "--", "sh", "-c", &script]);
     for machine in lab.machines() {
-        wait_for("it to begin", SOON, || machine.succeeds(&["test", "-e", "/root/crashed"]));
+        sample_until("it to begin", SOON, || machine.succeeds(&["test", "-e", "/root/crashed"]));
         machine.ok(&["systemctl", "kill", "--signal=KILL", "muster-agent"]);
     }
     let said = one.ok(&["muster", "run", "attach", &name]);
@@ -157,7 +156,7 @@ fn a_machine_that_dies_leaves_a_question(lab: &Lab) {
     let (one, three) = (lab.machine(1), lab.machine(3));
     let script = counted("died", "sync; sleep 6");
     let name = one.ok(&["muster", "run", "--detach", "--", "sh", "-c", &script]);
-    wait_for("it to begin", SOON, || three.succeeds(&["test", "-e", "/root/died"]));
+    sample_until("it to begin", SOON, || three.succeeds(&["test", "-e", "/root/died"]));
     let before = three.boot_id();
     three.kill();
     ends(&one.run(&["muster", "run", "attach", &name]), 125, &["nobody knows: the machine has gone"]);
@@ -207,6 +206,7 @@ fn a_command_a_drain_and_a_reboot_share_one_budget() {
                 if sure.len() > most.len() {
                     most = sure;
                 }
+                thread::sleep(SAMPLE_INTERVAL);
             }
             most
         });

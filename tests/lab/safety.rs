@@ -5,8 +5,7 @@ use crate::common;
 
 use std::time::Duration;
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 
 const SOON: Duration = Duration::from_secs(60);
 const HOSTS_OWN: &str = "[Service]\nExecStart=/bin/sleep 1001\n[Install]\nAlias=nick.service";

@@ -4,8 +4,7 @@ use crate::common;
 
 use std::time::Duration;
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 
 /// How long a machine may take to go and come back.
 const REBOOT: Duration = Duration::from_secs(150);
@@ -46,9 +45,9 @@ fn user_space_begins_anew_where_systemd_can_do_that() {
     one.write("/root/everywhere.service", &format!("{UNIT}[X-Fleet]\nGlobal=true\n"));
     one.ok(&["muster", "unit", "start", "/root/web@{1..3}.service", "/root/everywhere.service"]);
     wait_for("a unit on all machines", REBOOT, || lab.machines().all(|it| runs(it, "everywhere.service")));
-    an_older_systemd_is_not_asked_for_it(one, three);
-    all_but_the_kernel_is_new(one, two);
-    what_has_changed_decides(one, two);
+    step!(an_older_systemd_is_not_asked_for_it(one, three));
+    step!(all_but_the_kernel_is_new(one, two));
+    step!(what_has_changed_decides(one, two));
 }
 
 /// It says why, and gives up neither its units nor the lock for that.

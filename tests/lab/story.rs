@@ -8,8 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::http::{self, Connection};
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, sample_until, wait_for};
 use common::writer::{Writer, Written};
 use serde_json::Value;
 
@@ -43,21 +42,15 @@ const HOOK_TEXT: &str = "echo $MUSTER_HEARTBEAT_NAME $MUSTER_HEARTBEAT_EVENT $(d
 
 #[test]
 fn three_machines_stay_one_cluster_through_a_loss_reboots_a_silence_and_an_outage() {
-    let lab = Lab::up(3);
+    let lab = Lab::up_timed(3);
     lab.enter_network();
-    let tell = |step: &str, run: fn(&Lab)| {
-        let began = Instant::now();
-        println!("{step}");
-        run(&lab);
-        println!("  took {:.1?}", began.elapsed());
-    };
-    tell("a. each machine sees the same cluster", one_cluster);
-    tell("b. units find their places", units_are_spread);
-    tell("c. a machine is lost", a_machine_is_lost);
-    tell("d. it comes back", the_machine_returns);
-    tell("e. all ask for a reboot at once", all_reboot_in_turn);
-    tell("f. a service falls silent", a_service_falls_silent);
-    tell("g. the store is away", the_store_is_away);
+    step!(one_cluster(&lab));
+    step!(units_are_spread(&lab));
+    step!(a_machine_is_lost(&lab));
+    step!(the_machine_returns(&lab));
+    step!(all_reboot_in_turn(&lab));
+    step!(a_service_falls_silent(&lab));
+    step!(the_store_is_away(&lab));
 }
 
 fn one_cluster(lab: &Lab) {
@@ -96,11 +89,11 @@ fn a_machine_is_lost(lab: &Lab) {
     let began = Instant::now();
     three.kill();
     let is_active = |machine: Machine<'_>| machine.succeeds(&["systemctl", "is-active", "--quiet", &roam]);
-    wait_for(&format!("{roam} to run elsewhere"), SOON, || is_active(one) || is_active(two));
+    sample_until(&format!("{roam} to run elsewhere"), SOON, || is_active(one) || is_active(two));
     let moved = began.elapsed();
     assert!(moved <= PRESENCE_TTL + REACTION, "{roam} ran elsewhere only after {moved:?}");
 
-    wait_for(&format!("the reason why {web} cannot be placed"), REACTION, || {
+    sample_until(&format!("the reason why {web} cannot be placed"), REACTION, || {
         let units = json(one, &["muster", "-o", "json", "unit", "ls"]);
         let row = units.as_array().and_then(|rows| rows.iter().find(|row| row["unit"] == web.as_str()));
         row.is_some_and(|row| {
@@ -155,7 +148,7 @@ fn all_reboot_in_turn(lab: &Lab) {
         assert!(request.wait().expect("it ends").success(), "a request for a reboot is taken");
     }
     let mut unavailable = Vec::new();
-    wait_for("three new boots and a free lock", REBOOTS, || {
+    sample_until("three new boots and a free lock", REBOOTS, || {
         let boots: Vec<Option<String>> = lab.machines().map(|machine| machine.boot_id()).collect();
         let away: Vec<usize> = (1..=3).filter(|number| boots[number - 1].is_none()).collect();
         assert!(away.len() <= 1, "away at the same time: {away:?}");
@@ -286,7 +279,8 @@ fn assert_kept_for(lab: &Lab, before: &Running, time: Duration) {
     let began = Instant::now();
     while began.elapsed() < time {
         assert_kept(lab, before);
-        thread::sleep(Duration::from_secs(1));
+        // A restart between two checks shows in the invocation id.
+        thread::sleep(Duration::from_secs(3));
     }
     assert_kept(lab, before);
 }

@@ -9,8 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 use muster::trust::fingerprint::Fingerprint;
 use muster::trust::token::Token;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -136,24 +135,24 @@ fn three_bare_machines_become_a_cluster_that_nobody_on_the_network_can_read() {
         assert!(answer.contains("\"errorCode\":110"), "whoever has no certificate may {request:?}: {answer}");
     }
     two.ok(&["bash", "-c", &format!("echo {CONTROL} >/dev/udp/10.77.0.11/9")]);
-    the_first_machine_finds_the_others_without_its_own_node(&one, &three);
+    step!(the_first_machine_finds_the_others_without_its_own_node(&one, &three));
     let heard = ear.end();
     assert!(holds(&heard, CONTROL), "nothing was heard at all");
     for word in [KEY, VALUE] {
         assert!(!holds(&heard, word), "{word} went over the network openly");
     }
 
-    the_authority_is_changed_under_a_writer_that_loses_nothing([&one, &two, &three]);
-    a_key_that_cannot_be_unsealed_keeps_no_node_from_starting(&three);
-    a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(&one, &three);
+    step!(the_authority_is_changed_under_a_writer_that_loses_nothing([&one, &two, &three]));
+    step!(a_key_that_cannot_be_unsealed_keeps_no_node_from_starting(&three));
+    step!(a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(&one, &three));
     for machine in [&one, &two, &three] {
         keeps_secrets(machine, &line);
     }
-    what_a_person_has_is_taken_back(&one);
-    whoever_blocks_the_engine_does_so_for_a_moment(&one);
-    root_does_not_start_the_services_node(&one);
-    a_member_that_the_store_needs_is_not_removed([&one, &two, &three]);
-    the_first_machine_leaves_and_the_others_go_on(&one, &two);
+    step!(what_a_person_has_is_taken_back(&one));
+    step!(whoever_blocks_the_engine_does_so_for_a_moment(&one));
+    step!(root_does_not_start_the_services_node(&one));
+    step!(a_member_that_the_store_needs_is_not_removed([&one, &two, &three]));
+    step!(the_first_machine_leaves_and_the_others_go_on(&one, &two));
 }
 
 /// While one is not in yet, the store does without no other.
@@ -190,8 +189,10 @@ fn the_first_machine_finds_the_others_without_its_own_node(one: &Machine<'_>, th
         one.ok(&["systemctl", "show", "-P", "ActiveState", "muster-store"]) == "failed"
     });
     one.ok(&["sh", "-c", "rm -rf /var/lib/muster/store && mv /var/lib/muster/kept /var/lib/muster/store"]);
-    one.ok(&["systemctl", "start", "muster-store"]);
-    assert_eq!(three.status().matches(" healthy ").count(), 3);
+    one.start_store();
+    wait_for("three healthy members", Duration::from_secs(30), || {
+        three.status().matches(" healthy ").count() == 3
+    });
 }
 
 /// Writes one number after the other, each by a command of its own and so with a handshake of its own.
@@ -441,7 +442,7 @@ fn a_machine_that_leaves_stops_its_units_once_they_run_elsewhere() {
     wait_for("every machine to have one", Duration::from_secs(30), || {
         lab.machines().all(|machine| !runs(&machine).is_empty())
     });
-    who_cannot_leave_stays_and_takes_units(&one, &two);
+    step!(who_cannot_leave_stays_and_takes_units(&one, &two));
     let home =
         lab.machines().find(|machine| runs(machine).contains(&"roam@1.service".into())).expect("it runs");
     let others: Vec<_> =

@@ -4,8 +4,7 @@ use crate::common;
 
 use std::time::{Duration, Instant};
 
-use common::lab::Lab;
-use common::wait_for;
+use common::lab::{Lab, wait_for};
 
 const DAEMONS: [&str; 3] = ["muster-store.service", "muster-agent.service", "muster-rebootd.service"];
 

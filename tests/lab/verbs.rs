@@ -4,8 +4,7 @@ use crate::common;
 
 use std::time::Duration;
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -39,20 +38,20 @@ fn state(machine: Machine<'_>, unit: &str) -> String {
 fn outcomes_are_told_as_they_are() {
     let lab = Lab::up(1);
     let machine = lab.machine(1);
-    outcomes_of_starts(machine);
-    units_that_fail_are_started_again_as_they_ask(machine);
-    a_unit_that_is_still_starting_can_be_stopped(machine);
-    units_are_restarted_and_reloaded(machine);
-    units_are_loaded_and_taken_away(machine);
-    texts_are_replaced(machine);
-    units_start_while_systemd_executes_itself_anew(machine);
-    what_a_machine_makes_of_units_is_shown_and_left(machine);
-    what_systemd_would_refuse_is_not_stored(machine);
-    what_could_not_start_can_be_destroyed(machine);
-    sockets_that_accept_bring_their_template(machine);
-    replicas_come_and_go(machine);
-    work_goes_on_without_the_agent_and_is_done_once(machine);
-    more_units_than_the_bus_answers_calls_at_a_time(machine);
+    step!(outcomes_of_starts(machine));
+    step!(units_that_fail_are_started_again_as_they_ask(machine));
+    step!(a_unit_that_is_still_starting_can_be_stopped(machine));
+    step!(units_are_restarted_and_reloaded(machine));
+    step!(units_are_loaded_and_taken_away(machine));
+    step!(texts_are_replaced(machine));
+    step!(units_start_while_systemd_executes_itself_anew(machine));
+    step!(what_a_machine_makes_of_units_is_shown_and_left(machine));
+    step!(what_systemd_would_refuse_is_not_stored(machine));
+    step!(what_could_not_start_can_be_destroyed(machine));
+    step!(sockets_that_accept_bring_their_template(machine));
+    step!(replicas_come_and_go(machine));
+    step!(work_goes_on_without_the_agent_and_is_done_once(machine));
+    step!(more_units_than_the_bus_answers_calls_at_a_time(machine));
 }
 
 fn replicas_come_and_go(machine: Machine<'_>) {

@@ -4,8 +4,7 @@ use crate::common;
 
 use std::time::{Duration, Instant};
 
-use common::lab::{Lab, Machine};
-use common::wait_for;
+use common::lab::{Lab, Machine, wait_for};
 
 const SOON: Duration = Duration::from_secs(60);
 const SERVICE: &str = "muster-watchdog.service";
