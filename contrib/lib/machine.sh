@@ -74,6 +74,8 @@ machine_boot() (
     if dpkg --compare-versions "$(dpkg-query --admindir="$dir/root/var/lib/dpkg" --show --showformat='${Version}' systemd)" ge 256; then
         export SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1
     fi
+    # Sockets with unsent data keep a killed machine's link alive, and systemd-nspawn needs its name.
+    ip -netns "$netns" link delete "vb-m$1" 2>/dev/null || true
     cgroup_join "m$1/box"
     exec nsenter --net="/run/netns/$netns" systemd-nspawn --quiet --directory="$dir/root" --boot \
         --machine="m$1" --hostname="m$1" --network-bridge="p$1" --register=no --keep-unit \

@@ -124,8 +124,12 @@ fn a_paused_machine_answers_nobody_and_goes_on_later() {
     assert_eq!(frozen.wait_with_output().unwrap().stdout, b"alive\n");
     assert_eq!(two.boot_id(), before);
 
+    // Keeps the old network namespace and its link alive, as a socket with unsent data does.
+    let mut sleeper = start_sleeper(two);
+    let _namespace = fs::File::open(format!("/proc/{}/ns/net", sleeper.id())).unwrap();
     two.pause();
     two.kill();
+    sleeper.wait().unwrap();
     assert_eq!(two.boot_id(), None);
     two.start();
     two.wait_until_booted(before.as_deref());
@@ -219,4 +223,16 @@ fn labs_share_an_installed_package_until_the_binary_changes() {
 fn a_failure_names_its_step() {
     let the_second_step = |count: usize| assert_eq!(count, 2);
     step!(the_second_step(1));
+}
+
+#[test]
+fn the_test_runner_lists_the_ten_slowest_tests() {
+    let report = tempfile::NamedTempFile::new().unwrap();
+    let case =
+        |n| format!(r#"  <testcase name="a::t{n}" classname="muster::lab" timestamp="2026" time="{n}.200">"#);
+    fs::write(&report, (1..=12).map(case).collect::<Vec<_>>().join("\n")).unwrap();
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/run");
+    let listed = expect_success(Command::new(script).arg("--slowest").arg(report.path()));
+    let expected: Vec<_> = (3..=12).rev().map(|n| format!("{n}.2 s  muster::lab a::t{n}")).collect();
+    assert_eq!(listed.lines().map(str::trim).collect::<Vec<_>>(), expected);
 }
