@@ -8,7 +8,7 @@ use std::process::Output;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common::http::Connection;
 use common::lab::{Lab, Machine, binary, sample_until, wait_for};
@@ -24,8 +24,10 @@ const SOON: Duration = Duration::from_secs(90);
 const CHANGE_OF_LEADER: Duration = Duration::from_secs(5);
 /// How long a customer waits for a connection before trying the next machine.
 const CONNECT: Duration = Duration::from_millis(200);
-/// Between two looks, and between two customers.
-const PACE: Duration = Duration::from_millis(20);
+/// Delay between two customers.
+const CUSTOMER_INTERVAL: Duration = Duration::from_millis(20);
+/// Delay between two reads of the lock, which a machine holds for seconds. Quorum reads are costly in a debug build.
+const HISTORY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What Muster may add to the time of each reboot.
 const OVERHEAD_S: f64 = 5.0;
@@ -72,16 +74,18 @@ struct Beside<T> {
 }
 
 impl<T: Default + Send + 'static> Beside<T> {
-    /// `step` is given what has come of it so far.
-    fn start(mut step: impl FnMut(&mut T) + Send + 'static) -> Self {
+    /// `step` is given what has come of it so far. It also runs once before this returns and once after `stop` is called.
+    fn start(interval: Duration, mut step: impl FnMut(&mut T) + Send + 'static) -> Self {
         let over = Arc::new(AtomicBool::new(false));
         let is_over = over.clone();
+        let mut so_far = T::default();
+        step(&mut so_far);
         let thread = thread::spawn(move || {
-            let mut so_far = T::default();
             while !is_over.load(Ordering::Relaxed) {
                 step(&mut so_far);
-                thread::sleep(PACE);
+                thread::sleep(interval);
             }
+            step(&mut so_far);
             so_far
         });
         Self { over, thread: Some(thread) }
@@ -116,7 +120,7 @@ fn customers(lab: &Lab) -> Beside<Served> {
         connection.set_patience(Duration::from_secs(2))?;
         connection.request("GET", "/", None)
     };
-    Beside::start(move |served: &mut Served| {
+    Beside::start(CUSTOMER_INTERVAL, move |served: &mut Served| {
         served.asked += 1;
         let mut machines = urls.iter().cycle().skip(served.asked % MACHINES).take(MACHINES);
         if !machines.any(|url| answers(url).is_ok_and(|answer| answer.body == b"ok\n")) {
@@ -157,7 +161,7 @@ fn look(connection: &mut Connection) -> std::io::Result<Group> {
 fn history(lab: &Lab) -> Beside<History> {
     let mut nodes = stores(lab).into_iter().cycle();
     let mut connection = None;
-    Beside::start(move |history: &mut History| {
+    Beside::start(HISTORY_INTERVAL, move |history: &mut History| {
         if connection.is_none() {
             let url = nodes.next().expect("there is a node");
             connection = Connection::open_within(&url, Duration::from_secs(2)).ok();
@@ -377,8 +381,8 @@ fn the_store_is_down_for_a_while(lab: &Lab) {
             lines.any(|line| line["hostname"] == machine.name() && line["holds"] == false)
         };
         let boots = || lab.machines().filter(waits).map(|machine| machine.boot_id()).collect::<Vec<_>>();
-        let (before, began) = (boots(), Instant::now());
-        wait_for("the outage to pass", SOON, || began.elapsed() > OUTAGE);
+        let before = boots();
+        thread::sleep(OUTAGE);
         assert_eq!(boots(), before, "nobody goes without the lock");
         for machine in nodes {
             machine.wait_until_booted(None);

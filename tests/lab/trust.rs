@@ -201,6 +201,7 @@ n=0
 while [ ! -e /root/enough ]; do
     n=$((n + 1))
     if muster kv set "/numbers/$n" "$n" >/dev/null 2>>/root/complaints; then echo "$n" >>/root/written; fi
+    sleep 0.1
 done"#;
 
 /// Begins a change of the authority, and kills what drives it as soon as anybody can see it.
