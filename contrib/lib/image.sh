@@ -86,6 +86,19 @@ image_build() {
     for unit in $image_masked; do
         ln -sf /dev/null "$root/etc/systemd/system/$unit"
     done
+    # The tests boot some 200 machines and reload systemd more often still; none of these has anything to do there.
+    for unit in dev-hugepages.mount sys-fs-fuse-connections.mount systemd-{network-generator,remount-fs,update-utmp,update-utmp-runlevel}.service; do
+        ln -sf /dev/null "$root/etc/systemd/system/$unit"
+    done
+    mkdir -p "$root/etc/systemd/system-generators"
+    for unit in "$root"/lib/systemd/system-generators/*; do
+        ln -sf /dev/null "$root/etc/systemd/system-generators/${unit##*/}"
+    done
+    # Compiling system call filters is a large part of a boot. Muster's own services keep theirs.
+    for unit in systemd-{journald,logind,networkd}.service; do
+        mkdir -p "$root/etc/systemd/system/$unit.d"
+        printf '[Service]\nSystemCallFilter=\n' >"$root/etc/systemd/system/$unit.d/lab.conf"
+    done
     systemctl --quiet --root="$root" enable systemd-networkd.service
     # A journal on the disk outlives the machine: a killed one can still be asked what happened.
     mkdir -p "$root/var/log/journal"

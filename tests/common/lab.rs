@@ -20,6 +20,8 @@ const TIMED_WEIGHT: &str = "400";
 
 /// Delay between two observations of a test that measures a time or watches an invariant.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(150);
+/// Delay between two writes of a background writer. A faster one keeps three debug builds of the store busy.
+pub const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -21,6 +21,8 @@ const TTL: Duration = Duration::from_secs(6);
 const LOOK: Duration = Duration::from_millis(2100);
 /// Until the store, the DNS and this test have noticed.
 const SLACK: Duration = Duration::from_millis(1500);
+/// Added if the store loses its leader as well: TTLs stand still until the next one is elected.
+const ELECTION: Duration = Duration::from_secs(4);
 /// A load balancer is given a new file once nothing has changed for a moment.
 const QUIET: Duration = Duration::from_secs(1);
 
@@ -162,13 +164,13 @@ impl<'a> Outside<'a> {
     }
 
     /// One unit is lost, and all are told of that between its time and a moment later.
-    fn assert_lost(&self, how: &str, unit: &str, began: Instant, earliest: Duration) {
+    fn assert_lost(&self, how: &str, unit: &str, began: Instant, election: Duration) {
         let times = self.gone(unit, "lost", self.heard(&format!("lost {unit}")), began);
         let [key, hook, dns, balancer] = times;
         println!("  {how}: key gone after {key:.1?}, hook {hook:.1?}, DNS {dns:.1?}, HAProxy {balancer:.1?}");
-        assert!(times.iter().all(|time| *time >= earliest), "{how}: {times:?}");
-        assert!([key, hook, dns].iter().all(|time| *time <= TTL + SLACK), "{how}: {times:?}");
-        assert!(balancer <= TTL + SLACK + QUIET, "{how}: {times:?}");
+        assert!(times.iter().all(|time| *time >= TTL - LOOK), "{how}: {times:?}");
+        assert!([key, hook, dns].iter().all(|time| *time <= TTL + election + SLACK), "{how}: {times:?}");
+        assert!(balancer <= TTL + election + SLACK + QUIET, "{how}: {times:?}");
     }
 }
 
@@ -201,7 +203,9 @@ fn who_beats_is_found_and_who_does_not_is_gone_in_time() {
 
     step!(one_is_killed(&outside, units[0]));
     step!(one_hangs(&outside, units[1]));
-    step!(its_machine_is_lost(&outside, units[2]));
+    // The worst case: the clients outside ask m1 first.
+    let on_first = units.iter().find(|unit| lab.home(unit).name() == "m1").expect("each machine runs one");
+    step!(its_machine_is_lost(&outside, on_first));
     step!(its_machine_is_switched_off(&outside, units[0]));
     step!(a_store_that_is_away_is_no_death(&outside, &units));
 }
@@ -210,7 +214,7 @@ fn one_is_killed(outside: &Outside<'_>, unit: &str) {
     let began = Instant::now();
     outside.lab.home(unit).ok(&["systemctl", "kill", "-s", "KILL", unit]);
     // A check may miss it before systemd says so: then it counts when it last answered.
-    outside.assert_lost("killed", unit, began, TTL - LOOK);
+    outside.assert_lost("killed", unit, began, Duration::ZERO);
     outside.lab.machine(1).ok(&["muster", "unit", "start", unit]);
     outside.wait_for(unit);
 }
@@ -221,22 +225,31 @@ fn one_hangs(outside: &Outside<'_>, unit: &str) {
     let began = Instant::now();
     home.ok(&["systemctl", "kill", "-s", "STOP", unit]);
     // What counts is when it last answered.
-    outside.assert_lost("frozen", unit, began, TTL - LOOK);
+    outside.assert_lost("frozen", unit, began, Duration::ZERO);
     home.ok(&["systemctl", "kill", "-s", "CONT", unit]);
     outside.wait_for(unit);
 }
 
-/// Cut off, and without power.
+/// Cut off as the store's leader, and without power as a follower.
 fn its_machine_is_lost(outside: &Outside<'_>, unit: &str) {
     let home = outside.lab.home(unit);
+    let other =
+        outside.lab.machines().find(|machine| machine.name() != home.name()).expect("there are three");
+    let move_leader = |name: String| {
+        wait_for(&format!("{name} to lead"), SOON, || {
+            other.succeeds(&["muster", "member", "move-leader", &name])
+        })
+    };
+    move_leader(home.name());
     let began = Instant::now();
     home.cut();
-    outside.assert_lost("cut off", unit, began, TTL - LOOK);
+    outside.assert_lost("cut off", unit, began, ELECTION);
     home.heal();
     outside.wait_for(unit);
+    move_leader(other.name());
     let began = Instant::now();
     home.kill();
-    outside.assert_lost("without power", unit, began, TTL - LOOK);
+    outside.assert_lost("without power", unit, began, Duration::ZERO);
     home.start();
     outside.wait_for(unit);
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use common::lab::{Lab, Machine, binary, expect_success, sample_until, wait_for};
+use common::lab::{Lab, Machine, WRITE_INTERVAL, binary, expect_success, sample_until, wait_for};
 use common::writer::Writer;
 use tempfile::TempDir;
 
@@ -117,7 +117,7 @@ fn three_machines_are_upgraded_at_once_and_nothing_is_lost_nor_any_unit_restarte
     let (stores, agents) = (processes("muster-store"), processes("muster-agent"));
 
     lab.enter_network();
-    let writing = Writer::start(machines.iter().map(Machine::url).collect(), "upgrade");
+    let writing = Writer::start_paced(machines.iter().map(Machine::url).collect(), "upgrade", WRITE_INTERVAL);
     // All at once, as one who has a tool for that does it.
     for machine in &machines {
         let place = copy(*machine, package);

@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use common::http::Connection;
-use common::lab::{Lab, Machine, binary, sample_until, wait_for};
+use common::lab::{Lab, Machine, WRITE_INTERVAL, binary, sample_until, wait_for};
 use common::writer::{Writer, Written};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -206,8 +206,11 @@ fn json(lab: &Lab, words: &[&str]) -> Value {
 fn roll_out(lab: &Lab, name: &str, meanwhile: impl FnOnce()) -> Rollout {
     println!("{name}");
     let plan = json(lab, &["reboot", "plan", "--all"]);
-    let (customers, writer, history) =
-        (customers(lab), Writer::start(stores(lab), &name.replace(' ', "-")), history(lab));
+    let (customers, writer, history) = (
+        customers(lab),
+        Writer::start_paced(stores(lab), &name.replace(' ', "-"), WRITE_INTERVAL),
+        history(lab),
+    );
     let began = Timestamp::now();
     let asked = muster(lab, &["reboot", "request", "--all", "--reason", "update"]);
     assert!(asked.status.success(), "{asked:?}");

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::http::{self, Connection};
-use common::lab::{Lab, Machine, sample_until, wait_for};
+use common::lab::{Lab, Machine, WRITE_INTERVAL, sample_until, wait_for};
 use common::writer::{Writer, Written};
 use serde_json::Value;
 
@@ -84,7 +84,7 @@ fn a_machine_is_lost(lab: &Lab) {
     let (one, two, three) = (lab.machine(1), lab.machine(2), lab.machine(3));
     let (web, roam) = (unit_on(three, "web@"), unit_on(three, "roam@"));
     let led = leader(one).as_deref() == Some("m3");
-    let writer = Writer::start(urls(lab), "loss");
+    let writer = Writer::start_paced(urls(lab), "loss", WRITE_INTERVAL);
 
     let began = Instant::now();
     three.kill();
@@ -134,7 +134,7 @@ fn the_machine_returns(lab: &Lab) {
 
 fn all_reboot_in_turn(lab: &Lab) {
     let before: Vec<String> = lab.machines().map(|machine| machine.boot_id().expect("it runs")).collect();
-    let writer = Writer::start(urls(lab), "reboots");
+    let writer = Writer::start_paced(urls(lab), "reboots", WRITE_INTERVAL);
     let index = http::request(&lab.machine(1).url(), "GET", SEMAPHORE, None).expect("an answer").index();
     let lock = thread::spawn({
         let urls = urls(lab);
