@@ -15,8 +15,8 @@ use super::http;
 
 /// Nice value of a timed test's threads, which take the measurements.
 const TIMED_NICE: i32 = -10;
-/// `MUSTER_LAB_WEIGHT` of a timed test's lab; other labs have 100.
-const TIMED_WEIGHT: &str = "400";
+/// `MUSTER_LAB_WEIGHT` of a timed test's lab; other labs have 100. With more, their agents starve and miss their TTLs.
+const TIMED_WEIGHT: &str = "200";
 
 /// Delay between two observations of a test that measures a time or watches an invariant.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(150);
@@ -49,7 +49,7 @@ impl Lab {
         Lab::boot(count, &[], &[])
     }
 
-    /// As [`Lab::up`], for a test that asserts short times: it gets the processors before the labs beside it.
+    /// As [`Lab::up`], for a test that asserts short times: it gets twice the processor share of other labs.
     #[track_caller]
     pub fn up_timed(count: usize) -> Lab {
         setpriority_process(None, TIMED_NICE).expect("root may raise its priority");

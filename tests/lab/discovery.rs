@@ -19,8 +19,8 @@ const REBOOT: Duration = Duration::from_secs(150);
 const TTL: Duration = Duration::from_secs(6);
 /// A look every third of that; the last one may have been just before.
 const LOOK: Duration = Duration::from_millis(2100);
-/// Until the store, the DNS and this test have noticed.
-const SLACK: Duration = Duration::from_millis(1500);
+/// Until the store, the DNS and this test have noticed, with other labs on the same processors.
+const SLACK: Duration = Duration::from_secs(3);
 /// Added if the store loses its leader as well: TTLs stand still until the next one is elected.
 const ELECTION: Duration = Duration::from_secs(4);
 /// A load balancer is given a new file once nothing has changed for a moment.

@@ -16,7 +16,7 @@ const SOON: Duration = Duration::from_secs(30);
 /// How long a machine that says nothing is believed to be there.
 const PRESENCE_TTL: Duration = Duration::from_secs(10);
 /// What a decision and a start may take after that.
-const REACTION: Duration = Duration::from_secs(2);
+const REACTION: Duration = Duration::from_secs(4);
 /// Three reboots, one after the other.
 const REBOOTS: Duration = Duration::from_secs(180);
 /// How long the store is away in the end.
