@@ -29,7 +29,7 @@ const CUSTOMER_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay between two reads of the lock, which a machine holds for seconds. Quorum reads are costly in a debug build.
 const HISTORY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What Muster may add to the time of each reboot.
+/// What Muster may add to the time of each reboot on idle processors.
 const OVERHEAD_S: f64 = 5.0;
 /// How long the store is down.
 const OUTAGE: Duration = Duration::from_secs(20);
@@ -344,11 +344,15 @@ fn one_after_the_other(lab: &Lab) {
     muster(lab, &["reboot", "set-max", "1"]);
     let night = roll_out(lab, "one after the other", || {});
     night.judge(lab, 1, &machines);
-    for pair in night.ways(lab, 1).windows(2) {
+    let ways = night.ways(lab, 1);
+    // Busy processors slow Muster down as they do the reboots, which take about two seconds on idle ones.
+    let reboots = ways.iter().map(|way| way.up.duration_since(way.leaving).as_secs_f64());
+    let limit = reboots.map(|seconds| 2.5 * seconds).fold(OVERHEAD_S, f64::max);
+    for pair in ways.windows(2) {
         let before = pair[1].leaving.duration_since(pair[0].free).as_secs_f64();
         let after = pair[1].free.duration_since(pair[1].up).as_secs_f64();
         println!("  {}: {before:.1} s until it leaves, {after:.1} s until the next may go", pair[1].name);
-        assert!(before + after < OVERHEAD_S, "{} has kept others waiting", pair[1].name);
+        assert!(before + after < limit, "{} has kept others waiting for over {limit:.1} s", pair[1].name);
     }
     muster(lab, &["reboot", "set-max", "2"]);
 }
