@@ -1,4 +1,4 @@
-//! What integration tests share. Tests of real machines live in `lab`: they run one at a time.
+//! What integration tests share. Tests of real machines live in `lab`.
 
 #![allow(dead_code)] // each test file is a crate of its own and uses a part of this
 
