@@ -39,6 +39,7 @@ fn what_units_write_is_read_from_every_machine_and_followed_where_they_go() {
     step!(several_are_told_in_the_order_of_time(one));
     step!(lines_come_at_once(one));
     step!(only_some_may_read_all(one));
+    step!(no_entry_is_lost_after_the_cursor_of_another_unit(one));
     step!(whoever_is_revoked_hears_no_more(one));
     step!(a_follower_goes_with_the_unit(&lab));
     step!(a_reader_that_takes_nothing_costs_little(one));
@@ -138,6 +139,24 @@ fn only_some_may_read_all(one: Machine<'_>) {
     stolen.push(agent);
     assert!(one.ok(&stolen).contains("may not read all.service"));
     assert!(!one.succeeds(&["curl", "-sk", agent]), "without a certificate nobody is let in");
+}
+
+fn no_entry_is_lost_after_the_cursor_of_another_unit(one: Machine<'_>) {
+    let first_cursor = |entries: String| {
+        let first: serde_json::Value =
+            entries.lines().find_map(|line| serde_json::from_str(line).ok()).expect("an entry");
+        first["__CURSOR"].as_str().unwrap_or_else(|| panic!("no cursor in {first}")).to_string()
+    };
+    let first_of = |unit: &str| first_cursor(one.ok(&["journalctl", "-o", "json", "-u", unit]));
+    let first_after = |cursor: &str| {
+        let curl =
+            ["curl", "-skG", "--cert", "/root/viewer.crt", "--key", "/root/viewer.key", "--data-urlencode"];
+        let url = "https://10.77.0.11:2390/muster/v1/journal?unit=all.service";
+        first_cursor(one.ok(&[&curl[..], &[&format!("after={cursor}"), url]].concat()))
+    };
+    let first = first_of("all.service");
+    assert_eq!(first_after(&first_of("muster-store.service")), first);
+    assert_ne!(first_after(&first), first);
 }
 
 fn whoever_is_revoked_hears_no_more(one: Machine<'_>) {
