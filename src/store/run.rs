@@ -146,7 +146,6 @@ async fn report_phases(node: &Node, report: fn(Phase)) -> ! {
         report(Phase::Serving);
         wait_until(false).await;
         tracing::warn!(
-            unreachable = node.unreachable_members(),
             "no leader with a quorum; reads and writes fail until a majority of members reach each other"
         );
         report(Phase::NoLeader);

@@ -101,6 +101,7 @@ fn an_isolated_leader_serves_no_stale_read_and_is_listed_as_unreachable() {
     let read = isolated.request("GET", "/v2/keys/k", None);
     assert!(read.status >= 500, "{}", read.text());
     wait_until_listed(other, "voter, unreachable from here");
+    wait_for("the log to name the cause", TIMEOUT, || isolated.log().contains("member became unreachable"));
     assert!(isolated.log().contains("no leader with a quorum"), "{}", isolated.log());
 }
 

@@ -17,8 +17,17 @@ use crate::raft::types::Peer;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Round trip from which a member is logged as distant. The next line is logged when it has doubled.
+/// Round trip from which a member is logged as distant.
 const LOGGED_ROUND_TRIP: Duration = Duration::from_millis(50);
+
+/// State of the link to a member. Its changes are logged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LinkState {
+    Near,
+    Distant,
+    TooSlow,
+    Down,
+}
 
 impl Node {
     /// The usual round trip to member `id`, or why its latest ping failed; `None` before the first ping.
@@ -35,12 +44,6 @@ impl Node {
         let pings = join_all(failed.iter().map(|(id, peer)| ping_and_record(self, *id, peer)));
         // After a timeout the earlier failure stands.
         let _ = tokio::time::timeout(PING_INTERVAL, pings).await;
-    }
-
-    /// Lists the members whose latest ping failed, with the cause, for a log line.
-    pub fn unreachable_members(&self) -> String {
-        let describe = |id| Some(format!("{id:x} ({})", self.ping_result(id)?.err()?));
-        self.members().into_keys().filter_map(describe).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -69,25 +72,49 @@ pub async fn run(node: Arc<Node>) {
 }
 
 async fn keep_pinging(node: &Node, id: u64, peer: &Peer) {
-    let (member, mut log_from) = (format!("{id:x}"), LOGGED_ROUND_TRIP);
-    let mut was_too_slow = false;
+    let mut state = node.ping_result(id).map(|result| link_state(result, None, node.election));
     loop {
         ping_and_record(node, id, peer).await;
-        if let Some(Ok(round_trip)) = node.ping_result(id) {
-            let (round_trip_ms, is_too_slow) = (round_trip.as_millis(), round_trip > node.election);
-            if is_too_slow && !was_too_slow {
-                tracing::warn!(
-                    member,
-                    round_trip_ms,
-                    "round trip to a member exceeds the election timeout; requests may time out, raise store.election_timeout"
-                );
-            } else if round_trip >= log_from {
-                tracing::info!(member, round_trip_ms, "member is distant or busy; Raft timeouts adapt");
-                log_from = round_trip * 2;
+        if let Some(result) = node.ping_result(id) {
+            let next = link_state(result, state, node.election);
+            if state != Some(next) {
+                log_change(node, id, (state, next), result);
             }
-            was_too_slow = is_too_slow;
+            state = Some(next);
         }
         tokio::time::sleep(PING_INTERVAL).await;
+    }
+}
+
+fn link_state(result: PingResult, before: Option<LinkState>, election: Duration) -> LinkState {
+    // A round trip near the threshold must not fill the log.
+    let distant = if before == Some(LinkState::Distant) { LOGGED_ROUND_TRIP / 2 } else { LOGGED_ROUND_TRIP };
+    match result {
+        Err(_) => LinkState::Down,
+        Ok(round_trip) if round_trip > election => LinkState::TooSlow,
+        Ok(round_trip) if round_trip >= distant => LinkState::Distant,
+        Ok(_) => LinkState::Near,
+    }
+}
+
+fn log_change(node: &Node, id: u64, change: (Option<LinkState>, LinkState), result: PingResult) {
+    let (member, name) = (format!("{id:x}"), node.state().read().name_of(id));
+    let round_trip_ms = result.ok().map(|round_trip| round_trip.as_millis());
+    let error = result.err().map(|error| error.to_string());
+    match change {
+        (None, LinkState::Down) => tracing::info!(member, name, error, "member is not reachable yet"),
+        (_, LinkState::Down) => tracing::warn!(member, name, error, "member became unreachable"),
+        (_, LinkState::TooSlow) => tracing::warn!(
+            member,
+            name,
+            round_trip_ms,
+            "round trip exceeds the election timeout; raise store.election_timeout to twice the round trip"
+        ),
+        (_, LinkState::Distant) => {
+            tracing::info!(member, name, round_trip_ms, "member is distant or busy; Raft timeouts adapt");
+        }
+        (Some(LinkState::Down), LinkState::Near) => tracing::info!(member, name, "member is reachable"),
+        (_, LinkState::Near) => {}
     }
 }
 

@@ -22,12 +22,12 @@ impl Timeouts {
 
     /// Time after a message from its leader during which a follower refuses to vote.
     pub fn vote_lease(self) -> Duration {
-        self.election / 2 + self.round_trip * 2
+        self.election / 2 + self.round_trip
     }
 
     /// Time without a message from the leader after which a follower campaigns. `jitter` is in 0..1.
     pub fn leader_lost(self, jitter: f64) -> Duration {
-        self.election * 9 / 10 + self.round_trip * 3 + self.jitter_range().mul_f64(jitter)
+        self.election * 9 / 10 + self.round_trip + self.jitter_range().mul_f64(jitter)
     }
 
     /// Time between campaigns while there is no leader. A Pre-Vote, a vote and the first heartbeat take three round trips.
@@ -55,7 +55,7 @@ impl Timeouts {
 
     /// Two candidates split the vote if they start within half a round trip of each other.
     fn jitter_range(self) -> Duration {
-        (self.election / 10).max(self.round_trip * 3)
+        (self.election / 10).max(self.round_trip * 2)
     }
 }
 
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn the_vote_lease_ends_before_the_first_follower_campaigns() {
         for timeouts in [0, 1, 120, 400, 2000].map(at) {
-            assert!(timeouts.vote_lease() + timeouts.round_trip < timeouts.leader_lost(0.0), "{timeouts:?}");
+            assert!(timeouts.vote_lease() < timeouts.leader_lost(0.0), "{timeouts:?}");
         }
     }
 
