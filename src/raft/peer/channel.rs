@@ -1,6 +1,7 @@
 //! One connection to another member: made when first needed, made anew when it broke, many requests open at a time.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,6 +28,11 @@ use crate::trust::{Stream, WriteHalf};
 
 /// Most requests without a reply on one connection. Limits the memory that a suspended member costs.
 const MAX_UNANSWERED_REQUESTS: usize = 8192;
+
+/// Delays between the pings that follow an overdue reply. TCP repairs a lost packet at once if another one follows it, and
+/// otherwise only after 200 ms.
+const LOSS_PROBE_DELAYS: [Duration; 3] =
+    [Duration::from_millis(8), Duration::from_millis(16), Duration::from_millis(48)];
 
 /// Throughput of the slowest supported link between two members.
 const MIN_LINK_BYTES_PER_SECOND: u32 = 16 << 10;
@@ -338,6 +344,23 @@ impl Connection {
         self.0.waiting.lock().expect("open requests lock poisoned").closed
     }
 
+    /// Sends a ping after each of [`LOSS_PROBE_DELAYS`] in which nothing followed request number `last_sent`.
+    async fn probe_for_loss(&self, mut last_sent: u64) -> Infallible {
+        for delay in LOSS_PROBE_DELAYS {
+            tokio::time::sleep(delay).await;
+            let mut waiting = self.0.waiting.lock().expect("open requests lock poisoned");
+            if waiting.next == last_sent
+                && let Ok(ping) = wire::encode(last_sent + 1, &PeerRequest::Belong, self.0.version)
+            {
+                waiting.next += 1;
+                // The request itself reports a broken connection. The ping's reply has no waiter and is dropped.
+                let _ = self.0.frames.send(ping);
+            }
+            last_sent = waiting.next;
+        }
+        std::future::pending().await
+    }
+
     /// Queues a request at once, so that calls keep their order, and gives its length in bytes and a future of the
     /// answer.
     ///
@@ -382,7 +405,11 @@ impl Connection {
         // The handle keeps the connection's tasks alive until the answer is there.
         let connection = self.clone();
         let answer = async move {
-            let answer = told.await;
+            let answer = tokio::select! {
+                biased;
+                answer = told => answer,
+                never = connection.probe_for_loss(number), if connection.0.gate.is_some() => match never {},
+            };
             let answer =
                 answer.map_err(|_| io::Error::new(io::ErrorKind::ConnectionReset, "the connection broke"))?;
             heed(connection.0.gate.as_ref(), answer)

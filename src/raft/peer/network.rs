@@ -478,9 +478,18 @@ mod tests {
             Self(frames)
         }
 
-        /// The number of the next request.
+        async fn next(&mut self) -> (u64, PeerRequest) {
+            let (number, request) = wire::decode(self.0.next().await.unwrap().unwrap()).unwrap();
+            (number, request.unwrap())
+        }
+
+        /// The number of the next AppendEntries.
         async fn request(&mut self) -> u64 {
-            wire::decode::<PeerRequest>(self.0.next().await.unwrap().unwrap()).unwrap().0
+            loop {
+                if let (number, PeerRequest::Append { .. }) = self.next().await {
+                    return number;
+                }
+            }
         }
 
         async fn agree(&mut self, number: u64) {
@@ -548,5 +557,21 @@ mod tests {
         second_answer.unwrap().unwrap().unwrap();
         assert!(second > first);
         assert_eq!(*taken.lock().unwrap(), 2);
+    }
+
+    #[tokio::test]
+    async fn an_overdue_reply_is_followed_by_a_ping_so_that_tcp_notices_a_loss() {
+        let folder = tempfile::tempdir().unwrap();
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let link = link(folder.path(), &listener);
+        let second_request = async {
+            let mut follower = Follower::accept(&listener).await;
+            follower.next().await;
+            follower.next().await.1
+        };
+        tokio::select! {
+            request = second_request => assert!(matches!(request, PeerRequest::Belong), "{request:?}"),
+            reply = link.channel.call(&PeerRequest::ReadIndex, Duration::from_secs(30)) => panic!("{reply:?}"),
+        }
     }
 }
