@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use tokio::sync::Mutex;
+use tokio::task::unconstrained;
 
 use super::network::APPEND_TIMEOUT;
 use super::wire::PeerResponse;
@@ -37,8 +38,10 @@ pub async fn take(
     if entries.vote >= node.vote() {
         node.statistics().heard();
     }
+    // `unconstrained`: once a task has spent its budget, tokio's locks and channels return `Pending` without queueing the
+    // caller, and a later request would overtake this one.
     let turn = async {
-        let turn = order.0.lock().await;
+        let turn = unconstrained(order.0.lock()).await;
         if !entries.entries.is_empty() {
             node.log.room().wait().await;
         }
@@ -50,7 +53,7 @@ pub async fn take(
     let term = entries.vote.leader_id.term;
     let mut answer = pin!(node.raft().append_entries(entries));
     // Openraft takes it at the first poll; the next one may follow then.
-    let taken = poll_fn(|context| Poll::Ready(answer.as_mut().poll(context))).await;
+    let taken = unconstrained(poll_fn(|context| Poll::Ready(answer.as_mut().poll(context)))).await;
     drop(turn);
     let answer = match taken {
         Poll::Ready(answer) => answer,

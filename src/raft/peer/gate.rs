@@ -184,13 +184,15 @@ impl Gate {
         *known = if known.0 == term { (term, known.1.max(index)) } else { (term, index) };
     }
 
-    /// As the leader of `term`: a member says that it does not have the entry at `index`. Whether it had acknowledged
-    /// that one in the same term, in which nobody else can have taken it away. If so, it is refused from now on.
-    pub fn lacks(&self, member: u64, term: u64, index: u64) -> bool {
+    /// Whether `member` has acknowledged entry `index` to this leader in `term`. Nothing removes such an entry in that term.
+    pub fn has_acknowledged(&self, member: u64, term: u64, index: u64) -> bool {
+        lock(&self.acknowledged).get(&member).is_some_and(|&(of, upto)| of == term && index <= upto)
+    }
+
+    /// Refuses `member` from now on, because it lacks the acknowledged entry `index`.
+    pub fn mark_lost(&self, member: u64, index: u64) {
         let known = lock(&self.acknowledged).get(&member).copied();
-        let lost = known.is_some_and(|(of, upto)| of == term && index <= upto);
-        let folder = self.folder_of(member);
-        if let Some(folder) = folder.filter(|_| lost)
+        if let Some(folder) = self.folder_of(member)
             && lock(&self.lost).insert(member, folder) != Some(folder)
         {
             let (member, acknowledged) = (format!("{member:x}"), known.map_or(0, |(_, upto)| upto));
@@ -202,7 +204,6 @@ impl Gate {
                  (muster member remove), empty its folder and add it again"
             );
         }
-        lost
     }
 
     /// Whether a member has lost what it had acknowledged.

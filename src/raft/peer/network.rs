@@ -176,21 +176,28 @@ impl AppendStatistics {
 
     /// Keeps in mind how far the member's log agrees with this leader's. Openraft takes for granted that it never says
     /// less later: it would wait for the entries in between for ever, so such an answer does not reach it.
+    ///
+    /// `was_acknowledged` says whether the member had acknowledged `prev` when the request was sent. Only then does a
+    /// conflict prove a loss: a pipelined request may have overtaken the one that carried `prev`.
     fn judge(
         &self,
         answer: AppendEntriesResponse<TypeConfig>,
         term: u64,
         prev: Option<u64>,
         last: Option<u64>,
+        was_acknowledged: bool,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         let has = match &answer {
             AppendEntriesResponse::Success => last,
             AppendEntriesResponse::PartialSuccess(upto) => upto.map(|id| id.index),
             AppendEntriesResponse::Conflict => {
-                let lost = prev.is_some_and(|prev| self.gate.lacks(self.target, term, prev));
-                if lost {
-                    let what = io::Error::other("the member has lost entries that it had acknowledged");
-                    return Err(unreachable(&what));
+                if let Some(prev) = prev.filter(|prev| self.gate.has_acknowledged(self.target, term, *prev)) {
+                    if was_acknowledged {
+                        self.gate.mark_lost(self.target, prev);
+                    }
+                    return Err(unreachable(&io::Error::other(
+                        "the member reports an acknowledged entry as missing",
+                    )));
                 }
                 None
             }
@@ -281,8 +288,10 @@ impl Link {
     {
         let heartbeat = (self.lane == Lane::Control).then(|| entries.clone());
         let request = self.with_clock(entries);
-        let (began, sent) = (Instant::now(), connection.send(&request));
         let (term, prev, last) = place(&request);
+        let was_acknowledged =
+            prev.is_some_and(|prev| self.peers.gate().has_acknowledged(self.target, term, prev));
+        let (began, sent) = (Instant::now(), connection.send(&request));
         let bytes = sent.as_ref().map_or(0, |(bytes, _)| *bytes);
         let reply = async move {
             let (_, reply) = sent.inspect_err(|_| self.appends.unreached()).map_err(|e| unreachable(&e))?;
@@ -300,7 +309,9 @@ impl Link {
                 () = tokio::time::sleep(APPEND_TIMEOUT + transfer_time(bytes)) => Err(io::ErrorKind::TimedOut.into()),
             };
             let reply = match reply {
-                Ok(PeerResponse::Append(reply)) => self.appends.judge(reply, term, prev, last),
+                Ok(PeerResponse::Append(reply)) => {
+                    self.appends.judge(reply, term, prev, last, was_acknowledged)
+                }
                 Ok(other) => Err(unreachable(&unexpected(other))),
                 Err(error) => Err(unreachable(&error)),
             };
@@ -506,7 +517,7 @@ mod tests {
         let (_, given_up) = watch::channel(0);
         let store = IdentityStore::open(&folder.join("state")).unwrap();
         let card = Card { cluster: 1, member: 1, incarnation: 1, folder: 1, run: 1, previous: 0 };
-        let gate = Gate::open(card, BTreeMap::new(), state.clone(), store).unwrap();
+        let gate = Gate::open(card, BTreeMap::from([(2, 1)]), state.clone(), store).unwrap();
         let peers =
             Peers::new(Arc::new(gate), Arc::new(Statistics::new(metrics)), state, given_up, &tuning());
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -572,6 +583,30 @@ mod tests {
         tokio::select! {
             request = second_request => assert!(matches!(request, PeerRequest::Belong), "{request:?}"),
             reply = link.channel.call(&PeerRequest::ReadIndex, Duration::from_secs(30)) => panic!("{reply:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_conflict_proves_lost_entries_only_if_its_request_was_sent_after_the_acknowledgement() {
+        let folder = tempfile::tempdir().unwrap();
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let link = link(folder.path(), &listener);
+        let (connection, mut follower) = tokio::join!(link.connection(), Follower::accept(&listener));
+        let connection = connection.unwrap();
+        let request = AppendEntriesRequest {
+            vote: RaftVote::new_committed(1, 1),
+            prev_log_id: Some(RaftLogId::new(CommittedLeader::new(1), 7)),
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        for is_lost in [false, true] {
+            let (_, reply) = link.append(connection.clone(), request.clone());
+            link.peers.gate().acknowledges(2, 1, 7);
+            let conflict = PeerResponse::Append(AppendEntriesResponse::Conflict);
+            let frame = wire::encode(follower.request().await, &conflict, CURRENT).unwrap();
+            follower.0.send(frame).await.unwrap();
+            reply.await.unwrap_err();
+            assert_eq!(link.peers.gate().has_lost(2), is_lost);
         }
     }
 }

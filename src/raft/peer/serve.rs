@@ -605,4 +605,27 @@ mod tests {
         assert!(matches!(&answer, PeerResponse::Failed(why) if why.contains("no room")), "{answer:?}");
         served.end().await;
     }
+
+    #[tokio::test]
+    async fn a_burst_of_appends_reaches_raft_in_order() {
+        const TERM: u64 = 1000;
+        let served = Served::start_among(2, &Tuning { election: LIMIT * 100, ..tuning() }).await;
+        let channel = served.channel(member());
+        channel.call(&append(TERM, None, 0..0), LIMIT).await.unwrap();
+        let connection = channel.connection().await.unwrap();
+        let mut prev = served.node.log.last_id().unwrap().unwrap();
+        // Many times tokio's budget of 128 operations per poll.
+        for _ in 0..5 {
+            let send = |_| {
+                let request = append(TERM, Some(prev), prev.index + 1..prev.index + 2);
+                prev = RaftLogId::new(CommittedLeader::new(TERM), prev.index + 1);
+                connection.send(&request).unwrap().1
+            };
+            for reply in (0..500).map(send).collect::<Vec<_>>() {
+                let reply = reply.await.unwrap();
+                assert!(matches!(reply, PeerResponse::Append(AppendEntriesResponse::Success)), "{reply:?}");
+            }
+        }
+        served.end().await;
+    }
 }
