@@ -12,7 +12,7 @@ const LENGTH_BYTES: usize = 4;
 pub fn push<T: Serialize + ?Sized>(mut out: Vec<u8>, value: &T) -> postcard::Result<Vec<u8>> {
     let start = out.len();
     out.extend_from_slice(&[0; LENGTH_BYTES]);
-    let mut out = postcard::to_extend(value, out)?;
+    let mut out = postcard::to_io(value, out)?;
     let length = u32::try_from(out.len() - start - LENGTH_BYTES);
     let length = length.map_err(|_| postcard::Error::SerializeBufferFull)?;
     out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());

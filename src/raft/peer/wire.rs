@@ -204,7 +204,7 @@ pub fn greeting_codec() -> LengthDelimitedCodec {
 pub fn encode<T: Serialize>(number: u64, message: &T, version: Version) -> io::Result<Bytes> {
     let mut head = Vec::with_capacity(256);
     head.extend_from_slice(&number.to_be_bytes());
-    let bytes = written_as(version, || postcard::to_extend(message, head)).map_err(io::Error::other)?;
+    let bytes = written_as(version, || postcard::to_io(message, head)).map_err(io::Error::other)?;
     if bytes.len() > FRAME_LIMIT {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "message too large"));
     }
