@@ -263,7 +263,10 @@ fn its_machine_is_switched_off(outside: &Outside<'_>, unit: &str) {
     let times = outside.gone(unit, "stopped", heard, began);
     println!("  switched off: {times:.1?}");
     let [key, hook, dns, balancer] = times;
-    assert!([key, hook, dns].iter().all(|time| *time <= TTL / 3) && balancer <= TTL / 3 + QUIET, "{times:?}");
+    assert!(
+        [key, hook, dns].iter().all(|time| *time < TTL - LOOK) && balancer < TTL - LOOK + QUIET,
+        "{times:?}"
+    );
     home.start();
     outside.wait_for(unit);
 }

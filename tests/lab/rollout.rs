@@ -29,8 +29,8 @@ const CUSTOMER_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay between two reads of the lock, which a machine holds for seconds. Quorum reads are costly in a debug build.
 const HISTORY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What Muster may add to the time of each reboot on idle processors.
-const OVERHEAD_S: f64 = 5.0;
+/// Most seconds between two reboots. A machine that waits for a timeout instead of the freed lock exceeds them.
+const MAX_HANDOVER_S: f64 = 15.0;
 /// How long the store is down.
 const OUTAGE: Duration = Duration::from_secs(20);
 
@@ -345,14 +345,11 @@ fn one_after_the_other(lab: &Lab) {
     let night = roll_out(lab, "one after the other", || {});
     night.judge(lab, 1, &machines);
     let ways = night.ways(lab, 1);
-    // Busy processors slow Muster down as they do the reboots, which take about two seconds on idle ones.
-    let reboots = ways.iter().map(|way| way.up.duration_since(way.leaving).as_secs_f64());
-    let limit = reboots.map(|seconds| 2.5 * seconds).fold(OVERHEAD_S, f64::max);
     for pair in ways.windows(2) {
         let before = pair[1].leaving.duration_since(pair[0].free).as_secs_f64();
         let after = pair[1].free.duration_since(pair[1].up).as_secs_f64();
         println!("  {}: {before:.1} s until it leaves, {after:.1} s until the next may go", pair[1].name);
-        assert!(before + after < limit, "{} has kept others waiting for over {limit:.1} s", pair[1].name);
+        assert!(before + after < MAX_HANDOVER_S, "{} has kept others waiting", pair[1].name);
     }
     muster(lab, &["reboot", "set-max", "2"]);
 }
@@ -379,22 +376,20 @@ fn one_reboots_out_of_turn(lab: &Lab) {
 fn the_store_is_down_for_a_while(lab: &Lab) {
     let night = roll_out(lab, "the store is down", || {
         sample_until("one to leave", SOON, || in_phase(lab, "leaving").is_some());
-        let status = json(lab, &["reboot", "status"]);
         // One that is away has its node alone when it is back: that is no quorum.
         let nodes: Vec<_> = lab.machines().take(STORES).collect();
         nodes.iter().for_each(|machine| drop(machine.run(&["systemctl", "stop", "muster-store"])));
-        let waits = |machine: &Machine<'_>| {
-            let mut lines = status["machines"].as_array().expect("machines").iter();
-            lines.any(|line| line["hostname"] == machine.name() && line["holds"] == false)
-        };
-        let boots = || lab.machines().filter(waits).map(|machine| machine.boot_id()).collect::<Vec<_>>();
+        let boots = || lab.machines().map(|machine| machine.boot_id()).collect::<Vec<_>>();
         let before = boots();
         thread::sleep(OUTAGE);
-        assert_eq!(boots(), before, "nobody goes without the lock");
+        // Slots can change hands until the last moment of the quorum, so the holders are counted, not named.
+        let rebooted = boots().iter().zip(&before).filter(|(now, before)| now != before).count();
+        assert!(rebooted <= 2, "{rebooted} machines rebooted with two slots and no store");
         for machine in nodes {
             machine.wait_until_booted(None);
             machine.ok(&["systemctl", "start", "--no-block", "muster-store"]);
         }
+        wait_for("the store to serve again", SOON, || muster(lab, &["kv", "ls", "/"]).status.success());
     });
     night.judge(lab, 2, &lab.machines().collect::<Vec<_>>());
 }

@@ -211,7 +211,7 @@ fn a_service_falls_silent(lab: &Lab) {
         "  the hook ran {since_acknowledged:.2?} after the last beat was acknowledged, {since_begun:.2?} after it began"
     );
     assert!(since_begun >= BEAT_TTL, "lost too early");
-    assert!(since_acknowledged <= BEAT_TTL + Duration::from_secs(1), "lost too late");
+    assert!(since_acknowledged <= BEAT_TTL + REACTION, "lost too late");
 
     home.ok(&["systemctl", "kill", "--signal=CONT", "beater.service"]);
     wait_for_event(watcher, "back");
