@@ -28,7 +28,7 @@ arguments() {
         case $1 in
             -h | --help) usage; exit ;;
             --version)
-                [[ ${2:-} =~ ^[0-9][0-9A-Za-z.+~]*$ ]] || wrong "--version needs a number such as 0.2.0"
+                [[ ${2:-} =~ ^[0-9][0-9A-Za-z.+~-]*$ ]] || wrong "--version needs a number such as 0.2.0 or 0.2.0-rc.1"
                 version=$2
                 shift
                 ;;
@@ -53,6 +53,9 @@ arguments() {
     trap 'rm -rf "$work"' EXIT
     chmod 0755 "$work"
 }
+
+# Converts a semantic version for dpkg and rpm, which sort "~" before the release and read "-" as the start of a package revision.
+package_version() { sed -E 's/^([0-9.]+)-/\1~/; s/-/./g' <<<"$1"; }
 
 # Lays everything that Muster installs below a folder: lay ROOT
 lay() {

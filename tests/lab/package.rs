@@ -52,6 +52,10 @@ fn a_bare_machine_runs_a_unit_after_apt_install_and_init_and_forgets_all_when_pu
     let mut install = vec!["apt-get", "install", "--yes"];
     install.extend(places.iter().map(String::as_str));
     machine.ok(&install);
+    for command in ["muster install", "muster install --remove"] {
+        let refusal = machine.ok(&["sh", "-c", &format!("! {command} 2>&1")]);
+        assert!(refusal.contains("belongs to a package"), "{refusal}");
+    }
     for service in SERVICES {
         assert!(!is_active(machine, service), "{service} has no configuration");
         assert!(!machine.succeeds(&["systemctl", "is-enabled", "--quiet", service]), "{service}");
@@ -98,8 +102,9 @@ const NEXT: &str = "for unit in muster-store muster-agent; do mkdir -p /etc/syst
 
 #[test]
 fn three_machines_are_upgraded_at_once_and_nothing_is_lost_nor_any_unit_restarted() {
-    let (_folder, made) = packages("deb", &["--version", "0.2.0"]);
-    let package = made.iter().find(|path| path.to_string_lossy().contains("/muster_")).expect("the package");
+    let (_folder, made) = packages("deb", &["--version", "0.2.0-rc.1"]);
+    let package =
+        made.iter().find(|path| path.to_string_lossy().contains("/muster_0.2.0~rc.1_")).expect("the package");
     let lab = Lab::up_timed(3);
     let machines: Vec<Machine<'_>> = lab.machines().collect();
     let one = machines[0];
@@ -196,7 +201,8 @@ test ! -e "$ROOT/usr/bin/muster" -a ! -e "$ROOT/usr/lib/systemd/system/muster-ag
 
 #[test]
 fn the_rpm_installs_verifies_and_removes_itself() {
-    let (folder, made) = packages("rpm", &[]);
+    let (folder, made) = packages("rpm", &["--version", "0.2.0-rc-1"]);
+    assert!(made.iter().all(|path| path.to_string_lossy().contains("-0.2.0~rc.1-1.")), "{made:?}");
     assert_eq!(made.len(), 4);
     let lab = Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/lab");
     let image = expect_success(Command::new(lab).arg("image"));
