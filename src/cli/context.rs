@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use super::Failure;
 use super::terminal::password;
 use super::terminal::say::{Format, Voice};
+use super::{Failure, USAGE};
 use crate::config::{
     ClientFragment, ClientSettings, ClientTlsFragment, Config, DEFAULT_PATHS, Section, Span,
 };
@@ -184,19 +184,43 @@ impl Context {
         self.client_settings_as(|tls| tls)
     }
 
-    /// A failure with what to do about it, if the store was looked for where it is by default because nothing says where it is.
+    /// Adds the source of an invalid setting, or the hint for a machine without a cluster, to a failure.
     pub fn advised(&self, failure: Failure) -> Failure {
-        let is_told = self.endpoints.is_some()
-            || self.section::<ClientFragment>().is_ok_and(|client| client.endpoints.is_some());
-        if is_told || !failure.message.contains(NO_STORE) {
-            return failure;
-        }
-        let message = format!(
-            "{}\nmuster: nothing says where the store is: muster init and muster join put this machine into a cluster, --endpoints \
-             names that of another",
-            failure.message
-        );
+        let message = match self.no_cluster_hint() {
+            Some(hint) if failure.message.contains(NO_STORE) && !failure.message.contains(hint) => {
+                format!("{}\n{hint}", failure.message)
+            }
+            _ if failure.code == USAGE => self.with_source(failure.message),
+            _ => failure.message,
+        };
         Failure { message, ..failure }
+    }
+
+    /// Returns the line to print when the store is unreachable, or `None` if endpoints are configured.
+    pub fn no_cluster_hint(&self) -> Option<&'static str> {
+        let has_endpoints = self.endpoints.is_some()
+            || self.section::<ClientFragment>().is_ok_and(|client| client.endpoints.is_some());
+        (!has_endpoints).then_some("muster: no cluster is configured on this machine: run muster init or muster join, or pass --endpoints")
+    }
+
+    /// Appends the file or variable to an error of the form `section.key: …`, unless a flag overrides that key.
+    pub fn with_source(&self, error: String) -> String {
+        let Some((key, _)) = error.split_once(": ") else { return error };
+        let is_overridden = match key {
+            "client.endpoints" => self.endpoints.is_some(),
+            "client.request_timeout" => self.timeout.is_some(),
+            "client.username" => self.username.is_some(),
+            _ if key.starts_with("client.tls.") => self.tls.iter().any(Option::is_some),
+            _ => {
+                let flag = format!("--{}", key.rsplit('.').next().unwrap_or(key).replace('_', "-"));
+                std::env::args_os()
+                    .any(|word| word.to_string_lossy().split('=').next() == Some(flag.as_str()))
+            }
+        };
+        match self.config.describe_source(key) {
+            Some(source) if !is_overridden && !key.contains(' ') => format!("{error} ({source})"),
+            _ => error,
+        }
     }
 
     fn client_settings_as(

@@ -27,6 +27,18 @@ pub(super) fn asker(settings: &ClientSettings, tls: &trust::Client) -> Option<Ar
     by_name.or_else(by_certificate).map(Into::into)
 }
 
+/// Tells an unprivileged user's lack of access to the TLS files from other setup errors.
+pub(super) fn tls_setup_error(error: trust::TrustError) -> ClientError {
+    match error {
+        trust::TrustError::Read { path, cause }
+            if cause.kind() == std::io::ErrorKind::PermissionDenied && !nix::unistd::geteuid().is_root() =>
+        {
+            ClientError::CredentialsUnreadable { path: path.display().to_string() }
+        }
+        error => ClientError::Setup { problem: error.to_string() },
+    }
+}
+
 impl Client {
     /// A reply with whom it is from, unless it says that whoever asks may not do that. Daemons have that in their logs
     /// once a minute for each key.
@@ -55,6 +67,13 @@ impl Client {
             None => format!("{} {}, which takes the role root", request.method, request.path),
         };
         let (who, advice) = match &self.asker {
+            // A machine authenticates by certificate and has no password.
+            Some(name) if name.starts_with(crate::model::rights::MACHINE) => (
+                format!("user {name}"),
+                format!(
+                    "; `muster doctor` checks the machine's ID, `muster user get {name}` shows the roles, `muster role setup` repairs them"
+                ),
+            ),
             Some(name) => (
                 format!("user {name}"),
                 format!(

@@ -118,6 +118,13 @@ pub enum ClientError {
         attempt: Attempt,
     },
 
+    /// The current user may not read the client's key or one of its certificates.
+    #[error("run this command as root, or pass your own --cert and --key: no permission to read {path}")]
+    CredentialsUnreadable {
+        /// The unreadable file.
+        path: String,
+    },
+
     /// The HTTP client could not be set up.
     #[error("cannot set up the HTTP client: {problem}")]
     Setup {
@@ -140,6 +147,7 @@ impl ClientError {
             | Self::Unavailable { .. }
             | Self::UnknownOutcome { .. }
             | Self::Malformed { .. }
+            | Self::CredentialsUnreadable { .. }
             | Self::Setup { .. } => None,
         }
     }

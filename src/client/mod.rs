@@ -97,7 +97,7 @@ impl Client {
     /// [`ClientError::Setup`] when the HTTP library cannot be set up.
     pub fn new(settings: &ClientSettings) -> Result<Self, ClientError> {
         let tls = trust::Client::new(&settings.tls);
-        let tls = tls.map_err(|error| ClientError::Setup { problem: error.to_string() })?;
+        let tls = tls.map_err(denial::tls_setup_error)?;
         // Without another one to ask there is no hurry.
         let alone = settings.endpoints.len() == 1;
         let secure = settings.endpoints.iter().any(|url| url.scheme() == "https");

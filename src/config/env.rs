@@ -2,11 +2,13 @@
 
 use toml::{Table, Value};
 
+use super::sources::KeySources;
 use super::{ConfigError, Section};
 
 /// Puts every variable that belongs to section `T` into `merged`.
 pub(super) fn apply<T: Section>(
     merged: &mut Table,
+    sources: &mut KeySources,
     environment: &[(String, String)],
 ) -> Result<(), ConfigError> {
     let aliases = T::ALIASES.iter().filter_map(|(variable, key)| {
@@ -22,6 +24,7 @@ pub(super) fn apply<T: Section>(
             origin: format!("environment variable {name}"),
             message: format!("\"{text}\": {}", e.message()),
         })?;
+        sources.record(format!("{}.{key}", T::NAME), format!("environment variable {name}"));
         let section = merged.entry(T::NAME).or_insert_with(|| Value::Table(Table::new()));
         if let Value::Table(table) = section {
             put(table, &key, value);

@@ -18,6 +18,7 @@ mod heartbeat;
 mod listen;
 mod rebootd;
 mod several;
+mod sources;
 mod span;
 mod store;
 mod tls;
@@ -31,6 +32,7 @@ pub use heartbeat::{HeartbeatFragment, HeartbeatSettings};
 pub use listen::Place;
 pub use rebootd::{RebootdFragment, RebootdSettings, Strategy};
 pub use span::{Millis, Span};
+pub use store::urls::{missing_brackets, parse_url};
 pub use store::{
     AuditScope, AuthorityFiles, AuthorityFragment, Bootstrap, Registry, Srv, StoreFragment, StoreSettings,
     Surplus,
@@ -68,6 +70,7 @@ pub trait Section: DeserializeOwned + Default {
 #[derive(Debug, Default)]
 pub struct Config {
     merged: Table,
+    sources: sources::KeySources,
     /// What is wrong with sections that cannot be used.
     faults: BTreeMap<&'static str, ConfigError>,
 }
@@ -97,7 +100,9 @@ impl Config {
     ) -> Result<Self, ConfigError> {
         let mut config = Self::default();
         for file in files::expand(paths)? {
-            config.add(files::read(&file)?);
+            let read = files::read(&file)?;
+            config.sources.record_table("", &read.tables, &file.display().to_string());
+            config.add(read);
         }
         let environment: Vec<_> = environment.into_iter().collect();
         config.apply::<StoreFragment>(&environment);
@@ -117,9 +122,14 @@ impl Config {
     }
 
     fn apply<T: Section>(&mut self, environment: &[(String, String)]) {
-        if let Err(fault) = env::apply::<T>(&mut self.merged, environment) {
+        if let Err(fault) = env::apply::<T>(&mut self.merged, &mut self.sources, environment) {
             self.faults.entry(T::NAME).or_insert(fault);
         }
+    }
+
+    /// Says which files or variables set a dotted `key`, as in "set in /etc/muster/muster.toml".
+    pub fn describe_source(&self, key: &str) -> Option<String> {
+        self.sources.describe(key)
     }
 
     /// What all sources together say of one section.

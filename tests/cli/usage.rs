@@ -169,6 +169,21 @@ fn a_configuration_that_cannot_be_used_is_refused_in_one_line() {
 }
 
 #[test]
+fn an_invalid_setting_names_its_effective_source() {
+    let folder = tempfile::tempdir().expect("a folder");
+    for name in ["a.toml", "b.toml"] {
+        std::fs::write(folder.path().join(name), "[heartbeat]\nttl = '1500ms'").expect("written");
+    }
+    let command = ["--config", path(folder.path()), "heartbeat", "beat", "a"];
+    let error = refused(&muster(&command));
+    assert!(error.contains("b.toml") && !error.contains("a.toml"), "{error}");
+    let error = refused(&muster_with(&command, &[("MUSTER_HEARTBEAT_TTL", "2500ms")]));
+    assert!(error.contains("MUSTER_HEARTBEAT_TTL") && !error.contains(".toml"), "{error}");
+    let error = refused(&muster(&[&command[..], &["--ttl=2500ms"]].concat()));
+    assert!(!error.contains(".toml"), "{error}");
+}
+
+#[test]
 fn the_version_is_printed_by_every_command() {
     for arguments in [&["--version"][..], &["kv", "get", "--version"]] {
         let output = muster(arguments);

@@ -212,7 +212,7 @@ fn output(global: &Parsed) -> Output {
         "json" => Form::Known(Format::Json),
         other => Form::Unknown(other.into()),
     };
-    Output { form, voice: Voice::Etcdctl }
+    Output { form, voice: Voice::Etcdctl, unreachable_hint: None }
 }
 
 /// A flag's text, or else its variable's.

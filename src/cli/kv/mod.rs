@@ -105,7 +105,8 @@ impl From<role::RoleCommand> for Args {
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let output = Output { form: Form::Known(context.output), voice: Voice::Muster };
+    let unreachable_hint = context.no_cluster_hint();
+    let output = Output { form: Form::Known(context.output), voice: Voice::Muster, unreachable_hint };
     let client = Client::new(&context.client_settings()?).map_err(|error| output.refused(error))?;
     block_on(async {
         match args.verb {

@@ -26,6 +26,8 @@ pub(in crate::cli) struct Output {
     pub form: Form,
     /// The voice of complaints.
     pub voice: Voice,
+    /// Line to add when no endpoint answers.
+    pub unreachable_hint: Option<&'static str>,
 }
 
 impl Output {
@@ -112,6 +114,10 @@ impl Output {
                 format!("client: etcd cluster is unavailable or misconfigured; {list}")
             }
             (Voice::Etcdctl, ClientError::Denied { refusal, .. }) => refusal.to_string(),
+            (_, ClientError::Unavailable { .. }) => match self.unreachable_hint {
+                Some(hint) => format!("{error}\n{hint}"),
+                None => error.to_string(),
+            },
             _ => error.to_string(),
         }
     }

@@ -162,6 +162,7 @@ impl From<ClientError> for Setback {
             | ClientError::Malformed { .. }
             | ClientError::Declined { .. }
             | ClientError::Denied { .. }
+            | ClientError::CredentialsUnreadable { .. }
             | ClientError::Setup { .. } => Self::Refusal(error),
         }
     }

@@ -1,0 +1,39 @@
+//! Records which file or variable set each key, for errors that are found only after the sources are merged.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use toml::{Table, Value};
+
+/// The source of the effective value of each key, by dotted name such as `store.tls.cert_file`.
+#[derive(Debug, Default)]
+pub(super) struct KeySources(BTreeMap<String, String>);
+
+impl KeySources {
+    pub fn record(&mut self, key: String, source: String) {
+        self.0.insert(key, source);
+    }
+
+    /// Records all keys of `table`; `prefix` is empty or ends with a dot.
+    pub fn record_table(&mut self, prefix: &str, table: &Table, source: &str) {
+        for (key, value) in table {
+            match value {
+                Value::Table(inner) if !inner.is_empty() => {
+                    self.record_table(&format!("{prefix}{key}."), inner, source)
+                }
+                _ => self.record(format!("{prefix}{key}"), source.into()),
+            }
+        }
+    }
+
+    /// Says where `key` is set. If it is unset, the error stems from a related key, so this describes the closest enclosing table.
+    pub fn describe(&self, key: &str) -> Option<String> {
+        let prefix = format!("{key}.");
+        let matching = self.0.iter().filter(|(name, _)| *name == key || name.starts_with(&prefix));
+        let sources: BTreeSet<&str> = matching.map(|(_, source)| source.as_str()).collect();
+        if sources.is_empty() {
+            return self.describe(key.rsplit_once(['.', '['])?.0);
+        }
+        let subject = if self.0.contains_key(key) { String::new() } else { format!("[{key}] is ") };
+        Some(format!("{subject}set in {}", Vec::from_iter(sources).join(", ")))
+    }
+}
