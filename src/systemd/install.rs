@@ -13,7 +13,7 @@ const MANAGER: Object<'static> = Object {
 /// What systemd answers: kind of change, file, link target.
 type FileChanges = Vec<(String, String, String)>;
 
-/// Has `units` start at every boot, as `systemctl enable` does.
+/// Has `units` start at every boot, as `systemctl enable --no-reload` does.
 ///
 /// # Errors
 /// There is no such unit, or systemd cannot be reached.
@@ -22,15 +22,15 @@ pub async fn enable(bus: &Bus, units: &[UnitName]) -> Result<(), BusError> {
     // For good, and over links that are there.
     let body = (&names, false, true);
     let _: (bool, FileChanges) = bus.call(MANAGER, "EnableUnitFiles", &body).await?;
-    bus.call(MANAGER, "Reload", &()).await
+    Ok(())
 }
 
-/// Has `units` not start at boot any more, as `systemctl disable` does.
+/// Has `units` not start at boot any more, as `systemctl disable --no-reload` does.
 ///
 /// # Errors
 /// systemd cannot be reached.
 pub async fn disable(bus: &Bus, units: &[UnitName]) -> Result<(), BusError> {
     let names: Vec<&str> = units.iter().map(UnitName::as_str).collect();
     let _: FileChanges = bus.call(MANAGER, "DisableUnitFiles", &(&names, false)).await?;
-    bus.call(MANAGER, "Reload", &()).await
+    Ok(())
 }

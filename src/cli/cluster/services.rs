@@ -7,7 +7,7 @@ use crate::chain::chain;
 use crate::cli::Failure;
 use crate::ids::UnitName;
 use crate::store::Phase;
-use crate::systemd::{Bus, JobResult, Systemd, install, plain, systemd1};
+use crate::systemd::{Bus, BusError, JobResult, Systemd, install, plain, systemd1};
 
 /// The store's node.
 pub(super) const STORE: &str = "muster-store.service";
@@ -20,6 +20,10 @@ const SAY_EVERY: Duration = Duration::from_secs(15);
 
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Time for which a call is retried while systemd does not answer.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// systemd on this machine.
 pub(super) struct Services {
     bus: Bus,
@@ -30,27 +34,49 @@ impl Services {
     /// Connects to it.
     pub async fn connect() -> Result<Self, Failure> {
         let bus = Bus::system();
-        let systemd = systemd1::connect(bus.clone()).await.map_err(|e| Failure::new(chain(&e)))?;
+        let systemd = retry("connect to systemd", || systemd1::connect(bus.clone())).await?;
         Ok(Self { bus, systemd })
     }
 
     /// Has a unit start at every boot, and starts it now; one that runs already is started again if `anew`, because its
     /// configuration has changed. Returns when it works.
     pub async fn start(&self, unit: &str, anew: bool) -> Result<(), Failure> {
+        self.enable(&[unit]).await?;
+        self.start_enabled(unit, anew).await
+    }
+
+    async fn enable(&self, units: &[&str]) -> Result<(), Failure> {
+        let names = units.iter().map(|unit| parse(unit)).collect::<Result<Vec<_>, _>>()?;
+        retry(&format!("enable {}", units.join(" and ")), || install::enable(&self.bus, &names)).await?;
+        self.reload().await
+    }
+
+    async fn reload(&self) -> Result<(), Failure> {
+        const ACTION: &str = "reload systemd";
+        match self.systemd.reload().await {
+            // The reload continues after the call times out, and another would take as long. systemd answers again when it is done.
+            Err(error) if is_transient(&error) => {
+                progress!("systemd is busy; waiting for it to finish reloading");
+                retry(ACTION, || systemd1::version(&self.bus)).await.map(drop)
+            }
+            result => result.map_err(|error| explain(ACTION, &error)),
+        }
+    }
+
+    async fn start_enabled(&self, unit: &str, restart: bool) -> Result<(), Failure> {
         let name = parse(unit)?;
-        let failed = |error: crate::systemd::BusError| Failure::new(format!("{unit}: {}", chain(&error)));
-        install::enable(&self.bus, std::slice::from_ref(&name)).await.map_err(failed)?;
-        if anew {
-            self.systemd.stop(&name).await.map_err(failed)?;
+        if restart {
+            retry(&format!("stop {unit}"), || self.systemd.stop(&name)).await?;
         }
         let mut starting = std::pin::pin!(async {
-            let result = self.systemd.start(&name, &|| {}).await?;
+            let on_queued = || {};
+            let result = retry(&format!("start {unit}"), || self.systemd.start(&name, &on_queued)).await?;
             let has_failed = result == JobResult::Done && unit == STORE && !wait_until_store_serves().await;
-            Ok(if has_failed { JobResult::Failed } else { result })
+            Ok::<_, Failure>(if has_failed { JobResult::Failed } else { result })
         });
         let result = loop {
             match tokio::time::timeout(SAY_EVERY, &mut starting).await {
-                Ok(result) => break result.map_err(failed)?,
+                Ok(result) => break result?,
                 Err(_) => {
                     progress!("{unit} is still starting (journalctl -u {unit} tells what it waits for)")
                 }
@@ -70,17 +96,19 @@ impl Services {
     /// The same for what every machine runs, side by side.
     pub async fn start_helpers(&self, anew: bool) -> Result<(), Failure> {
         let [agent, rebootd] = HELPERS;
-        tokio::try_join!(self.start(agent, anew), self.start(rebootd, anew)).map(drop)
+        self.enable(&HELPERS).await?;
+        tokio::try_join!(self.start_enabled(agent, anew), self.start_enabled(rebootd, anew)).map(drop)
     }
 
     /// Stops a unit, and has it not start any more.
     pub async fn stop(&self, unit: &str) -> Result<(), Failure> {
         let name = parse(unit)?;
-        let failed = |error: crate::systemd::BusError| Failure::new(format!("{unit}: {}", chain(&error)));
-        install::disable(&self.bus, std::slice::from_ref(&name)).await.map_err(failed)?;
-        self.systemd.stop(&name).await.map_err(failed)?;
+        let action = format!("stop {unit}");
+        retry(&action, || install::disable(&self.bus, std::slice::from_ref(&name))).await?;
+        self.reload().await?;
+        retry(&action, || self.systemd.stop(&name)).await?;
         // A node that is removed ends with an error.
-        self.systemd.reset_failed(&name).await.map_err(failed)?;
+        retry(&action, || self.systemd.reset_failed(&name)).await?;
         progress!("{unit} is stopped");
         Ok(())
     }
@@ -91,14 +119,49 @@ impl Services {
             return Ok(());
         }
         for unit in units {
-            let failed = |error: crate::systemd::BusError| Failure::new(format!("{unit}: {}", chain(&error)));
-            self.systemd.stop(unit).await.map_err(failed)?;
+            retry(&format!("stop {unit}"), || self.systemd.stop(unit)).await?;
             progress!("{unit} is stopped here");
         }
-        let failed = |error: crate::systemd::BusError| Failure::new(chain(&error));
-        self.systemd.unlink(units).await.map_err(failed)?;
-        self.systemd.reload().await.map_err(failed)
+        retry("remove the cluster's units", || self.systemd.unlink(units)).await?;
+        self.reload().await
     }
+}
+
+/// Repeats an idempotent call while systemd is too busy to answer. `action` completes the sentence "cannot …".
+async fn retry<T, F>(action: &str, mut call: impl FnMut() -> F) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, BusError>>,
+{
+    let deadline = tokio::time::Instant::now() + BUSY_TIMEOUT;
+    loop {
+        match call().await {
+            Err(error) if is_transient(&error) && tokio::time::Instant::now() < deadline => {
+                progress!("systemd does not answer; still trying to {action}");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            result => return result.map_err(|error| explain(action, &error)),
+        }
+    }
+}
+
+fn is_transient(error: &BusError) -> bool {
+    matches!(error, BusError::Call { .. } | BusError::Lost { .. })
+}
+
+fn explain(action: &str, error: &BusError) -> Failure {
+    let advice = match error {
+        BusError::Unreachable { .. } => {
+            "Muster needs systemd and D-Bus (systemctl status dbus). When both are running"
+        }
+        _ if is_transient(error) => {
+            "systemd does not answer; the machine may be overloaded. When systemctl status responds"
+        }
+        _ => "When that is fixed",
+    };
+    Failure::new(format!(
+        "cannot {action}: {}\n{advice}, run the same command again; it resumes here",
+        chain(error)
+    ))
 }
 
 /// Waits until this machine's store node serves; its start job ends earlier, when it listens. Returns false if it exits.
@@ -129,4 +192,22 @@ pub(in crate::cli) async fn reason(unit: &str) -> Option<String> {
 
 fn parse(unit: &str) -> Result<UnitName, Failure> {
     unit.parse().map_err(Failure::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_unanswered_call_is_retried_and_a_refused_one_is_not() {
+        let mut replies = vec![Ok(()), Err(BusError::Lost { what: "StartUnit".into() })];
+        retry("start a", || ready(replies.pop().unwrap())).await.unwrap();
+        let refusal =
+            BusError::Refused { what: "StartUnit".into(), name: "Masked".into(), message: "masked".into() };
+        let mut replies = vec![Ok(()), Err(refusal)];
+        let failure = retry("start a", || ready(replies.pop().unwrap())).await.unwrap_err();
+        assert!(failure.message.contains("run the same command again"), "{failure:?}");
+    }
 }
