@@ -5,7 +5,7 @@ use std::io;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::terminal::signals::Ending;
-use super::{Context, Failure, USAGE, block_on, logging};
+use super::{Context, Failure, USAGE, block_on, instance, logging, machine_id};
 use crate::agent::api::Host;
 use crate::agent::{self, AgentError, Metrics, certificates, deadman, facts, members};
 use crate::chain::chain;
@@ -29,6 +29,10 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     // A request that takes longer than this is of no use to a presence that has to be refreshed in time.
     client_settings.request_timeout = client_settings.request_timeout.min(settings.presence_ttl / 4);
     logging::init()?;
+    let id = settings.machine_id.clone().map_or_else(facts::machine_id, Ok).map_err(explained)?;
+    machine_id::expect_matching_certificate(&id, &client_settings)?;
+    instance::lock_identity("muster-agent", &id, &client_settings)?;
+    instance::lock_directory("muster-agent", &settings.run_directory)?;
     let metrics = Metrics::new().map_err(explained)?;
     // Whatever is wrong with that, the machine's units matter more.
     let api = sockets::inherited().and_then(|sockets| {

@@ -1,7 +1,7 @@
 //! `muster guard`.
 
 use super::terminal::signals::Ending;
-use super::{Context, Failure, block_on, logging};
+use super::{Context, Failure, block_on, instance, logging};
 use crate::agent::files::Files;
 use crate::agent::{facts, guard, leave, overdue};
 use crate::chain::chain;
@@ -32,7 +32,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if args.end {
         return end(context);
     }
-    let client = Client::new(&context.machine_settings()?).map_err(Failure::new)?;
+    let store = context.machine_settings()?;
+    let client = Client::new(&store).map_err(Failure::new)?;
     let unknown = |error: facts::FactsError| Failure::new(chain(&error));
     let me = facts::machine_id().map_err(unknown)?;
     if let Some(unit) = args.check {
@@ -45,6 +46,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         return block_on(asked);
     }
     logging::init()?;
+    instance::lock_identity("muster-guard", &me, &store)?;
     let boot_id = facts::boot_id().map_err(unknown)?;
     block_on(async {
         let stop = Ending::token()?;

@@ -20,6 +20,8 @@ mod failure;
 mod fleetctl;
 mod guard;
 mod heartbeat;
+mod install;
+mod instance;
 mod journal;
 mod journal_lines;
 mod kv;
@@ -28,6 +30,7 @@ mod lock;
 mod locksmithctl;
 mod logging;
 mod machine;
+mod machine_id;
 mod manual;
 mod member;
 mod reboot;
@@ -73,6 +76,7 @@ pub struct Cli {
 // A variant without a comment shows its arguments' own, which is longer than one line.
 #[derive(Subcommand, Debug)]
 enum Command {
+    Install(install::Args),
     Init(cluster::Init),
     Join(cluster::Join),
     Leave(cluster::Leave),
@@ -154,10 +158,12 @@ fn run(cli: Cli) -> Result<(), Failure> {
 
 fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
     match command {
+        Command::Install(args) => install::run(&args),
         Command::Init(args) => args.run(context),
         Command::Join(args) => args.run(context),
         Command::Leave(args) => args.run(context),
-        Command::Store(args) => store::run(*args, context),
+        Command::Store(args) => store::run(*args, context)
+            .map_err(|failure| instance::explain_port_conflict("muster-store", failure)),
         Command::Kv(args) => kv::run(args, context),
         Command::Member(args) => member::run(args, context),
         Command::User(command) => kv::run(command.into(), context),
@@ -173,7 +179,9 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Rebootd(args) => rebootd::run(args, context),
         Command::Reboot(args) => reboot::run(args, context),
         Command::Heartbeat(args) => heartbeat::run(args, context),
-        Command::Dns(args) => dns::run(args, context),
+        Command::Dns(args) => {
+            dns::run(args, context).map_err(|failure| instance::explain_port_conflict("muster-dns", failure))
+        }
         Command::Lock(args) => lock::run(args, context),
         Command::Elect(args) => lock::elect(args, context),
         Command::Backup(args) => backup::run(args, context),

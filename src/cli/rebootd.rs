@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::terminal::this_machine;
-use super::{Context, Failure, block_on, logging};
+use super::{Context, Failure, block_on, instance, logging, machine_id};
 use crate::client::Client;
 use crate::config::{Listener, RebootdFragment, RebootdSettings};
 use crate::ids::MachineId;
@@ -37,6 +37,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let id = this_machine::or_this(args.machine)?;
     let client_settings = context.machine_settings()?;
     logging::init()?;
+    machine_id::expect_matching_certificate(&id, &client_settings)?;
+    instance::lock_identity("muster-rebootd", &id, &client_settings)?;
     block_on(async {
         let client = Client::new(&client_settings).map_err(Failure::new)?;
         tracing::info!("coordinating reboots of machine {id} in group {}", settings.group);

@@ -1,7 +1,8 @@
 //! `muster watchdog`.
 
 use super::terminal::signals::Ending;
-use super::{Context, Failure, block_on, logging};
+use super::terminal::this_machine;
+use super::{Context, Failure, block_on, instance, logging};
 use crate::agent::deadman;
 use crate::client::Client;
 use crate::config::{AgentFragment, AgentSettings};
@@ -20,8 +21,10 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
             "agent.machine_watchdog is not set: this machine is not rebooted when it loses the cluster",
         ));
     }
-    let client = Client::new(&context.machine_settings()?).map_err(Failure::new)?;
+    let store = context.machine_settings()?;
+    let client = Client::new(&store).map_err(Failure::new)?;
     logging::init()?;
+    instance::lock_identity("muster-watchdog", &this_machine::or_this(settings.machine_id.clone())?, &store)?;
     block_on(async {
         // Members come and go, and this machine does not for that.
         let _learning = client.keep_learning();

@@ -31,7 +31,7 @@ pub enum EnrollmentError {
     },
     /// The user of the unprivileged daemons, or the group of their keys, is missing.
     #[error(
-        "there is no user muster, or no group muster-keys: install Muster's package, or run systemd-sysusers"
+        "there is no user muster, or no group muster-keys: run muster install, or systemd-sysusers if Muster is installed"
     )]
     NoUser,
     /// Somebody else's configuration.

@@ -8,7 +8,7 @@ use super::host::expect_own_address;
 use super::services::{STORE, Services};
 use super::{Host, client, expect_root, progress, urls};
 use crate::cli::token::{self, Wish};
-use crate::cli::{Context, Failure, Format, block_on, cert};
+use crate::cli::{Context, Failure, Format, block_on, cert, install, machine_id};
 use crate::client::{Client, ClientError, PutOptions};
 use crate::clock::wall_time;
 use crate::enrollment::{
@@ -54,6 +54,8 @@ impl Init {
         let host = Host::here()?;
         let reached = host.reached(self.listen.as_deref())?;
         expect_own_address(&reached)?;
+        install::offer_if_missing()?;
+        machine_id::expect_unchanged()?;
         let folder = Folder::system().map_err(Failure::new)?;
         if self.listen.is_some() {
             expect_same_address(&folder, &reached)?;

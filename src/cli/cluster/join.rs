@@ -8,7 +8,7 @@ use url::Url;
 use super::host::expect_own_address;
 use super::services::{STORE, Services};
 use super::{Host, REMOVED, client, expect_root, is_removed, progress, urls, voting};
-use crate::cli::{Context, Failure, block_on};
+use crate::cli::{Context, Failure, block_on, install, machine_id};
 use crate::client::ClientError;
 use crate::clock::wall_time;
 use crate::enrollment::{File, Folder, Joining, Role, Settings, expect_own, keep_up, unverified};
@@ -54,6 +54,8 @@ impl Join {
         let host = Host::here()?;
         let reached = host.reached(self.listen.as_deref())?;
         expect_own_address(&reached)?;
+        install::offer_if_missing()?;
+        machine_id::expect_unchanged()?;
         let folder = Folder::system().map_err(Failure::new)?;
         let configured = expect_own(&folder).map_err(Failure::new)?;
         block_on(async {

@@ -10,6 +10,7 @@ use super::services::{HELPERS, STORE, Services};
 use super::{Host, REMOVED, client, expect_root, is_removed, progress, urls};
 use crate::agent::deadman;
 use crate::agent::files::Files;
+use crate::cli::machine_id::MachineIdChange;
 use crate::cli::terminal::signals::{Ending, INTERRUPTED};
 use crate::cli::unit::{announce_leaving, drain};
 use crate::cli::{Context, Failure, block_on};
@@ -69,7 +70,14 @@ impl Leave {
         let endpoints = context.client_settings()?.endpoints;
         let is_other = |url: &Url| !own.listen_client.contains(url);
         let mut others: Vec<Url> = endpoints.iter().filter(|url| is_other(url)).cloned().collect();
-        let can_ask = is_configured && is_whole(&folder, has_store)?;
+        // A clone has the original's certificates: contacting the cluster would remove the original.
+        let may_be_clone = self.force && MachineIdChange::detect().is_some();
+        if may_be_clone {
+            progress!(
+                "the machine ID has changed, so the cluster keeps the old machine; muster machine remove deletes it there"
+            );
+        }
+        let can_ask = !may_be_clone && is_configured && is_whole(&folder, has_store)?;
         if !can_ask && !self.force {
             return Err(Failure::new(
                 "not all of this machine's files are here, and the cluster would not believe it: muster leave --force cleans up what is \

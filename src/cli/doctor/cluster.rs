@@ -61,9 +61,11 @@ pub(super) async fn look(context: &Context) -> Vec<Finding> {
     found.extend(clocks(&client, &members).await);
     if let Ok(view) = View::of_units(&client).await {
         found.extend(agents(&view).await);
+        found.extend(view.machines.values().filter_map(stopped_agent));
         found.push(versions(&view));
     }
     found.extend(records::look(&client).await);
+    found.extend(super::reboots::check(&client).await);
     let person = context.client_settings().ok().and_then(|settings| Client::new(&settings).ok());
     let problems = match &person {
         Some(person) => status::problems(person).await,
@@ -129,6 +131,18 @@ async fn agents(view: &View) -> Vec<Finding> {
     };
     let places = view.machines.values().filter_map(place).take(MOST).collect();
     call_all(places, "there: systemctl status muster-agent, and let the port through; until then its logs are read there alone").await
+}
+
+/// Advises a restart rather than a start: a second agent of version 0.1 leaves the mark behind while the service still runs.
+fn stopped_agent(info: &crate::model::machine::MachineInfo) -> Option<Finding> {
+    let name = &info.hostname;
+    info.agent_stopped.then(|| {
+        Finding::wrong(
+            "cluster",
+            format!("the agent of {name} is marked as stopped"),
+            format!("run systemctl restart muster-agent on {name}"),
+        )
+    })
 }
 
 /// Members whose clocks differ from this machine's.

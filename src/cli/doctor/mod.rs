@@ -3,8 +3,10 @@
 mod cluster;
 mod disk;
 mod files;
+mod reboots;
 mod records;
 mod services;
+mod setup;
 
 use serde::Serialize;
 
@@ -67,10 +69,16 @@ impl Finding {
 pub(super) fn run(_: Args, context: &Context) -> Result<(), Failure> {
     let findings = block_on(async {
         let mut all = configuration(context);
+        let setup_fault = setup::check(context).await;
+        all.extend(setup_fault.clone());
         all.extend(services::look().await);
         all.extend(files::look(wall_time()));
         all.extend(disk::look(context));
-        all.extend(cluster::look(context).await);
+        match setup_fault {
+            Some(fault) => all
+                .push(Finding::unknown("cluster", format!("not checked until the {} is fixed", fault.check))),
+            None => all.extend(cluster::look(context).await),
+        }
         Ok(all)
     })?;
     match context.output {
@@ -134,7 +142,7 @@ fn configuration(context: &Context) -> Vec<Finding> {
         .map(|fault| {
             Finding::wrong(
                 "configuration",
-                fault,
+                context.with_source(fault),
                 "change that file, then restart what reads it (muster help settings)",
             )
         })

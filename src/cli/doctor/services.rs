@@ -38,6 +38,14 @@ const PROPERTIES: [&str; 10] = [
 pub(super) async fn look() -> Vec<Finding> {
     let mut found = Vec::new();
     match version().await {
+        // The test of sd_booted(3).
+        None if Path::new("/run/systemd/system").exists() => {
+            return vec![Finding::wrong(
+                "systemd",
+                "does not answer; the machine may be overloaded",
+                "wait until systemctl status responds, then repeat the command that failed",
+            )];
+        }
         None => {
             return vec![Finding::wrong(
                 "systemd",
@@ -75,15 +83,27 @@ fn is_starting(properties: &BTreeMap<String, String>) -> bool {
         || is("ActiveState", "active") && is("StatusText", Phase::Joining.status())
 }
 
+fn load_fault(service: &'static str, load_state: &str) -> Option<Finding> {
+    let (fault, fix) = match load_state {
+        "not-found" => ("is not installed", "muster install".into()),
+        "masked" => ("is masked, so nothing can start it", format!("systemctl unmask {service}")),
+        "bad-setting" | "error" => (
+            "cannot be loaded",
+            format!(
+                "correct the unit or its drop-ins (systemd-analyze verify {service}.service), then systemctl daemon-reload"
+            ),
+        ),
+        _ => return None,
+    };
+    Some(Finding::wrong(service, fault, fix))
+}
+
 /// What is wrong with one unit; one line if nothing is.
 fn judge(check: &'static str, said: &BTreeMap<String, String>, text: &str) -> Vec<Finding> {
     let of = |name: &str| said.get(name).map_or("", String::as_str);
     let wrong = |says: &str, mend: String| Finding::wrong(check, says, mend);
-    if of("LoadState") == "not-found" {
-        return vec![wrong("is not installed", "install the package of Muster (muster help install)".into())];
-    }
-    if of("LoadState") == "masked" {
-        return vec![wrong("is masked, so nothing can start it", format!("systemctl unmask {check}"))];
+    if let Some(fault) = load_fault(check, of("LoadState")) {
+        return vec![fault];
     }
     let mut found = Vec::new();
     let (is_enabled, active) = (of("UnitFileState").starts_with("enabled"), of("ActiveState"));
@@ -121,7 +141,7 @@ fn judge(check: &'static str, said: &BTreeMap<String, String>, text: &str) -> Ve
     } else if std::fs::read_to_string(file).is_ok_and(|installed| installed != text) {
         found.push(wrong(
             &format!("has another text than this version's, in {file}"),
-            "install the package of this version again".into(),
+            "install the package of this version again, or run muster install".into(),
         ));
     }
     if is_outdated(of("MainPID")) {
@@ -170,6 +190,7 @@ mod tests {
     #[test]
     fn each_fault_of_a_unit_is_named() {
         assert_eq!(found(&[]), ["active"]);
+        assert_eq!(found(&[("LoadState", "bad-setting")]), ["cannot be loaded"]);
         assert_eq!(found(&[("LoadState", "not-found")]), ["is not installed"]);
         assert_eq!(found(&[("ActiveState", "failed"), ("Result", "exit-code")]), ["has failed (exit-code)"]);
         assert_eq!(found(&[("ActiveState", "inactive")]), ["does not run"]);

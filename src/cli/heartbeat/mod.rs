@@ -15,7 +15,7 @@ use clap::Subcommand;
 use super::terminal::signals::Ending;
 use super::terminal::this_machine;
 use super::unit::unit_name;
-use super::{Context, Failure, block_on, logging};
+use super::{Context, Failure, block_on, instance, logging, machine_id};
 use crate::client::Client;
 use crate::config::{HeartbeatFragment, HeartbeatSettings, Span};
 use crate::heartbeat::probe::{Health, Prober, Thresholds};
@@ -129,7 +129,12 @@ impl Beating {
         fragment.ttl = self.ttl.map(Span).or(fragment.ttl);
         let ttl = HeartbeatSettings::try_from(fragment)?.ttl;
         let machine = this_machine::or_this(self.machine)?;
-        let client = Client::new(&context.machine_settings()?).map_err(Failure::new)?;
+        let store = context.machine_settings()?;
+        // A wrapped command must run even if its heartbeat is denied.
+        if !matches!(source, Source::Command) {
+            machine_id::expect_matching_certificate(&machine, &store)?;
+        }
+        let client = Client::new(&store).map_err(Failure::new)?;
         let address = self.address.map(|address| address.to_string());
         let place = Place { address, port: self.port, tags: self.tags, ..Place::default() };
         Ok(Pulse::new(client, name, &machine, ttl, source).at(place))
@@ -165,8 +170,11 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         (None, Some(unit)) => {
             let unit = unit_name(&unit)?;
             let name: BeatName = unit.as_str().parse().map_err(Failure::usage)?;
+            let machine = this_machine::or_this(args.beat.machine.clone())?;
             let pulse = args.beat.pulse(&name, Source::Unit, context)?;
             logging::init()?;
+            let service = format!("muster-heartbeat@{unit}");
+            instance::lock_identity(&service, &machine, &context.machine_settings()?)?;
             block_on(follow(unit, pulse, args.checking))
         }
         (None, None) => {

@@ -58,7 +58,12 @@ pub(in crate::cli) fn help() -> Option<ExitCode> {
     let words: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let [help, topic] = words.as_slice() else { return None };
-    if help != "help" || topic.starts_with('-') || Cli::command().find_subcommand(topic).is_some() {
+    // `install` is both; its page also describes the command.
+    let is_topic = TOPICS.iter().any(|(name, _)| name == topic);
+    if help != "help"
+        || topic.starts_with('-')
+        || !is_topic && Cli::command().find_subcommand(topic).is_some()
+    {
         return None;
     }
     Some(ended(print(topic)))
@@ -127,9 +132,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_topic_is_hidden_by_a_command_and_each_has_a_title() {
+    fn only_install_is_both_topic_and_command_and_each_topic_has_a_title() {
         for (name, page) in TOPICS {
-            assert!(Cli::command().find_subcommand(name).is_none(), "{name}");
+            assert_eq!(Cli::command().find_subcommand(name).is_some(), *name == "install", "{name}");
             assert!(page.starts_with("# "), "{name}");
         }
     }

@@ -1,0 +1,165 @@
+//! Writes and removes the files of `muster install`. A manifest records them, so that no other file is replaced or removed.
+
+use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use crate::cli::Failure;
+
+/// Units and generated drop-ins name this path, and their sandboxes hide home directories.
+pub(super) const BINARY: &str = "usr/bin/muster";
+const MANIFEST: &str = "usr/lib/muster/installed-files";
+
+macro_rules! embed {
+    ($directory:literal, $name:literal) => {
+        (concat!($directory, $name), include_str!(concat!("../../../units/", $name)))
+    };
+}
+
+/// Path below the root directory and content of each file but the binary.
+const EMBEDDED: [(&str, &str); 13] = [
+    embed!("usr/lib/systemd/system/", "muster-agent.service"),
+    embed!("usr/lib/systemd/system/", "muster-dns.service"),
+    embed!("usr/lib/systemd/system/", "muster-fleet.socket"),
+    embed!("usr/lib/systemd/system/", "muster-guard-end.service"),
+    embed!("usr/lib/systemd/system/", "muster-guard.service"),
+    embed!("usr/lib/systemd/system/", "muster-heartbeat@.service"),
+    embed!("usr/lib/systemd/system/", "muster-rebootd.service"),
+    embed!("usr/lib/systemd/system/", "muster-store-restart.service"),
+    embed!("usr/lib/systemd/system/", "muster-store.service"),
+    embed!("usr/lib/systemd/system/", "muster-watchdog.service"),
+    embed!("usr/lib/", "sysusers.d/muster.conf"),
+    embed!("usr/lib/", "tmpfiles.d/muster.conf"),
+    embed!("usr/share/", "polkit-1/rules.d/muster.rules"),
+];
+
+/// Returns the paths that earlier runs have installed below `root`.
+pub(super) fn installed(root: &Path) -> Result<BTreeSet<String>, Failure> {
+    let path = root.join(MANIFEST);
+    match fs::read_to_string(&path) {
+        Ok(text) => Ok(text.lines().map(Into::into).collect()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
+        Err(error) => Err(failure("read", &path, &error)),
+    }
+}
+
+/// Installs `binary` and the embedded files below `root`. Returns whether any of them changed.
+pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
+    let mut manifest = installed(root)?;
+    let embedded = EMBEDDED.map(|(name, text)| (name, text.as_bytes(), 0o644));
+    let mut outdated = Vec::new();
+    for (name, content, mode) in [(BINARY, binary, 0o755)].into_iter().chain(embedded) {
+        let path = root.join(name);
+        let existing = path.symlink_metadata().ok();
+        let is_identical = fs::read(&path).is_ok_and(|found| found == content);
+        let is_unlisted = manifest.insert(name.into());
+        if existing.is_some() && is_unlisted && !is_identical {
+            return Err(Failure::new(format!(
+                "{} exists and does not come from muster install: upgrade it the way it was installed, or remove it first",
+                path.display()
+            )));
+        }
+        // A link to the running binary, or a private copy of it, is of no use to the services.
+        if !is_identical
+            || existing.is_none_or(|found| !found.is_file() || found.permissions().mode() & mode != mode)
+        {
+            outdated.push((path, content, mode));
+        }
+    }
+    // The manifest goes first, so that an interrupted installation can be repeated or removed.
+    let manifest: String = manifest.iter().map(|name| format!("{name}\n")).collect();
+    replace(&root.join(MANIFEST), manifest.as_bytes(), 0o644)?;
+    for (path, content, mode) in &outdated {
+        replace(path, content, *mode)?;
+    }
+    Ok(!outdated.is_empty())
+}
+
+/// Removes the files that the manifest lists, then the manifest.
+pub(super) fn remove(root: &Path) -> Result<(), Failure> {
+    let manifest = root.join(MANIFEST);
+    for path in installed(root)?.iter().map(|name| root.join(name)).chain([manifest.clone()]) {
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(failure("remove", &path, &error));
+            }
+            _ => {}
+        }
+    }
+    // The directory stays if it holds a vendor's configuration.
+    let _ = manifest.parent().map(fs::remove_dir);
+    Ok(())
+}
+
+/// Replaces a file by renaming, because a running binary cannot be overwritten.
+fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), Failure> {
+    let temporary = path.with_added_extension("muster-new");
+    let write = || {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let mut file = fs::File::create(&temporary)?;
+        file.write_all(content)?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.sync_all()?;
+        drop(file);
+        fs::rename(&temporary, path)
+    };
+    write().map_err(|error| {
+        let _ = fs::remove_file(&temporary);
+        failure("write", path, &error)
+    })
+}
+
+fn failure(verb: &str, path: &Path, error: &io::Error) -> Failure {
+    let hint = match error.kind() {
+        ErrorKind::ReadOnlyFilesystem => {
+            "; a read-only /usr needs the system extension (muster help install)"
+        }
+        _ => "",
+    };
+    Failure::new(format!("cannot {verb} {}: {error}{hint}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_binary_embeds_the_same_units_as_the_packages() {
+        let lines =
+            include_str!("../../../packaging/files").lines().filter(|line| line.starts_with("units/"));
+        let destination = |line: &str| {
+            let columns: Vec<&str> = line.split_whitespace().collect();
+            format!("{}{}", columns[1], columns[0].rsplit('/').next().unwrap())
+        };
+        let packaged: BTreeSet<String> = lines.map(destination).collect();
+        assert_eq!(packaged, BTreeSet::from(EMBEDDED.map(|(name, _)| name.to_string())));
+    }
+
+    #[test]
+    fn installed_files_are_upgraded_and_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        assert!(install(root, b"old").unwrap());
+        assert!(!install(root, b"old").unwrap());
+        assert!(install(root, b"new").unwrap());
+        assert_eq!(fs::read(root.join(BINARY)).unwrap(), b"new");
+        remove(root).unwrap();
+        for name in EMBEDDED.map(|(name, _)| name).into_iter().chain([BINARY, MANIFEST]) {
+            assert!(!root.join(name).exists(), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_foreign_file_stops_the_installation_before_any_write() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        let foreign = root.join(EMBEDDED[5].0);
+        replace(&foreign, b"foreign", 0o644).unwrap();
+        assert!(install(root, b"binary").unwrap_err().message.contains(EMBEDDED[5].0));
+        assert!(!root.join(BINARY).exists());
+        remove(root).unwrap();
+        assert_eq!(fs::read(foreign).unwrap(), b"foreign");
+    }
+}

@@ -1,0 +1,139 @@
+//! `muster install`: sets a machine up from the binary alone, with the files and maintainer scripts of the packages.
+
+mod files;
+
+use std::io::{ErrorKind, IsTerminal};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use nix::sys::stat::{Mode, umask};
+
+use super::Failure;
+
+const POSTINST: &str = include_str!("../../../packaging/control/postinst");
+const PRERM: &str = include_str!("../../../packaging/control/prerm");
+const POSTRM: &str = include_str!("../../../packaging/control/postrm");
+
+/// Commands that succeed if a package owns the path that follows.
+const OWNER_QUERIES: [(&str, &str); 3] = [("dpkg", "-S"), ("rpm", "-qf"), ("pacman", "-Qo")];
+
+/// Install this binary and its systemd units without a package
+///
+/// Copies the binary to /usr/bin/muster, writes the units and creates the user muster. Starts nothing: run `muster init` or `muster
+/// join` next. Run it from a newer binary to upgrade. It never replaces the files of a package.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// Stop the services and remove the installed files; keep configuration, data and the user
+    #[arg(long)]
+    remove: bool,
+}
+
+pub(super) fn run(args: &Args) -> Result<(), Failure> {
+    if !nix::unistd::geteuid().is_root() {
+        let flag = if args.remove { " --remove" } else { "" };
+        return Err(Failure::usage(format!("run this command as root: sudo {}{flag}", install_command())));
+    }
+    if args.remove {
+        return remove();
+    }
+    install()?;
+    if !Path::new("/etc/muster/muster.toml").exists() {
+        errln!("Next: muster init on the first machine, muster join on the others");
+    }
+    Ok(())
+}
+
+/// Ensures that the units are installed: asks at a terminal, and otherwise fails with the command to run.
+pub(super) fn offer_if_missing() -> Result<(), Failure> {
+    let has_units = |prefix| Path::new(prefix).join("systemd/system/muster-agent.service").exists();
+    if ["/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib"].into_iter().any(has_units) {
+        return Ok(());
+    }
+    if std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+        err!(
+            "Muster's services are not installed. Install /usr/bin/muster, its units and its user now? [y/N] "
+        );
+        let mut answer = String::new();
+        std::io::stdin().read_line(&mut answer).map_err(Failure::new)?;
+        if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+            return install();
+        }
+    }
+    Err(Failure::new(format!(
+        "Muster's services are not installed: run {}, then repeat this command",
+        install_command()
+    )))
+}
+
+/// Uses the full path, because sudo's `PATH` lacks cargo's directory.
+fn install_command() -> String {
+    format!("{} install", std::env::current_exe().unwrap_or_else(|_| "muster".into()).display())
+}
+
+fn install() -> Result<(), Failure> {
+    expect_no_package()?;
+    if let Err(error) = Command::new("systemd-sysusers").arg("--version").output() {
+        return Err(Failure::new(format!(
+            "Muster's services need systemd; cannot run systemd-sysusers: {error}"
+        )));
+    }
+    let binary = std::fs::read("/proc/self/exe")
+        .map_err(|error| Failure::new(format!("cannot read the running binary: {error}")))?;
+    // The services' user must be able to enter new directories.
+    let previous = umask(Mode::from_bits_truncate(0o022));
+    let changed = files::install(Path::new("/"), &binary);
+    umask(previous);
+    // A second argument makes the script restart running services.
+    run_script(POSTINST, &["configure", if changed? { "earlier" } else { "" }])?;
+    errln!(
+        "installed /{} {}, its units and the user muster (undo: muster install --remove)",
+        files::BINARY,
+        env!("CARGO_PKG_VERSION")
+    );
+    Ok(())
+}
+
+fn remove() -> Result<(), Failure> {
+    expect_no_package()?;
+    let root = Path::new("/");
+    if files::installed(root)?.is_empty() {
+        return Err(Failure::new("nothing to remove: muster install has installed no files on this machine"));
+    }
+    run_script(PRERM, &["remove"])?;
+    files::remove(root)?;
+    run_script(POSTRM, &["remove"])?;
+    errln!("removed /{} and its units; kept /etc/muster, /var/lib/muster and the user muster", files::BINARY);
+    Ok(())
+}
+
+/// The manifest is not enough: a package may have been installed over the files that it lists.
+fn expect_no_package() -> Result<(), Failure> {
+    let binary = format!("/{}", files::BINARY);
+    for (manager, flag) in OWNER_QUERIES {
+        match Command::new(manager).args([flag, &binary]).output() {
+            Ok(output) if output.status.success() => {
+                return Err(Failure::new(format!(
+                    "{binary} belongs to a package ({manager} {flag} {binary}): upgrade or remove it with the package manager"
+                )));
+            }
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(Failure::new(format!(
+                    "cannot ask {manager} whether a package owns {binary}: {error}"
+                )));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn run_script(script: &str, arguments: &[&str]) -> Result<(), Failure> {
+    let status =
+        Command::new("/bin/sh").args(["-c", script, "muster"]).args(arguments).stdin(Stdio::null()).status();
+    match status.map_err(|error| Failure::new(format!("cannot run /bin/sh: {error}")))? {
+        status if status.success() => Ok(()),
+        status => Err(Failure::new(format!(
+            "the setup script failed ({status}): fix the error above and repeat this command"
+        ))),
+    }
+}

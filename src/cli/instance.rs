@@ -1,0 +1,171 @@
+//! Keeps a service from running twice with the same identity.
+//!
+//! The lock is a listening abstract Unix socket (unix(7)). It needs no writable path, which most of the sandboxed services lack, and
+//! the kernel releases it when the process exits. The store and the DNS server need none: their ports and data directory are exclusive.
+
+use std::io::{self, ErrorKind};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
+use std::path::Path;
+use std::time::Duration;
+
+use nix::sys::socket::{UnixCredentials, getsockopt, sockopt::PeerCredentials};
+use nix::unistd::{User, geteuid};
+use sha2::{Digest, Sha256};
+use socket2::{Domain, SockAddr, Socket, Type};
+
+use super::Failure;
+use crate::config::ClientSettings;
+use crate::enrollment::USER;
+use crate::ids::MachineId;
+
+/// A holder cannot be identified between its `bind` and `listen`, or while it exits.
+const MAX_ATTEMPTS: usize = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Locks the role of `service` for one machine in one cluster, until the process exits.
+pub(super) fn lock_identity(
+    service: &str,
+    machine: &MachineId,
+    store: &ClientSettings,
+) -> Result<(), Failure> {
+    // The certificate identifies the cluster better than the endpoints, which change with the membership.
+    let cluster = match certificate_path(store) {
+        Some(path) => path.display().to_string(),
+        None => {
+            let mut endpoints: Vec<&str> = store.endpoints.iter().map(url::Url::as_str).collect();
+            endpoints.sort_unstable();
+            endpoints.join(",")
+        }
+    };
+    lock(service, &format!("{machine} {cluster}"), &format!("for machine {}", machine.short()))
+}
+
+/// Returns the path of the client certificate, if the client has one.
+pub(super) fn certificate_path(store: &ClientSettings) -> Option<&Path> {
+    store.tls.identity.as_ref().map(|pair| pair.cert.as_path())
+}
+
+/// Locks `directory` for `service` until the process exits. Creates the directory if it is missing.
+pub(super) fn lock_directory(service: &str, directory: &Path) -> Result<(), Failure> {
+    let failed = |error| Failure::new(format!("cannot use {}: {error}", directory.display()));
+    std::fs::create_dir_all(directory).map_err(failed)?;
+    let path = directory.canonicalize().map_err(failed)?;
+    // Containers can share a network namespace and have different directories at the same path.
+    let metadata = path.metadata().map_err(failed)?;
+    let key = format!("{} {} {}", path.display(), metadata.dev(), metadata.ino());
+    lock(service, &key, &format!("in {}", directory.display()))
+}
+
+/// Adds the likely cause to a failure to listen on a port that is in use.
+pub(super) fn explain_port_conflict(service: &str, mut failure: Failure) -> Failure {
+    if failure.message.contains(&io::Error::from(nix::errno::Errno::EADDRINUSE).to_string()) {
+        failure.message +=
+            &format!("; {service} or another program is already running there (ss -tulpn shows which)");
+    }
+    failure
+}
+
+/// Fails with status 1 rather than 64, so that systemd retries and takes over when a manually started process exits.
+fn lock(service: &str, key: &str, scope: &str) -> Result<(), Failure> {
+    let failed = |error| Failure::new(format!("cannot check whether {service} is already running: {error}"));
+    let name = socket_name(service, key);
+    let address = SocketAddr::from_abstract_name(&name).map_err(failed)?;
+    for _ in 0..MAX_ATTEMPTS {
+        match UnixListener::bind_addr(&address) {
+            Ok(listener) => return hold(listener).map_err(failed),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {}
+            Err(error) => return Err(failed(error)),
+        }
+        match holder(&name) {
+            Ok(holder) if is_trusted(holder.uid()) => {
+                let pid = holder.pid();
+                return Err(Failure::new(format!(
+                    "{service} is already running {scope} as process {pid} (systemctl status {pid}); if that process was \
+                     started manually, stop it with kill {pid}"
+                )));
+            }
+            Ok(_) => break,
+            Err(_) => std::thread::sleep(RETRY_DELAY),
+        }
+    }
+    // Any user can bind an abstract name, and must not be able to block a service that way.
+    tracing::warn!(
+        service,
+        socket = name,
+        "an unrelated process holds the instance lock; starting without it"
+    );
+    Ok(())
+}
+
+fn socket_name(service: &str, key: &str) -> String {
+    let digest = Sha256::digest(format!("{service} {key}"));
+    format!("muster/{}", digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+}
+
+/// Keeps the socket open and its backlog empty, so that later instances can connect and identify this process.
+fn hold(listener: UnixListener) -> io::Result<()> {
+    let drain = move || {
+        for _ in listener.incoming().filter(Result::is_err) {
+            std::thread::sleep(RETRY_DELAY);
+        }
+    };
+    std::thread::Builder::new().name("instance-lock".into()).spawn(drain).map(drop)
+}
+
+fn holder(name: &str) -> io::Result<UnixCredentials> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+    socket.connect(&SockAddr::unix(format!("\0{name}"))?)?;
+    Ok(getsockopt(&socket, PeerCredentials)?)
+}
+
+fn is_trusted(uid: u32) -> bool {
+    let is_service_user =
+        || User::from_name(USER).ok().flatten().is_some_and(|user| user.uid.as_raw() == uid);
+    uid == 0 || uid == geteuid().as_raw() || is_service_user()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::ClientFragment;
+
+    /// Returns a service name that no concurrent test run uses.
+    fn unique_service() -> String {
+        format!("test-{}", getrandom::u64().unwrap())
+    }
+
+    #[test]
+    fn only_the_same_service_machine_and_cluster_conflict() {
+        let take = |service: &str, machine: &str, endpoints: &str| {
+            let endpoints = Some(endpoints.split(',').map(Into::into).collect());
+            let store = ClientSettings::try_from(ClientFragment { endpoints, ..Default::default() }).unwrap();
+            lock_identity(service, &machine.parse().unwrap(), &store)
+        };
+        let service = unique_service();
+        take(&service, "m1", "a:1,b:1").unwrap();
+        take(&service, "m2", "a:1,b:1").unwrap();
+        take(&service, "m1", "c:1").unwrap();
+        take(&unique_service(), "m1", "a:1,b:1").unwrap();
+        let failure = take(&service, "m1", "b:1,a:1").unwrap_err();
+        assert_eq!(failure.code, 1);
+        assert!(failure.message.ends_with(&format!("kill {}", std::process::id())), "{failure:?}");
+    }
+
+    #[test]
+    fn a_directory_is_locked_under_all_its_paths() {
+        let (service, root) = (unique_service(), tempfile::tempdir().unwrap());
+        lock_directory(&service, &root.path().join("a")).unwrap();
+        lock_directory(&service, &root.path().join("b")).unwrap();
+        assert!(lock_directory(&service, &root.path().join("b/../a")).is_err());
+    }
+
+    #[test]
+    fn an_unidentified_holder_does_not_block_the_service() {
+        let service = unique_service();
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
+        socket.bind(&SockAddr::unix(format!("\0{}", socket_name(&service, "key"))).unwrap()).unwrap();
+        lock(&service, "key", "here").unwrap();
+    }
+}

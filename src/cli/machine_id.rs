@@ -1,0 +1,59 @@
+//! Detects that `/etc/machine-id` no longer matches the certificate that `muster init` or `muster join` obtained.
+
+use super::Failure;
+use super::instance::certificate_path;
+use crate::agent::facts;
+use crate::config::ClientSettings;
+use crate::enrollment::{File, Folder};
+use crate::ids::MachineId;
+use crate::model::rights;
+use crate::trust::Certificate;
+
+/// A mismatch between the machine's ID and its certificate. The store denies every write under the new ID.
+#[derive(Debug)]
+pub(super) struct MachineIdChange {
+    enrolled: MachineId,
+    current: MachineId,
+}
+
+impl MachineIdChange {
+    /// Returns `None` also if either ID is unreadable; the code that needs that file reports the error.
+    pub fn detect() -> Option<Self> {
+        let pem = Folder::system().ok()?.read(File::Machine).ok()??;
+        let name = Certificate::read_pem(&pem).ok()?.common_name?;
+        let enrolled: MachineId = name.strip_prefix(rights::MACHINE)?.parse().ok()?;
+        let current = facts::machine_id().ok()?;
+        (enrolled != current).then_some(Self { enrolled, current })
+    }
+
+    pub fn description(&self) -> String {
+        format!(
+            "/etc/machine-id has changed from {} to {} since this machine joined its cluster",
+            self.enrolled, self.current
+        )
+    }
+
+    pub const RECOVERY: &str = "restore the old ID and reboot; or run muster leave (on a clone: muster leave --force, which keeps the \
+                                original in the cluster), then muster join with a new token";
+
+    fn failure(&self) -> Failure {
+        Failure::usage(format!("{}: {}", self.description(), Self::RECOVERY))
+    }
+}
+
+/// Fails if the machine's ID has changed.
+pub(super) fn expect_unchanged() -> Result<(), Failure> {
+    MachineIdChange::detect().map_or(Ok(()), |change| Err(change.failure()))
+}
+
+/// Fails if a service would act under the new ID with the certificate of the old one.
+pub(super) fn expect_matching_certificate(id: &MachineId, store: &ClientSettings) -> Result<(), Failure> {
+    let is_enrolled = |path: &std::path::Path| {
+        Folder::system().is_ok_and(|folder| folder.path(File::Machine).as_path() == path)
+    };
+    if store.credentials.is_some() || !certificate_path(store).is_some_and(is_enrolled) {
+        return Ok(());
+    }
+    let change = MachineIdChange::detect().filter(|change| change.current == *id);
+    change.map_or(Ok(()), |change| Err(change.failure()))
+}
