@@ -37,7 +37,7 @@ pub fn open(data_dir: &Path) -> io::Result<Version> {
             let path = data_dir.join(NAME);
             let what = format!(
                 "{}: damaged: it is missing, though there is data; or a version before 0.1 wrote that, which is not \
-                 read any more; {DAMAGE_ADVICE}",
+                 read any more (take a backup with that version and restore it with this one); otherwise {DAMAGE_ADVICE}",
                 path.display()
             );
             Err(io::Error::new(io::ErrorKind::InvalidData, what))

@@ -436,7 +436,7 @@ fn whatever_is_no_whole_backup_is_refused_and_changes_nothing() {
     flipped[whole.len() / 2] ^= 4;
     let (newer, older, ahead) = (
         [&b"muster backup 3 0.1\n"[..], &whole[20..]].concat(),
-        [&b"muster backup 1\n"[..], &whole[20..]].concat(),
+        [&b"muster backup 0\n"[..], &whole[20..]].concat(),
         [&b"muster backup 2 9.9\n"[..], &whole[20..]].concat(),
     );
     let longer = [&whole[..], b"x"].concat();
@@ -633,4 +633,33 @@ fn a_large_backup_needs_little_memory_and_comes_back_whole() {
     assert!(told.contains(&format!("Restored: {VALUES} keys")), "{told}");
     let last = node.request("GET", &format!("/v2/keys/d/{}", VALUES - 1), None);
     assert_eq!(last.json()["node"]["value"].as_str().map(str::len), Some(big.len() + 2));
+}
+
+/// A build of commit e50b560 wrote `backup`, and answered a recursive listing with `keys.json`.
+#[test]
+fn a_form_1_backup_restores_keys_ttls_users_and_roles() {
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/form-1/backup");
+    let recorded: serde_json::Value =
+        serde_json::from_str(include_str!("../data/form-1/keys.json")).expect("JSON");
+    let running = Cluster::start(1, &[]);
+    run_well(&running.nodes, &["restore", "--yes", file]);
+    let mut new = Cluster::prepare(1, &[]);
+    let node = &mut new.nodes[0];
+    let (data, members) = (node.data().display().to_string(), node.initial_cluster());
+    let identity = ["--name", node.name(), "--initial-advertise-peer-urls", &node.peer_url()];
+    run_well(
+        &[],
+        &[&["restore", file, "--data-dir", &data, "--initial-cluster", &members], &identity[..]].concat(),
+    );
+    node.start();
+    for nodes in [&running.nodes, &new.nodes] {
+        let get =
+            |path: &str| nodes[0].request("GET", &format!("/v2/keys{path}"), None).json()["node"].take();
+        assert_eq!(get("/app?recursive=true&sorted=true"), recorded["node"]);
+        assert_eq!(get("/_hidden")["value"], "hidden");
+        assert!((80_000..=86_400).contains(&get("/lease")["ttl"].as_u64().expect("a TTL")));
+        run_well(nodes, &["--username", "ann:ann-password", "kv", "set", "/app/new", "1"]);
+        run_badly(nodes, &["--username", "ann:ann-password", "kv", "set", "/other", "1"]);
+        run_badly(nodes, &["--username", "ann:wrong", "kv", "set", "/app/new", "1"]);
+    }
 }

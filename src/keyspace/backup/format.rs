@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::check::{Check, Counts, Misplaced};
+use super::form1;
 use super::frame::{HEAD_BYTES, Head};
 use super::step::Digest;
 use crate::format::{self, FirstLine, Unusable, Version, record, written_as};
@@ -208,6 +209,8 @@ pub struct Reader {
     hash: Sha256,
     bytes: u64,
     needs: Option<Version>,
+    /// Chunks of form 1 are converted here, so callers and servers see only the current form.
+    is_form1: bool,
     info: Option<Info>,
     check: Check,
     records: u64,
@@ -291,8 +294,14 @@ impl Reader {
 
     /// Whether the first line was there and is right.
     fn first_line(&mut self) -> Result<bool, BackupError> {
-        let Some((line, length)) = FirstLine::parse(WHAT, FORM, &self.buffer)? else { return Ok(false) };
-        self.needs = Some(line.version);
+        self.is_form1 = self.buffer.starts_with(form1::FIRST_LINE);
+        let (version, length) = if self.is_form1 {
+            (form1::VERSION, form1::FIRST_LINE.len())
+        } else {
+            let Some((line, length)) = FirstLine::parse(WHAT, FORM, &self.buffer)? else { return Ok(false) };
+            (line.version, length)
+        };
+        self.needs = Some(version);
         self.eat(length);
         self.at = Part::Info;
         Ok(true)
@@ -313,7 +322,10 @@ impl Reader {
         Ok(Some(self.eat(head.length)))
     }
 
-    fn take_chunk(&mut self, frame: Bytes) -> Result<Bytes, BackupError> {
+    fn take_chunk(&mut self, mut frame: Bytes) -> Result<Bytes, BackupError> {
+        if self.is_form1 {
+            frame = form1::convert(&frame).map_err(BackupError::damaged)?.into();
+        }
         records(&frame, |record| {
             self.records += 1;
             self.check.accept(&record).map_err(BackupError::from)
@@ -395,6 +407,19 @@ mod tests {
     }
 
     #[test]
+    fn a_form_1_backup_is_read_in_any_pieces_and_any_damage_is_detected() {
+        let whole = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/form-1/backup")).unwrap();
+        let summary = read(&whole, 1).unwrap();
+        assert_eq!(summary.sha256, <Digest>::from(Sha256::digest(&whole)));
+        assert_eq!(read(&whole, 4096).unwrap(), summary);
+        for at in 0..whole.len() {
+            let mut damaged = whole.clone();
+            damaged[at] ^= 1;
+            assert!(read(&damaged, 4096).is_err() && read(&whole[..at], 4096).is_err(), "byte {at}");
+        }
+    }
+
+    #[test]
     fn large_values_make_many_chunks() {
         let mut keyspace = Keyspace::new(1);
         for n in 0..30 {
@@ -436,7 +461,7 @@ mod tests {
         assert_eq!(read(b"muster snapshot 1\n", 4096), Err(BackupError::Foreign));
         assert_eq!(read(b"\x1f\x8b", 4096), Err(BackupError::Foreign));
         let said = |line: &[u8]| read(&[line, b"and more"].concat(), 4096).unwrap_err().to_string();
-        assert!(said(b"muster backup 1\n").contains("an earlier version"));
+        assert!(said(b"muster backup 0\n").contains("an earlier version"));
         assert!(said(b"muster backup 3 0.1\n").contains("a later version of Muster"));
         assert!(said(b"muster backup 2 9.9\n").contains("needs Muster 9.9 or later"));
     }

@@ -1,6 +1,7 @@
 //! Copies of the whole keyspace: their form, what they must hold, and what replaces the keyspace by one.
 
 mod check;
+mod form1;
 mod format;
 pub mod frame;
 mod outdated;

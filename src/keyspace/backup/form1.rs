@@ -1,0 +1,95 @@
+//! Converts the records of a form 1 backup, written before version 0.1, to those of version 0.1.
+//!
+//! Frames and checksums are the same in both forms. Version 0.1 adds a length before each record and each extendable
+//! struct, and a version to each member. The types here deserialize the old layout and serialize the new one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::clock::Stamp;
+use crate::format::{Version, record, write_nested};
+use crate::keyspace::{Blob, Deadline, Kind};
+
+pub const FIRST_LINE: &[u8] = b"muster backup 1\n";
+
+/// Version of the converted records.
+pub const VERSION: Version = Version::new(0, 1);
+
+pub fn convert(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {
+    let mut converted = Vec::with_capacity(chunk.len());
+    while !chunk.is_empty() {
+        let (old, rest) = postcard::take_from_bytes::<OldRecord>(chunk)?;
+        converted = record::push(converted, &old)?;
+        chunk = rest;
+    }
+    Ok(converted)
+}
+
+/// Read without a length, written with one.
+#[derive(Deserialize)]
+struct AddLength<T>(T);
+
+impl<T: Serialize> Serialize for AddLength<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        write_nested(&self.0, serializer)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum OldRecord {
+    Head {
+        index: u64,
+        now: Stamp,
+        members: BTreeMap<u64, AddLength<OldMember>>,
+    },
+    Node(AddLength<OldNode>),
+    /// Never in a backup; keeps the variant number of `Auth`.
+    Event,
+    Auth {
+        used: bool,
+        enabled: bool,
+        users: BTreeMap<String, AddLength<OldUser>>,
+        roles: BTreeMap<String, AddLength<OldRole>>,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+struct OldMember {
+    name: String,
+    client_urls: Vec<String>,
+    #[serde(skip_deserializing, default = "version")]
+    version: Version,
+}
+
+fn version() -> Version {
+    VERSION
+}
+
+#[derive(Serialize, Deserialize)]
+struct OldNode {
+    key: Blob,
+    kind: Kind,
+    created: u64,
+    modified: u64,
+    deadline: Option<Deadline>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct OldUser {
+    hash: String,
+    roles: Option<Vec<String>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct OldRole {
+    permissions: AddLength<OldPermissions>,
+    grant: Option<AddLength<OldPermissions>>,
+    revoke: Option<AddLength<OldPermissions>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct OldPermissions {
+    read: Option<Vec<String>>,
+    write: Option<Vec<String>>,
+}
