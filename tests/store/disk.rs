@@ -393,3 +393,39 @@ fn a_follower_that_sleeps_does_not_make_the_leader_keep_the_log_and_catches_up_b
     let sent = cluster.nodes.iter().any(|node| node.log().contains("snapshot sent"));
     assert!(sent, "it was not caught up by a snapshot");
 }
+
+#[test]
+fn an_offline_backup_reads_a_full_or_read_only_disk() {
+    let mut cluster = Cluster::prepare(1, &["--snapshot-count", "20"]);
+    let (data, file) = (cluster.nodes[0].data().to_path_buf(), cluster.folder().join("backup"));
+    std::fs::create_dir_all(&data).expect("a data directory");
+    let Some(disk) = SmallDisk::mount(&data, "64m") else { return };
+    let node = &mut cluster.nodes[0];
+    node.start();
+    for number in 0..50 {
+        assert_eq!(node.request("PUT", &format!("/v2/keys/{number}"), Some("value=x")).status, 201);
+    }
+    let backup = || {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
+        command
+            .args(["backup", "-o", "json", "--force", "--data-dir"])
+            .args([&data, &file])
+            .env("TMPDIR", &data);
+        let output = command.output().expect("muster runs");
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    };
+    assert!(backup().contains("another process is using it"));
+    node.kill();
+    let unfinished = data.join("snapshots/incoming-1.part");
+    let full = std::fs::write(&unfinished, vec![0; 64 << 20]).expect_err("the disk is smaller");
+    assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
+    for mode in ["rw", "ro"] {
+        // Remounting fails while a process that another test has just forked still holds the file open.
+        let mut remount = Command::new("mount");
+        remount.args(["-o", &format!("remount,{mode}")]).arg(&disk.0);
+        wait_for("the remount", LIMIT, || remount.status().expect("mount runs").success());
+        let summary = backup();
+        assert!(summary.contains("\"keys\":50"), "{mode}: {summary}");
+        assert!(unfinished.exists(), "the backup changed the data directory");
+    }
+}

@@ -32,8 +32,7 @@ pub struct Args {
     #[arg(long)]
     force: bool,
 
-    /// Take the copy from the data folder of a node that does not run; asks no server. For the last resort: run it as
-    /// the user that owns the folder
+    /// Read the data directory of a stopped node instead of asking a server; its disk may be full or read-only
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
@@ -51,7 +50,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let path = args.file.ok_or_else(|| Failure::usage("say where to write the backup"))?;
     let mut target = Target::open(&path, args.force)?;
     let copied = match &args.data_dir {
-        Some(folder) => block_on(salvage(folder, &mut target)),
+        Some(folder) => salvage(folder, &mut target),
         None => client(context).and_then(|client| block_on(fetch(&client, &mut target))),
     };
     let summary = match copied {
@@ -138,14 +137,13 @@ async fn receive(
 }
 
 /// Copies what a data folder holds.
-async fn salvage(folder: &Path, target: &mut Target) -> Result<BackupSummary, Failure> {
+fn salvage(folder: &Path, target: &mut Target) -> Result<BackupSummary, Failure> {
     let mut reader = BackupReader::default();
     store::salvage(folder, |piece| {
         reader.push(piece);
         drain(&mut reader).map_err(Failure::new)?;
         target.write(piece)
-    })
-    .await?;
+    })?;
     reader.finish().map_err(Failure::new)
 }
 

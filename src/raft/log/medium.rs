@@ -120,16 +120,24 @@ pub fn read(medium: &dyn Medium, name: &str) -> io::Result<Vec<u8>> {
 }
 
 /// A folder of the system's; its errors say which file they are about.
-pub struct Directory(PathBuf);
+pub struct Directory {
+    path: PathBuf,
+    is_writable: bool,
+}
 
 impl Directory {
     /// The folder at `path`, which must be there.
     pub fn new(path: &Path) -> Self {
-        Self(path.to_path_buf())
+        Self { path: path.to_path_buf(), is_writable: true }
+    }
+
+    /// Like [`Directory::new`], but [`Medium::open`] opens files for reading only.
+    pub fn read_only(path: &Path) -> Self {
+        Self { path: path.to_path_buf(), is_writable: false }
     }
 
     fn opened(&self, name: &str, options: &OpenOptions) -> io::Result<Handle> {
-        let path = self.0.join(name);
+        let path = self.path.join(name);
         let file = options.open(&path).map_err(|e| named(&path, &e))?;
         Ok(Arc::new(SystemFile { path, file }))
     }
@@ -146,7 +154,7 @@ fn named(path: &Path, error: &io::Error) -> io::Error {
 
 impl Medium for Directory {
     fn path(&self, name: &str) -> PathBuf {
-        if name.is_empty() { self.0.clone() } else { self.0.join(name) }
+        if name.is_empty() { self.path.clone() } else { self.path.join(name) }
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {
@@ -176,7 +184,7 @@ impl Medium for Directory {
     }
 
     fn open(&self, name: &str) -> io::Result<Handle> {
-        self.opened(name, OpenOptions::new().read(true).write(true))
+        self.opened(name, OpenOptions::new().read(true).write(self.is_writable))
     }
 
     fn open_direct(&self, name: &str) -> io::Result<Option<Handle>> {

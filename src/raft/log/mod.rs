@@ -11,3 +11,5 @@ pub mod room;
 pub mod store;
 mod wal;
 mod watermark;
+
+pub use wal::read_offline;

@@ -317,7 +317,7 @@ fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     format::encode(value).map_err(io::Error::other)
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8], what: &str) -> io::Result<T> {
+pub(in crate::raft) fn decode<T: DeserializeOwned>(bytes: &[u8], what: &str) -> io::Result<T> {
     format::decode(bytes).map_err(|e| {
         io::Error::new(io::ErrorKind::InvalidData, format!("damaged {what} in the raft log: {e}"))
     })

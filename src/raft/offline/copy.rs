@@ -19,7 +19,7 @@ use crate::raft::types::{CommittedLeader, RaftLogId, RaftMembership};
 /// # Errors
 /// As [`folder::read`]; the new folder holds something already or cannot be written.
 pub async fn copy_alone(from: &Path, to: &Path) -> io::Result<Identity> {
-    let (_, frozen) = folder::read(from).await?;
+    let (_, frozen) = folder::read(from)?;
     let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", to.display()));
     let identity = Identity { member: crate::raft::unique()?, cluster: crate::raft::unique()? };
     make_durably(to).map_err(named)?;

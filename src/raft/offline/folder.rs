@@ -5,18 +5,21 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::storage::RaftLogStorage;
-use openraft::{EntryPayload, Membership, RaftLogReader};
+use openraft::{EntryPayload, Membership};
 
+use super::identity_copy;
 use crate::keyspace::auth::Auth;
 use crate::keyspace::{Frozen, Keyspace};
+use crate::raft::data_version;
 use crate::raft::identity::Identity;
+use crate::raft::log::{self, medium::Directory};
+use crate::raft::metrics::Metrics;
 use crate::raft::state::machine::{Observer, Outcome, StateMachine};
 use crate::raft::state::sessions::Sessions;
 use crate::raft::state::snapshot;
-use crate::raft::state::snapshot::Meta;
+use crate::raft::state::snapshot::{Folder, Meta};
 use crate::raft::storage::{IDENTITY, Storage, make_durably};
-use crate::raft::types::{CommittedLeader, Peer, RaftLogId, RaftMembership};
+use crate::raft::types::{CommittedLeader, Peer, RaftEntry, RaftLogId, RaftMembership};
 
 /// Makes the data folder of one of the first `members` of a new cluster that starts with this keyspace. All of them
 /// must get the same.
@@ -47,31 +50,27 @@ pub fn found(
 }
 
 /// What the data folder of a node that does not run holds: its newest snapshot and all of its log behind it, also what
-/// no majority may have had yet.
+/// no majority may have had yet. Writes nothing there, so the disk may be full or read-only.
 ///
 /// # Errors
 /// It holds no node's data, a node is using it, or it cannot be read.
-pub async fn read(data_dir: &Path) -> io::Result<(Identity, Frozen)> {
-    if !data_dir.join("log").is_dir() {
+pub fn read(data_dir: &Path) -> io::Result<(Identity, Frozen)> {
+    if !data_dir.join("log").try_exists()? {
         return Err(io::Error::new(io::ErrorKind::NotFound, "it holds no data of a node"));
     }
-    let Storage { mut log, folder, metrics, identity, .. } = Storage::open(data_dir)?;
-    let identity = identity.ok_or_else(|| {
-        io::Error::new(io::ErrorKind::NotFound, "the node that it belongs to never started")
-    })?;
-    let state = StateMachine::open(folder, u64::MAX.into(), Arc::new(Nobody), metrics)?;
-    let mut next = state.read().applied.map_or(0, |id| id.index + 1);
-    let last = log.get_log_state().await?.last_log_id.map_or(0, |id| id.index + 1);
-    while next < last {
-        let entries = log.limited_get_log_entries(next, last).await?;
-        if entries.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("log entry {next} is missing")));
-        }
-        for entry in entries {
-            next = entry.log_id.index + 1;
-            if let EntryPayload::Normal(proposal) = entry.payload {
-                state.apply_batch(entry.log_id, &proposal)?;
-            }
+    // Only reads, because the directory has a log.
+    data_version::open(data_dir)?;
+    let (_lock, identity) = identity_copy::lock_and_read(&data_dir.join("state"))?;
+    let folder = Folder::at(data_dir.join("snapshots"));
+    // A copy of the data directory may lack empty directories.
+    let newest = if folder.path().try_exists()? { folder.newest()? } else { None };
+    let metrics = Metrics::new().map_err(io::Error::other)?;
+    let state = StateMachine::load(newest, folder, u64::MAX.into(), Arc::new(Nobody), metrics)?;
+    let next = state.read().applied.map_or(0, |id| id.index + 1);
+    for bytes in log::read_offline(&Directory::read_only(data_dir), next)? {
+        let entry: RaftEntry = log::store::decode(&bytes?, "entry")?;
+        if let EntryPayload::Normal(proposal) = entry.payload {
+            state.apply_batch(entry.log_id, &proposal)?;
         }
     }
     let frozen = state.read().keyspace.freeze();

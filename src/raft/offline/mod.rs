@@ -3,3 +3,4 @@
 pub mod copy;
 pub mod folder;
 pub mod force;
+mod identity_copy;

@@ -108,11 +108,20 @@ impl StateMachine {
         observer: Arc<dyn Observer>,
         metrics: Arc<Metrics>,
     ) -> io::Result<Self> {
-        let (meta, keyspace) = match folder.newest()? {
-            Some(path) => {
-                folder.keep_newest()?;
-                snapshot::load(&path, history)?
-            }
+        folder.keep_newest()?;
+        Self::load(folder.newest()?, folder, history, observer, metrics)
+    }
+
+    /// Loads the snapshot at `path`, or an empty state, without writing to `folder`.
+    pub(in crate::raft) fn load(
+        path: Option<std::path::PathBuf>,
+        folder: Folder,
+        history: Memory,
+        observer: Arc<dyn Observer>,
+        metrics: Arc<Metrics>,
+    ) -> io::Result<Self> {
+        let (meta, keyspace) = match path {
+            Some(path) => snapshot::load(&path, history)?,
             None => {
                 let sessions = Sessions::default();
                 let meta = Meta { last: None, membership: RaftMembership::default(), sessions };

@@ -277,11 +277,16 @@ impl Folder {
     /// The folder cannot be made or read.
     pub fn open(path: PathBuf) -> io::Result<Self> {
         std::fs::create_dir_all(&path)?;
-        let folder = Self(path, Arc::default());
+        let folder = Self::at(path);
         for file in folder.files("part")? {
             std::fs::remove_file(file)?;
         }
         Ok(folder)
+    }
+
+    /// Refers to the directory without creating or cleaning it.
+    pub fn at(path: PathBuf) -> Self {
+        Self(path, Arc::default())
     }
 
     /// Takes note in the data folder that a snapshot of this version is about to come.

@@ -83,12 +83,12 @@ pub fn read_backup<E: From<FoundError>>(
 ///
 /// # Errors
 /// `Folder`: a node uses it, or it cannot be read. Or what `each` says.
-pub async fn salvage<E: From<FoundError>>(
+pub fn salvage<E: From<FoundError>>(
     data_dir: &Path,
     mut each: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let unreadable = |cause| FoundError::Unreadable { folder: data_dir.into(), cause };
-    let (Identity { member, cluster }, frozen) = raft::read_folder(data_dir).await.map_err(unreadable)?;
+    let (Identity { member, cluster }, frozen) = raft::read_folder(data_dir).map_err(unreadable)?;
     let info = Info { cluster, member, wall: wall_nanos(), version: env!("CARGO_PKG_VERSION").into() };
     let (mut writer, first) = Writer::begin(&info, frozen.version()).map_err(FoundError::from)?;
     each(&first)?;

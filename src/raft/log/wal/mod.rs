@@ -87,17 +87,7 @@ impl Start {
         medium.make_folder(FOLDER)?;
         // A name that an earlier start has made may not be durable yet, either.
         medium.sync_folder("")?;
-        let listing = recover::list(medium)?;
-        let log = recover::recover(medium, &listing.segments)?;
-        if log.segments.is_empty() && known {
-            return Err(recover::gone(medium));
-        }
-        if log.number <= watermark.record() {
-            return Err(recover::too_short(medium, &log, &watermark));
-        }
-        if let Some(path) = &log.torn {
-            tracing::warn!(file = %path.display(), "a write that was never finished is cut off the log");
-        }
+        let (listing, log) = load(medium, &watermark, known)?;
         for name in &listing.unfinished {
             medium.remove(name)?;
         }
@@ -117,6 +107,62 @@ impl Start {
         watermark.note(log.number - 1)?;
         Ok(Self { log, files, watermark })
     }
+}
+
+/// Reads the segments and checks that they hold every flushed record. Writes nothing.
+fn load(
+    medium: &dyn Medium,
+    watermark: &Watermark,
+    known: bool,
+) -> io::Result<(recover::Listing, Recovered)> {
+    let listing = recover::list(medium)?;
+    let log = recover::recover(medium, &listing.segments)?;
+    if log.segments.is_empty() && known {
+        return Err(recover::gone(medium));
+    }
+    if log.number <= watermark.record() {
+        return Err(recover::too_short(medium, &log, watermark));
+    }
+    if let Some(path) = &log.torn {
+        tracing::warn!(file = %path.display(), "a write that was never finished is cut off the log");
+    }
+    Ok((listing, log))
+}
+
+/// Returns the entries from index `from` on, without repairing or writing anything.
+///
+/// # Errors
+/// The log is unreadable or damaged, or it begins after `from`.
+pub fn read_offline(
+    medium: &dyn Medium,
+    from: u64,
+) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>> + use<>> {
+    let (_, log) = load(medium, &Watermark::open(medium, false)?, true)?;
+    if from < log.first {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("log entry {from} is missing")));
+    }
+    let files = Files::default();
+    for segment in &log.segments {
+        segment::open(medium, segment.number, &files)?;
+    }
+    let locations = (log.first..).zip(log.entries).filter(move |(index, _)| *index >= from);
+    Ok(locations.map(move |(index, location)| read_one(&files, index, location)))
+}
+
+fn read_one(files: &Files, index: u64, place: Location) -> io::Result<Vec<u8>> {
+    let file = segment::file(files, place.segment)?;
+    let mut bytes = vec![0; record::span(place.length as usize)];
+    file.read_exact_at(&mut bytes, place.offset)?;
+    let number = u64::from_le_bytes(bytes[16..24].try_into().map_err(io::Error::other)?);
+    let head = record::whole(&bytes, number).filter(|head| head.index == index);
+    if head.is_none() {
+        let name = segment::file_name(place.segment);
+        let what = format!("entry {index} in {name} at byte {} cannot be read any more", place.offset);
+        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+    }
+    bytes.drain(..record::HEAD);
+    bytes.truncate(place.length as usize);
+    Ok(bytes)
 }
 
 impl Wal {
@@ -284,7 +330,7 @@ impl Wal {
             if !entries.is_empty() && bytes > limit {
                 break;
             }
-            match self.read_one(*index, *place) {
+            match read_one(&self.0.files, *index, *place) {
                 Ok(entry) => entries.push(entry),
                 // It was purged, and its file may be gone.
                 Err(_) if self.range().0 > *index => return Ok(Vec::new()),
@@ -292,22 +338,6 @@ impl Wal {
             }
         }
         Ok(entries)
-    }
-
-    fn read_one(&self, index: u64, place: Location) -> io::Result<Vec<u8>> {
-        let file = segment::file(&self.0.files, place.segment)?;
-        let mut bytes = vec![0; record::span(place.length as usize)];
-        file.read_exact_at(&mut bytes, place.offset)?;
-        let number = u64::from_le_bytes(bytes[16..24].try_into().map_err(io::Error::other)?);
-        let head = record::whole(&bytes, number).filter(|head| head.index == index);
-        if head.is_none() {
-            let name = segment::file_name(place.segment);
-            let what = format!("entry {index} in {name} at byte {} cannot be read any more", place.offset);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
-        }
-        bytes.drain(..record::HEAD);
-        bytes.truncate(place.length as usize);
-        Ok(bytes)
     }
 
     /// Where to wait for room.

@@ -1,0 +1,74 @@
+//! Reads a stopped member's identity from a temporary copy of its sled database, because sled writes whenever it opens one.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use crate::raft::identity::{Identity, IdentityStore};
+use crate::raft::storage::IDENTITY;
+
+/// Returns the identity stored in `database`, and a lock that keeps a node from starting until it is dropped.
+///
+/// # Errors
+/// A node is running, the database is unreadable or has no identity, or no temporary directory is writable.
+pub fn lock_and_read(database: &Path) -> io::Result<(File, Identity)> {
+    let with_path =
+        |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", database.display()));
+    // sled holds an exclusive flock(2) on this file.
+    let lock = File::open(database.join("db")).map_err(with_path)?;
+    lock.try_lock_shared().map_err(|error| {
+        with_path(match error {
+            TryLockError::WouldBlock => {
+                io::Error::new(io::ErrorKind::WouldBlock, "another process is using it")
+            }
+            TryLockError::Error(error) => error,
+        })
+    })?;
+    // Memory first: the temporary directory is often on the disk that is full.
+    let identity = read_copy(database, Path::new("/dev/shm")).or_else(|error| {
+        tracing::debug!(%error, "cannot read the identity through /dev/shm; trying TMPDIR");
+        read_copy(database, &std::env::temp_dir())
+    });
+    let missing =
+        || io::Error::new(io::ErrorKind::NotFound, "no identity: it is damaged, or the node never started");
+    Ok((lock, identity.and_then(|identity| identity.ok_or_else(missing)).map_err(with_path)?))
+}
+
+fn read_copy(database: &Path, parent: &Path) -> io::Result<Option<Identity>> {
+    let not_copied = |error: io::Error| {
+        let message =
+            format!("cannot copy it to {} (TMPDIR selects another directory): {error}", parent.display());
+        io::Error::new(error.kind(), message)
+    };
+    let path = parent.join(format!("muster-identity-{:016x}", crate::raft::unique()?));
+    DirBuilder::new().mode(0o700).create(&path).map_err(not_copied)?;
+    let copy = TemporaryDirectory(path);
+    copy_contents(database, &copy.0).map_err(not_copied)?;
+    IdentityStore::open(&copy.0)?.read(IDENTITY)
+}
+
+/// Does not copy permissions, so the copy of a read-only file is writable.
+fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            fs::create_dir(&target)?;
+            copy_contents(&entry.path(), &target)?;
+        } else {
+            io::copy(&mut File::open(entry.path())?, &mut File::create_new(target)?)?;
+        }
+    }
+    Ok(())
+}
+
+struct TemporaryDirectory(PathBuf);
+
+impl Drop for TemporaryDirectory {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_dir_all(&self.0) {
+            tracing::warn!(path = %self.0.display(), %error, "cannot remove a temporary directory");
+        }
+    }
+}
