@@ -1,6 +1,7 @@
 //! Answers questions of the DNS for services that beat, and for machines, from a copy of their keys.
 
 mod answer;
+mod wildcard;
 pub mod zone;
 
 use std::convert::Infallible;
@@ -18,11 +19,13 @@ use hickory_server::proto::rr::Name;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
 use tokio::net::{TcpListener, UdpSocket};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::copy::Copy;
 use crate::client::{Client, GetOptions};
 use crate::model::ENGINE_LEASE;
+use wildcard::WildcardSocket;
 use zone::Zone;
 
 /// How long a connection may be silent.
@@ -61,13 +64,19 @@ pub async fn serve(client: &Client, settings: &Settings, ready: impl FnOnce()) -
         domain: domain.to_lowercase().append_domain(&Name::root()).map_err(io::Error::other)?,
         ttl: settings.ttl,
         stale: settings.stale,
-        turn: AtomicUsize::new(0),
+        turn: Arc::default(),
     };
-    let mut server = Server::new(answerer);
+    let mut server = Server::new(answerer.clone());
+    let mut wildcard_servers = JoinSet::new();
     for address in &settings.listen {
         let failed =
             |error: io::Error| io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"));
-        server.register_socket(UdpSocket::bind(address).await.map_err(failed)?);
+        let socket = UdpSocket::bind(address).await.map_err(failed)?;
+        if address.ip().to_canonical().is_unspecified() {
+            wildcard_servers.spawn(WildcardSocket::new(socket).map_err(failed)?.serve(answerer.clone()));
+        } else {
+            server.register_socket(socket);
+        }
         server.register_listener(TcpListener::bind(address).await.map_err(failed)?, SILENCE, ANSWERS);
     }
     ready();
@@ -123,12 +132,13 @@ impl Names {
 /// An odd number without any pattern: 2^64 divided by the golden ratio.
 const SCATTER: usize = 0x9E37_79B9_7F4A_7C15;
 
+#[derive(Clone)]
 struct Answerer {
     names: Arc<Names>,
     domain: Name,
     ttl: u32,
     stale: Duration,
-    turn: AtomicUsize,
+    turn: Arc<AtomicUsize>,
 }
 
 impl Answerer {
