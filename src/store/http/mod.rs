@@ -15,6 +15,7 @@ mod pages;
 mod router;
 mod routes;
 mod server;
+mod v3;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -22,7 +22,7 @@ use super::head::Head;
 use super::origin::Origin;
 use super::pages::{auth, keys, members};
 use super::routes::routes;
-use super::{Api, audit, guard};
+use super::{Api, audit, guard, v3};
 use crate::store::Store;
 
 /// All pages. Requests for keys, which are most, do without warp's filters and what those copy of each request.
@@ -68,6 +68,10 @@ impl Router {
             path::clean(path, parts.uri.query().unwrap_or_default(), &parts.method)
         };
         let response = match path {
+            Ok(path) if v3::is_gateway_path(&path) => {
+                let rejection = Box::new(v3::reject_gateway_request(origin.address));
+                self.answer_directly(&parts, Err(rejection), body, origin).await
+            }
             Ok(path) if !is_direct(&path) => Box::pin(self.answer_filtered(parts, &path, body, origin)).await,
             path => self.answer_directly(&parts, path, body, origin).await,
         };

@@ -28,7 +28,8 @@ pub const TLS_BEGINS: u8 = 0x16;
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 
 /// What a listener for clients speaks, in the names of RFC 7301.
-const HTTP: [&[u8]; 2] = [b"http/1.1", b"http/1.0"];
+/// `h2` is last, so only clients that offer nothing else get it: gRPC clients, which are then told that v3 is not served.
+const HTTP: [&[u8]; 3] = [b"http/1.1", b"http/1.0", b"h2"];
 
 /// Handshakes of one listener. Clones share it.
 #[derive(Clone, Debug)]

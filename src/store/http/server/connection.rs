@@ -28,6 +28,7 @@ use crate::store::Room;
 use crate::store::http::handed_over::Work;
 use crate::store::http::origin::Origin;
 use crate::store::http::router::Router;
+use crate::store::http::v3;
 use crate::trust::{self, Certificate, Stream};
 
 /// Bytes that the head of a request may have: its first line and its headers.
@@ -203,20 +204,24 @@ async fn talk(
         Poll::Pending
     })
     .await;
-    match ended {
-        Some(Ok(())) => None,
+    let is_http2 = match ended {
+        Some(Ok(())) => return None,
+        Some(Err(error)) if error.is_parse_version_h2() => true,
         Some(Err(error)) => {
             tracing::debug!(%error, "client connection ended");
-            None
+            return None;
         }
-        None => {
-            // Copied, because even an empty piece of hyper's buffer would keep all of it.
-            let parts = connection.into_parts();
-            let wire = parts.io.into_inner();
-            let rest = [&*parts.read_buf, &*wire.ready, &*wire.raw].concat();
-            progress.take_parked().map(|parked| (parked, rest))
-        }
+        None => false,
+    };
+    // Copied, because even an empty piece of hyper's buffer would keep all of it.
+    let parts = connection.into_parts();
+    let wire = parts.io.into_inner();
+    let rest = [&*parts.read_buf, &*wire.ready, &*wire.raw].concat();
+    if is_http2 {
+        stop.run_until_cancelled(Box::pin(v3::reject_grpc(wire.stream, &rest, origin.address))).await;
+        return None;
     }
+    progress.take_parked().map(|parked| (parked, rest))
 }
 
 /// Ends when something has lasted too long.

@@ -5,6 +5,8 @@
 //! up to the end of a head, then what hyper says of its body's length is skipped. A body in chunks ends where only hyper
 //! knows; behind one, all bytes of the connection stay as they are.
 
+use crate::store::http::v3::HTTP2_PREFACE;
+
 /// How many bytes the body has whose head has been handed on; `None` when only its end tells.
 pub type BodyLength = Option<u64>;
 
@@ -53,6 +55,10 @@ impl Targets {
                 Some(Some(length)) => Place::Body(length),
                 Some(None) | None => Place::Unknown,
             };
+        }
+        // Hyper recognizes the preface only in one piece, and it contains an empty line.
+        if self.0 == Place::Start && bytes.starts_with(HTTP2_PREFACE) {
+            self.0 = Place::Unknown;
         }
         match self.0 {
             Place::Unknown => Taken { length: bytes.len(), changed: None },
