@@ -7,11 +7,13 @@ use serde::Deserialize;
 use url::Url;
 
 use super::several::several;
-use super::store::urls::presentable;
+use super::store::urls::{host_and_port, parse_url, presentable};
 use super::{ClientTls, ClientTlsFragment, ConfigError, Section, Span};
 
 /// Where a store listens when nobody says otherwise: with TLS where there are certificates, as any endpoint without a scheme.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
+
+const DEFAULT_PORT: u16 = 2379;
 
 /// What one source says of the client.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -120,7 +122,7 @@ fn first_line(file: &Path) -> Result<String, ConfigError> {
     Ok(text.lines().next().unwrap_or_default().into())
 }
 
-/// Parses one endpoint; `host:port` alone gets the `scheme`.
+/// Parses one endpoint; without a scheme it gets `scheme`, and [`DEFAULT_PORT`] if it has no port either.
 fn endpoint(text: &str, scheme: &str) -> Result<Url, ConfigError> {
     let bad = |why: &dyn std::fmt::Display| {
         ConfigError::key(
@@ -130,12 +132,17 @@ fn endpoint(text: &str, scheme: &str) -> Result<Url, ConfigError> {
         )
     };
     let full = if text.contains("://") { text.to_string() } else { format!("{scheme}://{text}") };
-    let url = Url::parse(&full).map_err(|e| bad(&e))?;
+    let mut url = parse_url(&full).map_err(|e| bad(&e))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(bad(&"the scheme must be http or https"));
     }
     if url.host().is_none() {
         return Err(bad(&"it names no host"));
+    }
+    let has_port =
+        host_and_port(text.trim()).rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if !has_port && !text.contains("://") {
+        url.set_port(Some(DEFAULT_PORT)).map_err(|()| bad(&"it cannot have a port"))?;
     }
     Ok(url)
 }
@@ -143,6 +150,34 @@ fn endpoint(text: &str, scheme: &str) -> Result<Url, ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bare_host_gets_the_client_port() {
+        for (text, url) in [
+            ("10.0.0.1", "https://10.0.0.1:2379/"),
+            ("store/", "https://store:2379/"),
+            ("[fd00::1]", "https://[fd00::1]:2379/"),
+            ("ann:1@store", "https://ann:1@store:2379/"),
+            ("[fd00::1]:4001", "https://[fd00::1]:4001/"),
+            ("store:443", "https://store/"),
+            ("https://store", "https://store/"),
+        ] {
+            assert_eq!(endpoint(text, "https").unwrap().as_str(), url);
+        }
+    }
+
+    #[test]
+    fn an_ipv6_address_without_brackets_is_rejected_with_the_correct_spelling() {
+        for (text, advice) in [
+            ("::1", "brackets, as in [::1]:PORT"),
+            ("fd00::1:2379", "brackets, as in [fd00::1]:2379 or [fd00::1:2379]:PORT"),
+            ("http://ann:secret@fd00::1:32379/", "brackets, as in [fd00::1]:32379"),
+            ("store:x", "invalid port number"),
+        ] {
+            let error = endpoint(text, "https").unwrap_err().to_string();
+            assert!(error.ends_with(advice) && !error.contains("secret"), "{error}");
+        }
+    }
 
     #[test]
     fn endpoints_without_a_scheme_and_the_default_speak_tls_where_there_are_certificates() {

@@ -52,7 +52,8 @@ impl TryFrom<DnsFragment> for DnsSettings {
         let listen = fragment.listen.unwrap_or_else(|| vec!["127.0.0.1:8600".into()]);
         let address = |key: &str, text: String| {
             let expected = format!("expected ADDRESS:PORT, such as 127.0.0.1:8600, not \"{text}\"");
-            text.parse().map_err(|_| bad(key, expected))
+            text.parse()
+                .map_err(|_| bad(key, super::store::urls::missing_brackets(&text).unwrap_or(expected)))
         };
         let domain = fragment.domain.unwrap_or_else(|| "muster".into());
         let is_label = |label: &str| {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use url::Url;
 
+use super::store::urls::parse_url;
 use super::{ConfigError, Listener, ListenerTls, ListenerTlsFragment, is_open};
 
 /// A place to listen, and how TLS is spoken there if it is.
@@ -24,7 +25,7 @@ pub fn listen(
     let bad = |why: String| ConfigError::key(section, "listen", why);
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
     let whole = if text.contains("://") { text.to_string() } else { format!("http://{text}") };
-    let url = Url::parse(&whole).map_err(|error| bad(format!("{text}: {error}")))?;
+    let url = parse_url(&whole).map_err(|error| bad(format!("{text}: {error}")))?;
     let tls = tls.unwrap_or_default().check(listener, PathBuf::from(format!("/run/muster/{section}-tls")))?;
     match url.scheme() {
         "https" if tls.is_none() => Err(bad(format!("{text} needs {section}.tls.cert_file and key_file"))),

@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use url::Url;
-
 use super::Refusal;
 use super::flags::{self, Flag, Kind};
 use crate::config::boolean;
@@ -147,7 +145,7 @@ fn checked(flag: &Flag, text: &str) -> Result<String, String> {
         Kind::Choice(values, _) if !values.contains(&text) => Err("invalid value".into()),
         Kind::Urls(_) => {
             for url in text.split(',').map(str::trim).filter(|url| !url.is_empty()) {
-                Url::parse(url).map_err(|error| format!("parse \"{url}\": {error}"))?;
+                crate::config::parse_url(url).map_err(|error| format!("parse \"{url}\": {error}"))?;
                 if !url.contains("://") {
                     return Err(format!("parse \"{url}\": it must start with http://"));
                 }

@@ -30,6 +30,9 @@ pub(super) fn parse(text: &str) -> Result<Vec<Url>, String> {
 
 fn one(text: &str) -> Result<Url, String> {
     let bad = |problem: &str| format!("parse {text:?}: {problem}");
+    if let Some(advice) = crate::config::missing_brackets(text) {
+        return Err(bad(&advice));
+    }
     let full = match scheme(text) {
         Ok(true) => text.to_string(),
         Ok(false) => {

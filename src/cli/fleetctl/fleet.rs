@@ -96,7 +96,8 @@ impl Fleet {
             if path.is_none() {
                 let whole =
                     if endpoint.contains("://") { endpoint.into() } else { format!("http://{endpoint}") };
-                let url = Url::parse(&whole).map_err(|error| Failure::new(format!("{endpoint}: {error}")))?;
+                let url = crate::config::parse_url(&whole)
+                    .map_err(|error| Failure::new(format!("{endpoint}: {error}")))?;
                 let tls = tls(line).unwrap_or_default().try_into()?;
                 return Ok(Self::There(Box::new(Server { url, socket: None, tls })));
             }

@@ -54,19 +54,22 @@ async fn rounds(forever: bool, members: &[Member], client: &Client, output: &Out
             reports.push(report(member, client).await);
         }
         let healthy = reports.iter().filter(|report| report.state == State::Healthy).count();
-        let whole = match healthy {
-            n if n == members.len() => "healthy",
-            0 => "unavailable",
-            _ => "degraded",
-        };
+        let whole = cluster_state(healthy, members.len());
         let text: String = reports.iter().map(Report::text).collect();
         output.lines(&format!("{text}cluster is {whole}\n"), &Whole { cluster: whole, members: &reports })?;
         if !forever {
-            let all = healthy == members.len();
-            return if all { Ok(()) } else { Err(Failure::with_code(NOT_HEALTHY, "")) };
+            return if whole == "healthy" { Ok(()) } else { Err(Failure::with_code(NOT_HEALTHY, "")) };
         }
         output.lines("\nnext check after 10 second...\n\n", &())?;
         tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn cluster_state(healthy: usize, members: usize) -> &'static str {
+    match healthy {
+        0 => "unavailable",
+        _ if healthy == members => "healthy",
+        _ => "degraded",
     }
 }
 
@@ -175,6 +178,13 @@ impl Report<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cluster_without_members_is_not_healthy() {
+        let states =
+            [(0, 0), (0, 3), (2, 3), (3, 3)].map(|(healthy, members)| cluster_state(healthy, members));
+        assert_eq!(states, ["unavailable", "unavailable", "degraded", "healthy"]);
+    }
 
     #[test]
     fn a_member_is_told_of_as_etcdctl_does() {

@@ -57,6 +57,9 @@ impl Add {
         if self.name.is_empty() || self.name.contains(['=', ',']) {
             return Err(Failure::usage("the name must not be empty nor contain '=' or ','"));
         }
+        if let Some(advice) = self.urls.iter().find_map(|url| crate::config::missing_brackets(url)) {
+            return Err(Failure::new(advice));
+        }
         let before = self.expect_free_name(client).await?;
         let mut added = client.add_member(&self.urls, self.read_replica).await.map_err(Failure::new)?;
         added.name.clone_from(&self.name);

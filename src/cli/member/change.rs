@@ -66,6 +66,9 @@ impl Remove {
 
 impl Update {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
+        if let Some(advice) = self.urls.iter().find_map(|url| crate::config::missing_brackets(url)) {
+            return Err(Failure::new(advice));
+        }
         let mut member = find(client, &self.member).await?;
         client.update_member(&member.id, &self.urls).await.map_err(Failure::new)?;
         member.peer_urls = self.urls;

@@ -125,8 +125,8 @@ fn registry(f: &StoreFragment, text: &str) -> Result<Registry, ConfigError> {
 }
 
 fn http_url(key: &str, text: &str, example: &str) -> Result<Url, ConfigError> {
-    let url =
-        Url::parse(text).map_err(|e| bad(key, format!("\"{text}\" is not a URL such as {example}: {e}")))?;
+    let url = super::urls::parse_url(text)
+        .map_err(|e| bad(key, format!("\"{text}\" is not a URL such as {example}: {e}")))?;
     match url.scheme() {
         "http" | "https" if url.host().is_some() => Ok(url),
         "http" | "https" => Err(bad(key, format!("\"{text}\" names no host"))),

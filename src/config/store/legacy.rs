@@ -94,6 +94,9 @@ fn set(old: &str, (key, today): Today<'_>, url: String) -> Result<(), ConfigErro
 }
 
 fn host_and_port(key: &str, text: &str) -> Result<(String, u16), ConfigError> {
+    if let Some(advice) = super::urls::missing_brackets(text) {
+        return Err(bad(key, advice));
+    }
     let wrong = || bad(key, format!("\"{text}\" is not an address and port such as 10.0.0.1:{CLIENT_PORT}"));
     let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
     let bare = bare.trim_end_matches('/');

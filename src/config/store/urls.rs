@@ -1,5 +1,7 @@
 //! URLs in `[store]`: read, compared and shown.
 
+use std::net::Ipv6Addr;
+
 use url::Url;
 
 use crate::config::ConfigError;
@@ -13,7 +15,7 @@ pub(super) fn bad(key: &str, message: impl std::fmt::Display) -> ConfigError {
 pub(super) fn parse_urls(key: &str, given: Vec<String>) -> Result<Vec<Url>, ConfigError> {
     let parse = |text: &String| {
         let shown = presentable(text);
-        let url = Url::parse(text)
+        let url = parse_url(text)
             .map_err(|e| bad(key, format!("\"{shown}\" is not a URL such as http://10.0.0.1:2379: {e}")))?;
         if !matches!(url.scheme(), "http" | "https") {
             return Err(bad(key, format!("\"{shown}\" must start with http:// or https://")));
@@ -28,6 +30,38 @@ pub(super) fn parse_urls(key: &str, given: Vec<String>) -> Result<Vec<Url>, Conf
     };
     let urls = given.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
     if urls.is_empty() { Err(bad(key, "at least one URL is needed")) } else { Ok(urls) }
+}
+
+/// Parses a URL that a user typed.
+///
+/// # Errors
+/// Says why the URL is invalid, without repeating a password in it.
+pub fn parse_url(text: &str) -> Result<Url, String> {
+    Url::parse(text).map_err(|error| missing_brackets(text).unwrap_or_else(|| error.to_string()))
+}
+
+/// Returns advice if the host in `text` is an IPv6 address without brackets. They are not added automatically, because
+/// `fd00::1:2379` is valid both as an address and as an address with a port.
+pub fn missing_brackets(text: &str) -> Option<String> {
+    let authority = host_and_port(text);
+    let is_address = |host: &str| host.parse::<Ipv6Addr>().is_ok();
+    let corrected = match authority.rsplit_once(':') {
+        Some((host, port)) if is_address(host) && port.parse::<u16>().is_ok() => {
+            let alternative =
+                if is_address(authority) { format!(" or [{authority}]:PORT") } else { String::new() };
+            format!("[{host}]:{port}{alternative}")
+        }
+        _ if is_address(authority) => format!("[{authority}]:PORT"),
+        _ => return None,
+    };
+    Some(format!("an IPv6 address needs brackets, as in {corrected}"))
+}
+
+/// Strips scheme, credentials and path. Unlike [`Url`], this keeps a port that is the scheme's default.
+pub fn host_and_port(text: &str) -> &str {
+    let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or(rest);
+    authority.rsplit_once('@').map_or(authority, |(_, host)| host)
 }
 
 /// URLs as etcd writes them: without the slash that an empty path is.

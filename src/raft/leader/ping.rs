@@ -74,11 +74,11 @@ pub async fn run(node: Arc<Node>) {
 async fn keep_pinging(node: &Node, id: u64, peer: &Peer) {
     let mut state = node.ping_result(id).map(|result| link_state(result, None, node.election));
     loop {
-        ping_and_record(node, id, peer).await;
+        let error = ping_and_record(node, id, peer).await;
         if let Some(result) = node.ping_result(id) {
             let next = link_state(result, state, node.election);
             if state != Some(next) {
-                log_change(node, id, (state, next), result);
+                log_change(node, id, (state, next), result, error);
             }
             state = Some(next);
         }
@@ -97,10 +97,16 @@ fn link_state(result: PingResult, before: Option<LinkState>, election: Duration)
     }
 }
 
-fn log_change(node: &Node, id: u64, change: (Option<LinkState>, LinkState), result: PingResult) {
+fn log_change(
+    node: &Node,
+    id: u64,
+    change: (Option<LinkState>, LinkState),
+    result: PingResult,
+    error: Option<io::Error>,
+) {
     let (member, name) = (format!("{id:x}"), node.state().read().name_of(id));
     let round_trip_ms = result.ok().map(|round_trip| round_trip.as_millis());
-    let error = result.err().map(|error| error.to_string());
+    let error = error.map(|error| error.to_string());
     match change {
         (None, LinkState::Down) => tracing::info!(member, name, error, "member is not reachable yet"),
         (_, LinkState::Down) => tracing::warn!(member, name, error, "member became unreachable"),
@@ -118,9 +124,11 @@ fn log_change(node: &Node, id: u64, change: (Option<LinkState>, LinkState), resu
     }
 }
 
-async fn ping_and_record(node: &Node, id: u64, peer: &Peer) {
+/// Returns the full error of a failed ping; only its kind is recorded.
+async fn ping_and_record(node: &Node, id: u64, peer: &Peer) -> Option<io::Error> {
     let result = ping(node, id, peer).await;
-    node.peers.round_trips().record(id, result.map_err(|error| error.kind()));
+    node.peers.round_trips().record(id, result.as_ref().copied().map_err(io::Error::kind));
+    result.err()
 }
 
 async fn ping(node: &Node, id: u64, peer: &Peer) -> io::Result<Duration> {

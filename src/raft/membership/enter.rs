@@ -345,7 +345,7 @@ impl Entrance {
                 Some(Heard::Foreign { cluster, .. }) => {
                     format!(" was told of other first members, or belongs to cluster {cluster:x}")
                 }
-                Some(Heard::Away) => " is not reached".into(),
+                Some(Heard::Away(reason)) => format!(" is not reached: {reason}"),
                 _ => String::new(),
             };
             named(id) + &how
@@ -418,6 +418,6 @@ async fn hear(dialer: &Dialer, mine: u64, at: &[String], request: &PeerRequest) 
         }
         Err(Missed::Outgrown(why)) => Heard::Newer(why),
         Err(Missed::Late(_)) => Heard::Late,
-        Err(Missed::Away(_)) => Heard::Away,
+        Err(Missed::Away(reason)) => Heard::Away(reason),
     }
 }

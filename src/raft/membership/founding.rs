@@ -72,8 +72,8 @@ pub enum Known {
 pub enum Heard {
     /// It has not been asked yet.
     Nothing,
-    /// Nobody is reached there.
-    Away,
+    /// The connection failed, for this reason.
+    Away(String),
     /// It takes connections and does not answer.
     Late,
     /// It was told of other first members, or belongs to another cluster, and says this.
@@ -386,7 +386,7 @@ mod tests {
 
     fn of(count: u64) -> Fixture {
         let listed: BTreeSet<u64> = (1..=count).collect();
-        let heard = (2..=count).map(|id| (id, Heard::Away)).collect();
+        let heard = (2..=count).map(|id| (id, Heard::Away(String::new()))).collect();
         Fixture {
             me: 1,
             listed,
@@ -658,7 +658,7 @@ mod tests {
             second
         };
         assert_eq!(second(Heard::Said(Word::Blank { folder: 99 })).decides(), Decision::Forget);
-        let gone = second(Heard::Away);
+        let gone = second(Heard::Away(String::new()));
         assert_eq!(gone.decides(), Decision::Wait(Waiting::Acceptance([1].into())));
         assert_eq!(gone.after(Patience::LongOver).decides(), Decision::Forget);
         let stalled = second(Heard::Late).after(Patience::LongOver);

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tokio::net::TcpStream;
@@ -13,6 +13,9 @@ use crate::trust::{self, Certificate, Stream};
 
 /// Time limit for connecting to a member, including TLS and the greeting: up to four round trips, and lost packets.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Shorter than [`CONNECT_TIMEOUT`], so that a silent name server is reported as such.
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// Calls members. Clones share what is known of certificates.
 #[derive(Clone, Debug, Default)]
@@ -33,6 +36,16 @@ impl Address {
         let url = Url::parse(url).ok()?;
         let (host, port) = (url.host_str()?.to_string(), url.port_or_known_default()?);
         Some(Self { host, port, secure: url.scheme() == "https" })
+    }
+
+    async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
+        let cause =
+            match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(self.to_string())).await {
+                Ok(Ok(addresses)) => return Ok(addresses.collect()),
+                Ok(Err(error)) => error.to_string().replace("failed to lookup address information: ", ""),
+                Err(_) => "the lookup timed out".into(),
+            };
+        Err(io::Error::other(format!("cannot resolve the host name {} ({cause})", self.host)))
     }
 
     pub fn is_loopback(&self) -> bool {
@@ -65,7 +78,7 @@ impl Dialer {
     /// # Errors
     /// Nobody is reached there, or somebody else.
     pub async fn connect(&self, address: &Address) -> io::Result<Stream> {
-        let stream = TcpStream::connect(address.to_string()).await?;
+        let stream = TcpStream::connect(address.resolve().await?.as_slice()).await?;
         tune(&stream)?;
         let tls = match &self.0 {
             _ if !address.secure => return Ok(Stream::Plain(stream)),

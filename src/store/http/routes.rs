@@ -42,7 +42,7 @@ pub fn routes(
 }
 
 fn machines(api: &Arc<Api>) -> Pages {
-    let page = with(api).map(|api: Arc<Api>| info::machines(&api.store));
+    let page = with(api).then(|api: Arc<Api>| async move { info::machines(&api.store).await });
     let read = warp::get().or(warp::head()).unify().and(page);
     warp::path!("v2" / "machines").and(read.or(refused("GET,HEAD")).unify()).boxed()
 }

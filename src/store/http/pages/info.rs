@@ -24,7 +24,8 @@ pub const ETCD_CAPABILITIES: &str = "3.4";
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `GET /v2/machines`.
-pub fn machines(store: &Store) -> Response {
+pub async fn machines(store: &Store) -> Response {
+    store.catch_up().await;
     let mut urls: Vec<String> = store.members().into_iter().flat_map(|member| member.client_urls).collect();
     urls.sort();
     typed(StatusCode::OK, "text/plain; charset=utf-8", urls.join(", ").into())

@@ -41,7 +41,7 @@ pub async fn answer(store: &Store, head: Head<'_>, body: impl Pieces) -> Respons
     let Head { method, path: rest, query, headers, .. } = head;
     let rest = rest.strip_prefix(b"/").unwrap_or(rest);
     let outcome = match *method {
-        Method::GET => list(store, rest),
+        Method::GET => list(store, rest).await,
         Method::POST => add(store, headers, body).await,
         Method::PUT | Method::DELETE if rest.is_empty() => {
             let response = text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
@@ -59,7 +59,7 @@ pub async fn answer_own(store: &Store, head: Head<'_>) -> Response {
     let Head { method, path: rest, query, .. } = head;
     let parts: Vec<&[u8]> = rest.split(|byte| *byte == b'/').skip(1).collect();
     let outcome = match (method, parts.as_slice()) {
-        (&Method::GET, [b"members"]) => Ok(member_statuses(store).await),
+        (&Method::GET, [b"members"]) => member_statuses(store).await,
         (&Method::GET, [b"version"]) => Ok(version(store)),
         (_, [b"members"] | [b"version"]) => return method_not_allowed("GET"),
         (&Method::POST, [b"members", id, b"promote"]) => promote(store, id).await,
@@ -70,13 +70,16 @@ pub async fn answer_own(store: &Store, head: Head<'_>) -> Response {
     of_cluster(store, outcome.unwrap_or_else(Refusal::into_response))
 }
 
-fn list(store: &Store, rest: &[u8]) -> Outcome {
+async fn list(store: &Store, rest: &[u8]) -> Outcome {
     #[derive(Serialize)]
     struct Page {
         members: Vec<Member>,
     }
     match rest {
-        b"" => Ok(lined(StatusCode::OK, &Page { members: store.members() })),
+        b"" => {
+            store.catch_up().await;
+            Ok(lined(StatusCode::OK, &Page { members: non_empty(store.members())? }))
+        }
         b"leader" => {
             let leader = store.node().acting_leader().map(|id| format!("{id:x}"));
             let member = store.members().into_iter().find(|member| Some(&member.id) == leader.as_ref());
@@ -86,6 +89,15 @@ fn list(store: &Store, rest: &[u8]) -> Outcome {
         // Real ids included, as in etcd.
         _ => Err(Refusal(StatusCode::NOT_FOUND, "Not found".into())),
     }
+}
+
+/// A new node knows no members until it has applied the first log entry. etcdctl would call an empty list healthy.
+fn non_empty<T>(members: Vec<T>) -> Result<Vec<T>, Refusal> {
+    if members.is_empty() {
+        let reason = "this node is starting and does not know the members yet";
+        return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, reason.into()));
+    }
+    Ok(members)
 }
 
 async fn add(store: &Store, headers: &HeaderMap, body: impl Pieces) -> Outcome {
@@ -117,8 +129,10 @@ async fn remove(store: &Store, rest: &[u8], query: &str) -> Outcome {
     }
 }
 
-async fn member_statuses(store: &Store) -> Response {
-    lined(StatusCode::OK, &store.member_statuses().await)
+async fn member_statuses(store: &Store) -> Outcome {
+    let mut statuses = store.member_statuses().await;
+    statuses.members = non_empty(statuses.members)?;
+    Ok(lined(StatusCode::OK, &statuses))
 }
 
 /// What this node is and can do, and what its cluster has reached.
