@@ -357,6 +357,19 @@ fn no_doc_comment_is_a_riddle() {
     }
 }
 
+/// `contrib/bench` builds the harness without the library, which `cargo bench` would provide.
+#[test]
+fn the_benchmark_harness_does_not_use_the_library() {
+    let directory = root().join("tests/bench");
+    let shared = read(&directory.join("common.rs"));
+    let included = shared.lines().filter_map(|line| line.strip_prefix("#[path = \"")?.strip_suffix("\"]"));
+    let mut files: Vec<PathBuf> = included.map(|path| directory.join(path)).collect();
+    collect(&directory, &mut files);
+    for file in files {
+        assert!(!code_of(&read(&file)).contains("muster::"), "{} uses the library", file.display());
+    }
+}
+
 #[test]
 fn every_daemon_has_its_unit() {
     for (unit, command) in [

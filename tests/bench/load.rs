@@ -4,12 +4,12 @@
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use muster::trust::Client;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
-use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection};
 
 use crate::client::{PATIENCE, Whole};
 
@@ -45,7 +45,7 @@ pub fn quantile(mut values: Vec<f64>, share: f64) -> f64 {
 pub struct Door {
     pub port: u16,
     /// What makes the handshakes, where there are any.
-    pub tls: Option<Client>,
+    pub tls: Option<Arc<ClientConfig>>,
 }
 
 impl From<u16> for Door {
@@ -75,10 +75,9 @@ impl Line {
     fn open(door: &Door) -> io::Result<Self> {
         let mut socket = TcpStream::connect(("127.0.0.1", door.port))?;
         socket.set_nodelay(true)?;
-        let session = |client: &Client| {
+        let session = |config: &Arc<ClientConfig>| {
             let name = ServerName::try_from("127.0.0.1").map_err(io::Error::other)?;
-            let mut session =
-                ClientConnection::new(client.config().into(), name).map_err(io::Error::other)?;
+            let mut session = ClientConnection::new(config.clone(), name).map_err(io::Error::other)?;
             while session.is_handshaking() {
                 session.complete_io(&mut socket)?;
             }

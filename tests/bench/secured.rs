@@ -1,5 +1,6 @@
 //! Writes over TLS with certificates on both sides, beside the same without TLS and beside many handshakes.
 
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -7,6 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::put;
@@ -82,10 +84,11 @@ pub fn handshakes(cluster: &mut Cluster) -> Vec<f64> {
 fn connect_again_and_again(cluster: &Cluster, stop: &CancellationToken, made: &AtomicUsize) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let door = cluster.door(cluster.leader());
-    let tls = door.tls.expect("a server that speaks TLS");
+    let tls = TlsConnector::from(door.tls.expect("a server that speaks TLS"));
     let one = async || {
-        let mut stream =
-            tls.connect(TcpStream::connect(("127.0.0.1", door.port)).await?, "127.0.0.1").await?;
+        let mut stream = tls
+            .connect(Ipv4Addr::LOCALHOST.into(), TcpStream::connect(("127.0.0.1", door.port)).await?)
+            .await?;
         stream.write_all(b"GET /version HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").await?;
         stream.flush().await?;
         let mut answer = [0; 12];

@@ -3,19 +3,23 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use muster::config::{ClientTls, KeyPairFiles};
-use muster::trust::Client;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use rustls::client::Resumption;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{CipherSuite, ClientConfig, NamedGroup, RootCertStore};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::certs::Authority;
 use crate::client::Connection;
+use crate::common::certs::{Authority, Pair};
+use crate::common::http::default_provider;
+use crate::common::ports::free_ports;
 use crate::load::Door;
-use crate::ports::free_ports;
 
 /// How long a cluster may take to serve.
 const START_LIMIT: Duration = Duration::from_secs(600);
@@ -36,7 +40,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
     folder: TempDir,
     /// What clients show and whom they believe, when it speaks TLS.
-    tls: Option<ClientTls>,
+    tls: Option<Arc<ClientConfig>>,
 }
 
 struct Node {
@@ -145,10 +149,7 @@ impl Cluster {
     /// How clients call a node: with TLS where it speaks it. Each door that is made knows nothing of earlier handshakes.
     pub fn door(&self, place: usize) -> Door {
         match &self.tls {
-            Some(tls) => {
-                let client = Client::new(tls).expect("certificates of a client");
-                Door { port: self.nodes[place].tls_port, tls: Some(client) }
-            }
+            Some(tls) => Door { port: self.nodes[place].tls_port, tls: Some(tls.clone()) },
             None => self.port(place).into(),
         }
     }
@@ -212,7 +213,7 @@ impl Drop for Cluster {
 }
 
 /// One certificate for every node and every client, and the flags that both servers take for it.
-fn certificates(folder: &Path) -> (Option<ClientTls>, Vec<String>) {
+fn certificates(folder: &Path) -> (Option<Arc<ClientConfig>>, Vec<String>) {
     let authority = Authority::new(folder, "authority");
     let pair = authority.issue("bench", &["127.0.0.1"]);
     let file = |path: &Path| path.display().to_string();
@@ -224,9 +225,31 @@ fn certificates(folder: &Path) -> (Option<ClientTls>, Vec<String>) {
             format!("--{side}client-cert-auth"),
         ]
     });
-    let flags = flags.collect();
-    let identity = Some(KeyPairFiles { cert: pair.cert, key: pair.key });
-    (Some(ClientTls { trusted_ca_file: Some(authority.file), identity, ..ClientTls::default() }), flags)
+    (Some(client_config(&authority, &pair)), flags.collect())
+}
+
+/// Configures TLS like Muster's own client: AES-128 first, and a full handshake on every connection.
+fn client_config(authority: &Authority, pair: &Pair) -> Arc<ClientConfig> {
+    let read = |path: &Path| CertificateDer::from_pem_file(path).expect("a certificate");
+    let mut roots = RootCertStore::empty();
+    roots.add(read(&authority.file)).expect("a CA certificate");
+    let mut provider = default_provider();
+    // The same key exchange with both servers and either crypto library.
+    provider.kx_groups.retain(|group| group.name() == NamedGroup::X25519);
+    let preferred =
+        [CipherSuite::TLS13_AES_128_GCM_SHA256, CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256];
+    provider.cipher_suites.sort_by_key(|suite| !preferred.contains(&suite.suite()));
+    let mut config = ClientConfig::builder_with_provider(provider.into())
+        .with_safe_default_protocol_versions()
+        .expect("TLS versions")
+        .with_root_certificates(roots)
+        .with_client_auth_cert(
+            vec![read(&pair.cert)],
+            PrivateKeyDer::from_pem_file(&pair.key).expect("a key"),
+        )
+        .expect("a client certificate");
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
 }
 
 /// The release binary, which contrib/bench builds; else the one that was built along with this program.

@@ -1,15 +1,12 @@
 //! Measures three nodes of Muster beside three of etcd on this machine and prints ratios: see contrib/bench.
 
-#[allow(dead_code)] // tests use more of it
-#[path = "../common/certs.rs"]
-mod certs;
 mod client;
+mod common;
+mod distance;
 mod fanout;
 mod figures;
 mod listings;
 mod load;
-#[path = "../common/ports.rs"]
-mod ports;
 mod secured;
 mod servers;
 mod table;
@@ -185,6 +182,9 @@ fn groups(keys: usize) -> Vec<Group> {
 }
 
 fn main() {
+    if std::env::args().nth(1).as_deref() == Some("distance") {
+        return distance::run();
+    }
     let options = Options::parse().unwrap_or_else(|error| {
         eprintln!("bench: {error}");
         std::process::exit(64);

@@ -5,6 +5,10 @@ use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+#[cfg(feature = "aws-lc")]
+pub use rustls::crypto::aws_lc_rs::default_provider;
+#[cfg(not(feature = "aws-lc"))]
+pub use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -19,7 +23,7 @@ pub fn speak_tls(authority: &str, certificate: &str, key: &str) {
     };
     let mut roots = RootCertStore::empty();
     certificates(authority).into_iter().for_each(|known| roots.add(known).expect("an authority"));
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let provider = Arc::new(default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.expect("versions").with_root_certificates(roots);
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");

@@ -3,6 +3,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod addresses;
 mod admission;
 mod audit;
 mod authority;
@@ -14,7 +15,6 @@ mod damage;
 mod discovery;
 mod disk;
 mod distance;
-mod distance_bench;
 mod doors;
 mod durability;
 mod etcdctl;
@@ -32,6 +32,7 @@ mod tls;
 mod tls_pairs;
 mod torture;
 mod upgrade;
+mod v3;
 mod watch_then_get;
 mod watchers;
 mod writes;

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use crate::common::http::Connection;
 use crate::common::network::Network;
 use crate::common::store::{Cluster, Node};
-use crate::torture::number;
 
 const CLIENTS_PER_MEMBER: usize = 4;
 
@@ -62,10 +61,9 @@ fn measure(cluster: &Cluster, method: &str, length: Duration) -> String {
     format!("{rate:.1} | {} ms | {failed}", gap.as_millis())
 }
 
-#[test]
-#[ignore = "contrib/bench distance runs it"]
-fn beside_etcd() {
-    let length = Duration::from_secs(number("MUSTER_BENCH_SECONDS", 15));
+pub fn run() {
+    let seconds = std::env::var("MUSTER_BENCH_SECONDS").map_or(Ok(15), |text| text.parse());
+    let length = Duration::from_secs(seconds.expect("MUSTER_BENCH_SECONDS is a number"));
     println!(
         "| round trip | loss | busy | store | writes/s | longest gap | failed | reads/s | longest gap | failed |"
     );
