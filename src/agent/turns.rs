@@ -313,7 +313,7 @@ impl OneTurn {
         match started {
             Ok(()) => Ok(()),
             Err(BusError::Refused { message, .. }) => Err(message),
-            Err(error @ BusError::Unreachable { .. }) => Err(chain(&error)),
+            Err(error @ (BusError::Unreachable { .. } | BusError::File { .. })) => Err(chain(&error)),
             // Whether it was begun shows when it is looked for.
             Err(BusError::Call { .. } | BusError::Lost { .. }) => Ok(()),
         }

@@ -15,7 +15,27 @@ impl Systemd1 {
         if units.is_empty() {
             return Ok((templates, Vec::new()));
         }
-        Ok((templates, self.ask("ListUnitsByNames", "", &names(&units)).await?))
+        if let Some(rows) = self.rows_by_requested_name(&units).await? {
+            return Ok((templates, rows));
+        }
+        let mut rows = Vec::new();
+        for unit in units.chunks(1) {
+            rows.extend(self.rows_by_requested_name(unit).await?.unwrap_or_default());
+        }
+        Ok((templates, rows))
+    }
+
+    /// Lists `units` and replaces each primary name by the requested one. Rows are matched by position, so this returns
+    /// `None` if systemd skipped a name as invalid.
+    async fn rows_by_requested_name(&self, units: &[UnitName]) -> Result<Option<Vec<Row>>, BusError> {
+        let mut rows: Vec<Row> = self.ask("ListUnitsByNames", "", &names(units)).await?;
+        if rows.len() != units.len() {
+            return Ok(None);
+        }
+        for (unit, (name, ..)) in units.iter().zip(&mut rows) {
+            self.aliases.record(unit, std::mem::replace(name, unit.to_string()));
+        }
+        Ok(Some(rows))
     }
 
     /// The details of a unit that `ListUnitsByNames` does not tell.

@@ -4,6 +4,7 @@
 //! the real manager ([`systemd1`]) or, in tests and in `muster demo`, one in memory ([`fake`]). Facts come from systemd's D-Bus
 //! documentation, org.freedesktop.systemd1(5).
 
+mod aliases;
 mod boot;
 mod bus;
 mod details;
@@ -11,6 +12,7 @@ pub mod fake;
 pub mod install;
 mod jobs;
 pub mod journal;
+mod links;
 pub mod login1;
 pub mod notify;
 mod path;
@@ -19,6 +21,7 @@ pub mod sockets;
 pub mod systemd1;
 pub mod task;
 pub mod transient;
+pub mod userspace;
 pub mod watchdog;
 
 use std::path::PathBuf;
@@ -84,7 +87,7 @@ impl JobResult {
 /// What systemd says of one unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnitStatus {
-    /// Its name.
+    /// The name used in the request, which may be an alias.
     pub name: UnitName,
     /// Load state: `loaded`, `not-found`, `error`, …
     pub load: String,
@@ -200,6 +203,17 @@ pub enum BusError {
         #[source]
         cause: zbus::Error,
     },
+    /// A link in systemd's runtime directory cannot be changed.
+    #[error("cannot {action} {}", path.display())]
+    File {
+        /// `create`, `read` or `remove`.
+        action: &'static str,
+        /// The link or its directory.
+        path: PathBuf,
+        /// The operating system's error.
+        #[source]
+        cause: Arc<std::io::Error>,
+    },
     /// No connection for a while, or it was lost before the job ended; the job itself goes on.
     #[error("{what}: the connection to systemd was lost")]
     Lost {
@@ -254,6 +268,7 @@ pub trait Manager: Send + Sync {
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>>;
 
     /// Has units be started as their `[Install]` sections say, until the next reboot. [`Manager::unlink`] takes it back.
+    /// Ignores `Also=`: each cluster unit is enabled by its own file, and host units stay unchanged.
     fn enable<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>>;
 
     /// Makes unit files outside the search path known until the next reboot, over whatever stood there.

@@ -48,7 +48,8 @@ pub fn now_us() -> u64 {
 
 /// Asks about units. `None`: systemd does not answer within `patience`.
 pub async fn show(units: &[UnitName], patience: Duration) -> Option<Vec<Shown>> {
-    let names = units.iter().map(UnitName::as_str);
+    // A template has no state, and naming one fails the whole command.
+    let names = units.iter().filter(|unit| !unit.is_template()).map(UnitName::as_str);
     let arguments: Vec<&str> = [PROPERTIES, "--"].into_iter().chain(names).collect();
     ask(&arguments, patience).await.map(|said| read(&said))
 }

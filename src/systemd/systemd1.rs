@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -15,8 +15,10 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 use zbus::{Connection, DynamicType, MatchRule, MessageStream, OwnedObjectPath, wire::DynamicDeserialize};
 
+use super::aliases::Aliases;
 use super::bus::{CALL_TIMEOUT, Object, call_on};
 use super::jobs::Jobs;
+use super::links::{self, RUNTIME_DIRECTORY};
 use super::{
     Bus, BusError, CHANGE_QUEUE, JobResult, Manager, Origin, Queued, SelfReport, Systemd, UnitChange,
     UnitStatus, path,
@@ -43,6 +45,7 @@ const RETRY_MOST: Duration = Duration::from_secs(5);
 
 pub(super) struct Systemd1 {
     pub(super) bus: Bus,
+    pub(super) aliases: Aliases,
     jobs: Jobs,
     /// The connection whose signals are listened to; jobs are asked for over no other.
     heard: watch::Receiver<Option<Connection>>,
@@ -61,10 +64,11 @@ pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
     let (changes, _) = broadcast::channel(CHANGE_QUEUE);
     let first = Signals::subscribe(&bus).await?;
     let (hear, heard) = watch::channel(Some(first.connection.clone()));
-    let listener = listen(bus.clone(), first, hear, jobs.clone(), changes.clone());
+    let aliases = Aliases::default();
+    let listener = listen(bus.clone(), first, hear, jobs.clone(), aliases.clone(), changes.clone());
     let listener = AbortOnDropHandle::new(tokio::spawn(listener));
     let kept = Mutex::default();
-    Ok(Systemd::new(Systemd1 { bus, jobs, heard, changes, kept, _listener: listener }))
+    Ok(Systemd::new(Systemd1 { bus, aliases, jobs, heard, changes, kept, _listener: listener }))
 }
 
 /// The system's state, for those who want to know nothing else: see [`Manager::system_state`].
@@ -86,21 +90,14 @@ pub async fn version(bus: &Bus) -> Result<u32, BusError> {
     Ok(digits.and_then(|digits| digits.parse().ok()).unwrap_or_default())
 }
 
-/// Which of some units run.
+/// Returns the names in `units` that are active. The names must be valid and may be aliases.
 ///
 /// # Errors
 /// The bus or systemd cannot be reached.
 pub async fn active(bus: &Bus, units: &[&str]) -> Result<BTreeSet<String>, BusError> {
     let rows: Vec<Row> = bus.call(MANAGER, "ListUnitsByNames", &units).await?;
-    Ok(rows.into_iter().filter(|(_, _, _, active, ..)| active == "active").map(|(name, ..)| name).collect())
-}
-
-/// When systemd began to start user space, in microseconds of the monotonic clock.
-///
-/// # Errors
-/// The bus or systemd cannot be reached.
-pub async fn userspace_since(bus: &Bus) -> Result<u64, BusError> {
-    bus.property(MANAGER, "UserspaceTimestampMonotonic").await
+    let active = units.iter().zip(rows).filter(|(_, (_, _, _, state, ..))| state == "active");
+    Ok(active.map(|(name, _)| name.to_string()).collect())
 }
 
 /// What one connection says, subscribed to before it is asked for anything.
@@ -150,13 +147,14 @@ async fn listen(
     first: Signals,
     hear: watch::Sender<Option<Connection>>,
     jobs: Jobs,
+    aliases: Aliases,
     changes: broadcast::Sender<UnitChange>,
 ) {
     let mut signals = first;
     loop {
         let closed = signals.connection.clone();
         tokio::select! {
-            ended = AssertUnwindSafe(relay(&mut signals, &jobs, &changes)).catch_unwind() => if ended.is_err() {
+            ended = AssertUnwindSafe(relay(&mut signals, &jobs, &aliases, &changes)).catch_unwind() => if ended.is_err() {
                 tracing::error!("the listener for systemd's signals panicked; subscribing again");
             },
             () = closed.closed() => {}
@@ -180,7 +178,12 @@ async fn listen(
 }
 
 /// Hands one connection's signals on until its stream ends.
-async fn relay(signals: &mut Signals, jobs: &Jobs, changes: &broadcast::Sender<UnitChange>) {
+async fn relay(
+    signals: &mut Signals,
+    jobs: &Jobs,
+    aliases: &Aliases,
+    changes: &broadcast::Sender<UnitChange>,
+) {
     while let Some(Ok(message)) = signals.stream.next().await {
         let header = message.header();
         let member = header.member().map(|m| m.as_str().to_string()).unwrap_or_default();
@@ -197,6 +200,9 @@ async fn relay(signals: &mut Signals, jobs: &Jobs, changes: &broadcast::Sender<U
             // UnitNew and UnitRemoved come of our own questions too: heeding them would never end.
             _ => None,
         };
+        if let Some(UnitChange::Unit(unit)) = &change {
+            aliases.of(unit).into_iter().for_each(|alias| drop(changes.send(UnitChange::Unit(alias))));
+        }
         if let Some(change) = change {
             // Nobody may be listening at the moment.
             let _ = changes.send(change);
@@ -306,7 +312,7 @@ pub(super) fn names(units: &[UnitName]) -> Vec<&str> {
     units.iter().map(UnitName::as_str).collect()
 }
 
-/// What link and disable answer: kind of change, file, link target.
+/// Reply of `EnableUnitFiles`: kind of change, file, link target.
 type FileChanges = Vec<(String, String, String)>;
 
 impl Manager for Systemd1 {
@@ -353,31 +359,25 @@ impl Manager for Systemd1 {
             let paths: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
             let about = paths.join(" ");
             // Over nothing that is there.
-            let _: (bool, FileChanges) = self.ask("EnableUnitFiles", &about, &(&paths, true, false)).await?;
-            Ok(())
+            let (_, changes): (bool, FileChanges) =
+                self.ask("EnableUnitFiles", &about, &(&paths, true, false)).await?;
+            changes.iter().filter(|(kind, ..)| kind == "symlink").try_for_each(|(_, link, target)| {
+                links::correct(Path::new(RUNTIME_DIRECTORY), files, Path::new(link), Path::new(target))
+            })
         }
         .boxed()
     }
 
     fn link<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>> {
-        async move {
-            let paths: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
-            let about = paths.join(" ");
-            let _: FileChanges = self.ask("LinkUnitFiles", &about, &(&paths, true, true)).await?;
-            Ok(())
-        }
-        .boxed()
+        async move { files.iter().try_for_each(|file| links::create(Path::new(RUNTIME_DIRECTORY), file)) }
+            .boxed()
     }
 
     fn unlink<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<(), BusError>> {
         async move {
-            let names = names(units);
-            let disabled: Result<FileChanges, _> =
-                self.ask("DisableUnitFiles", &names.join(" "), &(&names, true)).await;
-            if disabled.as_ref().err().is_none_or(BusError::is_no_such_unit) {
-                futures_util::future::join_all(units.iter().map(|unit| self.let_go(unit))).await;
-            }
-            disabled.map(drop)
+            links::remove(Path::new(RUNTIME_DIRECTORY), units)?;
+            futures_util::future::join_all(units.iter().map(|unit| self.let_go(unit))).await;
+            Ok(())
         }
         .boxed()
     }
@@ -451,12 +451,8 @@ impl Manager for Systemd1 {
 
     fn unread<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
         async move {
-            let units: Vec<UnitName> = units.iter().filter(|unit| !unit.is_template()).cloned().collect();
-            if units.is_empty() {
-                return Ok(units);
-            }
             // Of most of those that have gone nothing is left to ask about.
-            let rows: Vec<Row> = self.ask("ListUnitsByNames", "", &names(&units)).await?;
+            let (_, rows) = self.rows(units).await?;
             let there = rows.into_iter().filter(|(_, _, load, ..)| load != "not-found");
             let told = there.map(|(name, .., path, _, _, _)| async move {
                 let object = Object { service: SERVICE, path: path.as_str(), interface: UNIT };

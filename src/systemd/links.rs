@@ -1,0 +1,151 @@
+//! Runtime symlinks that make unit files known to systemd.
+//!
+//! These functions replace two D-Bus methods. After `LinkUnitFiles`, recent systemd reports every unit of the machine as
+//! "changed on disk" until the next reload. `DisableUnitFiles` also removes the links of `Also=` units and of a template's instances.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use super::BusError;
+use crate::ids::UnitName;
+
+/// On a tmpfs, so blocking calls are acceptable.
+pub(super) const RUNTIME_DIRECTORY: &str = "/run/systemd/system";
+
+const DEPENDENCY_SUFFIXES: [&str; 3] = ["wants", "requires", "upholds"];
+
+/// Links `file` into `directory`. Replaces a symlink of the same name, but never a regular file.
+pub(super) fn create(directory: &Path, file: &Path) -> Result<(), BusError> {
+    let link = directory.join(file.file_name().unwrap_or_default());
+    match fs::read_link(&link) {
+        Ok(target) if target == file => return Ok(()),
+        Ok(_) => remove_link(&link)?,
+        Err(_) => {}
+    }
+    std::os::unix::fs::symlink(file, &link).map_err(file_error("create", &link))
+}
+
+/// Corrects a `link` to `target` that systemd has just created while enabling `files`.
+pub(super) fn correct(
+    directory: &Path,
+    files: &[PathBuf],
+    link: &Path,
+    target: &Path,
+) -> Result<(), BusError> {
+    let name = target.file_name();
+    if !files.iter().any(|file| file.file_name() == name) {
+        // `Also=` enabled another unit.
+        return remove_link(link);
+    }
+    // systemd 252 points an alias outside its search path, and then loads it as a second, independent unit.
+    let primary = directory.join(name.unwrap_or_default());
+    if link.parent() == Some(directory) && link != primary && target != primary {
+        remove_link(link)?;
+        std::os::unix::fs::symlink(primary, link).map_err(file_error("create", link))?;
+    }
+    Ok(())
+}
+
+/// Removes the links to the files of `units`, including aliases and dependency links.
+pub(super) fn remove(directory: &Path, units: &[UnitName]) -> Result<(), BusError> {
+    let names: BTreeSet<&str> = units.iter().map(UnitName::as_str).collect();
+    for entry in list(directory)? {
+        let paths = if is_dependency_directory(&entry) { list(&entry)? } else { vec![entry] };
+        for path in paths {
+            let Ok(target) = fs::read_link(&path) else { continue };
+            let name = target.file_name().and_then(OsStr::to_str).unwrap_or_default();
+            let is_instance = path.file_name() != target.file_name()
+                && name.parse::<UnitName>().is_ok_and(|unit| unit.is_template());
+            if names.contains(name) && !is_instance {
+                remove_link(&path)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Removes one link, and its dependency directory if that becomes empty.
+fn remove_link(link: &Path) -> Result<(), BusError> {
+    match fs::remove_file(link) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(file_error("remove", link)(error)),
+        _ => {}
+    }
+    if let Some(parent) = link.parent().filter(|parent| is_dependency_directory(parent)) {
+        // Fails if other links remain.
+        let _ = fs::remove_dir(parent);
+    }
+    Ok(())
+}
+
+fn is_dependency_directory(path: &Path) -> bool {
+    path.extension().and_then(OsStr::to_str).is_some_and(|suffix| DEPENDENCY_SUFFIXES.contains(&suffix))
+        && fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir())
+}
+
+fn list(directory: &Path) -> Result<Vec<PathBuf>, BusError> {
+    fs::read_dir(directory)
+        .and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect())
+        .map_err(file_error("read", directory))
+}
+
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BusError {
+    move |cause| BusError::File { action, path: path.into(), cause: cause.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removal_keeps_masks_and_the_links_of_other_units() {
+        let directory = tempfile::tempdir().unwrap();
+        let links = [
+            ("app.service", "/units/app.service", false),
+            ("alias.service", "/units/app.service", false),
+            ("a.target.requires/app.service", "/units/app.service", false),
+            ("web@.service", "/units/web@.service", false),
+            ("app.socket", "/units/app.socket", true),
+            ("web@1.service", "/units/web@1.service", true),
+            ("a.target.wants/web@2.service", "/units/web@.service", true),
+            ("masked.service", "/dev/null", true),
+        ];
+        for (name, target, _) in links {
+            let link = directory.path().join(name);
+            fs::create_dir_all(link.parent().unwrap()).unwrap();
+            std::os::unix::fs::symlink(target, link).unwrap();
+        }
+        let units = ["app.service", "web@.service", "masked.service"].map(|name| name.parse().unwrap());
+        remove(directory.path(), &units).unwrap();
+        for (name, _, is_kept) in links {
+            assert_eq!(directory.path().join(name).is_symlink(), is_kept, "{name}");
+        }
+        assert!(!directory.path().join("a.target.requires").exists());
+    }
+
+    #[test]
+    fn linking_is_idempotent_and_keeps_regular_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let link = |file: &str| create(directory.path(), Path::new(file));
+        link("/units/a.service").unwrap();
+        link("/units/a.service").unwrap();
+        fs::write(directory.path().join("b.service"), "host").unwrap();
+        assert!(link("/units/b.service").is_err());
+        assert_eq!(fs::read_to_string(directory.path().join("b.service")).unwrap(), "host");
+    }
+
+    #[test]
+    fn an_alias_is_pointed_at_the_primary_link() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = [PathBuf::from("/units/a.service")];
+        let [primary, alias] = ["a.service", "b.service"].map(|name| directory.path().join(name));
+        for link in [&primary, &alias] {
+            std::os::unix::fs::symlink(&files[0], link).unwrap();
+            correct(directory.path(), &files, link, &files[0]).unwrap();
+        }
+        assert_eq!(fs::read_link(alias).unwrap(), primary);
+        assert_eq!(fs::read_link(primary).unwrap(), files[0]);
+    }
+}
