@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 
 use crate::ids::{MachineId, UnitName};
-use crate::model::{guard, unitfile};
+use crate::model::{guard, start_check, unitfile};
 
 use super::steps::Ticket;
 
@@ -63,6 +63,9 @@ pub struct Done {
     /// systemd's job has failed.
     #[serde(default)]
     pub failed: bool,
+    /// systemd rejected the start, for example because a required unit is missing on this machine.
+    #[serde(default)]
+    pub refused: bool,
 }
 
 /// The folders.
@@ -108,7 +111,12 @@ impl Files {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             // Half-written files begin with a dot, which no unit's name does.
             let Ok(unit) = name.parse::<UnitName>() else { continue };
-            let text = std::fs::read_to_string(&path).map_err(failed("cannot read", &path))?;
+            let bytes = match std::fs::read(&path) {
+                // The agent may remove units while `muster guard --end` scans.
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                result => result.map_err(failed("cannot read", &path))?,
+            };
+            let text = String::from_utf8_lossy(&bytes);
             let drop_in = std::fs::read_to_string(self.drop_in(&unit)).ok();
             let line = |number, mark| drop_in.as_ref()?.lines().nth(number)?.strip_prefix(mark);
             let generation = line(0, MARK).and_then(|generation| generation.parse().ok());
@@ -198,7 +206,10 @@ impl Files {
         }
         if stop_within.is_some() {
             // Whoever starts it, a timer or a person: the store is asked first.
-            text.push_str("ExecCondition=+/usr/bin/muster guard --check %n\n");
+            let file = self.unit(unit);
+            let source = std::fs::read_to_string(&file).map_err(failed("cannot read", &file))?;
+            // An unparsable file still gets the check, inside its sandbox.
+            text.push_str(&start_check::directives(&unitfile::parse(&source).unwrap_or_default()));
             text.push_str(&format!("[Unit]\nBindsTo={0}\nAfter={0}\n", guard::SERVICE));
         }
         if let Some(folder) = path.parent() {
@@ -276,7 +287,7 @@ fn write(path: &Path, text: &str) -> Result<(), FileError> {
     static WRITTEN: AtomicU64 = AtomicU64::new(0);
     let half = path.with_file_name(format!(".new{}", WRITTEN.fetch_add(1, Ordering::Relaxed)));
     let fill = |mut file: std::fs::File| file.write_all(text.as_bytes());
-    let written = std::fs::File::create(&half).and_then(fill).map_err(failed("cannot write", &half));
+    let written = std::fs::File::create(&half).and_then(fill).map_err(failed("cannot write", path));
     let written = written.and_then(|()| std::fs::rename(&half, path).map_err(failed("cannot write", path)));
     if written.is_err() {
         // Space is short where it lies, and it is of no use.
@@ -330,7 +341,7 @@ mod tests {
 
         files.write_drop_in(&unit, &half.hash, 42, Some(20)).unwrap();
         let ticket = Ticket { generation: 42, request: 1, launched: true, verb: Default::default() };
-        let done = Done { ticket, problem: "p".into(), failed: true };
+        let done = Done { ticket, problem: "p".into(), failed: true, refused: false };
         files.write_done(&unit, &done).unwrap();
         files.write_beats(&unit, "well").unwrap();
         assert_eq!(files.beats(&unit), "well");
@@ -350,5 +361,14 @@ mod tests {
         assert!(files.scan().unwrap().is_empty() && !systemd.join("a@1.service.d").exists());
         assert_eq!(files.beats(&unit), "");
         files.remove(&unit).unwrap();
+    }
+
+    #[test]
+    fn a_missing_or_binary_file_does_not_fail_the_scan() {
+        let folder = tempfile::tempdir().unwrap();
+        let files = Files::open(folder.path(), folder.path()).unwrap();
+        std::os::unix::fs::symlink("missing", files.units.join("a.service")).unwrap();
+        std::fs::write(files.units.join("b.service"), b"\xff").unwrap();
+        assert_eq!(files.scan().unwrap().len(), 1);
     }
 }

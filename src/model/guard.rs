@@ -44,12 +44,7 @@ pub fn policy(unit: &UnitName, text: &str) -> Result<(Partition, Option<u64>), U
     let asked =
         entries.iter().rfind(|entry| &*entry.section == options::MUSTER && entry.key == "OnPartition");
     let Some(asked) = asked else { return Ok((Partition::Keep, None)) };
-    let refuse = |entry: &Entry, problem: String| UnitFileError::Value {
-        line: entry.line,
-        key: entry.key.clone(),
-        value: entry.value.clone(),
-        problem,
-    };
+    let refuse = Entry::error;
     match asked.value.as_str() {
         "keep" => return Ok((Partition::Keep, None)),
         "stop" => {}
@@ -64,18 +59,19 @@ pub fn policy(unit: &UnitName, text: &str) -> Result<(Partition, Option<u64>), U
     let service = |key: &'static str| {
         entries.iter().filter(move |entry| &*entry.section == "Service" && entry.key == key)
     };
-    if let Some(entry) =
-        service("PrivateNetwork").next_back().filter(|entry| entry.value != "no" && entry.value != "false")
-    {
-        return Err(refuse(entry, "with OnPartition=stop, the store is asked before the unit starts".into()));
-    }
+    // systemd ignores an invalid value, so the previous assignment stays in effect.
+    let is_valid = |entry: &&Entry| match entry.key.as_str() {
+        "KillMode" => ["", "control-group", "mixed", "process", "none"].contains(&entry.value.as_str()),
+        "SendSIGKILL" => unitfile::boolean(&entry.value).is_some(),
+        _ => !entry.value.is_empty(),
+    };
     let is_endless = |entry: &&Entry| match (entry.key.as_str(), entry.value.as_str()) {
         ("KillMode", mode) => matches!(mode, "none" | "process"),
         ("SendSIGKILL", sends) => unitfile::boolean(sends) == Some(false),
-        (_, signal) => !matches!(signal, "" | "KILL" | "SIGKILL" | "9"),
+        (_, signal) => !matches!(signal, "KILL" | "SIGKILL" | "9"),
     };
     for key in ["KillMode", "SendSIGKILL", "FinalKillSignal"] {
-        if let Some(entry) = service(key).next_back().filter(is_endless) {
+        if let Some(entry) = service(key).rfind(is_valid).filter(is_endless) {
             return Err(refuse(
                 entry,
                 "with OnPartition=stop, something of the unit could go on for ever".into(),
@@ -138,6 +134,7 @@ mod tests {
             of("ExecStop=/a\nExecStop=/b\nExecStopPost=/c\nTimeoutSec=1min 30s").unwrap().1,
             Some(630)
         );
+        assert_eq!(of("TimeoutStopSec=1\nPrivateNetwork=off").unwrap().1, Some(4));
         assert_eq!(of("TimeoutStopSec=0.3").unwrap().1, Some(2));
         assert_eq!(of("TimeoutStopSec=1\nExecStop=/a 1 ; /b 2 ; /c").unwrap().1, Some(7));
     }
@@ -153,7 +150,8 @@ mod tests {
             "TimeoutStopSec=5\nKillMode=process",
             "TimeoutStopSec=5\nSendSIGKILL=no",
             "TimeoutStopSec=5\nFinalKillSignal=SIGCONT",
-            "TimeoutStopSec=5\nPrivateNetwork=yes",
+            "TimeoutStopSec=5\nSendSIGKILL=Off\nSendSIGKILL=yse",
+            "TimeoutStopSec=5\nKillMode=none\nKillMode=Mixed",
             "TimeoutStopSec=5\n[X-Fleet]\nGlobal=true",
         ] {
             assert!(of(bad).is_err(), "{bad:?} was taken");

@@ -12,8 +12,7 @@ pub fn template(unit: &UnitName, text: &str) -> Result<Option<UnitName>, UnitFil
         return Ok(None);
     }
     let entries = unitfile::parse(text)?;
-    let accept = entries.iter().rfind(|entry| &*entry.section == "Socket" && entry.key == "Accept");
-    let accepts = accept.is_some_and(|entry| unitfile::boolean(&entry.value) == Some(true));
+    let accepts = unitfile::is_enabled(&entries, "Socket", "Accept");
     Ok(accepts.then(|| format!("{}@.service", unit.prefix()).parse().ok()).flatten())
 }
 

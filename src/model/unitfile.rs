@@ -28,6 +28,13 @@ pub struct Entry {
     pub line: usize,
 }
 
+impl Entry {
+    /// Returns an error that quotes this assignment.
+    pub fn error(&self, problem: String) -> UnitFileError {
+        UnitFileError::Value { line: self.line, key: self.key.clone(), value: self.value.clone(), problem }
+    }
+}
+
 /// Why a text is no unit file, or asks for something the cluster does not understand.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnitFileError {
@@ -133,17 +140,24 @@ pub fn expect_manageable(text: &str) -> Result<(), UnitFileError> {
         return Err(UnitFileError::Empty);
     }
     let entries = parse(text)?;
-    let last = |key: &str| entries.iter().rfind(|entry| &*entry.section == "Unit" && entry.key == key);
+    let last = |key: &str| last_boolean(&entries, "Unit", key);
     let mut refuses = ["RefuseManualStart", "RefuseManualStop"].into_iter().filter_map(last);
     match refuses.find(|entry| boolean(&entry.value) == Some(true)) {
         None => Ok(()),
-        Some(entry) => Err(UnitFileError::Value {
-            line: entry.line,
-            key: entry.key.clone(),
-            value: entry.value.clone(),
-            problem: "the cluster could not do that".into(),
-        }),
+        Some(entry) => Err(entry.error("the cluster could not do that".into())),
     }
+}
+
+/// Returns the last valid assignment to a boolean option; systemd ignores invalid ones.
+fn last_boolean<'a>(entries: &'a [Entry], section: &str, key: &str) -> Option<&'a Entry> {
+    entries
+        .iter()
+        .rfind(|entry| &*entry.section == section && entry.key == key && boolean(&entry.value).is_some())
+}
+
+/// Returns the value of a boolean option whose default is false.
+pub fn is_enabled(entries: &[Entry], section: &str, key: &str) -> bool {
+    last_boolean(entries, section, key).is_some_and(|entry| boolean(&entry.value) == Some(true))
 }
 
 /// A truth value as systemd reads it (systemd.syntax(7)); `None` if it is none.
@@ -153,6 +167,21 @@ pub fn boolean(text: &str) -> Option<bool> {
         "0" | "no" | "n" | "false" | "f" | "off" => Some(false),
         _ => None,
     }
+}
+
+/// Decodes a file from disk. Like systemd, accepts UTF-8 only, and a lone carriage return as a line ending.
+///
+/// # Errors
+/// The file has another encoding.
+pub fn decode(bytes: &[u8]) -> Result<String, String> {
+    if matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+        return Err("the file is UTF-16; save it as UTF-8".into());
+    }
+    let text = std::str::from_utf8(bytes).map_err(|error| {
+        let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+        format!("line {line} is not valid UTF-8; save the file as UTF-8")
+    })?;
+    Ok(if text.contains('\n') { text.into() } else { text.replace('\r', "\n") })
 }
 
 /// Splits a unit file into its assignments, in order.
@@ -176,18 +205,25 @@ pub fn parse(text: &str) -> Result<Vec<Entry>, UnitFileError> {
     let mut entries = Vec::new();
     let mut section: Option<Arc<str>> = None;
     let mut lines = text.lines().enumerate();
+    let mut ends_in_backslash = false;
     while let Some((number, first)) = lines.next() {
         let line = number + 1;
-        let first = first.trim();
+        let first = first.trim_start();
         if first.is_empty() || is_comment(first) {
             continue;
         }
-        let logical = joined(first, &mut lines);
+        let is_ours = matches!(section.as_deref(), Some("X-Fleet" | "X-Muster"));
+        let logical = joined(first, &mut lines, is_ours);
+        let follows_backslash = std::mem::replace(&mut ends_in_backslash, logical.ends_with('\\'));
         if let Some(name) = logical.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             section = Some(name.into());
             continue;
         }
         let Some((key, value)) = logical.split_once('=') else {
+            // systemd skips the rest of a broken continuation with a warning, and stored units may contain one.
+            if follows_backslash && !is_ours {
+                continue;
+            }
             return Err(UnitFileError::Syntax { line, text: logical });
         };
         let key = key.trim().to_string();
@@ -207,19 +243,27 @@ pub fn is_same(one: &str, other: &str) -> bool {
 }
 
 /// `first` with the lines that continue it. Comments between them are left out, as systemd does.
-fn joined<'a>(first: &str, lines: &mut impl Iterator<Item = (usize, &'a str)>) -> String {
+/// `allow_blanks` accepts blanks after the backslash, which systemd does not.
+fn joined<'a>(
+    first: &'a str,
+    lines: &mut impl Iterator<Item = (usize, &'a str)>,
+    allow_blanks: bool,
+) -> String {
     let mut whole = String::new();
-    let mut part = first.to_string();
-    while let Some(open) = part.strip_suffix('\\') {
-        whole.push_str(open);
+    let mut part = first;
+    while is_continued(if allow_blanks { part.trim_end() } else { part }) {
+        whole.push_str(part.trim_end());
+        whole.pop();
         whole.push(' ');
-        part = match lines.map(|(_, next)| next.trim()).find(|next| !is_comment(next)) {
-            Some(next) => next.into(),
-            None => String::new(),
-        };
+        part = lines.map(|(_, next)| next.trim_start()).find(|next| !is_comment(next)).unwrap_or_default();
     }
-    whole.push_str(&part);
+    whole.push_str(part.trim_end());
     whole
+}
+
+/// Whether `line` ends in an unescaped backslash.
+pub fn is_continued(line: &str) -> bool {
+    line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1
 }
 
 fn is_comment(line: &str) -> bool {
@@ -300,5 +344,26 @@ mod tests {
     #[test]
     fn the_hash_is_the_sha1_of_the_text() {
         assert_eq!(hash("abc"), "a9993e364706816aba3e25717850c26c9cd0d89d");
+    }
+
+    #[test]
+    fn only_an_unescaped_final_backslash_continues_a_line() {
+        for (end, count) in [(r"\", 1), (r"\\", 2), (r"\\\", 1), (r"\\\\", 2), (r"\ ", 2), ("\\\r", 1)] {
+            assert_eq!(parse(&format!("[S]\nA=b{end}\nC=d")).unwrap().len(), count, "{end:?}");
+        }
+    }
+
+    #[test]
+    fn stored_units_with_broken_continuations_still_parse() {
+        assert_eq!(parse("[S]\nA=b\\\\\n c\\ \n d").unwrap(), [entry("S", "A", r"b\\", 2)]);
+        assert_eq!(parse("[X-Fleet]\nA=b\\ \nc").unwrap(), [entry("X-Fleet", "A", "b c", 2)]);
+    }
+
+    #[test]
+    fn decoding_accepts_each_line_ending_and_names_a_wrong_encoding() {
+        assert_eq!(decode(b"[S]\rA=b\r").unwrap(), "[S]\nA=b\n");
+        assert_eq!(decode(b"[S]\r\n").unwrap(), "[S]\r\n");
+        assert!(decode(b"[S]\n# caf\xe9").unwrap_err().starts_with("line 2"));
+        assert!(decode(b"\xff\xfe[\0").unwrap_err().contains("UTF-16"));
     }
 }

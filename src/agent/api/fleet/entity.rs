@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::MachineId;
+use crate::model::unitfile::is_continued;
 
 /// A unit that somebody has submitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +78,7 @@ pub struct Machine {
 pub fn options(text: &str) -> Vec<UnitOption> {
     let mut options = Vec::new();
     let mut section = String::new();
-    let mut lines = text.lines();
+    let mut lines = text.trim_start_matches('\u{feff}').lines();
     while let Some(line) = lines.next() {
         let begin = line.trim_start();
         if is_comment(begin) {
@@ -87,7 +88,7 @@ pub fn options(text: &str) -> Vec<UnitOption> {
             section = name.split(']').next().unwrap_or_default().into();
         } else if let Some((name, value)) = begin.split_once('=') {
             let mut value = value.to_string();
-            while value.ends_with('\\') {
+            while is_continued(&value) {
                 // As systemd has it, a comment in between belongs to nothing.
                 let Some(next) = lines.find(|next| !is_comment(next)) else { break };
                 value.push('\n');
@@ -122,7 +123,7 @@ pub fn text(options: &[UnitOption]) -> Result<String, String> {
         }
         let mut lines = value.split('\n');
         let last = lines.next_back().unwrap_or_default();
-        let is_broken = lines.any(|line| !line.ends_with('\\')) || last.ends_with('\\');
+        let is_broken = lines.any(|line| !is_continued(line)) || is_continued(last);
         // A line that systemd passes over, or takes for the end of another.
         let is_hidden = value.split('\n').skip(1).any(is_comment)
             || value.contains(|c: char| c.is_control() && !"\n\t".contains(c));
@@ -198,5 +199,12 @@ mod tests {
         ] {
             assert!(text(std::slice::from_ref(&bad)).is_err(), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn an_escaped_backslash_and_a_byte_order_mark_hide_no_section() {
+        let all = options("\u{feff}[A]\na=b\\\\\n[B]\nc=d");
+        assert_eq!(all, [option("A", "a", r"b\\"), option("B", "c", "d")]);
+        assert_eq!(options(&text(&all).unwrap()), all);
     }
 }

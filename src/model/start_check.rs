@@ -1,0 +1,171 @@
+//! The `ExecCondition=` that asks the store before each start of an `OnPartition=stop` service.
+//!
+//! The `+` prefix lifts only part of the service's sandbox (systemd.service(5)). Network isolation, the root directory,
+//! temporary file systems and bind mounts still apply to the check.
+
+use std::path::Path;
+
+use super::unitfile::{self, Entry, UnitFileError};
+
+const PROGRAM: &str = "/usr/bin/muster";
+
+/// Runs a command in a transient unit and waits for its result. Its output appears in the journal of the calling service.
+const SYSTEMD_RUN: &str = "systemd-run --quiet --collect --service-type=oneshot \
+    \"--description=Muster start check of %n\" -p DefaultDependencies=no -p PartOf=%n \
+    -p LogExtraFields=OBJECT_SYSTEMD_UNIT=%n \
+    -E MUSTER_GENERATION=${MUSTER_GENERATION} -E MUSTER_ENDPOINTS=${MUSTER_ENDPOINTS} -- ";
+
+/// Options that can block the route to the store. A slice can carry its own IP filter.
+const NETWORK_OPTIONS: [&str; 8] = [
+    "IPAddressDeny",
+    "IPIngressFilterPath",
+    "IPEgressFilterPath",
+    "BPFProgram",
+    "NetworkNamespacePath",
+    "RestrictNetworkInterfaces",
+    "BindNetworkInterface",
+    "Slice",
+];
+const ROOT_OPTIONS: [&str; 2] = ["RootDirectory", "RootImage"];
+const BIND_OPTIONS: [&str; 2] = ["BindPaths", "BindReadOnlyPaths"];
+const MOUNT_OPTIONS: [&str; 2] = ["TemporaryFileSystem", "MountImages"];
+
+/// Commands that `RootDirectoryStartOnly=yes` moves out of the root directory.
+const CONTROL_COMMANDS: [&str; 7] = [
+    "ExecCondition",
+    "ExecStartPre",
+    "ExecStartPost",
+    "ExecReload",
+    "ExecReloadPost",
+    "ExecStop",
+    "ExecStopPost",
+];
+
+/// Returns the `[Service]` lines of the drop-in that adds the check to a service.
+pub fn directives(entries: &[Entry]) -> String {
+    let sandbox = Sandbox(entries);
+    let leaves_root = sandbox.root().is_some() && sandbox.needs_root().is_none();
+    let can_reach_systemd =
+        (leaves_root || sandbox.root().is_none()) && sandbox.hides("/run/systemd").is_none();
+    let is_isolated = sandbox.restricts_network()
+        || sandbox.relocating_bind().is_some()
+        || sandbox.first(&MOUNT_OPTIONS).is_some();
+    let root = if leaves_root { "RootDirectoryStartOnly=yes\n" } else { "" };
+    let wrapper = if is_isolated && can_reach_systemd { SYSTEMD_RUN } else { "" };
+    format!("{root}ExecCondition=+{wrapper}{PROGRAM} guard --check %n\n")
+}
+
+/// Rejects a sandbox in which the check cannot run.
+pub(super) fn validate(entries: &[Entry]) -> Result<(), UnitFileError> {
+    let sandbox = Sandbox(entries);
+    if let (Some(root), Some(other)) = (sandbox.root(), sandbox.needs_root()) {
+        return Err(root.error(format!(
+            "the start check of OnPartition=stop cannot run in this root directory; \
+             add RootDirectoryStartOnly=yes, with which {}= applies to the host's root",
+            other.key
+        )));
+    }
+    let needs_systemd = sandbox.restricts_network() || sandbox.hides("/etc/muster").is_some();
+    for path in ["/usr/bin"].into_iter().chain(needs_systemd.then_some("/run/systemd")) {
+        if let Some(entry) = sandbox.hides(path) {
+            return Err(entry.error(format!(
+                "hides {path}, which the start check of OnPartition=stop needs; add BindReadOnlyPaths={path}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+struct Sandbox<'a>(&'a [Entry]);
+
+impl Sandbox<'_> {
+    /// Returns the assignments to `keys` that no later empty assignment resets.
+    fn effective(&self, keys: &[&str]) -> Vec<&Entry> {
+        let assignments = |key: &str| {
+            let all = self.0.iter().rev().filter(|entry| &*entry.section == "Service" && entry.key == key);
+            all.take_while(|entry| !entry.value.is_empty()).collect::<Vec<_>>()
+        };
+        keys.iter().copied().flat_map(assignments).collect()
+    }
+
+    fn first(&self, keys: &[&str]) -> Option<&Entry> {
+        self.effective(keys).first().copied()
+    }
+
+    fn restricts_network(&self) -> bool {
+        unitfile::is_enabled(self.0, "Service", "PrivateNetwork") || self.first(&NETWORK_OPTIONS).is_some()
+    }
+
+    /// Returns the option that changes the root directory of all commands.
+    fn root(&self) -> Option<&Entry> {
+        let is_start_only = unitfile::is_enabled(self.0, "Service", "RootDirectoryStartOnly");
+        self.first(&ROOT_OPTIONS).filter(|entry| !is_start_only && entry.value != "/")
+    }
+
+    /// Returns an option that `RootDirectoryStartOnly=yes` would make run a command or create a mount point on the host.
+    fn needs_root(&self) -> Option<&Entry> {
+        self.first(&CONTROL_COMMANDS).or(self.first(&MOUNT_OPTIONS)).or(self.relocating_bind())
+    }
+
+    /// Returns a bind mount that names a destination path.
+    fn relocating_bind(&self) -> Option<&Entry> {
+        self.effective(&BIND_OPTIONS).into_iter().find(|entry| entry.value.contains(':'))
+    }
+
+    /// Returns the `TemporaryFileSystem=` that covers `path`, unless a bind mount restores the path.
+    fn hides(&self, path: &str) -> Option<&Entry> {
+        let covers = |entry: &&Entry| {
+            let mut mounts = entry.value.split_whitespace().filter_map(|word| word.split(':').next());
+            mounts.any(|mount| Path::new(path).starts_with(mount.trim_matches(['"', '\'', '-'])))
+        };
+        let is_restored = self.effective(&BIND_OPTIONS).iter().any(covers);
+        self.effective(&["TemporaryFileSystem"]).into_iter().find(covers).filter(|_| !is_restored)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn service(lines: &str) -> Vec<Entry> {
+        unitfile::parse(&format!("[Service]\n{lines}")).unwrap()
+    }
+
+    #[test]
+    fn the_check_leaves_the_sandbox_only_if_needed() {
+        for (lines, is_transient, leaves_root) in [
+            ("PrivateNetwork=off", false, false),
+            ("PrivateNetwork=On\nPrivateNetwork=nope", true, false),
+            ("IPAddressDeny=any", true, false),
+            ("IPAddressDeny=any\nIPAddressDeny=", false, false),
+            ("NetworkNamespacePath=/run/netns/a", true, false),
+            ("TemporaryFileSystem=/run", false, false),
+            ("TemporaryFileSystem=/:ro\nBindReadOnlyPaths=/usr /run/systemd", true, false),
+            ("RootDirectory=/srv", false, true),
+            ("RootImage=/a.raw\nPrivateNetwork=1", true, true),
+            ("RootDirectory=/srv\nExecStop=/a\nRootDirectoryStartOnly=y", false, false),
+        ] {
+            assert_eq!(validate(&service(lines)), Ok(()), "{lines}");
+            let text = directives(&service(lines));
+            assert_eq!(
+                (text.contains("systemd-run"), text.contains("StartOnly")),
+                (is_transient, leaves_root),
+                "{lines}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_unusable_sandbox_is_rejected_and_never_weakened() {
+        for (lines, advice) in [
+            ("RootDirectory=/srv\nExecStartPre=/a", "add RootDirectoryStartOnly=yes"),
+            ("RootDirectory=/srv\nBindPaths=/a:/b", "add RootDirectoryStartOnly=yes"),
+            ("TemporaryFileSystem=/:ro", "add BindReadOnlyPaths=/usr/bin"),
+            ("TemporaryFileSystem=/run\nIPAddressDeny=any", "add BindReadOnlyPaths=/run/systemd"),
+        ] {
+            let error = validate(&service(lines)).unwrap_err().to_string();
+            assert!(error.starts_with("line 2") && error.contains(advice), "{error}");
+            assert_eq!(directives(&service(lines)), "ExecCondition=+/usr/bin/muster guard --check %n\n");
+        }
+    }
+}
