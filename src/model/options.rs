@@ -78,7 +78,7 @@ pub(super) const BEATING: [&str; 5] = ["Heartbeat", "HeartbeatTTL", "Port", "Tag
 const FLEET: [&str; 6] = ["MachineID", "MachineOf", "MachineMetadata", "Conflicts", "Global", "Replaces"];
 
 /// An option with the older names that fleet took for it as well.
-fn canonical(key: &str) -> Option<&'static str> {
+pub(super) fn canonical(key: &str) -> Option<&'static str> {
     Some(match key {
         "MachineID" | "X-ConditionMachineID" | "X-ConditionMachineBootID" => "MachineID",
         "MachineOf" | "X-ConditionMachineOf" => "MachineOf",

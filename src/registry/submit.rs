@@ -9,7 +9,7 @@ use crate::client::{Client, DeleteOptions, PutOptions};
 use crate::ids::UnitName;
 use crate::model::tree::File;
 use crate::model::unit::{Desired, Partition, UnitRecord};
-use crate::model::{self, UNITS};
+use crate::model::{self, UNITS, lint, unitfile};
 
 /// What must not run twice is kept by times to live, which other stores count by clocks that jump.
 async fn expect_steady_store(
@@ -24,6 +24,19 @@ async fn expect_steady_store(
     Err(RegistryError::refused(unit, why))
 }
 
+/// Applies [`lint::check`], unless the unit or its template is already stored with this text.
+async fn lint_if_new(client: &Client, unit: &UnitName, source: &str) -> Result<(), RegistryError> {
+    let Err(error) = lint::check(source) else { return Ok(()) };
+    for name in std::iter::once(unit.clone()).chain(unit.template()) {
+        if let Some(stored) = text::stored(client, &name).await?
+            && unitfile::is_same(source, &text::text(client, &name, &stored.record.hash).await?)
+        {
+            return Ok(());
+        }
+    }
+    Err(RegistryError::refused(unit, error))
+}
+
 /// Makes a unit known, and gives back its record's generation. `None`: it is known by now, and stays as it is.
 ///
 /// # Errors
@@ -35,6 +48,7 @@ pub async fn put_new(client: &Client, unit: &UnitName, text: Text) -> Result<Opt
     {
         return Err(refusal);
     }
+    lint_if_new(client, unit, &text.text).await?;
     expect_steady_store(client, unit, &text.record).await?;
     // Higher than that of any earlier unit of this name, so that what machines say of that one is not taken for an answer.
     let generation = text::store_text(client, &text.text).await?;
@@ -59,6 +73,7 @@ pub async fn put_in_place(
     text: &Text,
     also: impl Fn(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
+    lint_if_new(client, unit, &text.text).await?;
     expect_steady_store(client, unit, &text.record).await?;
     text::store_text(client, &text.text).await?;
     let mut old = String::new();

@@ -12,6 +12,7 @@ use crate::agent::api::fleet::entity::{self, Unit, UnitOption};
 use crate::cli::Failure;
 use crate::cli::unit::{expand, unit_name, verify};
 use crate::ids::UnitName;
+use crate::model::unitfile;
 
 /// Names as people write them.
 fn names(words: &[String]) -> Result<Vec<(String, UnitName)>, Failure> {
@@ -27,7 +28,9 @@ fn file(path: &Path) -> Result<Option<Vec<UnitOption>>, Failure> {
     if !path.is_file() {
         return Ok(None);
     }
-    let text = std::fs::read_to_string(path)
+    let text = std::fs::read(path)
+        .map_err(|error| error.to_string())
+        .and_then(|bytes| unitfile::decode(&bytes))
         .map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))?;
     Ok(Some(entity::options(&text)))
 }
@@ -35,19 +38,35 @@ fn file(path: &Path) -> Result<Option<Vec<UnitOption>>, Failure> {
 /// Makes those units known that are not: from a file, or as an instance of a template, in the cluster or beside.
 async fn create(fleet: &Fleet, words: &[String], line: &Line) -> Result<Vec<UnitName>, Failure> {
     let told = |error: Failure| Failure::new(format!("Error creating units: {}", error.message));
-    let mut all = Vec::new();
-    for (word, name) in names(words).map_err(told)? {
-        create_one(fleet, &word, &name, line.is_on("replace")).await.map_err(told)?;
-        all.push(name);
+    let (words, units): (Vec<String>, Vec<UnitName>) = names(words).map_err(told)?.into_iter().unzip();
+    for (index, (word, name)) in words.iter().zip(&units).enumerate() {
+        create_one(fleet, word, name, line.is_on("replace"))
+            .await
+            .map_err(stopped_at(&units, index))
+            .map_err(told)?;
     }
-    Ok(all)
+    Ok(units)
+}
+
+/// Returns a function that adds the units from `index` on to the error of a command for several units.
+fn stopped_at(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
+    move |failure| {
+        if units.len() < 2 {
+            return failure;
+        }
+        let names: Vec<&str> = units[index..].iter().map(UnitName::as_str).collect();
+        Failure::with_code(failure.code, format!("{}\nNot completed: {}", failure.message, names.join(" ")))
+    }
 }
 
 async fn create_one(fleet: &Fleet, word: &str, name: &UnitName, replace: bool) -> Result<(), Failure> {
     let on_disk = file(Path::new(word))?;
     if let Some(known) = fleet.unit(name).await? {
         match on_disk.filter(|options| known.options.as_ref() != Some(options)) {
-            Some(options) if replace => fleet.put(name, &json!({ "name": name, "options": options })).await?,
+            Some(options) if replace => {
+                verify(&[(name.clone(), entity::text(&options).map_err(Failure::new)?)]).await?;
+                fleet.put(name, &json!({ "name": name, "options": options })).await?;
+            }
             Some(_) => errln!(
                 "WARNING: Unit {name} in registry differs from local unit file {word}. Add --replace to override."
             ),
@@ -55,10 +74,14 @@ async fn create_one(fleet: &Fleet, word: &str, name: &UnitName, replace: bool) -
         }
         return Ok(());
     }
+    let mut is_stored = false;
     let options = match (on_disk, name.template()) {
         (Some(options), _) => Some(options),
         (None, Some(template)) => match fleet.unit(&template).await? {
-            Some(known) => known.options,
+            Some(known) => {
+                is_stored = true;
+                known.options
+            }
             None => file(&Path::new(word).with_file_name(template.as_str()))?,
         },
         (None, None) => None,
@@ -66,7 +89,9 @@ async fn create_one(fleet: &Fleet, word: &str, name: &UnitName, replace: bool) -
     let Some(options) = options else {
         return Err(Failure::new(format!("unable to find Unit({name}) in Registry or on filesystem")));
     };
-    verify(&[(name.clone(), entity::text(&options).map_err(Failure::new)?)]).await?;
+    if !is_stored {
+        verify(&[(name.clone(), entity::text(&options).map_err(Failure::new)?)]).await?;
+    }
     let wish = json!({ "name": name, "desiredState": "inactive", "options": options });
     fleet.put(name, &wish).await?;
     // One that runs everywhere has no state, and fleetctl prints none.
@@ -98,8 +123,8 @@ async fn want(
     verb: &str,
 ) -> Result<Vec<UnitName>, Failure> {
     let mut waited = Vec::new();
-    for name in units {
-        let Some(unit) = fleet.unit(name).await? else {
+    for (index, name) in units.iter().enumerate() {
+        let Some(unit) = fleet.unit(name).await.map_err(stopped_at(units, index))? else {
             return Err(Failure::new(format!("{name} has gone")));
         };
         // What is started is loaded, and stays so.
@@ -107,7 +132,10 @@ async fn want(
             continue;
         }
         if unit.desired_state.as_deref() != Some(desired) {
-            fleet.put(name, &json!({ "name": name, "desiredState": desired })).await?;
+            fleet
+                .put(name, &json!({ "name": name, "desiredState": desired }))
+                .await
+                .map_err(stopped_at(units, index))?;
         } else if unit.current_state.as_deref() == Some(desired) {
             continue;
         }
@@ -189,11 +217,13 @@ pub(super) async fn restart(fleet: &Fleet, words: &[String], line: &Line) -> Res
 }
 
 pub(super) async fn destroy(fleet: &Fleet, words: &[String]) -> Result<(), Failure> {
-    for (name, _) in known(fleet, words).await? {
+    let units: Vec<UnitName> = known(fleet, words).await?.into_iter().map(|(name, _)| name).collect();
+    for (index, name) in units.iter().enumerate() {
         let path = format!("units/{name}").replace('\\', "%5C");
         fleet
             .ask(hyper::Method::DELETE, &path, None)
             .await
+            .map_err(stopped_at(&units, index))
             .map_err(|error| Failure::new(format!("Error destroying units: {}", error.message)))?;
         outln!("Destroyed {name}");
     }

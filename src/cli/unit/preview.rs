@@ -196,6 +196,7 @@ pub(super) async fn started(
     replace: bool,
 ) -> Result<Vec<Start>, Failure> {
     let view = View::load(client).await?;
+    super::verify::verify_new_files(arguments, &view, replace).await?;
     let mut starts = Vec::new();
     for argument in arguments {
         let unit = unit_name(argument)?;

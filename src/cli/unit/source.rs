@@ -9,6 +9,7 @@ use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::replicas;
 use crate::model::unit::UnitRecord;
+use crate::model::unitfile;
 use crate::registry::{RegistryError, Text, checked, stored, text};
 
 /// The text of the file that `argument` names, if there is one.
@@ -44,6 +45,15 @@ pub(super) async fn of_template(
     if let Some(stored) = stored(client, &template).await? {
         return Ok(Some(checked(unit, text(client, &template, &stored.record.hash).await?)?));
     }
+    template_on_disk(argument, &template, unit)
+}
+
+/// Reads the file of `template` from the directory of `argument`, as the text of its instance `unit`.
+pub(super) fn template_on_disk(
+    argument: &str,
+    template: &UnitName,
+    unit: &UnitName,
+) -> Result<Option<Text>, Failure> {
     let file = PathBuf::from(argument).with_file_name(template.as_str());
     Ok(read(&file)?.map(|text| checked(unit, text)).transpose()?)
 }
@@ -52,7 +62,8 @@ fn read(path: &Path) -> Result<Option<String>, Failure> {
     if !path.is_file() {
         return Ok(None);
     }
-    let read = std::fs::read_to_string(path);
+    let read =
+        std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| unitfile::decode(&bytes));
     read.map(Some).map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))
 }
 

@@ -1,26 +1,59 @@
 //! Has systemd read units' texts before they are stored, where it is at hand: what it would refuse on the machines is refused here.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::process::Command;
 
 use super::folder::Folder;
+use super::view::View;
+use super::{source, unit_name};
 use crate::cli::Failure;
 use crate::ids::UnitName;
+use crate::model::lint;
 
 /// How long systemd-analyze(1) may take. Then the machines tell what is wrong.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(30);
 
 /// What it says last of a unit that systemd does not load.
 const REFUSED: &str = " has a bad unit file setting.";
 
-/// Refuses texts that systemd would not load. A program that is missing here may be there on another machine, so only the text counts.
+/// Verifies the local files that a command is about to store. A template file is verified once, as its first instance.
+pub(super) async fn verify_new_files(
+    arguments: &[String],
+    view: &View,
+    replace: bool,
+) -> Result<(), Failure> {
+    let (mut texts, mut templates) = (Vec::new(), BTreeSet::new());
+    for argument in arguments {
+        let unit = unit_name(argument)?;
+        let stored = view.units.get(&unit).map(|record| &record.hash);
+        if stored.is_some() && !replace {
+            continue;
+        }
+        let mut text = source::on_disk(argument, &unit)?;
+        if text.is_none()
+            && let Some(template) = unit.template().filter(|template| !view.units.contains_key(template))
+            && templates.insert(template.clone())
+        {
+            text = source::template_on_disk(argument, &template, &unit)?;
+        }
+        texts.extend(text.filter(|text| stored != Some(&text.record.hash)).map(|text| (unit, text.text)));
+    }
+    verify(&texts).await
+}
+
+/// Prints systemd's warnings and refuses texts that systemd would not load. A program that is missing here may be there on another machine, so only the text counts.
 ///
 /// # Errors
 /// What systemd says of the first of them that are bad.
 pub(in crate::cli) async fn verify(texts: &[(UnitName, String)]) -> Result<(), Failure> {
     if texts.is_empty() {
         return Ok(());
+    }
+    for (unit, text) in texts {
+        lint::check(text).map_err(|error| Failure::new(format!("{unit}: {error}")))?;
+        print_warnings(unit, lint::warnings(text));
     }
     let folder = Folder::new()?;
     let files: Vec<_> =
@@ -31,25 +64,63 @@ pub(in crate::cli) async fn verify(texts: &[(UnitName, String)]) -> Result<(), F
     analyze.env("SYSTEMD_UNIT_PATH", folder.path());
     analyze.env("SYSTEMD_LOG_TARGET", "console").env("SYSTEMD_LOG_LEVEL", "info").env("SYSTEMD_COLORS", "0");
     analyze.stdin(std::process::Stdio::null()).kill_on_drop(true);
-    // Not every computer with a command line has systemd.
-    let Ok(Ok(output)) = tokio::time::timeout(PATIENCE, analyze.output()).await else { return Ok(()) };
-    let said = String::from_utf8_lossy(&output.stderr);
-    let refusals = texts.iter().zip(&files);
-    let refusals =
-        refusals.filter_map(|((unit, _), file)| refusal(unit, &said, &format!("{}:", file.display())));
-    let refusals: Vec<String> = refusals.collect();
+    let output = match tokio::time::timeout(PATIENCE, analyze.output())
+        .await
+        .unwrap_or_else(|elapsed| Err(elapsed.into()))
+    {
+        Ok(output) => output,
+        // Not every computer with a command line has systemd.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => {
+            errln!("muster: warning: unit files were not verified: systemd-analyze: {error}");
+            return Ok(());
+        }
+    };
+    let output = String::from_utf8_lossy(&output.stderr);
+    let mut refusals = Vec::new();
+    for ((unit, text), file) in texts.iter().zip(&files) {
+        let prefix = format!("{}:", file.display());
+        match refusal(unit, &output, &prefix) {
+            Some(reason) => refusals.push(reason),
+            None => print_warnings(unit, warnings(unit, text, &output, &prefix)),
+        }
+    }
     if refusals.is_empty() { Ok(()) } else { Err(Failure::new(refusals.join("\nmuster: "))) }
+}
+
+fn print_warnings(unit: &UnitName, warnings: Vec<String>) {
+    for warning in warnings {
+        errln!("muster: warning: {unit}: {warning}");
+    }
+}
+
+/// Whether `name` in the output of systemd-analyze means `unit`. A template appears as a placeholder instance.
+fn refers_to(name: &str, unit: &UnitName) -> bool {
+    name == unit.as_str() || name.parse::<UnitName>().is_ok_and(|name| name.template().as_ref() == Some(unit))
+}
+
+/// Extracts the warnings about a unit's `text`. Omits missing programs and dependencies, which other machines may have.
+fn warnings(unit: &UnitName, text: &str, output: &str, file_prefix: &str) -> Vec<String> {
+    let warning = |line: &str| {
+        let Some(rest) = line.strip_prefix(file_prefix) else {
+            let (name, message) = line.split_once(": ")?;
+            return (refers_to(name, unit) && message.to_lowercase().contains("ignoring"))
+                .then(|| message.to_string());
+        };
+        let (number, message) = rest.split_once(": ")?;
+        let source = text.lines().nth(number.parse::<usize>().ok()?.saturating_sub(1)).unwrap_or_default();
+        // The placeholder instance makes values such as a port number invalid.
+        let has_placeholder = unit.is_template() && source.to_lowercase().contains("%i");
+        (!has_placeholder || message.starts_with("Unknown")).then(|| format!("line {rest}"))
+    };
+    let mut seen = BTreeSet::new();
+    output.lines().filter_map(warning).filter(|warning| seen.insert(warning.clone())).collect()
 }
 
 /// Why systemd refuses a unit, by what it has `said`, about its `file` among others.
 fn refusal(unit: &UnitName, said: &str, file: &str) -> Option<String> {
-    let is_it = |name: &str| {
-        name == unit.as_str()
-            // It puts an instance in the place of a template.
-            || unit.is_template() && name.parse::<UnitName>().is_ok_and(|name| name.template().as_ref() == Some(unit))
-    };
     let refused = said.lines().filter_map(|line| line.strip_prefix("Unit ")?.strip_suffix(REFUSED));
-    let refused = refused.into_iter().find(|name| is_it(name))?;
+    let refused = refused.into_iter().find(|name| refers_to(name, unit))?;
     let about = |line: &str| {
         let line = line.strip_prefix(file).map(|rest| format!("line {rest}")).or_else(|| {
             let why = line.strip_prefix(refused)?.strip_prefix(": ")?;
@@ -88,5 +159,19 @@ mod tests {
             "d.timer is refused by systemd: Timer unit lacks value setting."
         );
         assert_eq!((told("b.service"), told("i.service")), (None, None));
+    }
+
+    #[test]
+    fn warnings_cover_the_text_but_not_this_machine() {
+        let output = "/v/a@.service:2: Unknown key 'Enviroment'\n\
+            /v/a@.service:3: Failed to parse CPU affinity 'i'\n\
+            /v/b.service:1: Unknown section 'Sevice'. Ignoring.\n\
+            a@i.service: RuntimeMaxSec= has no effect. Ignoring.\n\
+            a@i.service: Command /nope is not executable: No such file or directory\n";
+        let text = "[Service]\nEnviroment=A=%i\nCPUAffinity=%i";
+        assert_eq!(
+            warnings(&"a@.service".parse().unwrap(), text, &output.repeat(2), "/v/a@.service:"),
+            ["line 2: Unknown key 'Enviroment'", "RuntimeMaxSec= has no effect. Ignoring."]
+        );
     }
 }

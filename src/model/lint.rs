@@ -1,0 +1,98 @@
+//! Checks that apply only to newly submitted unit files. Stored units are exempt, so that a stricter release keeps them working.
+
+use super::options::{self, MUSTER, Options};
+use super::start_check;
+use super::unitfile::{self, Entry, UnitFileError};
+
+const FLEET: &str = "X-Fleet";
+
+/// Largest edit distance at which a section that holds one of our options counts as misspelled.
+const MAX_TYPO_DISTANCE: usize = 2;
+
+/// Rejects a file whose cluster options would be ignored or cannot work.
+///
+/// # Errors
+/// A misspelled section, a misplaced `OnPartition=`, or a sandbox that blocks the start check.
+pub fn check(text: &str) -> Result<(), UnitFileError> {
+    let entries = unitfile::parse(text)?;
+    for entry in entries.iter().filter(|entry| ![FLEET, MUSTER].contains(&&*entry.section)) {
+        if let Some(intended) = intended_section(entry) {
+            return Err(
+                entry.error(format!("has no effect in [{}]: did you mean [{intended}]?", entry.section))
+            );
+        }
+    }
+    let policy = entries.iter().rfind(|entry| entry.key == "OnPartition");
+    if policy.is_some_and(|entry| entry.value == "stop") { start_check::validate(&entries) } else { Ok(()) }
+}
+
+/// Returns warnings about values that are accepted only for compatibility with fleet.
+pub fn warnings(text: &str) -> Vec<String> {
+    let is_misread = |entry: &&Entry| {
+        let value = entry.value.trim_matches('"');
+        // Unlike systemd, fleet reads "y" as false.
+        &*entry.section == FLEET
+            && entry.key == "Global"
+            && (unitfile::boolean(value).is_none() || value.eq_ignore_ascii_case("y"))
+    };
+    let warning = |entry: &Entry| entry.error("treated as false; write true or false".into()).to_string();
+    unitfile::parse(text).unwrap_or_default().iter().filter(is_misread).map(warning).collect()
+}
+
+fn intended_section(entry: &Entry) -> Option<&'static str> {
+    if entry.key.eq_ignore_ascii_case("OnPartition") {
+        return Some(MUSTER);
+    }
+    // A section name can be a megabyte long.
+    if entry.section.len() > 4 * MUSTER.len() {
+        return None;
+    }
+    let normalize = |name: &str| {
+        let letters = name.to_ascii_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
+        letters.trim_start_matches('x').to_string()
+    };
+    let is_our_option =
+        options::canonical(&entry.key).is_some() || Options::own().any(|key| key == entry.key);
+    let limit = if is_our_option { MAX_TYPO_DISTANCE } else { 0 };
+    let name = normalize(&entry.section);
+    [FLEET, MUSTER].into_iter().find(|ours| strsim::osa_distance(&name, &normalize(ours)) <= limit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misspelled_sections_are_rejected() {
+        let fleet = ["x-fleet", "X-fleet", "Fleet", "X_Fleet", " X-Fleet ", "X-Felet", "X–Fleet"];
+        let muster = ["x-muster", "Muster", "XMuster", "X-MUSTER", "X-Master", "X-Mustr", "X-Musters"];
+        for (names, line, intended) in [(fleet, "Global=true", FLEET), (muster, "Replicas=2", MUSTER)] {
+            for name in names {
+                let error = check(&format!("[{name}]\n{line}")).unwrap_err().to_string();
+                assert_eq!(
+                    error,
+                    format!("line 2: {line}: has no effect in [{name}]: did you mean [{intended}]?")
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_section_header_lost_in_a_continuation_is_rejected() {
+        assert!(check("[Service]\nExecStart=/a \\\n[X-Muster]\nOnPartition=stop").is_err());
+    }
+
+    #[test]
+    fn sections_of_other_programs_are_accepted() {
+        for text in ["[X-Cluster]\nName=a", "[X-Consul]\nPort=80", "[Unit]\nConflicts=a\nOnFailure=b"] {
+            assert_eq!(check(text), Ok(()), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_doubtful_global_value_gives_a_warning() {
+        for (value, count) in [("ture", 1), ("y", 1), ("true # all", 1), ("Yes", 0), ("off", 0)] {
+            assert_eq!(warnings(&format!("[X-Fleet]\nGlobal={value}")).len(), count, "{value}");
+        }
+    }
+}
