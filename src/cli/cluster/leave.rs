@@ -70,14 +70,7 @@ impl Leave {
         let endpoints = context.client_settings()?.endpoints;
         let is_other = |url: &Url| !own.listen_client.contains(url);
         let mut others: Vec<Url> = endpoints.iter().filter(|url| is_other(url)).cloned().collect();
-        // A clone has the original's certificates: contacting the cluster would remove the original.
-        let may_be_clone = self.force && MachineIdChange::detect().is_some();
-        if may_be_clone {
-            progress!(
-                "the machine ID has changed, so the cluster keeps the old machine; muster machine remove deletes it there"
-            );
-        }
-        let can_ask = !may_be_clone && is_configured && is_whole(&folder, has_store)?;
+        let can_ask = !self.skips_cluster() && is_configured && is_whole(&folder, has_store)?;
         if !can_ask && !self.force {
             return Err(Failure::new(
                 "not all of this machine's files are here, and the cluster would not believe it: muster leave --force cleans up what is \
@@ -125,6 +118,17 @@ impl Leave {
             self.try_to(give_up(store.as_ref(), &host.id).await)?;
             erase(&services, &folder, &host, has_store).await
         })
+    }
+
+    /// Whether to clean up only locally. A clone has the original's certificates, so contacting the cluster would remove the original.
+    fn skips_cluster(&self) -> bool {
+        let may_be_clone = self.force && MachineIdChange::detect().is_some();
+        if may_be_clone {
+            progress!(
+                "the machine ID has changed, so the cluster keeps the old machine; muster machine remove deletes it there"
+            );
+        }
+        may_be_clone
     }
 
     /// Stops the helpers, and what the cluster has placed here.
