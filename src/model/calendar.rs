@@ -1,5 +1,5 @@
 //! Calendar expressions as systemd's timers have them (systemd.time(7)), in any time zone: `Mon..Fri 22:00`, `Sat *-*-1..7 02:30`,
-//! `daily`. Seconds are whole ones.
+//! `daily`. Fractions of a second are rounded down.
 //!
 //! A time that clocks leave out when they are put forward is left out here, too; of one that comes twice only the first counts.
 
@@ -12,6 +12,7 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 
 /// systemd's last year.
 const LAST_YEAR: i16 = 2199;
+const MICROS_PER_SECOND: i64 = 1_000_000;
 
 /// When something is due, again and again.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,21 +42,47 @@ pub struct BadCalendar(String);
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Years {
     All,
-    Some(Vec<(i16, i16, i16)>),
+    Some(Vec<Progression>),
+}
+
+/// The values from `first` to `last` inclusive, `step` apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Progression {
+    first: i64,
+    last: i64,
+    step: i64,
+}
+
+impl Progression {
+    /// Returns the lowest value that is at least `floor`.
+    fn at_or_after(self, floor: i64) -> Option<i64> {
+        let floor = floor.max(self.first);
+        Some(floor + (self.first - floor).rem_euclid(self.step)).filter(|value| *value <= self.last)
+    }
+}
+
+/// A numeric component of an expression.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Field {
+    Year,
+    Month,
+    Day,
+    DayFromEnd,
+    Hour,
+    Minute,
+    Microsecond,
 }
 
 impl Years {
     fn has(&self, year: i16) -> bool {
         match self {
             Self::All => true,
-            Self::Some(spans) => spans
-                .iter()
-                .any(|(first, last, step)| (*first..=*last).contains(&year) && (year - first) % step == 0),
+            Self::Some(spans) => spans.iter().any(|span| span.at_or_after(year.into()) == Some(year.into())),
         }
     }
 }
 
-const NAMES: [(&str, &str); 11] = [
+const NAMES: [(&str, &str); 13] = [
     ("minutely", "*-*-* *:*:00"),
     ("hourly", "*-*-* *:00:00"),
     ("daily", "*-*-* 00:00:00"),
@@ -64,6 +91,8 @@ const NAMES: [(&str, &str); 11] = [
     ("quarterly", "*-01,04,07,10-01 00:00:00"),
     ("semiannually", "*-01,07-01 00:00:00"),
     ("semi-annually", "*-01,07-01 00:00:00"),
+    ("biannually", "*-01,07-01 00:00:00"),
+    ("bi-annually", "*-01,07-01 00:00:00"),
     ("yearly", "*-01-01 00:00:00"),
     ("annually", "*-01-01 00:00:00"),
     ("anually", "*-01-01 00:00:00"),
@@ -84,9 +113,19 @@ impl Calendar {
         let parsed = || {
             let mut words: Vec<&str> = text.split_whitespace().collect();
             let last = *words.last()?;
-            let named = if last == "UTC" { Some(TimeZone::UTC) } else { zone_name(last).and_then(&find) };
+            let named = if last.eq_ignore_ascii_case("UTC") {
+                Some(TimeZone::UTC)
+            } else {
+                zone_name(last).and_then(&find)
+            };
             if named.is_some() {
                 words.pop();
+            }
+            if let Some(seconds) = words.last()?.strip_prefix('@') {
+                let at = TimeZone::UTC.to_datetime(Timestamp::from_second(seconds.parse().ok()?).ok()?);
+                let (date, time) = (at.date().to_string(), at.time().to_string());
+                let words = [&words[..words.len() - 1], &[date.as_str(), time.as_str()]].concat();
+                return read(text, &words, TimeZone::UTC);
             }
             let known = |word: &str| {
                 NAMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(word)).map(|(_, meaning)| *meaning)
@@ -103,6 +142,13 @@ impl Calendar {
     /// Whose clocks count.
     pub fn zone(&self) -> &TimeZone {
         &self.zone
+    }
+
+    /// Returns the expression with an explicit time zone, so that it means the same on other machines.
+    pub fn to_zoned_string(&self) -> String {
+        let zone = self.zone.iana_name().unwrap_or("UTC");
+        let has_zone = self.text.split_whitespace().any(|word| word.eq_ignore_ascii_case(zone));
+        if has_zone { self.to_string() } else { format!("{self} {zone}") }
     }
 
     /// The first time after `after` at which it is due; `None` if there is none up to the year 2199.
@@ -124,6 +170,17 @@ impl Calendar {
             from = (0, 0, 0);
         }
         None
+    }
+
+    /// Whether the expression is due only at midnight, as one without a time of day is.
+    pub fn is_date_only(&self) -> bool {
+        (self.hours, self.minutes, self.seconds) == (1, 1, 1)
+    }
+
+    /// Returns the start of the next day if the date of `now` matches the expression.
+    pub fn end_of_matching_day(&self, now: Timestamp) -> Option<Timestamp> {
+        let today = Some(self.zone.to_datetime(now).date()).filter(|date| self.is_on(*date))?;
+        self.zone.to_timestamp(today.tomorrow().ok()?.at(0, 0, 0, 0)).ok()
     }
 
     /// When clocks show this; `None` if they leave it out.
@@ -222,13 +279,15 @@ fn read_date(text: &str) -> Option<(Years, u64, u64, bool)> {
         }
     };
     let (year, month) = before.split_once('-').map_or(("*", before), |(year, month)| (year, month));
-    Some((years(year)?, set(month, 1, 12)?, set(day, 1, 31)?, from_end))
+    let years = if year == "*" { Years::All } else { Years::Some(Field::Year.list(year)?) };
+    let days = if from_end { Field::DayFromEnd } else { Field::Day };
+    Some((years, Field::Month.set(month)?, days.set(day)?, from_end))
 }
 
 fn read_time(text: &str) -> Option<(u64, u64, u64)> {
     let mut parts = text.split(':');
-    let (hours, minutes) = (set(parts.next()?, 0, 23)?, set(parts.next()?, 0, 59)?);
-    let seconds = parts.next().map_or(Some(1), |seconds| set(seconds, 0, 59))?;
+    let (hours, minutes) = (Field::Hour.set(parts.next()?)?, Field::Minute.set(parts.next()?)?);
+    let seconds = parts.next().map_or(Some(1), |seconds| Field::Microsecond.set(seconds))?;
     parts.next().is_none().then_some((hours, minutes, seconds))
 }
 
@@ -236,56 +295,85 @@ fn all(first: i16, last: i16) -> u64 {
     (first..=last).fold(0, |set, value| set | 1 << value)
 }
 
-/// Values such as `1,4..8/2,20/5`, or all of them: `*`.
-fn set(text: &str, first: i16, last: i16) -> Option<u64> {
-    if text == "*" {
-        return Some(all(first, last));
-    }
-    let mut set = 0;
-    for (from, to, step) in spans(text, first, last)? {
-        let mut value = from;
-        while value <= to {
-            set |= 1 << value;
-            value += step;
+impl Field {
+    /// Lowest and highest value.
+    fn bounds(self) -> (i64, i64) {
+        match self {
+            Self::Year => (1970, LAST_YEAR.into()),
+            Self::Month => (1, 12),
+            Self::Day | Self::DayFromEnd => (1, 31),
+            Self::Hour => (0, 23),
+            Self::Minute => (0, 59),
+            Self::Microsecond => (0, 60 * MICROS_PER_SECOND - 1),
         }
     }
-    Some(set)
-}
 
-fn years(text: &str) -> Option<Years> {
-    if text == "*" {
-        return Some(Years::All);
+    /// The value that a written `1` stands for.
+    fn unit(self) -> i64 {
+        if self == Self::Microsecond { MICROS_PER_SECOND } else { 1 }
     }
-    let whole = |year: i16| match year {
-        0..70 => year + 2000,
-        70..100 => year + 1900,
-        year => year,
-    };
-    let spans = spans(text, 0, LAST_YEAR)?;
-    let spans = spans.into_iter().map(|(from, to, step)| (whole(from), whole(to), step)).collect::<Vec<_>>();
-    spans.iter().all(|(from, to, _)| (1970..=*to).contains(from)).then_some(Years::Some(spans))
-}
 
-/// Each first value, last value and step.
-fn spans(text: &str, first: i16, last: i16) -> Option<Vec<(i16, i16, i16)>> {
-    let number = |text: &str| {
-        let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        text.parse::<i16>().ok().filter(|_| is_number)
-    };
-    let bounded = |text: &str| number(text).filter(|value| (first..=last).contains(value));
-    let span = |part: &str| {
-        let (range, step) = match part.split_once('/') {
-            Some((range, step)) => (range, Some(number(step).filter(|step| (1..=last).contains(step))?)),
-            None => (part, None),
+    /// Parses a list into a bit set of whole units.
+    fn set(self, text: &str) -> Option<u64> {
+        let (list, unit) = (self.list(text)?, self.unit());
+        let is_listed = |bit: &i64| {
+            list.iter().filter_map(|item| item.at_or_after(bit * unit)).any(|value| value / unit == *bit)
         };
-        let (from, to) = match (range.split_once(".."), step) {
-            (Some((from, to)), _) => (bounded(from)?, bounded(to)?),
-            (None, Some(_)) => (bounded(range)?, last),
-            (None, None) => (bounded(range)?, bounded(range)?),
+        Some((0..64).filter(is_listed).fold(0, |set, bit| set | 1 << bit))
+    }
+
+    /// Parses `*` or a list such as `1,4..8/2,20/5`.
+    fn list(self, text: &str) -> Option<Vec<Progression>> {
+        if text == "*" {
+            let (first, last) = self.bounds();
+            return Some(vec![Progression { first, last, step: self.unit() }]);
+        }
+        text.split(',').map(|item| self.progression(item)).collect()
+    }
+
+    fn progression(self, text: &str) -> Option<Progression> {
+        let (min, max) = self.bounds();
+        let (range, repeat) = match text.split_once('/') {
+            Some((range, step)) => (range, Some(self.number(step).filter(|step| *step > 0)?)),
+            None => (text, None),
         };
-        (from <= to).then_some((from, to, step.unwrap_or(1)))
-    };
-    text.split(',').map(span).collect()
+        let step = repeat.unwrap_or(self.unit());
+        let (first, last) = match (range.split_once(".."), repeat) {
+            (Some((first, last)), _) => (self.value(first)?, self.value(last)?),
+            (None, None) => (self.value(range)?, self.value(range)?),
+            (None, Some(_)) if step > max => return None,
+            // Repetition runs forward in time, so `~7/2` is the 7th, 5th, 3rd and 1st day from the end.
+            (None, Some(_)) if self == Self::DayFromEnd => {
+                let start = self.value(range)?;
+                ((start - 1) % step + 1, start)
+            }
+            (None, Some(_)) => (self.value(range)?, max),
+        };
+        // systemd checks the last value reached, not the written end: `0..24/5` is a valid hour.
+        let last = last - (last - first).rem_euclid(step);
+        (min <= first && first <= last && last <= max).then_some(Progression { first, last, step })
+    }
+
+    /// Parses a number and expands a two-digit year.
+    fn value(self, text: &str) -> Option<i64> {
+        Some(match (self, self.number(text)?) {
+            (Self::Year, year @ 0..70) => year + 2000,
+            (Self::Year, year @ 70..100) => year + 1900,
+            (_, value) => value,
+        })
+    }
+
+    fn number(self, text: &str) -> Option<i64> {
+        let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        let (whole, fraction) =
+            text.split_once('.').filter(|_| self == Self::Microsecond).unwrap_or((text, "0"));
+        if !is_digits(whole) || !is_digits(fraction) {
+            return None;
+        }
+        // The seventh digit rounds to microseconds.
+        let micros = (format!("{fraction:0<7.7}").parse::<i64>().ok()? + 5) / 10;
+        Some(i64::from(whole.parse::<i32>().ok()?) * self.unit() + micros)
+    }
 }
 
 fn weekday(name: &str) -> Option<usize> {
@@ -331,6 +419,11 @@ mod tests {
             ("*-2-29", "2028-02-29T00:00:00Z"),
             ("3,1:00 UTC", "2026-12-21T01:00:00Z"),
             ("*:*:*", "2026-12-20T12:00:01Z"),
+            ("Sun *-*~07/1", "2026-12-27T00:00:00Z"),
+            ("*-*~8/3", "2026-12-24T00:00:00Z"),
+            ("biannually utc", "2027-01-01T00:00:00Z"),
+            ("@1800000000", "2027-01-15T08:00:00Z"),
+            ("0..24/5:00:23.42", "2026-12-20T15:00:23Z"),
             ("quarterly", "2027-01-01T00:00:00Z"),
             ("2028..2030-1-1 4:00", "2028-01-01T04:00:00Z"),
         ] {

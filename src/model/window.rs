@@ -6,6 +6,9 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::calendar::Calendar;
 
+/// Blackout days and window openings that [`next_allowed`] tries before it gives up.
+const MAX_SEARCH_STEPS: usize = 2000;
+
 /// One that opens again and again.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Window {
@@ -46,6 +49,21 @@ pub fn allowed(windows: &[Window], now: Timestamp) -> Result<Option<Timestamp>, 
     }
 }
 
+/// Returns the first time from `now` on that is in a window and not on a blackout date.
+pub fn next_allowed(windows: &[Window], blackouts: &[Calendar], now: Timestamp) -> Option<Timestamp> {
+    let mut time = now;
+    for _ in 0..MAX_SEARCH_STEPS {
+        if let Some(end) = blackouts.iter().find_map(|dates| dates.end_of_matching_day(time)) {
+            time = end;
+        } else if let Err(opens) = allowed(windows, time) {
+            time = opens?;
+        } else {
+            return Some(time);
+        }
+    }
+    None
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -79,5 +97,20 @@ mod tests {
         assert_eq!(allowed(&once, at("2026-12-25T02:00:00Z")), Err(None));
         let never = [window("2020-1-1", 1)];
         assert_eq!(allowed(&never, at("2026-12-21T02:30:00Z")), Err(None));
+    }
+
+    #[test]
+    fn blackout_dates_close_windows_for_whole_local_days() {
+        let zone = jiff::tz::TimeZone::fixed(jiff::tz::offset(1));
+        let holidays = [Calendar::parse("12-24..26", zone, |_| None).unwrap()];
+        for (windows, now, next) in [
+            (vec![], "2026-12-23T22:59:59Z", "2026-12-23T22:59:59Z"),
+            (vec![], "2026-12-23T23:00:00Z", "2026-12-26T23:00:00Z"),
+            (vec![window("22:00", 4)], "2026-12-23T23:30:00Z", "2026-12-26T23:00:00Z"),
+            (vec![window("Fri 3:00", 1)], "2026-12-20T00:00:00Z", "2027-01-01T03:00:00Z"),
+        ] {
+            assert_eq!(next_allowed(&windows, &holidays, at(now)), Some(at(next)), "{now}");
+        }
+        assert_eq!(next_allowed(&[], &["*-*-*".parse().unwrap()], at("2026-12-20T00:00:00Z")), None);
     }
 }

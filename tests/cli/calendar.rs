@@ -20,8 +20,8 @@ const ZONES: [&str; 8] = [
     "UTC",
 ];
 
-/// When systemd says that an expression is due next, so many times in a row.
-fn of_systemd(zone: &str, text: &str, after: Timestamp, times: usize) -> Vec<Timestamp> {
+/// When systemd says that an expression is due next, so many times in a row; `None` if it refuses the expression.
+fn of_systemd(zone: &str, text: &str, after: Timestamp, times: usize) -> Option<Vec<Timestamp>> {
     let base = format!("{} UTC", after.strftime("%Y-%m-%d %H:%M:%S"));
     let output = Command::new("systemd-analyze")
         .args(["calendar", "--iterations", &times.to_string(), "--base-time", &base, text])
@@ -29,10 +29,12 @@ fn of_systemd(zone: &str, text: &str, after: Timestamp, times: usize) -> Vec<Tim
         .env("LC_ALL", "C")
         .output()
         .expect("systemd-analyze");
-    assert!(output.status.success(), "{text}: {}", String::from_utf8_lossy(&output.stderr));
+    if !output.status.success() {
+        return None;
+    }
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     // In UTC there is no second line for that.
-    let key = if zone == "UTC" { ["Next elapse:", "Iter. #"] } else { ["(in UTC):", "(in UTC):"] };
+    let key = if zone == "UTC" { ["Next elapse:", "Iter"] } else { ["(in UTC):", "(in UTC):"] };
     let lines =
         said.lines().filter(|line| key.iter().any(|key| line.contains(key)) && !line.contains("never"));
     let time = |line: &str| {
@@ -40,7 +42,7 @@ fn of_systemd(zone: &str, text: &str, after: Timestamp, times: usize) -> Vec<Tim
         let [.., date, time, "UTC"] = words.as_slice() else { panic!("{line}") };
         format!("{date}T{time}Z").parse::<Timestamp>().expect("a time")
     };
-    lines.map(time).collect()
+    Some(lines.map(time).collect())
 }
 
 /// Whether clocks there show the same at both times. Of a time that comes twice, systemd takes the one or the other.
@@ -49,19 +51,25 @@ fn shows_the_same(zone: &str, (one, other): (&Timestamp, &Timestamp)) -> bool {
     known.to_datetime(*one) == known.to_datetime(*other)
 }
 
-#[test]
-fn windows_open_when_systemds_timers_elapse() {
+/// Returns a seeded generator, the number of rounds and the seed; `None` without systemd-analyze.
+fn setup() -> Option<(TestRunner, u32, u64)> {
     if Command::new("systemd-analyze").arg("--version").output().is_err() {
         assert!(std::env::var_os("MUSTER_TEST_NEEDS_ALL").is_none(), "there is no systemd-analyze");
         eprintln!("left out: there is no systemd-analyze to compare with");
-        return;
+        return None;
     }
     let rounds: u32 = std::env::var("MUSTER_TEST_TIMES").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
     let seed: u64 = std::env::var("MUSTER_TEST_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&seed.to_le_bytes());
-    let mut runner =
+    let runner =
         TestRunner::new_with_rng(Config::default(), TestRng::from_seed(RngAlgorithm::ChaCha, &bytes));
+    Some((runner, rounds, seed))
+}
+
+#[test]
+fn windows_open_when_systemds_timers_elapse() {
+    let Some((mut runner, rounds, seed)) = setup() else { return };
     let weekday = proptest::sample::select(vec!["", "Mon ", "Sat,Sun ", "Mon..Fri ", "Sun "]);
     let date = proptest::sample::select(vec![
         "",
@@ -85,7 +93,7 @@ fn windows_open_when_systemds_timers_elapse() {
         let calendar = Calendar::parse(&text, known, |_| None).expect("an expression");
         let ours: Vec<Timestamp> =
             std::iter::successors(calendar.next(after), |last| calendar.next(*last)).take(12).collect();
-        let theirs = of_systemd(zone, &text, after, 12);
+        let theirs = of_systemd(zone, &text, after, 12).expect("systemd accepts it");
         let is_same =
             ours.len() == theirs.len() && ours.iter().zip(&theirs).all(|pair| shows_the_same(zone, pair));
         assert!(
@@ -93,4 +101,51 @@ fn windows_open_when_systemds_timers_elapse() {
             "{text} in {zone} after {after} (seed {seed})\n  ours: {ours:?}\ntheirs: {theirs:?}"
         );
     }
+}
+
+/// Generates `*` or a list of values, ranges and repetitions between `min` and `max`.
+fn component(min: u32, max: u32) -> impl Strategy<Value = String> {
+    let item = (0..4, min..=max, min..=max + 1, 1..6).prop_map(|(form, a, b, step)| match form {
+        0 => format!("{a:02}"),
+        1 => format!("{a}/{step}"),
+        2 => format!("{}..{}", a.min(b), a.max(b)),
+        _ => format!("{}..{}/{step}", a.min(b), a.max(b)),
+    });
+    proptest::collection::vec(item, 0..3)
+        .prop_map(|items| if items.is_empty() { "*".into() } else { items.join(",") })
+}
+
+/// Compares the next times of an expression in UTC. Returns false if systemd refuses it.
+fn compare(text: &str, after: Timestamp) -> bool {
+    let Some(theirs) = of_systemd("UTC", text, after, 12) else { return false };
+    let calendar: Calendar = text.parse().expect("systemd accepts it");
+    let ours: Vec<_> =
+        std::iter::successors(calendar.next(after), |last| calendar.next(*last)).take(12).collect();
+    assert_eq!(ours, theirs, "{text} after {after}");
+    true
+}
+
+#[test]
+fn every_form_means_what_it_means_to_systemd() {
+    let Some((mut runner, rounds, _)) = setup() else { return };
+    let after: Timestamp = "2026-12-20T12:00:00Z".parse().expect("a time");
+    let forms = "minutely|hourly|Daily utc|weekly|monthly|quarterly|biannually|bi-annually|semiannually|yearly|\
+                 Sun *-*~07/1|Mon *-05~07/1|*-*~1..6/2|*~*|@1800000000|Fri @1800000000|99..30-1-1|27/3-1-1|\
+                 Wed, 17:48|Wed..Sat,Tue 27-10-15 1:2:3|0..24/5:0|05:40:23.4200004/3.1700005";
+    for text in forms.split('|') {
+        assert!(compare(text, after), "systemd refuses {text}");
+    }
+    let weekday = proptest::sample::select(vec!["", "", "Sun ", "mon..Wed,Saturday "]);
+    let separator = proptest::sample::select(vec!['-', '~']);
+    let dates = (weekday, component(26, 40), component(1, 12), separator, component(1, 28)).prop_map(
+        |(weekday, year, month, separator, day)| format!("{weekday}{year}-{month}{separator}{day}"),
+    );
+    let times = (component(0, 23), component(0, 59), component(0, 59))
+        .prop_map(|(hour, minute, second)| format!("{hour}:{minute}:{second}"));
+    let mut compared = 0;
+    for _ in 0..100 * rounds {
+        let (date, time) = (&dates, &times).new_tree(&mut runner).expect("a case").current();
+        compared += u32::from(compare(&date, after)) + u32::from(compare(&time, after));
+    }
+    assert!(compared > 100 * rounds, "systemd accepted only {compared} expressions");
 }
