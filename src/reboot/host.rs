@@ -111,7 +111,7 @@ impl Host for ThisMachine {
     }
 
     async fn userspace(&self) -> Result<u64, RebootError> {
-        Ok(systemd1::userspace_since(&self.bus).await?)
+        Ok(systemd::userspace::userspace_start(&self.bus).await?)
     }
 
     async fn up_since(&self) -> Result<Timestamp, RebootError> {

@@ -130,13 +130,11 @@ impl<H: Host> Driver<H> {
             Ok(chosen) => chosen,
             Err(why) => return Ok(Err(why)),
         };
-        if way.holder.method != Some(method) || way.is_unwritten {
+        if way.holder.method != Some(method) || way.holder.userspace.is_none() || way.is_unwritten {
             tracing::info!("by {method}: {why}");
             way.holder.method = Some(method);
-            // Only that keeps the boot id.
-            if method == Method::SoftReboot {
-                way.holder.userspace = Some(self.host.userspace().await?);
-            }
+            // Recorded for every method: a command or a FleetLock client may soft-reboot too, which keeps the boot id.
+            way.holder.userspace = Some(self.host.userspace().await?);
             self.write(way).await?;
         }
         Ok(Ok(method))

@@ -1,0 +1,38 @@
+//! The start time of user space, which reveals a soft-reboot: the boot id stays the same.
+
+use super::bus::Object;
+use super::{Bus, BusError, systemd1};
+
+/// Returns when user space last started, in microseconds of the monotonic clock. A soft-reboot changes the value.
+///
+/// # Errors
+/// The bus or systemd cannot be reached.
+pub async fn userspace_start(bus: &Bus) -> Result<u64, BusError> {
+    let (object, property) = userspace_start_property(systemd1::version(bus).await?);
+    bus.property(object, property).await
+}
+
+/// systemd 254 and 255 keep the manager's timestamps across a soft-reboot, but reach `sysinit.target` again.
+fn userspace_start_property(version: u32) -> (Object<'static>, &'static str) {
+    let path = "/org/freedesktop/systemd1/unit/sysinit_2etarget";
+    let sysinit = Object { path, interface: systemd1::UNIT, ..systemd1::MANAGER };
+    match version {
+        254 | 255 => (sysinit, "ActiveEnterTimestampMonotonic"),
+        _ => (systemd1::MANAGER, "UserspaceTimestampMonotonic"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn soft_reboots_before_systemd_256_are_detected_by_sysinit_target() {
+        let sysinit = "sysinit.target".parse().ok();
+        assert!(sysinit.is_some());
+        for (version, unit) in [(252, None), (254, sysinit.clone()), (255, sysinit), (256, None)] {
+            let (object, _) = userspace_start_property(version);
+            assert_eq!(crate::systemd::path::unit_of(object.path), unit, "{version}");
+        }
+    }
+}
