@@ -44,6 +44,9 @@ pub struct RebootdFragment {
     pub method_command: Option<Vec<String>>,
     /// When it may.
     pub windows: Option<Vec<WindowFragment>>,
+    /// Dates without reboots: calendar expressions without a time.
+    #[serde(default, deserialize_with = "several")]
+    pub blackout_dates: Option<Vec<String>>,
     /// The start of locksmith's only window.
     pub window_start: Option<String>,
     /// How long that is open.
@@ -147,6 +150,8 @@ pub struct RebootdSettings {
     pub method_command: Vec<String>,
     /// When it may; always if there are none.
     pub windows: Vec<Window>,
+    /// Dates on which all windows are closed.
+    pub blackout_dates: Vec<Calendar>,
     /// A command that has to succeed before the machine may go.
     pub block_command: Option<Vec<String>>,
     /// A server of Prometheus, and a query that has to return nothing before the machine may go.
@@ -206,6 +211,7 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
             schedule: schedule(fragment.schedule.as_deref())?,
             trigger: trigger.map(|command| (command, status, every.max(check_interval))),
             windows: windows(&fragment)?,
+            blackout_dates: blackout_dates(&fragment.blackout_dates.unwrap_or_default())?,
             block_command: program("block_command", fragment.block_command)?,
             prometheus: prometheus(fragment.prometheus_url, fragment.prometheus_query)?,
             metrics: metrics(fragment.metrics.unwrap_or_default(), fragment.listen.is_some())?,
@@ -281,6 +287,17 @@ fn schedule(text: Option<&str>) -> Result<Option<Calendar>, ConfigError> {
     let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
     let parse = |text| Calendar::parse(text, zone, |name| TimeZone::get(name).ok());
     text.map(parse).transpose().map_err(|error| bad("schedule", error))
+}
+
+fn blackout_dates(texts: &[String]) -> Result<Vec<Calendar>, ConfigError> {
+    let parse = |text: &String| {
+        let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
+        let dates = Calendar::parse(text, zone, |name| TimeZone::get(name).ok()).ok();
+        let expected = "expected dates without a time, such as 2027-01-01 or 12-24..26";
+        let error = || bad("blackout_dates", format!("\"{text}\": {expected}"));
+        dates.filter(Calendar::is_date_only).ok_or_else(error)
+    };
+    texts.iter().filter(|text| !text.is_empty()).map(parse).collect()
 }
 
 fn sentinels(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, ConfigError> {
@@ -415,6 +432,7 @@ mod tests {
             ("metrics = true", "metrics"),
             ("prometheus_url = 'http://p:9090'", "prometheus_url"),
             ("schedule = 'sometimes'", "schedule"),
+            ("blackout_dates = ['12-24 18:00']", "blackout_dates"),
             ("window_start = '4:00'", "window_start"),
             ("windows = [{ start = '25:00', length = '1h' }]", "windows"),
             ("windows = [{ start = '5:00', length = '1h', time_zone = 'Mars' }]", "windows"),

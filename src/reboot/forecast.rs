@@ -6,6 +6,7 @@ use jiff::Timestamp;
 
 use crate::ids::MachineId;
 use crate::model::Moment;
+use crate::model::calendar::Calendar;
 use crate::model::window::{self, Window};
 
 /// A machine that is to reboot.
@@ -17,12 +18,24 @@ pub struct Candidate {
     pub since: Moment,
     /// When it may; always if there are none.
     pub windows: Vec<Window>,
+    /// Dates on which it must not reboot.
+    pub blackouts: Vec<Calendar>,
+    /// End of the pause that holds it back, if any.
+    pub paused_until: Option<Moment>,
     /// How long it is away.
     pub takes: Duration,
     /// It holds a slot already.
     pub holds: bool,
     /// It runs a node of the store.
     pub stores: bool,
+}
+
+impl Candidate {
+    /// Returns the first time from `now` on at which the machine may take a slot.
+    fn earliest_start(&self, now: Timestamp) -> Option<Timestamp> {
+        let wanted = self.paused_until.map_or(self.since, |until| until.max(self.since));
+        window::next_allowed(&self.windows, &self.blackouts, now.max(wanted.into()))
+    }
 }
 
 /// When a machine goes and is back.
@@ -54,11 +67,8 @@ pub fn forecast(
     while !waiting.is_empty() && time < until {
         let away: Vec<_> = turns.iter().filter(|(_, back, _)| *back > time).collect();
         let is_spared = away.iter().filter(|(_, _, id)| stores(id)).count() < spare;
-        let asks = |candidate: &Candidate| Timestamp::from(candidate.since) <= time;
         let first = waiting.iter().position(|candidate| {
-            asks(candidate)
-                && (is_spared || !candidate.stores)
-                && window::allowed(&candidate.windows, time).is_ok()
+            (is_spared || !candidate.stores) && candidate.earliest_start(time) == Some(time)
         });
         if let Some(first) = first.filter(|_| away.len() < slots) {
             let candidate = waiting.remove(first);
@@ -66,10 +76,12 @@ pub fn forecast(
             continue;
         }
         let back = turns.iter().map(|(_, back, _)| *back).filter(|back| *back > time);
-        let opens = waiting.iter().filter_map(|candidate| window::allowed(&candidate.windows, time).err()?);
+        let opens = waiting
+            .iter()
+            .filter_map(|candidate| candidate.earliest_start(time))
+            .filter(|start| *start > time);
         // Without either nothing will ever change.
-        let begins = waiting.iter().map(|candidate| candidate.since.into()).filter(|since| *since > time);
-        let Some(next) = back.chain(opens).chain(begins).min() else { break };
+        let Some(next) = back.chain(opens).min() else { break };
         time = next;
     }
     turns.sort();
@@ -93,6 +105,8 @@ mod tests {
             id: name.parse().unwrap(),
             since: Moment::new(since),
             windows: window.into_iter().collect(),
+            blackouts: Vec::new(),
+            paused_until: None,
             takes: Duration::from_secs(600),
             holds: false,
             stores: false,
@@ -143,5 +157,14 @@ mod tests {
         let holder = Candidate { holds: true, ..candidate("z", 9, None) };
         let turns = forecast(&[candidate("a", 1, None), holder], 1, 1, at("18T12:00"), at("19T00:00"));
         assert_eq!(told(&turns), ["z 18T12:00", "a 18T12:10"]);
+    }
+
+    #[test]
+    fn a_turn_comes_after_pauses_and_blackout_dates() {
+        let all = [
+            Candidate { paused_until: Some(Moment::new(at("19T08:00"))), ..candidate("a", 1, None) },
+            Candidate { blackouts: vec!["12-18..20".parse().unwrap()], ..candidate("b", 2, None) },
+        ];
+        assert_eq!(told(&forecast(&all, 1, 1, at("18T12:00"), at("27T00:00"))), ["a 19T08:00", "b 21T00:00"]);
     }
 }

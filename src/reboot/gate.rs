@@ -2,6 +2,9 @@
 
 use std::collections::BTreeSet;
 
+/// Start of every error of [`may_leave`].
+pub const QUORUM_AT_RISK: &str = "the store would lose its quorum";
+
 /// A member of the store, seen from this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
@@ -11,10 +14,26 @@ pub struct Seen {
     pub name: String,
     /// Whether it runs on this machine.
     pub here: bool,
+    /// Its host name did not resolve, so it may run on this machine although `here` is false.
+    pub unresolved: bool,
     /// Whether it says that it is healthy.
     pub healthy: bool,
     /// The index its own copy has reached; `None` when it did not say.
     pub index: Option<u64>,
+}
+
+impl Seen {
+    /// Whether a reboot of this machine may stop the member.
+    pub fn may_be_here(&self) -> bool {
+        self.here || self.unresolved
+    }
+}
+
+/// Tells an operator how to restore the store's redundancy after losing the machine `name`.
+pub fn replacement_advice(name: &str) -> String {
+    format!(
+        "if {name} will not return, run `muster machine remove {name}` and join a new member with `muster token create --store`"
+    )
 }
 
 /// Whether the store keeps its quorum without this machine, `away` being the members on machines that are leaving
@@ -23,11 +42,11 @@ pub struct Seen {
 /// # Errors
 /// Why not, for people.
 pub fn may_leave(members: &[Seen], away: &BTreeSet<String>) -> Result<(), String> {
-    if !members.iter().any(|member| member.here) {
+    if !members.iter().any(Seen::may_be_here) {
         return Ok(());
     }
     let majority = members.len() / 2 + 1;
-    let staying = members.iter().filter(|m| !m.here && m.healthy && !away.contains(&m.id)).count();
+    let staying = members.iter().filter(|m| !m.may_be_here() && m.healthy && !away.contains(&m.id)).count();
     if staying >= majority {
         return Ok(());
     }
@@ -41,8 +60,15 @@ pub fn may_leave(members: &[Seen], away: &BTreeSet<String>) -> Result<(), String
         _ if missing.is_empty() => String::new(),
         _ => format!(" ({} away)", missing.join(", ")),
     };
+    let unresolved = members.iter().find(|m| m.unresolved);
+    let down = members.iter().find(|m| !m.here && !m.healthy && !m.name.is_empty() && !away.contains(&m.id));
+    let advice = match (unresolved, down) {
+        (Some(member), _) => format!("; the host name of member {} does not resolve", member.name),
+        (None, Some(member)) => format!("; {}", replacement_advice(&member.name)),
+        (None, None) => String::new(),
+    };
     Err(format!(
-        "the store would lose its quorum: {staying} of {} members would stay, {majority} are needed{detail}",
+        "{QUORUM_AT_RISK}: {staying} of {} members would stay, {majority} are needed{detail}{advice}",
         members.len()
     ))
 }
@@ -102,6 +128,7 @@ mod tests {
                 id: name.into(),
                 name: name.into(),
                 here: at == 0,
+                unresolved: false,
                 healthy: sign == "+",
                 index: (sign == "+").then_some(10),
             }
@@ -119,7 +146,8 @@ mod tests {
         let error = may_leave(&members(&["a+", "b+", "c-"]), &away(&[])).unwrap_err();
         assert_eq!(
             error,
-            "the store would lose its quorum: 1 of 3 members would stay, 2 are needed (c away)"
+            "the store would lose its quorum: 1 of 3 members would stay, 2 are needed (c away); if c will not return, \
+             run `muster machine remove c` and join a new member with `muster token create --store`"
         );
     }
 
@@ -173,5 +201,14 @@ mod tests {
         assert_eq!(store_is_well(&members(&["a+"])), Ok(()));
         assert!(store_is_well(&members(&["a+", "b-"])).unwrap_err().contains("no other member"));
         assert_eq!(store_is_well(&[]), Ok(()));
+    }
+
+    #[test]
+    fn a_member_whose_name_does_not_resolve_may_be_on_this_machine() {
+        let mut all = members(&["a+", "b+", "c-"]);
+        (all[0].here, all[0].unresolved) = (false, true);
+        assert!(may_leave(&all, &away(&[])).unwrap_err().ends_with("member a does not resolve"));
+        all[2].healthy = true;
+        assert_eq!(may_leave(&all, &away(&[])), Ok(()));
     }
 }

@@ -15,8 +15,10 @@ pub fn text(overview: &Overview, me: &MachineId, open: bool, now: Timestamp) -> 
     };
     let own = overview.machines.iter().find(|line| line.machine == *me);
     let wanted = own.filter(|line| line.is_under_way());
-    let since = wanted.and_then(|line| line.since).map_or(0, |since| Timestamp::from(since).as_second());
-    let waits = wanted.and_then(|line| line.since).map_or(0, |since| since.seconds_until(now));
+    let required = overview.required.get(me);
+    let first_seen = wanted.and_then(|line| line.since).or(required.map(|required| required.since));
+    let since = first_seen.map_or(0, |since| Timestamp::from(since).as_second());
+    let waits = first_seen.map_or(0, |since| since.seconds_until(now));
     let count = |which: fn(&super::overview::Line) -> bool| {
         i64::try_from(overview.machines.iter().filter(|line| which(line)).count()).unwrap_or(i64::MAX)
     };
@@ -29,7 +31,11 @@ pub fn text(overview: &Overview, me: &MachineId, open: bool, now: Timestamp) -> 
     );
     say("stopped", "Machines that have not become well, which stop the roll-out.", count(|line| line.stuck));
     say("paused", "Whether the group's reboots are paused.", i64::from(overview.paused.is_some()));
-    say("required", "Whether this machine is to reboot.", i64::from(wanted.is_some()));
+    say(
+        "required",
+        "Whether this machine needs a reboot.",
+        i64::from(wanted.is_some() || required.is_some()),
+    );
     say("required_since_seconds", "Since when, in seconds since 1970; 0 if it is not.", since);
     say("required_for_seconds", "For how long that is so.", i64::try_from(waits).unwrap_or(i64::MAX));
     say("window_open", "Whether this machine may reboot at this time.", i64::from(open));
@@ -38,8 +44,6 @@ pub fn text(overview: &Overview, me: &MachineId, open: bool, now: Timestamp) -> 
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
 
     #[test]
@@ -53,11 +57,8 @@ mod tests {
             group: "a\"b".into(),
             available: 1,
             max: 2,
-            share: None,
-            pauses: BTreeMap::new(),
-            paused: None,
-            rivals: BTreeMap::new(),
             machines: vec![serde_json::from_value(line).unwrap()],
+            ..Overview::default()
         };
         let text = text(&overview, &me, true, "2026-01-31T12:01:00Z".parse().unwrap());
         for line in [

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::RebootError;
@@ -10,7 +11,7 @@ use super::records::{Indexed, Records};
 use super::semaphore::Semaphore;
 use crate::client::{Client, GetOptions};
 use crate::ids::MachineId;
-use crate::model::reboot::{Answered, Group, Holder, Phase, Request};
+use crate::model::reboot::{Answered, Group, Holder, Phase, Request, RequiredReboot};
 use crate::model::{MACHINES, Moment};
 
 /// Instead of a phase: an operator holds the lock for the machine.
@@ -19,11 +20,13 @@ const LOCKED: &str = "locked";
 const REQUESTED: &str = "requested";
 /// What a machine waits for whose coordinator has not taken up its request.
 const NOT_TAKEN_UP: &str = "its rebootd has not taken it up: does it run, with this group in its settings?";
+/// Age in seconds up to which a request without a reaction from rebootd is normal.
+const PICKUP_GRACE_SECONDS: u64 = 10;
 /// Instead of a phase: a file still asks for a reboot that there has been.
 const ANSWERED: &str = "answered";
 
 /// The state of one group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Overview {
     /// The group's name.
     pub group: String,
@@ -40,6 +43,18 @@ pub struct Overview {
     /// Machines that do not reboot now, and why.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub pauses: BTreeMap<MachineId, String>,
+    /// End of the group's pause, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub paused_until: Option<Moment>,
+    /// Ends of the entries of `pauses` that have one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub pauses_until: BTreeMap<MachineId, Moment>,
+    /// Machines that need a reboot but have `strategy = "off"` and no request.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub required: BTreeMap<MachineId, RequiredReboot>,
+    /// Lock holders that run neither an agent nor rebootd: FleetLock or locksmith clients.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub external: BTreeSet<MachineId>,
     /// What else reboots machines of the group.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub rivals: BTreeMap<MachineId, Vec<String>>,
@@ -74,6 +89,12 @@ pub struct Line {
 }
 
 impl Line {
+    /// Whether the machine has a request so recent that its rebootd need not have reacted yet.
+    pub fn is_newly_requested(&self, now: Timestamp) -> bool {
+        self.phase == REQUESTED
+            && self.since.is_some_and(|since| since.seconds_until(now) < PICKUP_GRACE_SECONDS)
+    }
+
     /// Whether the machine was asked to reboot or is on its way. One that an operator holds the lock for is not, nor is
     /// one whose file still asks for a reboot that there has been.
     pub fn is_under_way(&self) -> bool {
@@ -102,11 +123,30 @@ impl Overview {
             records.paused()
         )?;
         let overview = Self::new(group, &reading.semaphore, &holders, &requests, &answered, &present);
+        let idle = members.iter().filter(|(id, _)| !holders.contains_key(*id) && !requests.contains_key(*id));
+        let required =
+            idle.filter_map(|(id, (member, _))| Some((id.clone(), member.required.clone()?))).collect();
+        let unseen = overview.machines.iter().filter(|line| line.phase == LOCKED && !line.present);
+        let external =
+            unseen.map(|line| line.machine.clone()).filter(|id| !members.contains_key(id)).collect();
+        let paused_until = paused.as_ref().and_then(|pause| pause.until);
+        let pauses_until =
+            pauses.iter().filter_map(|(id, (pause, _))| Some((id.clone(), pause.until?))).collect();
         let rivals = members.into_iter().map(|(id, (member, _))| (id, member.rivals));
         let rivals = rivals.filter(|(_, rivals)| !rivals.is_empty()).collect();
         let share = share.map(|share| share.to_string());
         let pauses = pauses.into_iter().map(|(id, (pause, _))| (id, pause.reason)).collect();
-        Ok(Self { share, pauses, paused: paused.map(|pause| pause.reason), rivals, ..overview })
+        Ok(Self {
+            share,
+            pauses,
+            paused: paused.map(|pause| pause.reason),
+            paused_until,
+            pauses_until,
+            required,
+            external,
+            rivals,
+            ..overview
+        })
     }
 
     /// Puts together what was read.
@@ -152,16 +192,7 @@ impl Overview {
         let mut machines: Vec<Line> = all.into_iter().map(line).collect();
         machines.sort_by(|a, b| (!a.holds, a.since, &a.machine).cmp(&(!b.holds, b.since, &b.machine)));
         let (available, max) = (semaphore.available(), semaphore.max());
-        Self {
-            group: group.as_str().to_string(),
-            available,
-            max,
-            share: None,
-            pauses: BTreeMap::new(),
-            paused: None,
-            rivals: BTreeMap::new(),
-            machines,
-        }
+        Self { group: group.as_str().to_string(), available, max, machines, ..Self::default() }
     }
 }
 

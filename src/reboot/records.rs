@@ -164,6 +164,11 @@ impl Records {
         {
             now.since = before.since;
         }
+        if let Some(required) = &mut member.required
+            && let Some(before) = known.as_ref().and_then(|known| known.required.as_ref())
+        {
+            required.since = before.since;
+        }
         if known.as_ref() != Some(&member) {
             self.put(&key, &member, "write what a coordinator says of itself").await?;
         }
@@ -245,7 +250,11 @@ impl Records {
     /// `Store`.
     pub async fn put_pause(&self, id: Option<&MachineId>, pause: &Pause) -> Result<(), RebootError> {
         let key = id.map_or_else(|| self.group.pause(), |id| self.group.pause_of(id));
-        self.put(&key, pause, "pause reboots").await.map(drop)
+        let text =
+            serde_json::to_string(pause).map_err(|cause| RebootError::Record { key: key.clone(), cause })?;
+        let ttl = pause.until.map(|until| pause.since.seconds_until(until.into()).max(1));
+        let options = PutOptions { value: Some(text), ttl, ..PutOptions::default() };
+        self.client.put(&key, &options).await.map(drop).map_err(RebootError::store("pause reboots"))
     }
 
     /// Takes such a pause back. False: there was none.

@@ -26,8 +26,8 @@ pub async fn survey(client: &Client, addresses: &BTreeSet<IpAddr>) -> Result<Vec
     let members = client.members().await?;
     let places = join_all(members.iter().map(|member| is_here(member, addresses))).await;
     let asked = |here: bool| {
-        let chosen = members.iter().zip(&places).filter(move |(_, place)| **place == here);
-        join_all(chosen.map(move |(member, _)| ask(client, member, here)))
+        let chosen = members.iter().zip(&places).filter(move |(_, place)| (**place == Some(true)) == here);
+        join_all(chosen.map(move |(member, place)| ask(client, member, *place)))
     };
     let mut seen = asked(false).await;
     seen.extend(asked(true).await);
@@ -35,15 +35,27 @@ pub async fn survey(client: &Client, addresses: &BTreeSet<IpAddr>) -> Result<Vec
     Ok(seen)
 }
 
-/// The ids of the members that are on machines with these addresses.
+/// The ids of the members that are on machines with these addresses, or may be because their names do not resolve.
 pub async fn members_at(members: &[Member], addresses: &BTreeSet<IpAddr>) -> BTreeSet<String> {
     let places = join_all(members.iter().map(|member| is_at(member, addresses))).await;
-    members.iter().zip(places).filter(|(_, is_at)| *is_at).map(|(member, _)| member.id.clone()).collect()
+    members
+        .iter()
+        .zip(places)
+        .filter(|(_, is_at)| is_at.unwrap_or(!addresses.is_empty()))
+        .map(|(member, _)| member.id.clone())
+        .collect()
 }
 
-async fn ask(client: &Client, member: &Member, here: bool) -> Seen {
-    let mut seen =
-        Seen { id: member.id.clone(), name: member.name.clone(), here, healthy: false, index: None };
+async fn ask(client: &Client, member: &Member, is_here: Option<bool>) -> Seen {
+    let (here, unresolved) = (is_here == Some(true), is_here.is_none());
+    let mut seen = Seen {
+        id: member.id.clone(),
+        name: member.name.clone(),
+        here,
+        unresolved,
+        healthy: false,
+        index: None,
+    };
     for endpoint in member.client_urls.iter().filter_map(|text| Url::parse(text).ok()) {
         (seen.healthy, seen.index) = tokio::join!(is_healthy(client, &endpoint), index(client, &endpoint));
         if seen.healthy {
@@ -80,29 +92,47 @@ async fn index(client: &Client, endpoint: &Url) -> Option<u64> {
 }
 
 /// As [`is_at`] for this machine's addresses, which a loopback is among.
-async fn is_here(member: &Member, addresses: &BTreeSet<IpAddr>) -> bool {
-    listens(member, |address| address.is_loopback() || addresses.contains(address)).await
+async fn is_here(member: &Member, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
+    listens(&member.client_urls, |address| address.is_loopback() || addresses.contains(address)).await
 }
 
-async fn is_at(member: &Member, addresses: &BTreeSet<IpAddr>) -> bool {
-    listens(member, |address| !address.is_loopback() && addresses.contains(address)).await
+async fn is_at(member: &Member, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
+    listens(&member.client_urls, |address| !address.is_loopback() && addresses.contains(address)).await
 }
 
-/// Whether a member listens for clients on such an address.
-async fn listens(member: &Member, such: impl Fn(&IpAddr) -> bool) -> bool {
-    for url in member.client_urls.iter().filter_map(|text| Url::parse(text).ok()) {
+/// Whether one of `urls` points to such an address; `None` if a failed lookup leaves that open.
+async fn listens(urls: &[String], such: impl Fn(&IpAddr) -> bool) -> Option<bool> {
+    let mut all_resolved = true;
+    for url in urls.iter().filter_map(|text| Url::parse(text).ok()) {
         let found: Vec<IpAddr> = match url.host() {
             Some(Host::Ipv4(address)) => vec![address.into()],
             Some(Host::Ipv6(address)) => vec![address.into()],
             Some(Host::Domain(name)) => match tokio::net::lookup_host((name, 0)).await {
                 Ok(found) => found.map(|address| address.ip()).collect(),
-                Err(_) => Vec::new(),
+                Err(_) => {
+                    all_resolved = false;
+                    continue;
+                }
             },
             None => Vec::new(),
         };
         if found.iter().any(&such) {
-            return true;
+            return Some(true);
         }
     }
-    false
+    all_resolved.then_some(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failed_lookup_does_not_place_a_member_elsewhere() {
+        // The label is too long for DNS, so the lookup fails without a query.
+        let urls = [format!("http://{}.invalid:2379", "x".repeat(64)), "http://127.0.0.1:2379".into()];
+        assert_eq!(listens(&urls[..1], IpAddr::is_loopback).await, None);
+        assert_eq!(listens(&urls, IpAddr::is_loopback).await, Some(true));
+        assert_eq!(listens(&urls[1..], IpAddr::is_multicast).await, Some(false));
+    }
 }

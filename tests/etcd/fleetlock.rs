@@ -113,7 +113,7 @@ async fn a_coordinator_that_starts_anew_keeps_what_was_granted() {
     first.abort();
     let _ = first.await;
     // Its time is over, but it has been told that it may go.
-    let pause = Pause { since: Moment::new(jiff::Timestamp::now()), reason: "holidays".into() };
+    let pause = Pause { since: Moment::new(jiff::Timestamp::now()), reason: "holidays".into(), until: None };
     story.records().put_pause(None, &pause).await.expect("a pause");
     let second = live();
     let seen = machine.looks.load(Ordering::SeqCst);
@@ -144,7 +144,7 @@ async fn what_holds_reboots_back_holds_back_those_of_others_too() {
     *machine.inhibitors.lock().expect("the inhibitors") = vec!["apt is at work".into()];
     assert_refused(&story, server.grant(&caller("m1")).await, "apt is at work").await;
     machine.inhibitors.lock().expect("the inhibitors").clear();
-    let pause = Pause { since: Moment::new(jiff::Timestamp::now()), reason: "holidays".into() };
+    let pause = Pause { since: Moment::new(jiff::Timestamp::now()), reason: "holidays".into(), until: None };
     story.records().put_pause(None, &pause).await.expect("a pause");
     for name in ["m1", "m2"] {
         assert_refused(&story, server.grant(&caller(name)).await, "holidays").await;
@@ -308,4 +308,28 @@ async fn a_store_outage_does_not_count_towards_lost_after() {
     assert_eq!(tokio::join!(grant(), tokio::time::sleep(LOST_AFTER)).0, Err("store_error"));
     relay.heal();
     assert_eq!(grant().await, Err("lock_held"), "the holder had no time to register again");
+}
+
+#[tokio::test]
+async fn a_refused_client_loses_its_slot_unless_its_own_rebootd_holds_it() {
+    let Some(story) = Story::begin() else { return };
+    let server = server(&story, settings());
+    server.grant(&caller("m2")).await.expect("a free lock");
+    server.grant(&caller("m2")).await.expect("the lock is recursive");
+    let since = Moment::new(jiff::Timestamp::now());
+    story
+        .records()
+        .put_pause(None, &Pause { since, reason: "holidays".into(), until: None })
+        .await
+        .expect("a pause");
+    assert_refused(&story, server.grant(&caller("m2")).await, "holidays").await;
+
+    story.lock().acquire(&id("m2")).await.expect("a free lock");
+    story
+        .records()
+        .put_holder(&id("m2"), &Holder::new(since, "b".into(), "kernel".into()))
+        .await
+        .expect("a record");
+    server.grant(&caller("m2")).await.expect_err("its rebootd is rebooting it");
+    assert!(holds(&story, "m2").await);
 }

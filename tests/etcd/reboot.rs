@@ -394,7 +394,7 @@ async fn a_reboot_is_finished_in_the_group_in_which_it_began() {
 #[tokio::test]
 async fn a_lock_that_a_person_takes_while_the_machine_waits_stays_theirs() {
     let Some(mut story) = Story::begin() else { return };
-    let pause = Pause { since: Moment::new(Timestamp::now()), reason: "holidays".into() };
+    let pause = Pause { since: Moment::new(Timestamp::now()), reason: "holidays".into(), until: None };
     story.records().put_pause(None, &pause).await.expect("a pause");
     story.live(settings());
     for boots in [1, 2] {
@@ -419,7 +419,7 @@ async fn a_machine_that_was_not_well_before_need_not_be_after_whoever_reboots_it
     for place in [&story.machine.system, &story.machine.comes_up] {
         *place.lock().expect("the state") = "degraded";
     }
-    let pause = Pause { since: Moment::new(Timestamp::now()), reason: "holidays".into() };
+    let pause = Pause { since: Moment::new(Timestamp::now()), reason: "holidays".into(), until: None };
     story.records().put_pause(None, &pause).await.expect("a pause");
     story.live(settings());
     story.ask().await;
@@ -955,4 +955,180 @@ async fn an_unreadable_hook_directory_blocks_the_reboot() {
     story.until("decided", |overview| does_not_get_on(overview) || story.machine.boots() > 1).await;
     assert_eq!(story.machine.boots(), 1, "it rebooted without its hooks");
     until_it_says(&story, "waiting-for-lock", "pre-reboot.d").await;
+}
+
+/// Creates one hook in each of the two hook directories.
+fn hook_pair() -> tempfile::TempDir {
+    let hooks = tempfile::tempdir().expect("a directory");
+    for directory in ["pre-reboot.d", "post-reboot.d"].map(|name| hooks.path().join(name)) {
+        std::fs::create_dir(&directory).expect("a directory");
+        std::fs::write(directory.join("hook"), "").expect("a hook");
+        std::fs::set_permissions(directory.join("hook"), PermissionsExt::from_mode(0o755)).expect("a mode");
+    }
+    hooks
+}
+
+fn hook_runs(story: &Story, directory: &str) -> usize {
+    story.machine.ran.lock().expect("the commands").iter().filter(|line| line.contains(directory)).count()
+}
+
+#[tokio::test]
+async fn an_aborted_reboot_runs_the_post_hooks_once() {
+    let Some(mut story) = Story::begin() else { return };
+    let (hooks, records, m1) = (hook_pair(), story.records(), id("m1"));
+    let pause = Pause { since: Moment::new(Timestamp::now()), reason: "test".into(), until: None };
+    records.put_pause(None, &pause).await.expect("a pause");
+    for (cause, requested, locked) in
+        [("cancel", false, true), ("pause", true, true), ("unlock", true, false)]
+    {
+        story.machine = Machine::new("m1");
+        if requested {
+            story.ask().await;
+        }
+        if locked {
+            story.lock().acquire(&m1).await.expect("a free lock");
+        }
+        records
+            .put_holder(&m1, &Holder { pre_hooks_started: true, ..on_its_way(Phase::Leaving) })
+            .await
+            .expect("a record");
+        story.live(RebootdSettings { hooks: hooks.path().into(), ..settings() });
+        story
+            .until(cause, |seen| seen.available == 1 && (seen.machines.is_empty() || does_not_get_on(seen)))
+            .await;
+        assert_eq!((hook_runs(&story, "post-reboot.d"), story.machine.boots()), (1, 1), "{cause}");
+        story.tasks.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn a_failed_pre_hook_is_undone_and_a_failed_undo_stops_the_rollout() {
+    let Some(mut story) = Story::begin() else { return };
+    let hooks = hook_pair();
+    story.machine.statuses.lock().expect("the statuses").insert("hook", 1);
+    story.live(RebootdSettings { hooks: hooks.path().into(), ..settings() });
+    story.ask().await;
+    until_it_says(&story, "waiting-for-lock", "post-reboot.d/hook ended with status 1").await;
+    story.until("stopped", |seen| seen.machines[0].stuck && seen.available == 0).await;
+    story.tasks.shutdown().await;
+    story.machine.statuses.lock().expect("the statuses").clear();
+    story.machine.ran.lock().expect("the commands").clear();
+    story.live(RebootdSettings { hooks: hooks.path().into(), ..settings() });
+    story.until_done(2).await;
+    assert_eq!((hook_runs(&story, "pre-reboot.d"), hook_runs(&story, "post-reboot.d")), (1, 2));
+}
+
+#[tokio::test]
+async fn a_second_attempt_to_leave_records_the_userspace_start_again() {
+    let Some(story) = Story::begin() else { return };
+    let (m1, records) = (id("m1"), story.records());
+    story.ask().await;
+    records
+        .put_holder(&m1, &Holder { method: Some(Method::Reboot), ..on_its_way(Phase::WaitingForLock) })
+        .await
+        .expect("a record");
+    let driver = Driver::new(story.client.clone(), Boot(story.machine.clone()), m1.clone(), settings());
+    tokio::select! {
+        ended = driver.run() => panic!("{ended:?}"),
+        requested = tokio::time::timeout(LIMIT, story.machine.down.notified()) => requested.expect("a shutdown"),
+    }
+    assert_eq!(records.holder(&m1).await.expect("a read").expect("a record").0.userspace, Some(1));
+}
+
+#[tokio::test]
+async fn a_required_reboot_is_reported_when_the_strategy_is_off() {
+    let Some(mut story) = Story::begin() else { return };
+    let run = tempfile::tempdir().expect("a directory");
+    let sentinel = run.path().join("reboot-required");
+    std::fs::write(sentinel.with_extension("pkgs"), "libc6\ndbus\nlibc6\n").expect("the list");
+    std::fs::write(&sentinel, "").expect("the file");
+    story.live(RebootdSettings { strategy: Strategy::Off, ..with_sign(&sentinel) });
+    let seen = story.until("required", |seen| !seen.required.is_empty()).await;
+    let metrics = muster::reboot::metrics::text(&seen, &id("m1"), true, Timestamp::now());
+    assert!(metrics.contains("muster_reboot_required{group=\"default\"} 1"), "{metrics}");
+    let (_, status) = on_the_command_line(&story, &["status"]);
+    assert!(status.contains("m1 needs a reboot") && status.contains("exists (libc6 dbus)"), "{status}");
+    std::fs::remove_file(&sentinel).expect("the file");
+    story.until("no longer required", |seen| seen.required.is_empty()).await;
+    assert_eq!(story.machine.boots(), 1);
+}
+
+#[tokio::test]
+async fn a_timed_pause_expires_and_a_blackout_date_yields_only_to_now() {
+    let Some(mut story) = Story::begin() else { return };
+    assert_eq!(on_the_command_line(&story, &["pause", "--reason", "test", "--for", "1s"]).0, Some(0));
+    story.live(RebootdSettings { blackout_dates: vec!["*-*-*".parse().expect("dates")], ..settings() });
+    story.ask().await;
+    until_it_says(&story, "waiting-for-window", "today is a blackout date").await;
+    let (_, plan) = on_the_command_line(&story, &["plan"]);
+    assert!(plan.contains("not before the end"), "{plan}");
+    assert_eq!(on_the_command_line(&story, &["request", "--machine", "m1", "--now"]).0, Some(0));
+    story.until_done(2).await;
+}
+
+#[tokio::test]
+async fn status_plan_and_watch_name_an_external_lock_holder() {
+    let Some(mut story) = Story::begin() else { return };
+    story.lock().acquire(&id("zincati")).await.expect("a free lock");
+    story.live(settings());
+    story.ask().await;
+    story.until("waiting", does_not_get_on).await;
+    let (_, status) = on_the_command_line(&story, &["status"]);
+    assert!(status.contains("FleetLock") && !status.contains("absent"), "{status}");
+    let blocker = "m1 is blocked: the lock is held by zincati (a FleetLock or locksmith client)";
+    let (_, plan) = on_the_command_line(&story, &["plan"]);
+    assert!(plan.contains(blocker), "{plan}");
+    let logs = tempfile::tempdir().expect("a directory");
+    let log = logs.path().join("output");
+    let _watch = spawn_logged(command(&story, &["watch"]), &log);
+    common::machines::until(blocker, async || {
+        std::fs::read_to_string(&log).expect("the output").contains(blocker)
+    })
+    .await;
+}
+
+/// Starts a command with both output streams in `log`; it is killed when dropped.
+fn spawn_logged(mut command: Command, log: &std::path::Path) -> tokio::process::Child {
+    let file = std::fs::File::create(log).expect("a file");
+    command.stdout(file.try_clone().expect("a handle")).stderr(file);
+    tokio::process::Command::from(command).kill_on_drop(true).spawn().expect("muster")
+}
+
+/// The outage begins at the first request that contains `trigger` and ends when the command has reported it.
+async fn wait_through_an_outage(words: &[&str], trigger: &'static str) {
+    let Some(mut story) = Story::begin() else { return };
+    story.ask().await;
+    let logs = tempfile::tempdir().expect("a directory");
+    let log = logs.path().join("output");
+    let output = {
+        let log = log.clone();
+        move || std::fs::read_to_string(&log).expect("the output")
+    };
+    let (has_begun, output_so_far) = (std::sync::atomic::AtomicBool::new(false), output.clone());
+    let relay = Relay::start(&story.etcd.url(), move |line| {
+        has_begun.fetch_or(line.contains(trigger), Ordering::SeqCst);
+        let is_down = has_begun.load(Ordering::SeqCst) && !output_so_far().contains("still waiting");
+        if is_down && !line.starts_with("PUT") { Act::HangUp } else { Act::Pass }
+    });
+    let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
+    command.args(["--endpoints", &relay.url, "reboot"]).args(words).env("MUSTER_CONFIG", "/dev/null");
+    let mut child = spawn_logged(command, &log);
+    common::machines::until("the wait to resume", async || {
+        assert_eq!(child.try_wait().expect("a status"), None, "{trigger}: {}", output());
+        output().contains("still waiting") && output().contains("m1 requested")
+    })
+    .await;
+    story.live(settings());
+    let status = tokio::time::timeout(LIMIT, child.wait()).await.expect("an end").expect("a status");
+    assert!(status.success() && output().ends_with("m1 done\n"), "{trigger}: {}", output());
+}
+
+#[tokio::test]
+async fn waiting_outlasts_a_store_outage_at_any_step() {
+    tokio::join!(
+        wait_through_an_outage(&["watch"], "GET"),
+        wait_through_an_outage(&["watch"], "/muster/settings"),
+        wait_through_an_outage(&["watch"], "wait=true"),
+        wait_through_an_outage(&["request", "--machine", "m1", "--wait"], "PUT"),
+    );
 }

@@ -1,21 +1,18 @@
 //! Following machines that were asked to reboot until each has come to the end of its way.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use jiff::Timestamp;
-
 use super::outlook::Outlook;
-use super::plan::local;
+use super::progress::{FORECAST_INTERVAL, ProgressReporter};
 use crate::cli::terminal::machines::Machines;
 use crate::cli::{Failure, Format};
 use crate::client::{Client, ClientError, Event, GetOptions, Watch};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
+use crate::model::REBOOT;
 use crate::model::reboot::{Group, Holder, Phase};
-use crate::model::{Moment, REBOOT};
 use crate::reboot::RebootError;
-use crate::reboot::forecast::Turn;
 use crate::reboot::overview::{Line, Overview};
 use crate::reboot::records::Records;
 
@@ -25,6 +22,8 @@ const STOPPED: u8 = 2;
 const AHEAD: Duration = Duration::from_secs(31 * 86_400);
 /// The pause before a store that gave no useful answer is asked again.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Refusals after which waiting ends: unlike an outage, missing rights do not heal.
+pub(super) const MAX_REFUSALS: usize = 5;
 
 /// How a machine's way has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +97,7 @@ impl Trail {
             Some(End::Unknown) => ("not on its way any longer", None),
             None => (under_way?.phase.as_str(), under_way),
         };
+        let line = line.filter(|line| !line.is_newly_requested(wall_time()));
         Some(match line.and_then(|line| line.waits_for.as_deref()) {
             Some(why) => format!("{word}: {why}"),
             None => word.into(),
@@ -119,10 +119,10 @@ pub(super) struct Follow {
 
 impl Follow {
     /// Begins before anybody is asked, so that nothing is missed.
-    pub(super) async fn begin(client: &Client, group: &Group, output: Format) -> Result<Self, Failure> {
+    pub(super) async fn begin(client: &Client, group: &Group, output: Format) -> Result<Self, RebootError> {
         let records = Records::new(client.clone(), group.clone());
-        let index = index(client).await.map_err(Failure::new)?;
-        let holders = records.holders().await.map_err(Failure::new)?;
+        let index = index(client).await?;
+        let holders = records.holders().await?;
         let trail = |id: MachineId| (id, Trail { on_its_way: true, ..Trail::default() });
         Ok(Self {
             client: client.clone(),
@@ -137,10 +137,11 @@ impl Follow {
 
     /// Follows all machines that are on their way, as [`Follow::until_the_end`] does, but no longer than until one does not become well.
     pub(super) async fn all(mut self, known: &Machines) -> Result<(), Failure> {
+        // Records first: rebootd removes them last, so a reboot that ends in between is not taken for a cancelled one.
+        let holders = patiently(async || self.records.holders().await).await?;
         let requests = patiently(async || self.records.requests().await).await?;
         let mut asked: BTreeMap<MachineId, u64> =
             requests.into_iter().map(|(id, (_, index))| (id, index)).collect();
-        let holders = patiently(async || self.records.holders().await).await?;
         for (id, (holder, _)) in &holders {
             // One that goes for a sign of its own has no request.
             asked.entry(id.clone()).or_insert(holder.request_index.unwrap_or_default());
@@ -165,7 +166,7 @@ impl Follow {
             // Without a request it goes for a sign of its own.
             (trail.asked, trail.requested) = (*index, *index > 0);
         }
-        let mut had_left = None;
+        let mut progress = ProgressReporter::default();
         loop {
             let overview = patiently(async || Overview::read(&self.client, &self.group).await).await?;
             for (id, trail) in &mut self.trails {
@@ -189,12 +190,11 @@ impl Follow {
             if self.trails.values().all(|trail| trail.end.is_some()) {
                 return verdict(&self.trails, known);
             }
-            let left = self.trails.values().filter(|trail| trail.end.is_none()).count();
-            if had_left != Some(left) {
-                self.say_what_is_left(left).await?;
-                had_left = Some(left);
-            }
-            match self.watch.next().await {
+            self.report_progress(&mut progress, &overview, known).await?;
+            let Ok(change) = tokio::time::timeout(FORECAST_INTERVAL, self.watch.next()).await else {
+                continue;
+            };
+            match change {
                 // Whole folders do not say what was in them.
                 Ok(event) if event.node.dir => self.look_anew().await?,
                 Ok(event) => self.hear(&event),
@@ -203,36 +203,35 @@ impl Follow {
                     tokio::time::sleep(PAUSE).await;
                     self.look_anew().await?;
                 }
-                Err(error) => return Err(Failure::new(error)),
+                // The watch keeps its index. Missing rights end the wait at the next read.
+                Err(error) => {
+                    errln!("muster: cannot watch the reboots: {error}; still waiting");
+                    tokio::time::sleep(PAUSE).await;
+                }
             }
         }
     }
 
-    /// Says how many machines have yet to come back, and when the last one will.
-    async fn say_what_is_left(&self, left: usize) -> Result<(), Failure> {
+    async fn report_progress(
+        &self,
+        progress: &mut ProgressReporter,
+        overview: &Overview,
+        known: &Machines,
+    ) -> Result<(), Failure> {
         let now = wall_time();
-        let horizon = now.checked_add(AHEAD).map_err(Failure::new)?;
-        let look = async || Outlook::read(&self.client, &self.group, false, horizon).await;
-        let turns = patiently(look).await?.turns;
-        let is_left = |turn: &&Turn| self.trails.get(&turn.id).is_some_and(|trail| trail.end.is_none());
-        let ends: Option<Vec<Timestamp>> =
-            turns.iter().filter(is_left).map(|turn| turn.away.map(|(_, back)| back)).collect();
-        // One that is paused, or that no window lets go, has no end to wait for.
-        let until = ends.filter(|ends| ends.len() == left).and_then(|ends| ends.into_iter().max());
-        if self.output == Format::Json {
-            jsonln!(serde_json::json!({"left": left, "until": until.map(Moment::new)}));
-            return Ok(());
-        }
-        let all = self.trails.len();
-        match until {
-            Some(until) => {
-                let minutes = until.duration_since(now).as_secs().max(0).unsigned_abs().div_ceil(60);
-                let takes = humantime::format_duration(Duration::from_secs(60 * minutes));
-                outln!("{left} of {all} to go, about {takes} left, until {}", local(until));
-            }
-            None => outln!(
-                "{left} of {all} to go, with no end in sight: `muster reboot plan` shows who may not go"
-            ),
+        let remaining: BTreeSet<MachineId> =
+            self.trails.iter().filter(|(_, trail)| trail.end.is_none()).map(|(id, _)| id.clone()).collect();
+        // An estimate is premature until each rebootd has checked what blocks it.
+        let waiting = [Phase::WaitingForWindow, Phase::WaitingForLock].map(|phase| phase.to_string());
+        let is_unchecked = |line: &Line| {
+            line.is_newly_requested(now) || waiting.contains(&line.phase) && line.waits_for.is_none()
+        };
+        let mut lines = overview.machines.iter().filter(|line| remaining.contains(&line.machine));
+        if progress.is_due(remaining.len()) && !lines.any(is_unchecked) {
+            let horizon = now.checked_add(AHEAD).map_err(Failure::new)?;
+            let outlook =
+                patiently(async || Outlook::read(&self.client, &self.group, false, horizon).await).await?;
+            progress.report(&outlook, &remaining, self.trails.len(), known, self.output)?;
         }
         Ok(())
     }
@@ -271,13 +270,23 @@ impl Follow {
 }
 
 /// What the store answers, however long that takes: it may be the leader that is just rebooting.
-async fn patiently<T>(ask: impl AsyncFn() -> Result<T, RebootError>) -> Result<T, Failure> {
+pub(super) async fn patiently<T>(ask: impl AsyncFn() -> Result<T, RebootError>) -> Result<T, Failure> {
+    let (mut refusals, mut reported) = (0, String::new());
     loop {
         match ask().await {
             Ok(answer) => return Ok(answer),
             Err(error @ RebootError::NoGroup(_)) => return Err(Failure::new(error)),
             Err(error) => {
-                errln!("muster: {error}; still waiting");
+                refusals +=
+                    usize::from(matches!(&error, RebootError::Store { cause, .. } if cause.is_denied()));
+                if refusals == MAX_REFUSALS {
+                    return Err(Failure::new(error));
+                }
+                let message = error.to_string();
+                if message != reported {
+                    errln!("muster: {message}; still waiting");
+                    reported = message;
+                }
                 tokio::time::sleep(PAUSE).await;
             }
         }
@@ -313,6 +322,7 @@ async fn index(client: &Client) -> Result<u64, RebootError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::Moment;
 
     fn line(phase: &str, waits_for: Option<&str>) -> Line {
         Line {
@@ -412,5 +422,17 @@ mod tests {
         assert_eq!(ended(None).state(Some(&line("locked", None))), None);
         let checking = line("checking", Some("systemd says degraded"));
         assert_eq!(ended(None).state(Some(&checking)).as_deref(), Some("checking: systemd says degraded"));
+    }
+
+    #[test]
+    fn a_new_request_raises_no_alarm() {
+        let state = |since| {
+            trail().state(Some(&Line {
+                since: Some(Moment::new(since)),
+                ..line("requested", Some("no rebootd"))
+            }))
+        };
+        assert_eq!(state(wall_time()).as_deref(), Some("requested"));
+        assert_eq!(state(jiff::Timestamp::UNIX_EPOCH).as_deref(), Some("requested: no rebootd"));
     }
 }

@@ -1,14 +1,16 @@
 //! `muster reboot`.
 
+mod blockers;
 mod follow;
 mod outdated;
 mod outlook;
 mod pause;
 mod plan;
+mod progress;
 mod render;
 mod request;
 
-pub(super) use render::machines as table;
+pub(super) use render::{machines as table, notices, request_command};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -27,6 +29,7 @@ use crate::model::REBOOT;
 use crate::model::budget::Limit;
 use crate::model::claim::Owner;
 use crate::model::reboot::{Group, Phase, group_of, member_key};
+use crate::reboot::gate;
 use crate::reboot::lock::Lock;
 use crate::reboot::overview::Overview;
 use crate::reboot::records::Records;
@@ -59,6 +62,7 @@ enum Command {
     /// Say how far the machines come that are on their way, until all have rebooted and are well
     ///
     /// Status 0: they are. 1: a request was taken back. 2: the roll-out has stopped at a machine that has not become well.
+    /// Waits while the store is unavailable.
     Watch,
     /// Say when which machine will reboot, and where its units will go
     ///
@@ -251,6 +255,12 @@ async fn give_back(lock: &Lock, records: &Records, chosen: &Chosen, output: Form
     if is_gone && records.remove_holder_at(id, index).await.map_err(Failure::new)? {
         records.remove_request(id, None).await.map_err(Failure::new)?;
         errln!("muster: {name} is absent: its reboot is forgotten");
+        if holder.member.is_some() {
+            errln!(
+                "muster: {name} is still a member of the store, so the quorum check may block other members' reboots; {}",
+                gate::replacement_advice(&name)
+            );
+        }
     } else if holder.phase == Phase::Leaving {
         errln!("muster: {name} is leaving: if logind has been asked already, it reboots without the lock");
     }

@@ -1,10 +1,11 @@
 //! When which machine of a group will reboot, by what the store knows now.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
 
+use super::blockers::{Blockers, GroupSnapshot};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::MachineId;
@@ -13,9 +14,10 @@ use crate::model::reboot::{Group, Member};
 use crate::model::{self, MACHINES, Moment};
 use crate::reboot::RebootError;
 use crate::reboot::forecast::{Candidate, Turn, forecast};
+use crate::reboot::gate;
 use crate::reboot::overview::Overview;
 use crate::reboot::records::{Indexed, Records};
-use crate::reboot::survey::members_at;
+use crate::reboot::survey::{members_at, survey};
 
 /// How long a machine is away of which nobody has seen a reboot.
 const USUAL: Duration = Duration::from_secs(120);
@@ -28,6 +30,10 @@ pub(super) struct Outlook {
     pub(super) members: BTreeMap<MachineId, Indexed<Member>>,
     /// Who goes when.
     pub(super) turns: Vec<Turn>,
+    /// Reasons for the turns that have no time because something blocks them.
+    pub(super) blocked: Blockers,
+    /// Machines with a turn that are down.
+    pub(super) absent: BTreeSet<MachineId>,
 }
 
 impl Outlook {
@@ -50,16 +56,28 @@ impl Outlook {
         for candidate in &mut candidates {
             if requests.get(&candidate.id).is_some_and(|(request, _)| request.now) {
                 candidate.windows.clear();
+                candidate.blackouts.clear();
             }
         }
-        let paused = records.paused().await?;
-        candidates.retain(|candidate| !paused.contains_key(&candidate.id));
-        let spare = mark_stores(client, &mut candidates).await?;
-        // Nobody knows until when somebody has locked by hand.
-        let locked = overview.machines.iter().filter(|line| line.holds && !line.is_under_way()).count();
-        let slots = usize::try_from(overview.max).unwrap_or(1).saturating_sub(locked);
-        let turns = forecast(&candidates, slots, spare, now, until);
-        Ok(Self { overview, members, turns })
+        candidates.retain(|it| {
+            it.holds || !overview.pauses.contains_key(&it.id) || overview.pauses_until.contains_key(&it.id)
+        });
+        let Topology { spare, store_members, absent } = locate(client, &mut candidates).await?;
+        let holders = records.holders().await?;
+        let snapshot = GroupSnapshot { overview: &overview, holders: &holders, absent: &absent, now };
+        let (mut blocked, slots) = snapshot.blockers(&candidates);
+        // Without a request no rebootd reports on the quorum. During a reboot a missing member is expected.
+        if all && !candidates.iter().any(|it| it.holds && !blocked.contains_key(&it.id)) {
+            for (id, why) in quorum_blockers(client, &store_members).await? {
+                if members.get(&id).is_some_and(|(member, _)| member.keep_quorum) {
+                    blocked.entry(id).or_insert(why);
+                }
+            }
+        }
+        candidates.retain(|candidate| !blocked.contains_key(&candidate.id));
+        let mut turns = forecast(&candidates, slots, spare, now, until);
+        turns.extend(blocked.keys().map(|id| Turn { id: id.clone(), away: None }));
+        Ok(Self { overview, members, turns, blocked, absent })
     }
 }
 
@@ -89,6 +107,8 @@ fn candidates(
         let member = members.get(&id).map(|(member, _)| member);
         Candidate {
             windows: member.map(|member| member.windows()).unwrap_or_default(),
+            blackouts: member.map(Member::blackouts).unwrap_or_default(),
+            paused_until: overview.paused_until.max(overview.pauses_until.get(&id).copied()),
             takes: member.and_then(|member| member.took).map_or(USUAL, Duration::from_secs),
             id,
             since,
@@ -99,16 +119,50 @@ fn candidates(
     wanted.into_iter().map(candidate).collect()
 }
 
-/// Finds out which machines run a node of the store, and how many of them may be away at a time.
-async fn mark_stores(client: &Client, candidates: &mut [Candidate]) -> Result<usize, RebootError> {
+/// Where the store runs and which candidates are down.
+struct Topology {
+    /// Number of store members that may reboot at once.
+    spare: usize,
+    /// Ids of the store members on each candidate.
+    store_members: BTreeMap<MachineId, BTreeSet<String>>,
+    absent: BTreeSet<MachineId>,
+}
+
+/// Returns the machines that the store cannot spare, given the current health of its members.
+async fn quorum_blockers(
+    client: &Client,
+    store_members: &BTreeMap<MachineId, BTreeSet<String>>,
+) -> Result<Blockers, RebootError> {
+    let mut seen =
+        survey(client, &BTreeSet::new()).await.map_err(RebootError::store("check the store's members"))?;
+    // The store has just served quorum reads, so this means that its members are unreachable only from here.
+    if seen.iter().filter(|member| member.healthy).count() <= seen.len() / 2 {
+        return Ok(Blockers::new());
+    }
+    let blocked = store_members.iter().filter_map(|(id, own)| {
+        seen.iter_mut().for_each(|member| member.here = own.contains(&member.id));
+        Some((id.clone(), gate::may_leave(&seen, &BTreeSet::new()).err()?))
+    });
+    Ok(blocked.collect())
+}
+
+/// Reads the topology and sets `stores` of each candidate.
+async fn locate(client: &Client, candidates: &mut [Candidate]) -> Result<Topology, RebootError> {
+    let (mut store_members, mut absent) = (BTreeMap::new(), BTreeSet::new());
     let members = client.members().await.map_err(RebootError::store("read who runs the store"))?;
     let machines = client.tree(MACHINES).await.map_err(RebootError::store("read where machines are"))?;
     for candidate in candidates {
         let info = machines.files.get(&model::machine_info(&candidate.id));
+        // In a cluster without agents no machine is ever present.
+        if info.is_none() && !machines.files.is_empty() {
+            absent.insert(candidate.id.clone());
+        }
         let info = info.and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());
         let addresses = info.iter().flat_map(|info| &info.addresses).filter_map(|text| text.parse().ok());
-        candidate.stores = !members_at(&members, &addresses.collect()).await.is_empty();
+        let own = members_at(&members, &addresses.collect()).await;
+        candidate.stores = !own.is_empty();
+        store_members.insert(candidate.id.clone(), own);
     }
     // Where none can be spared, none would ever go but for `keep_quorum = false`.
-    Ok((members.len().saturating_sub(1) / 2).max(1))
+    Ok(Topology { spare: (members.len().saturating_sub(1) / 2).max(1), store_members, absent })
 }

@@ -1,6 +1,13 @@
 //! `muster reboot pause` and `resume`.
 
+use std::time::Duration;
+
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+
 use super::Chosen;
+use super::render::local;
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::clock::wall_time;
@@ -9,12 +16,19 @@ use crate::model::reboot::{Group, Pause};
 use crate::reboot::lock::Lock;
 use crate::reboot::records::Records;
 
+/// Longest pause with an end; etcd overflows on very long TTLs.
+const MAX_PAUSE: Duration = Duration::from_secs(3653 * 86_400);
+
 /// Let nobody reboot for now.
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
     /// Why, for people who look
     #[arg(long, value_name = "TEXT")]
     reason: String,
+
+    /// End the pause at a local time (2027-01-04, "2027-01-04 08:00") or after a duration (3days) [default: no end]
+    #[arg(long, visible_alias = "for", value_name = "TIME")]
+    until: Option<String>,
 
     #[command(flatten)]
     whom: Whom,
@@ -30,18 +44,27 @@ pub(super) struct Whom {
 
 pub(super) async fn pause(args: Args, client: Client, group: Group) -> Result<(), Failure> {
     let records = Records::new(client.clone(), group.clone());
-    let pause = Pause { since: Moment::new(wall_time()), reason: args.reason };
+    let now = wall_time();
+    let until = args
+        .until
+        .map(|text| {
+            parse_end(&text, now, &TimeZone::system())
+                .map_err(|why| Failure::usage(format!("--until {text}: {why}")))
+        })
+        .transpose()?;
+    let pause = Pause { since: Moment::new(now), reason: args.reason, until: until.map(Moment::new) };
+    let end = until.map(|until| format!("{} or ", local(until))).unwrap_or_default();
     if args.whom.machines.is_empty() {
         Lock::new(client, &group).expect().await.map_err(Failure::new)?;
         records.put_pause(None, &pause).await.map_err(Failure::new)?;
-        outln!("nobody of group {group} reboots until muster reboot resume: {}", pause.reason);
+        outln!("nobody of group {group} reboots until {end}muster reboot resume: {}", pause.reason);
         return Ok(());
     }
     let chosen = Chosen::read(&client, &group, &args.whom.machines).await?;
     for id in &chosen.machines {
         records.put_pause(Some(id), &pause).await.map_err(Failure::new)?;
         let name = chosen.known.name(id);
-        outln!("{name} does not reboot until muster reboot resume --machine {name}: {}", pause.reason);
+        outln!("{name} does not reboot until {end}muster reboot resume --machine {name}: {}", pause.reason);
     }
     Ok(())
 }
@@ -67,4 +90,40 @@ pub(super) async fn resume(whom: Whom, client: Client, group: Group) -> Result<(
         }
     }
     if others.is_empty() { Ok(()) } else { Err(Failure::new(format!("not paused: {}", others.join(", ")))) }
+}
+
+/// Parses a duration from `now`, an RFC 3339 timestamp, or a date with an optional time in `zone`.
+fn parse_end(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, &'static str> {
+    let end = match humantime::parse_duration(text) {
+        Ok(duration) => Ok(now.checked_add(duration).unwrap_or(Timestamp::MAX)),
+        Err(_) => text.parse::<Timestamp>().or_else(|_| zone.to_timestamp(text.parse::<DateTime>()?)),
+    };
+    match end {
+        Err(_) => Err("expected a time such as \"2027-01-04 08:00\" or a duration such as 3days"),
+        Ok(end) if end <= now => Err("that time has passed"),
+        Ok(end) if end.duration_since(now).unsigned_abs() > MAX_PAUSE => Err("more than 10 years ahead"),
+        Ok(end) => Ok(end),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_ends_at_a_future_time_or_after_a_duration() {
+        let zone = TimeZone::fixed(jiff::tz::offset(1));
+        let end = |text| parse_end(text, "2026-12-20T12:00:00Z".parse().unwrap(), &zone);
+        for (text, expected) in [
+            ("3days", "2026-12-23T12:00:00Z"),
+            ("2027-01-04", "2027-01-03T23:00:00Z"),
+            ("2027-01-04 08:00", "2027-01-04T07:00:00Z"),
+            ("2027-01-04T08:00:00Z", "2027-01-04T08:00:00Z"),
+        ] {
+            assert_eq!(end(text), Ok(expected.parse().unwrap()), "{text}");
+        }
+        for bad in ["", "0s", "soon", "2026-12-20", "2027-02-30", "11years", "99999years"] {
+            assert!(end(bad).is_err(), "{bad}");
+        }
+    }
 }

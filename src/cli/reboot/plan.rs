@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
 use serde_json::json;
 
 use super::known;
 use super::outlook::Outlook;
-use super::render;
+use super::render::{self, local};
 use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
@@ -40,7 +39,7 @@ pub(super) async fn plan_ahead(
     output: Format,
 ) -> Result<(), Failure> {
     let until = wall_time().checked_add(args.until).map_err(Failure::usage)?;
-    let Outlook { overview, members, turns } =
+    let Outlook { overview, members, turns, blocked, absent } =
         Outlook::read(&client, &group, args.all, until).await.map_err(Failure::new)?;
     let mut cluster = budget::survey(&client).await.map_err(Failure::new)?;
     cluster.may_bury = true;
@@ -56,7 +55,7 @@ pub(super) async fn plan_ahead(
             .zip(&moves)
             .map(|(turn, moves)| {
                 let (from, to) = turn.away.map(|(from, to)| (Moment::new(from), Moment::new(to))).unzip();
-                json!({ "machine": turn.id, "from": from, "to": to, "moves": moves })
+                json!({ "machine": turn.id, "from": from, "to": to, "moves": moves, "blocked_by": blocked.get(&turn.id) })
             })
             .collect();
         let (paused, pauses) = (&overview.paused, &overview.pauses);
@@ -65,7 +64,8 @@ pub(super) async fn plan_ahead(
         return Ok(());
     }
     if let Some(why) = &overview.paused {
-        outln!("Paused: {why}. If that ended now:");
+        let assumption = if overview.paused_until.is_some() { "" } else { " If that ended now:" };
+        outln!("Paused: {why}{}.{assumption}", render::pause_end(overview.paused_until));
     }
     out!("{}", render::pauses(&overview, &known));
     if turns.is_empty() {
@@ -79,24 +79,28 @@ pub(super) async fn plan_ahead(
     let rows = turns.iter().zip(&moves).map(|(turn, moves)| {
         let moves: Vec<String> = moves.iter().map(|(unit, to)| format!("{unit} to {}", name(to))).collect();
         let away = turn.away.map(|(from, to)| [local(from), local(to)]);
-        let [from, to] = away.unwrap_or(["not before the end".into(), String::new()]);
+        let no_time = if blocked.contains_key(&turn.id) { "blocked" } else { "not before the end" };
+        let [from, to] = away.unwrap_or([no_time.into(), String::new()]);
         vec![name(&turn.id), from, to, moves.join(", ")]
     });
     out!(
         "{}",
         table::render(&["MACHINE", "GOES", "BACK ABOUT", "UNITS THAT MOVE"], &rows.collect::<Vec<_>>())
     );
+    for (id, why) in &blocked {
+        outln!("{} is blocked: {}", name(id), known.told(why));
+    }
+    for id in absent.iter().filter(|id| !blocked.contains_key(*id)) {
+        outln!("{} is absent; these times hold only if it returns from its reboot", name(id));
+    }
     Ok(())
-}
-
-/// A time as people read it, in this machine's time zone.
-pub(super) fn local(time: Timestamp) -> String {
-    time.to_zoned(jiff::tz::TimeZone::system()).strftime("%a %Y-%m-%d %H:%M %Z").to_string()
 }
 
 /// Where a machine's units go before it does, after all that has happened until then.
 fn moves(cluster: &mut Cluster, turn: &Turn) -> Vec<(String, MachineId)> {
-    let Some(machine) = cluster.machines.get_mut(&turn.id) else { return Vec::new() };
+    let Some(machine) = cluster.machines.get_mut(&turn.id).filter(|_| turn.away.is_some()) else {
+        return Vec::new();
+    };
     machine.reboots = true;
     let mut moves = Vec::new();
     for action in plan(cluster) {

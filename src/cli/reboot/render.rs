@@ -6,15 +6,15 @@ use crate::cli::terminal::machines::Machines;
 use crate::cli::terminal::table;
 use crate::clock::wall_time;
 use crate::ids::MachineId;
+use crate::model::Moment;
+use crate::model::reboot::Group;
 use crate::reboot::overview::{Line, Overview};
 
 /// The lock and everybody who has to do with it.
 pub(super) fn overview(overview: &Overview, known: &Machines) -> String {
     let share = overview.share.as_ref().map(|share| format!(" ({share} of the group)")).unwrap_or_default();
     let mut text = format!("Available: {}\nMax: {}{share}\n", overview.available, overview.max);
-    if let Some(why) = &overview.paused {
-        text.push_str(&format!("Paused: {why}\n"));
-    }
+    text.push_str(&notices(overview, known));
     if !overview.machines.is_empty() {
         text.push('\n');
         text.push_str(&machines(overview, known, wall_time()));
@@ -27,11 +27,47 @@ pub(super) fn overview(overview: &Overview, known: &Machines) -> String {
     text
 }
 
+/// Lines for the group's pause and for each machine that needs a manual reboot.
+pub(in crate::cli) fn notices(overview: &Overview, known: &Machines) -> String {
+    let paused =
+        overview.paused.iter().map(|why| format!("Paused: {why}{}\n", pause_end(overview.paused_until)));
+    let required = overview.required.iter().map(|(id, required)| {
+        let name = known.name(id);
+        format!(
+            "{name} needs a reboot: {}; run: {}\n",
+            required.reason,
+            request_command(&overview.group, &name)
+        )
+    });
+    paused.chain(required).collect()
+}
+
+/// The command line that requests a reboot of `machine`.
+pub(in crate::cli) fn request_command(group: &str, machine: &str) -> String {
+    let group = if group == Group::default().as_str() {
+        String::new()
+    } else {
+        format!(" --group '{}'", group.replace('\'', r"'\''"))
+    };
+    format!("muster reboot request{group} --machine {machine}")
+}
+
+/// Suffix for the reason of a pause; empty if the pause has no end.
+pub(super) fn pause_end(until: Option<Moment>) -> String {
+    until.map(|until| format!(", until {}", local(until.into()))).unwrap_or_default()
+}
+
+/// A time as people read it, in this machine's time zone.
+pub(super) fn local(time: Timestamp) -> String {
+    time.to_zoned(jiff::tz::TimeZone::system()).strftime("%a %Y-%m-%d %H:%M %Z").to_string()
+}
+
 /// One line for each machine that does not reboot now.
 pub(super) fn pauses(overview: &Overview, known: &Machines) -> String {
     let line = |(id, why): (&MachineId, &String)| {
         let name = known.name(id);
-        format!("{name} does not reboot: {why} (muster reboot resume --machine {name})\n")
+        let end = pause_end(overview.pauses_until.get(id).copied());
+        format!("{name} does not reboot: {why}{end} (muster reboot resume --machine {name})\n")
     };
     overview.pauses.iter().map(line).collect()
 }
@@ -49,7 +85,7 @@ pub(in crate::cli) fn machines(overview: &Overview, known: &Machines, now: Times
                 line.since.map(|since| table::span(since.seconds_until(now))).unwrap_or_default(),
                 line.reason.clone().unwrap_or_default(),
                 line.waits_for.as_deref().map(|why| known.told(why)).unwrap_or_default(),
-                remark(line).into(),
+                remark(line, overview.external.contains(&line.machine)).into(),
             ]
         })
         .collect();
@@ -57,9 +93,10 @@ pub(in crate::cli) fn machines(overview: &Overview, known: &Machines, now: Times
 }
 
 /// What else there is to say of a machine.
-fn remark(line: &Line) -> &'static str {
+fn remark(line: &Line, is_external: bool) -> &'static str {
     match (line.stuck, line.holds && !line.present) {
         (true, _) => "nobody else goes",
+        (false, true) if is_external => "FleetLock or locksmith client; releases its slot after its reboot",
         (false, true) => "absent; muster reboot unlock frees its slot if it will not come back",
         (false, false) => "",
     }
@@ -67,10 +104,7 @@ fn remark(line: &Line) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
-    use crate::model::Moment;
 
     fn at(text: &str) -> Timestamp {
         text.parse().unwrap()
@@ -82,11 +116,8 @@ mod tests {
             group: "default".into(),
             available: 1,
             max: 1,
-            share: None,
-            pauses: BTreeMap::new(),
-            paused: None,
-            rivals: BTreeMap::new(),
             machines: vec![],
+            ..Overview::default()
         };
         assert_eq!(overview(&free, &Machines::default()), "Available: 1\nMax: 1\n");
     }
@@ -109,11 +140,8 @@ mod tests {
             group: "default".into(),
             available: 0,
             max: 1,
-            share: None,
-            pauses: BTreeMap::new(),
-            paused: None,
-            rivals: BTreeMap::new(),
             machines: vec![line],
+            ..Overview::default()
         };
         let info =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"b"}}"#)).unwrap();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Chosen;
-use super::follow::Follow;
+use super::follow::{Follow, MAX_REFUSALS, patiently};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::clock::wall_time;
@@ -26,7 +26,7 @@ pub(super) struct Args {
     #[arg(long, conflicts_with = "machines")]
     all: bool,
 
-    /// Do not wait for the machines' windows
+    /// Do not wait for the machines' windows or for the end of blackout dates
     #[arg(long)]
     now: bool,
 
@@ -63,7 +63,11 @@ pub(super) async fn request(args: Args, client: Client, group: Group, output: Fo
         now: args.now,
         fleetlock: false,
     };
-    let follow = if args.wait { Some(Follow::begin(&client, &group, output).await?) } else { None };
+    let follow = if args.wait {
+        Some(Follow::begin(&client, &group, output).await.map_err(Failure::new)?)
+    } else {
+        None
+    };
     let mut asked = BTreeMap::new();
     for id in &chosen.machines {
         asked.insert(id.clone(), records.put_request(id, &request).await.map_err(Failure::new)?);
@@ -82,14 +86,21 @@ pub(super) async fn request(args: Args, client: Client, group: Group, output: Fo
 
 /// Follows all machines of a group that are on their way.
 pub(super) async fn watch(client: Client, group: Group, output: Format) -> Result<(), Failure> {
-    let follow = Follow::begin(&client, &group, output).await?;
-    let overview = Overview::read(&client, &group).await.map_err(Failure::new)?;
-    if !overview.machines.iter().any(Line::is_under_way) {
-        errln!("muster: no machine of group {group} is on its way");
-        return Ok(());
+    let follow = patiently(async || Follow::begin(&client, &group, output).await).await?;
+    let mut failures = 0;
+    loop {
+        let overview = patiently(async || Overview::read(&client, &group).await).await?;
+        if !overview.machines.iter().any(Line::is_under_way) {
+            errln!("muster: no machine of group {group} is on its way");
+            return Ok(());
+        }
+        match super::known(&client, &overview).await {
+            Ok(known) => return follow.all(&known).await,
+            Err(failure) if failures == MAX_REFUSALS => return Err(failure),
+            // If this is an outage, the read above waits for its end.
+            Err(_) => failures += 1,
+        }
     }
-    let known = super::known(&client, &overview).await?;
-    follow.all(&known).await
 }
 
 pub(super) async fn cancel(args: CancelArgs, client: Client, group: Group) -> Result<(), Failure> {
@@ -103,7 +114,9 @@ pub(super) async fn cancel(args: CancelArgs, client: Client, group: Group) -> Re
             continue;
         }
         records.remove_request(id, None).await.map_err(Failure::new)?;
-        let phase = records.holder(id).await.map_err(Failure::new)?.map(|(holder, _)| holder.phase);
+        let holder = records.holder(id).await.map_err(Failure::new)?.map(|(holder, _)| holder);
+        // A machine that has just seen the cancellation is `releasing` too.
+        let phase = holder.filter(|it| it.phase != Phase::Releasing || it.left.is_some()).map(|it| it.phase);
         outln!("{name} is not asked to reboot any longer{}", too_late(phase));
     }
     if unasked.is_empty() {

@@ -221,9 +221,7 @@ fn lock(part: &Part<Overview>, known: &Machines, now: Timestamp, look: Look) -> 
     paragraph("Reboot lock", part, look, |overview| {
         let title = format!("Reboot lock: {} of {} free\n", overview.available, overview.max);
         let mut text = look.paint.paint(&title, Colour::Bold);
-        if let Some(why) = &overview.paused {
-            text.push_str(&format!("  Paused: {why}\n"));
-        }
+        text.push_str(&indented(&reboot::notices(overview, known)));
         if !overview.machines.is_empty() {
             text.push_str(&indented(&reboot::table(overview, known, now)));
         }
@@ -266,6 +264,7 @@ mod tests {
             share: None,
             pauses: BTreeMap::new(),
             machines: vec![],
+            ..Overview::default()
         }
     }
 

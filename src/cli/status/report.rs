@@ -144,7 +144,8 @@ mod tests {
     #[test]
     fn one_leader_is_marked_and_silent_members_are_not_healthy() {
         let member = |id: &str, name: &str| Member { id: id.into(), name: name.into(), ..Member::default() };
-        let seen = Seen { id: "1".into(), name: "b".into(), here: false, healthy: true, index: Some(7) };
+        let (id, name) = ("1".into(), "b".into());
+        let seen = Seen { id, name, here: false, unresolved: false, healthy: true, index: Some(7) };
         let lines = members(&[member("1", "b"), member("2", "a")], Some("1"), &[seen]);
         let told: Vec<_> =
             lines.iter().map(|line| (line.name.as_str(), line.leader, line.healthy, line.index)).collect();

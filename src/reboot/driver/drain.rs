@@ -13,9 +13,9 @@ use crate::model::budget::{Cause, Slot};
 use crate::model::reboot::{Holder, Phase};
 use crate::model::unit::{AssignmentRecord, Desired, ScheduleRecord};
 use crate::model::{self, Moment};
+use crate::reboot::RebootError;
 use crate::reboot::host::Host;
 use crate::reboot::lifecycle::Event;
-use crate::reboot::{RebootError, hooks};
 use crate::schedule::budget;
 
 /// How long others may have the lock after a budget had no room.
@@ -56,7 +56,7 @@ impl<H: Host> Driver<H> {
         if let Some(event) = self.see_people_off(way).await? {
             return Ok(event);
         }
-        if let Err(failure) = self.run_hooks(hooks::BEFORE, &way.holder.reason).await {
+        if let Err(failure) = self.run_pre_hooks(way).await? {
             return self.give_way(way, failure, super::BLOCKED).await;
         }
         match self.called_off(way, false).await? {

@@ -13,7 +13,7 @@ use crate::ids::MachineId;
 use crate::model::budget::Slot;
 use crate::model::machine::{MachineInfo, zincati_id};
 use crate::model::reboot::{Holder, Phase, Request, holder_key, member_key};
-use crate::model::{MACHINES, MachineKey, Moment, REBOOT, machine_key, window};
+use crate::model::{MACHINES, MachineKey, Moment, REBOOT, machine_key};
 use crate::reboot::fleetlock::{Caller, Refusal};
 use crate::reboot::host::Host;
 use crate::reboot::lock::Lock;
@@ -96,25 +96,40 @@ impl<H: Host> Driver<H> {
         // One after the other: what the first has taken, the others see.
         let _turn = self.turn.lock().await;
         self.expect_room(&lock, &id).await?;
-        if let Some(why) = self.not_now(caller, &id).await.map_err(Refusal::failed)? {
+        // A slot of the machine's own rebootd is not the client's to lose.
+        if let Some(holder) = self.record_in_any_group(&id).await.map_err(Refusal::failed)? {
+            return Err(Refusal::held(format!("its own coordinator is at it: {}", holder.reason)));
+        }
+        if let Err(refusal) = self.acquire_for(caller, &lock, &id).await {
+            // A refused client does not reboot, so it would never release a slot from this or an earlier request.
+            lock.release(&id).await.map_err(Refusal::failed)?;
+            return Err(refusal);
+        }
+        tracing::info!("{id} may reboot: {REASON}");
+        Ok(())
+    }
+
+    /// Takes a slot for a remote client and checks every condition. The caller releases the slot after an error.
+    async fn acquire_for(&self, caller: &Caller, lock: &Lock, id: &MachineId) -> Result<(), Refusal> {
+        if let Some(why) = self.not_now(caller, id).await.map_err(Refusal::failed)? {
             return Err(Refusal::held(why));
         }
-        lock.acquire(&id).await.map_err(|error| match error {
+        lock.acquire(id).await.map_err(|error| match error {
             RebootError::Semaphore(full) => Refusal::held(full.to_string()),
             error => Refusal::failed(error),
         })?;
         // Others may have taken theirs at the same moment: now each sees all.
-        let mut why = self.quorum_stays_without(&id).await.map_err(Refusal::failed)?.err();
-        if why.is_none() {
-            let slot = Slot { machine: Some(id.clone()), ..self.slot(id.to_string(), REASON) };
-            why = budget::take(&self.client, &[slot]).await.err().map(|error| error.to_string());
-        }
-        if let Some(why) = why {
-            lock.release(&id).await.map_err(Refusal::failed)?;
-            return Err(Refusal::held(why));
-        }
-        tracing::info!("{id} may reboot: {REASON}");
+        self.quorum_stays_without(id).await.map_err(Refusal::failed)?.map_err(Refusal::held)?;
+        let slot = Slot { machine: Some(id.clone()), ..self.slot(id.to_string(), REASON) };
+        budget::take(&self.client, &[slot]).await.map_err(|error| Refusal::held(error.to_string()))?;
         Ok(())
+    }
+
+    async fn record_in_any_group(&self, id: &MachineId) -> Result<Option<Holder>, RebootError> {
+        let all =
+            self.client.tree(REBOOT).await.map_err(RebootError::store("list the records of reboots"))?;
+        let own = all.files.iter().find(|(key, _)| holder_key(key).as_ref() == Some(id));
+        Ok(own.and_then(|(_, file)| serde_json::from_str(&file.value).ok()))
     }
 
     /// Whether there is a slot for a machine, or one whose holder has been lost.
@@ -177,7 +192,7 @@ impl<H: Host> Driver<H> {
             return None;
         }
         let now = wall_time();
-        let is_open = window::allowed(&self.settings.windows, now).is_ok();
+        let is_open = self.in_window().is_ok();
         let overview = Overview::read(&self.client, self.records.group()).await;
         Some(overview.map(|overview| metrics::text(&overview, &self.id, is_open, now)))
     }
@@ -295,13 +310,6 @@ impl<H: Host> Driver<H> {
         let records = Records::new(self.client.clone(), caller.group.clone());
         if let Some(pause) = records.pause(id).await? {
             return Ok(Some(format!("reboots are paused: {}", pause.reason)));
-        }
-        // In whatever group that is.
-        let all =
-            self.client.tree(REBOOT).await.map_err(RebootError::store("list the records of reboots"))?;
-        let own = all.files.iter().find(|(key, _)| holder_key(key).as_ref() == Some(id));
-        if let Some(holder) = own.and_then(|(_, file)| serde_json::from_str::<Holder>(&file.value).ok()) {
-            return Ok(Some(format!("its own coordinator is at it: {}", holder.reason)));
         }
         if let Err((why, _)) = self.in_window() {
             return Ok(Some(why));

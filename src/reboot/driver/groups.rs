@@ -27,7 +27,10 @@ impl<H: Host> Driver<H> {
                 continue;
             }
             let holder = serde_json::from_str::<Holder>(&file.value).ok();
-            if holder.as_ref().is_some_and(|holder| holder.phase >= Phase::Leaving) {
+            if holder
+                .as_ref()
+                .is_some_and(|holder| holder.phase >= Phase::Leaving || holder.pre_hooks_started)
+            {
                 return Err(RebootError::Unfinished(group.clone()));
             }
             if holder.is_none_or(|holder| holder.took_lock) {

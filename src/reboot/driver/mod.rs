@@ -4,6 +4,7 @@
 mod drain;
 mod fleetlock;
 mod groups;
+mod hooks;
 mod leave;
 mod lost;
 mod obstacles;
@@ -31,9 +32,10 @@ use crate::clock::wall_time;
 use crate::config::{RebootdSettings, Strategy};
 use crate::ids::MachineId;
 use crate::model::Moment;
+use crate::model::calendar::Calendar;
 use crate::model::claim::Owner;
 use crate::model::machine::Refusal;
-use crate::model::reboot::{Holder, Member, Phase, Schedule};
+use crate::model::reboot::{Holder, Member, Phase, RequiredReboot, Schedule};
 use crate::systemd::notify;
 
 /// How long nothing is tried again that a command of people's has refused.
@@ -65,6 +67,8 @@ pub struct Driver<H> {
     turn: Mutex<()>,
     /// Holders of the lock that are absent.
     absent: Mutex<BTreeMap<MachineId, lost::Absence>>,
+    /// The member record as last written; `None` before the first write.
+    published: Mutex<Option<Member>>,
 }
 
 /// A machine on its way: its record and the index under which the store has it.
@@ -105,6 +109,7 @@ impl<H: Host> Driver<H> {
             callers: Mutex::default(),
             turn: Mutex::default(),
             absent: Mutex::default(),
+            published: Mutex::default(),
         }
     }
 
@@ -224,6 +229,7 @@ impl<H: Host> Driver<H> {
             return Ok(Some(self.wanted(boot_id).await?));
         };
         notify::status(&format!("{}: {}", present.holder.phase, present.holder.reason));
+        self.undo_pre_hooks_if_aborted(present).await?;
         let event = match present.holder.phase {
             Phase::Idle => Event::Requested,
             Phase::WaitingForWindow => self.wait_for_window(present).await?,
@@ -249,8 +255,9 @@ impl<H: Host> Driver<H> {
         way.holder.phase = to;
         way.holder.leaving_index = None;
         way.holder.waits_for = way.rest.as_ref().map(|(_, why)| why.clone());
-        // What it had was given back or taken away.
-        way.holder.took_lock &= to >= Phase::Draining;
+        way.holder.pre_hooks_started &= event != Event::Booted;
+        // A waiting machine has no slot, except while it undoes its hooks.
+        way.holder.took_lock &= to >= Phase::Draining || way.holder.pre_hooks_started;
         (way.holder.ready, way.holder.stuck) = (false, false);
         way.holder.drains &= to == Phase::Leaving;
         if to < Phase::Draining || event == Event::Withdrawn {
@@ -268,12 +275,25 @@ impl<H: Host> Driver<H> {
         Ok(way)
     }
 
-    /// Looks now and then whether what it has said of itself still holds.
+    /// Refreshes the member record periodically, and as soon as the need for a manual reboot changes.
     async fn look_around(&self) -> Infallible {
+        let mut refreshed = Instant::now();
         loop {
-            tokio::time::sleep(LOOK_AROUND).await;
-            if let Err(error) = self.introduce(None).await {
-                tracing::debug!("{error}");
+            tokio::time::sleep(self.settings.check_interval).await;
+            let Some(published) = self.published.lock().await.clone() else { continue };
+            let is_current =
+                published.required.map(|required| required.reason) == self.manual_reboot_reason().await;
+            if is_current && refreshed.elapsed() < LOOK_AROUND {
+                continue;
+            }
+            refreshed = Instant::now();
+            let refresh = async {
+                self.assert_ours().await?;
+                self.introduce(None).await
+            };
+            if let Err(error) = refresh.await {
+                tracing::warn!(%error, "cannot update the member record; reboot status may be stale");
+                tokio::time::sleep(PAUSE_MAX).await;
             }
         }
     }
@@ -285,6 +305,7 @@ impl<H: Host> Driver<H> {
             Strategy::Lock => "lock",
             Strategy::Reboot => "reboot",
         };
+        let mut published = self.published.lock().await;
         let now = Moment::new(wall_time());
         let member = Member {
             hostname: self.host.hostname(),
@@ -293,8 +314,11 @@ impl<H: Host> Driver<H> {
             schedule: self.settings.schedule.as_ref().map(|calendar| Schedule::new(calendar, now)),
             rivals: self.host.rivals().await,
             took,
+            blackout_dates: self.settings.blackout_dates.iter().map(Calendar::to_zoned_string).collect(),
+            keep_quorum: self.settings.keep_quorum,
+            required: self.manual_reboot_reason().await.map(|reason| RequiredReboot { since: now, reason }),
         };
-        self.records.put_member(&self.id, &member).await
+        Ok(published.insert(self.records.put_member(&self.id, &member).await?).clone())
     }
 
     /// Says what the machine waits for, once for each reason.

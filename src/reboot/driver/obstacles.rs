@@ -11,11 +11,11 @@ use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::run::{Run, call_key};
 use crate::model::{assignments, window};
+use crate::reboot::RebootError;
 use crate::reboot::host::Host;
 use crate::reboot::lifecycle::Event;
 use crate::reboot::lock::Lock;
 use crate::reboot::records::Records;
-use crate::reboot::{RebootError, hooks};
 use crate::systemd::transient::Outcome;
 
 /// The longest that nothing is looked at because it is too early.
@@ -36,13 +36,16 @@ impl<H: Host> Driver<H> {
     /// Whether it is the time for reboots by this machine's settings; if not, as [`Driver::allowed`].
     pub(super) fn in_window(&self) -> Result<(), (String, Duration)> {
         let now = wall_time();
-        match window::allowed(&self.settings.windows, now) {
-            Ok(_) => Ok(()),
-            Err(Some(opens)) => {
+        let blackouts = &self.settings.blackout_dates;
+        let today = blackouts.iter().find(|dates| dates.end_of_matching_day(now).is_some());
+        let blackout = today.map(|dates| format!("today is a blackout date ({dates}); ")).unwrap_or_default();
+        match window::next_allowed(&self.settings.windows, blackouts, now) {
+            Some(opens) if opens == now => Ok(()),
+            Some(opens) => {
                 let time = Duration::try_from(opens.duration_since(now)).unwrap_or_default();
-                Err((format!("the window for reboots opens at {opens:.0}"), time))
+                Err((format!("{blackout}the window for reboots opens at {opens:.0}"), time))
             }
-            Err(None) => Err(("no window for reboots will open any more".into(), LONG)),
+            None => Err((format!("{blackout}no window for reboots will open any more"), LONG)),
         }
     }
 
@@ -129,8 +132,9 @@ impl<H: Host> Driver<H> {
     }
 
     /// Gives the lock back, unless somebody else has taken it for this machine.
+    /// If hooks must be undone first, [`Driver::undo_pre_hooks_if_aborted`] releases it later.
     pub(super) async fn give_back(&self, way: &Way) -> Result<(), RebootError> {
-        if way.holder.took_lock {
+        if way.holder.took_lock && !way.holder.pre_hooks_started {
             self.lock.release(&self.id).await?;
         }
         Ok(())
@@ -143,19 +147,6 @@ impl<H: Host> Driver<H> {
         }
     }
 
-    /// Runs all programs of a folder, one after the other.
-    ///
-    /// # Errors
-    /// The first that does not succeed, and how it ended.
-    pub(super) async fn run_hooks(&self, folder: &str, reason: &str) -> Result<(), String> {
-        let folder = self.settings.hooks.join(folder);
-        let programs = hooks::programs(&folder);
-        for program in programs.map_err(|error| format!("cannot list {}: {error}", folder.display()))? {
-            self.succeeds("hook", &[program.display().to_string()], reason).await?;
-        }
-        Ok(())
-    }
-
     /// Runs somebody's command, which is told why.
     ///
     /// # Errors
@@ -166,11 +157,24 @@ impl<H: Host> Driver<H> {
         words: &[String],
         reason: &str,
     ) -> Result<(), String> {
-        let environment = BTreeMap::from([
+        self.run_command(purpose, words, self.command_environment(reason)).await
+    }
+
+    pub(super) fn command_environment(&self, reason: &str) -> BTreeMap<String, String> {
+        BTreeMap::from([
             ("MUSTER_REASON".to_string(), reason.to_string()),
             ("MUSTER_GROUP".to_string(), self.records.group().to_string()),
             ("MUSTER_MACHINE".to_string(), self.id.to_string()),
-        ]);
+        ])
+    }
+
+    /// Like [`Driver::succeeds`], with an explicit environment.
+    pub(super) async fn run_command(
+        &self,
+        purpose: &'static str,
+        words: &[String],
+        environment: BTreeMap<String, String>,
+    ) -> Result<(), String> {
         let command = words.join(" ");
         match self.host.run(purpose, words, environment).await {
             Ok(Outcome::Exited(0)) => Ok(()),

@@ -22,7 +22,7 @@ impl<H: Host> Driver<H> {
         members: &[Seen],
         counts: impl Fn(&MachineId, &Holder, u64) -> bool,
     ) -> Result<Result<(), String>, RebootError> {
-        if !self.settings.keep_quorum || !members.iter().any(|member| member.here) {
+        if !self.settings.keep_quorum || !members.iter().any(Seen::may_be_here) {
             return Ok(Ok(()));
         }
         Ok(gate::may_leave(members, &self.away(&self.id, counts).await?))

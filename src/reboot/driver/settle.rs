@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{BLOCKED, Driver, Way};
+use super::{Driver, Way};
 use crate::clock::wall_time;
 use crate::model;
 use crate::model::reboot::Phase;
 use crate::model::unit::{AssignmentRecord, Desired, UnitState};
 use crate::reboot::host::Host;
 use crate::reboot::lifecycle::Event;
-use crate::reboot::{RebootError, gate, hooks};
+use crate::reboot::{RebootError, gate};
 
 /// What is wrong with a machine that is back.
 struct Complaint {
@@ -29,10 +29,7 @@ impl From<String> for Complaint {
 impl<H: Host> Driver<H> {
     /// Runs what people want run once the machine is back.
     pub(super) async fn return_home(&self, way: &mut Way) -> Result<Event, RebootError> {
-        while let Err(failure) = self.run_hooks(hooks::AFTER, &way.holder.reason).await {
-            self.stop_rollout(way, &failure).await?;
-            tokio::time::sleep(BLOCKED).await;
-        }
+        self.run_post_hooks(way).await?;
         Ok(Event::Settled)
     }
 
@@ -66,7 +63,7 @@ impl<H: Host> Driver<H> {
     }
 
     /// Says that nobody else of the group is to go, and tells people once.
-    async fn stop_rollout(&self, way: &mut Way, why: &str) -> Result<(), RebootError> {
+    pub(super) async fn stop_rollout(&self, way: &mut Way, why: &str) -> Result<(), RebootError> {
         if way.holder.stuck {
             return self.note(way, why).await;
         }
@@ -92,7 +89,11 @@ impl<H: Host> Driver<H> {
         if let Err(why) = gate::system_is_well(way.holder.system_before.as_deref(), &state) {
             return Ok(Some(Complaint { why, lasts: !gate::in_transit(&state) }));
         }
-        if let Err(why) = gate::store_is_well(&self.survey().await?) {
+        let mut members = self.survey().await?;
+        for member in members.iter_mut().filter(|member| member.unresolved) {
+            member.here = way.holder.member.as_ref() == Some(&member.id);
+        }
+        if let Err(why) = gate::store_is_well(&members) {
             return Ok(Some(why.into()));
         }
         if let Some(why) = self.missing_unit().await? {

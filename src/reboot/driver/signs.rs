@@ -48,6 +48,21 @@ impl<H: Host> Driver<H> {
         if self.settings.strategy == Strategy::Off {
             return Vec::new();
         }
+        let mut signs = self.update_triggers().await;
+        signs.extend(self.of_calendar().await);
+        signs
+    }
+
+    /// Returns why the machine needs a reboot that `strategy = "off"` leaves to an operator.
+    pub(super) async fn manual_reboot_reason(&self) -> Option<String> {
+        if self.settings.strategy != Strategy::Off {
+            return None;
+        }
+        self.update_triggers().await.into_iter().next().map(|trigger| trigger.name)
+    }
+
+    /// Returns the sentinel files and the trigger command that currently ask for a reboot.
+    async fn update_triggers(&self) -> Vec<Sign> {
         let (mut signs, mut seen) = (Vec::new(), BTreeSet::new());
         for path in &self.settings.sentinels {
             // One of them is a link to another, as a rule.
@@ -59,7 +74,6 @@ impl<H: Host> Driver<H> {
             }
         }
         signs.extend(self.of_command().await);
-        signs.extend(self.of_calendar().await);
         // The cheapest way is none: what is new is in use already.
         let renews = |sign: &Sign| self.settings.method.is_none() && sign.need == Need::Userspace;
         if signs.iter().any(renews) && !self.anything_outdated().await {
@@ -242,7 +256,10 @@ async fn of_file(path: &Path) -> Option<Sign> {
     }
     let path = path.display();
     let says = if packages.trim().is_empty() { &content } else { &packages };
-    let mut told: String = says.split_whitespace().collect::<Vec<_>>().join(" ");
+    // Debian appends a package to the list each time it is upgraded.
+    let mut listed = BTreeSet::new();
+    let words = says.split_whitespace().filter(|word| packages.trim().is_empty() || listed.insert(*word));
+    let mut told = words.collect::<Vec<_>>().join(" ");
     if let Some((end, _)) = told.char_indices().nth(TOLD_CHARS) {
         told.truncate(end);
         told.push('…');

@@ -167,7 +167,7 @@ impl<H: Host> Driver<H> {
     }
 
     /// Gives the lock back that was won a moment ago, before that could be written down.
-    async fn leave_to_others(&self, way: &mut Way) -> Result<(), RebootError> {
+    pub(super) async fn leave_to_others(&self, way: &mut Way) -> Result<(), RebootError> {
         self.give_back(way).await?;
         way.holder.took_lock = false;
         Ok(())

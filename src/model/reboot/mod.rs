@@ -1,16 +1,14 @@
 //! Records of the reboot coordinator: who wants to reboot, and how far each machine that may go has come.
 
+mod member;
+
+pub use member::{Member, MemberWindow, RequiredReboot, Schedule};
+
 use std::fmt;
 use std::str::FromStr;
-use std::time::Duration;
-
-use jiff::Timestamp;
-use jiff::tz::TimeZone;
 
 use serde::{Deserialize, Serialize};
 
-use super::calendar::Calendar;
-use super::window::Window;
 use super::{Moment, REBOOT, REBOOT_LOCK};
 use crate::ids::MachineId;
 
@@ -113,6 +111,9 @@ pub struct Holder {
     /// Nothing but the lock is waited for, or, while `leaving`, nothing but the program that reboots the machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ready: bool,
+    /// `pre-reboot.d` has started in this boot, so `post-reboot.d` must run even if the reboot is aborted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pre_hooks_started: bool,
 }
 
 impl Holder {
@@ -139,99 +140,13 @@ impl Holder {
             drains: false,
             stuck: false,
             ready: false,
+            pre_hooks_started: false,
         }
     }
 
     /// Whether units leave the machine now because it is about to go down.
     pub fn empties(&self) -> bool {
         self.drains && matches!(self.phase, Phase::Draining | Phase::Leaving)
-    }
-}
-
-/// `/muster/reboot/GROUP/members/ID`: what a machine's coordinator says of itself, for those who look ahead.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    /// The machine's host name.
-    pub hostname: String,
-    /// Whether it reboots without being asked by a person: `off`, `lock` or `reboot`.
-    pub strategy: String,
-    /// When it may reboot; always if there are none.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub windows: Vec<MemberWindow>,
-    /// When it reboots whatever else is so.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub schedule: Option<Schedule>,
-    /// What else on the machine reboots it.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub rivals: Vec<String>,
-    /// How many seconds its last reboot took, until it was well again.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub took: Option<u64>,
-}
-
-/// When a machine reboots whatever else is so.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Schedule {
-    /// A calendar expression of systemd's.
-    pub calendar: String,
-    /// Whose clocks count.
-    pub time_zone: String,
-    /// Since when that is set: what was due before does not count.
-    pub since: Moment,
-}
-
-impl Schedule {
-    /// One that is set now.
-    pub fn new(calendar: &Calendar, now: Moment) -> Self {
-        Self { calendar: calendar.to_string(), time_zone: zone_name(calendar), since: now }
-    }
-
-    /// The first time after `after` at which it is due.
-    pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
-        calendar(&self.calendar, &self.time_zone)?.next(after.max(self.since.into()))
-    }
-}
-
-/// A calendar expression as another machine has read it; `None` if it is not understood here.
-fn calendar(text: &str, time_zone: &str) -> Option<Calendar> {
-    let zone = TimeZone::get(time_zone).unwrap_or(TimeZone::UTC);
-    Calendar::parse(text, zone, |name| TimeZone::get(name).ok()).ok()
-}
-
-/// One of its windows.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberWindow {
-    /// When it opens: a calendar expression of systemd's.
-    pub start: String,
-    /// For how many seconds.
-    pub length: u64,
-    /// Whose clocks count.
-    pub time_zone: String,
-}
-
-impl Member {
-    /// Its windows, as far as they are understood here.
-    pub fn windows(&self) -> Vec<Window> {
-        let window = |window: &MemberWindow| {
-            let start = calendar(&window.start, &window.time_zone)?;
-            Some(Window { start, length: Duration::from_secs(window.length) })
-        };
-        self.windows.iter().filter_map(window).collect()
-    }
-}
-
-/// A time zone's name, as far as it has one.
-fn zone_name(calendar: &Calendar) -> String {
-    calendar.zone().iana_name().unwrap_or("UTC").into()
-}
-
-impl From<&Window> for MemberWindow {
-    fn from(window: &Window) -> Self {
-        Self {
-            start: window.start.to_string(),
-            length: window.length.as_secs(),
-            time_zone: zone_name(&window.start),
-        }
     }
 }
 
@@ -270,6 +185,9 @@ pub struct Pause {
     pub since: Moment,
     /// Why, for people.
     pub reason: String,
+    /// Planned end. The TTL of the key ends the pause, so older versions honor it too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<Moment>,
 }
 
 /// `/muster/reboot/GROUP/requests/ID`: somebody wants the machine ID to reboot.
