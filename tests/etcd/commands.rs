@@ -193,3 +193,29 @@ async fn member_add_names_the_existing_members_if_the_store_stops_answering() {
         "{output:?}"
     );
 }
+
+#[tokio::test]
+async fn commands_for_many_units_name_each_unit_that_the_store_fails_for() {
+    let Some(etcd) = Etcd::start() else { return };
+    let client = client(&etcd);
+    for unit in ["a.service", "b.service", "c.service"] {
+        launch(&client, unit, PLAIN).await;
+    }
+    let failing = |keys: &'static [&'static str]| {
+        Relay::start(&etcd.url(), move |line| {
+            if keys.iter().any(|key| line.contains(key)) { Act::HangUp } else { Act::Pass }
+        })
+    };
+    let (partial, total) = (failing(&["/b.service", "/c.service"]), failing(&["/"]));
+    let verbs = ["submit", "start", "stop", "restart", "reload", "load", "unload", "destroy"];
+    let check = async |relay: &Relay, verb: &str| {
+        let mut arguments = vec!["--timeout", "1s", "unit", verb, "{a,b,c}"];
+        arguments.extend((verb != "submit").then_some("--no-block"));
+        let output = muster(&relay.url, &arguments).await;
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{verb}: {error}");
+        assert!(error.contains("b.service") && error.contains("c.service"), "{verb}: {error}");
+    };
+    let checks = verbs.into_iter().flat_map(|verb| [check(&partial, verb), check(&total, verb)]);
+    futures_util::future::join_all(checks).await;
+}

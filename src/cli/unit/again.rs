@@ -1,7 +1,9 @@
 //! Commands for units that the store knows already: restart, reload, load, unload.
 
 use super::change::{both, create_if_new, finish, sorted};
+use super::failures::aborted;
 use super::progress::Goal;
+use super::verify::verify_new_files;
 use super::view::View;
 use super::{Wait, names, source};
 use crate::cli::{Failure, budget};
@@ -12,12 +14,20 @@ use crate::registry::{self, change, change_all};
 
 /// Restarts units, or starts them if they do not run.
 pub(super) async fn restart(client: &Client, arguments: &[String], how: Wait) -> Result<(), Failure> {
-    let (units, records) = names::known_with_records(client, arguments).await?;
-    let view = View::of_units(client).await?;
+    let abort = aborted("restarted", arguments);
+    let (units, records) = names::known_with_records(client, arguments).await.map_err(abort)?;
+    let view = View::of_units(client).await.map_err(abort)?;
     for unit in &units {
         source::runnable(unit.as_str(), &view)?;
     }
-    budget::ask(client, &names::instances(client, &units).await?, "restarted by hand", how.force).await?;
+    budget::ask(
+        client,
+        &names::instances(client, &units).await.map_err(abort)?,
+        "restarted by hand",
+        how.force,
+    )
+    .await
+    .map_err(abort)?;
     let again = |record: &mut UnitRecord| (record.desired, record.verb) = (Desired::Launched, Verb::Restart);
     let asked = change_all(client, &units, &records, again).await;
     let (goals, failures) = sorted(asked, Goal::Started);
@@ -26,7 +36,8 @@ pub(super) async fn restart(client: &Client, arguments: &[String], how: Wait) ->
 
 /// Has units read their configuration again.
 pub(super) async fn reload(client: &Client, arguments: &[String], how: Wait) -> Result<(), Failure> {
-    let units = names::known(client, arguments).await?;
+    let abort = aborted("reloaded", arguments);
+    let units = names::known(client, arguments).await.map_err(abort)?;
     let ask = async |unit: &UnitName| {
         let stored = registry::stored(client, unit).await?;
         if stored.is_some_and(|stored| stored.record.desired != Desired::Launched) {
@@ -41,11 +52,13 @@ pub(super) async fn reload(client: &Client, arguments: &[String], how: Wait) -> 
 
 /// Has units placed, and their files known to systemd there, without starting them. One that is started stays so.
 pub(super) async fn load(client: &Client, arguments: &[String], how: Wait) -> Result<(), Failure> {
-    let arguments = &names::with_patterns(client, arguments).await?;
-    let view = View::of_units(client).await?;
+    let abort = aborted("loaded", arguments);
+    let arguments = &names::with_patterns(client, arguments).await.map_err(abort)?;
+    let view = View::of_units(client).await.map_err(abort)?;
     for argument in arguments {
         source::runnable(argument, &view)?;
     }
+    verify_new_files(arguments, &view, false).await.map_err(abort)?;
     let ask = async |argument: &String| {
         let unit = create_if_new(client, argument).await?;
         if registry::stored(client, &unit).await?.is_some_and(|s| s.record.desired == Desired::Launched) {
@@ -61,8 +74,16 @@ pub(super) async fn load(client: &Client, arguments: &[String], how: Wait) -> Re
 
 /// Stops units and takes them from their machines. The cluster still knows them.
 pub(super) async fn unload(client: &Client, arguments: &[String], how: Wait) -> Result<(), Failure> {
-    let units = names::known(client, arguments).await?;
-    budget::ask(client, &names::instances(client, &units).await?, "unloaded by hand", how.force).await?;
+    let abort = aborted("unloaded", arguments);
+    let units = names::known(client, arguments).await.map_err(abort)?;
+    budget::ask(
+        client,
+        &names::instances(client, &units).await.map_err(abort)?,
+        "unloaded by hand",
+        how.force,
+    )
+    .await
+    .map_err(abort)?;
     let ask = async |unit: &UnitName| {
         let unload = |record: &mut UnitRecord| record.desired = Desired::Inactive;
         change(client, unit, unload).await?;

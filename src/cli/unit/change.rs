@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
 
+use super::failures::{aborted, with_unit_names};
 use super::progress::Goal;
 use super::source;
-use super::verify::verify;
+use super::verify::{verify, verify_new_files};
 use super::view::View;
 use super::{Wait, names, summary, unit_name, unit_names, wait};
 use crate::cli::terminal::machines::Machines;
@@ -25,8 +26,9 @@ use crate::registry::{
 const AT_A_TIME: usize = 16;
 
 pub(super) async fn submit(client: &Client, arguments: &[String], replace: bool) -> Result<(), Failure> {
-    let view = expect_free_names(client, &unit_names(arguments)?).await?;
-    expect_good_texts(arguments, &view, replace).await?;
+    let abort = aborted("submitted", arguments);
+    let view = expect_free_names(client, &unit_names(arguments)?).await.map_err(abort)?;
+    verify_new_files(arguments, &view, replace).await.map_err(abort)?;
     let submit_one = async |argument: &String| {
         let unit = unit_name(argument)?;
         let word = match registry::stored(client, &unit).await? {
@@ -59,12 +61,13 @@ pub(super) async fn start(
     replace: bool,
     how: Wait,
 ) -> Result<(), Failure> {
-    let arguments = &names::with_patterns(client, arguments).await?;
-    let view = expect_free_names(client, &unit_names(arguments)?).await?;
+    let abort = aborted("started", arguments);
+    let arguments = &names::with_patterns(client, arguments).await.map_err(abort)?;
+    let view = expect_free_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     for argument in arguments {
         source::runnable(argument, &view)?;
     }
-    expect_good_texts(arguments, &view, replace).await?;
+    verify_new_files(arguments, &view, replace).await.map_err(abort)?;
     let launch = |record: &mut UnitRecord| record.desired = Desired::Launched;
     let ask = async |argument: &String| {
         let unit = unit_name(argument)?;
@@ -112,7 +115,7 @@ pub(super) async fn start(
         let load = |record: &mut UnitRecord| record.desired = record.desired.max(Desired::Loaded);
         change(client, &unit, load).await.map_err(Failure::from)
     };
-    summary(both(&needed, prepare).await.1)?;
+    summary(both(&needed, prepare).await.1).map_err(abort)?;
     let (mut goals, mut failures) = both(&others, &ask).await;
     let (more, worse) = both(&services, &ask).await;
     goals.extend(more);
@@ -146,20 +149,6 @@ async fn expect_free_names(client: &Client, units: &[UnitName]) -> Result<View, 
     Ok(view)
 }
 
-/// Refuses files here that systemd would refuse there, as far as they are new.
-async fn expect_good_texts(arguments: &[String], view: &View, replace: bool) -> Result<(), Failure> {
-    let mut texts = Vec::new();
-    for argument in arguments {
-        let unit = unit_name(argument)?;
-        let stored = view.units.get(&unit).map(|record| &record.hash);
-        if stored.is_none() || replace {
-            let text = source::on_disk(argument, &unit)?.filter(|text| stored != Some(&text.record.hash));
-            texts.extend(text.map(|text| (unit, text.text)));
-        }
-    }
-    verify(&texts).await
-}
-
 /// A unit that names its machine must name one that is there, or a whole id, or the eight digits that lists show: such a machine
 /// may be yet to come.
 async fn expect_machine(client: &Client, unit: &UnitName, options: &Options) -> Result<(), Failure> {
@@ -182,8 +171,16 @@ fn expect_visible(unit: &UnitName) -> Result<(), Failure> {
 }
 
 pub(super) async fn stop(client: &Client, arguments: &[String], how: Wait) -> Result<(), Failure> {
-    let (units, records) = names::known_with_records(client, arguments).await?;
-    budget::ask(client, &names::instances(client, &units).await?, "stopped by hand", how.force).await?;
+    let abort = aborted("stopped", arguments);
+    let (units, records) = names::known_with_records(client, arguments).await.map_err(abort)?;
+    budget::ask(
+        client,
+        &names::instances(client, &units).await.map_err(abort)?,
+        "stopped by hand",
+        how.force,
+    )
+    .await
+    .map_err(abort)?;
     let halt = |record: &mut UnitRecord| record.desired = record.desired.min(Desired::Loaded);
     let asked = change_all(client, &units, &records, halt).await;
     let (goals, failures) = sorted(asked, Goal::Stopped);
@@ -191,8 +188,16 @@ pub(super) async fn stop(client: &Client, arguments: &[String], how: Wait) -> Re
 }
 
 pub(super) async fn destroy(client: &Client, arguments: &[String], how: Wait) -> Result<(), Failure> {
-    let (units, records) = names::known_with_records(client, arguments).await?;
-    budget::ask(client, &names::instances(client, &units).await?, "destroyed by hand", how.force).await?;
+    let abort = aborted("destroyed", arguments);
+    let (units, records) = names::known_with_records(client, arguments).await.map_err(abort)?;
+    budget::ask(
+        client,
+        &names::instances(client, &units).await.map_err(abort)?,
+        "destroyed by hand",
+        how.force,
+    )
+    .await
+    .map_err(abort)?;
     let mut texts = BTreeSet::new();
     let forgotten = forget_all(client, &units, &records).await;
     let (goals, mut failures) = sorted(forgotten, |text| {
@@ -212,10 +217,10 @@ pub(super) fn sorted<T>(
     for (unit, outcome) in asked {
         match outcome {
             Ok(value) => goals.push((unit, goal(value))),
-            Err(error) => failures.push(error.into()),
+            Err(error) => failures.push((unit.to_string(), error.into())),
         }
     }
-    (goals, failures)
+    (goals, with_unit_names(failures))
 }
 
 /// Waits for what could be asked, and tells of what could not.
@@ -232,22 +237,25 @@ pub(super) async fn finish(
 }
 
 /// Does `work` for all `items` side by side: what came of those that went well, and the failures of the others.
-pub(super) async fn both<I, T>(
+pub(super) async fn both<I: ToString, T>(
     items: &[I],
     work: impl AsyncFn(&I) -> Result<T, Failure>,
 ) -> (Vec<T>, Vec<Failure>) {
     let (mut good, mut bad) = (Vec::new(), Vec::new());
     let all = stream::iter(items.iter().map(|item| work(item))).buffered(AT_A_TIME);
-    for outcome in all.collect::<Vec<_>>().await {
+    for (item, outcome) in items.iter().zip(all.collect::<Vec<_>>().await) {
         match outcome {
             Ok(value) => good.push(value),
-            Err(failure) => bad.push(failure),
+            Err(failure) => bad.push((item.to_string(), failure)),
         }
     }
-    (good, bad)
+    (good, with_unit_names(bad))
 }
 
-async fn all<I, T>(items: &[I], work: impl AsyncFn(&I) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
+async fn all<I: ToString, T>(
+    items: &[I],
+    work: impl AsyncFn(&I) -> Result<T, Failure>,
+) -> Result<Vec<T>, Failure> {
     let (good, bad) = both(items, work).await;
     summary(bad).map(|()| good)
 }

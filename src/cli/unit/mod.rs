@@ -6,6 +6,7 @@ mod change;
 mod drain;
 mod drift;
 mod edit;
+mod failures;
 mod folder;
 mod list;
 mod logs;

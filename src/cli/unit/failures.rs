@@ -1,0 +1,43 @@
+//! Error messages of commands that change many units. Every unit that was not changed is named.
+
+use super::unit_name;
+use crate::cli::{Failure, USAGE};
+
+fn display_name(argument: &str) -> String {
+    unit_name(argument).map_or_else(|_| argument.into(), |unit| unit.to_string())
+}
+
+/// Adds unit names to the failures that lack them, with one line for all units that share an error.
+pub(super) fn with_unit_names(failed: Vec<(String, Failure)>) -> Vec<Failure> {
+    let (mut failures, mut groups) = (Vec::new(), Vec::<(Failure, Vec<String>)>::new());
+    for (argument, failure) in failed {
+        let name = display_name(&argument);
+        if failure.message.contains(&name) {
+            failures.push(failure);
+        } else if let Some((_, names)) = groups.iter_mut().find(|(it, _)| it.message == failure.message) {
+            names.push(name);
+        } else {
+            groups.push((failure, vec![name]));
+        }
+    }
+    failures.extend(groups.into_iter().map(|(Failure { code, message }, names)| match names.as_slice() {
+        [name] => Failure::with_code(code, format!("{name}: {message}")),
+        _ => Failure::with_code(
+            code,
+            format!("failed for {} units ({}): {message}", names.len(), names.join(" ")),
+        ),
+    }));
+    failures
+}
+
+/// Returns a function that adds "not `outcome`: units" to an error that aborts a command for several units.
+pub(super) fn aborted<T: ToString>(outcome: &str, arguments: &[T]) -> impl Fn(Failure) -> Failure + Copy {
+    move |failure| {
+        if arguments.len() < 2 || failure.code == USAGE {
+            return failure;
+        }
+        let names: Vec<String> = arguments.iter().map(|it| display_name(&it.to_string())).collect();
+        let message = format!("{}\nmuster: not {outcome}: {}", failure.message, names.join(" "));
+        Failure { message, ..failure }
+    }
+}
