@@ -226,8 +226,7 @@ pub struct UnitState {
     /// It did what it is for and has ended: a service of the type `oneshot` that was successful.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finished: bool,
-    /// The machine refuses the unit because its name is the machine's own: `problem` says why. The words above say
-    /// nothing of the machine's own unit of that name.
+    /// The machine refuses the unit, and `problem` says why. `hash` then identifies the refused text.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
     /// What the machine has of the unit that the cluster has not given it, for people: a mask, a drop-in, another text.
@@ -239,6 +238,13 @@ pub struct UnitState {
     /// What keeps the machine from doing what is wanted, for people.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub problem: String,
+}
+
+impl UnitState {
+    /// Returns whether the machine refuses the unit's name, whatever its text. The state does not describe the host's unit.
+    pub fn is_name_refused(&self) -> bool {
+        self.refused && self.hash.is_empty()
+    }
 }
 
 #[cfg(test)]

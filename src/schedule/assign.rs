@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::ids::{MachineId, UnitName};
 use crate::model::guard;
+use crate::model::trigger::is_trigger;
 use crate::model::unit::{AssignmentRecord, Desired, Partition, UnitRecord, Verb};
 
 use super::cluster::Cluster;
@@ -237,6 +238,31 @@ fn here(record: &UnitRecord, generation: u64) -> AssignmentRecord {
     }
 }
 
+/// Returns whether the old copy of a moved unit may keep running. That includes a triggered run of a finished job.
+fn may_outlast_move(cluster: &Cluster, unit: &UnitName, record: &UnitRecord) -> bool {
+    let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
+    let is_triggered =
+        || cluster.is_finished(unit) && cluster.running.get(unit).is_some_and(|on| on.iter().any(is_mid_run));
+    record.partition == Partition::Keep && (record.desired == Desired::Launched || is_triggered())
+}
+
+/// Returns whether a loaded unit must stay on a machine, because a trigger that `MachineOf=` links it to runs there.
+fn serves_trigger(
+    cluster: &Cluster,
+    id: &MachineId,
+    unit: &UnitName,
+    told: Option<&AssignmentRecord>,
+) -> bool {
+    let follows = |one: &UnitName, other: &UnitName| {
+        cluster.units.get(one).is_some_and(|record| record.options.machine_of.contains(other))
+    };
+    // A later request, such as a stop, must still take effect.
+    let is_current =
+        told.zip(cluster.units.get(unit)).is_some_and(|(told, record)| told.request == record.generation);
+    let mut triggers = cluster.running.iter().filter(|(other, on)| is_trigger(other) && on.contains(id));
+    is_current && triggers.any(|(trigger, _)| follows(unit, trigger) || follows(trigger, unit))
+}
+
 /// What a machine is told of a unit that does not belong there, and that it has, or was told of.
 fn rest(cluster: &Cluster, id: &MachineId, unit: &UnitName, told: Option<&AssignmentRecord>) -> Rest {
     if cluster.unreadable.contains(unit) {
@@ -270,19 +296,17 @@ fn rest(cluster: &Cluster, id: &MachineId, unit: &UnitName, told: Option<&Assign
                 .and_then(|placement| Some((placement, placement.machine.as_ref()?)))
             {
                 // Two at a time for a moment are better than none, unless there must never be two.
-                Some((placement, to))
-                    if record.desired == Desired::Launched && record.partition == Partition::Keep =>
-                {
-                    AssignmentRecord {
-                        desired: Desired::Launched,
-                        generation: placement.generation,
-                        moved_to: Some(to.clone()),
-                        ..known()
-                    }
-                }
+                Some((placement, to)) if may_outlast_move(cluster, unit, record) => AssignmentRecord {
+                    desired: Desired::Launched,
+                    generation: placement.generation,
+                    moved_to: Some(to.clone()),
+                    ..known()
+                },
                 Some(_) => known(),
                 // Nobody else has it yet, but it need not run.
-                None if record.desired == Desired::Loaded => known(),
+                None if record.desired == Desired::Loaded && !serves_trigger(cluster, id, unit, told) => {
+                    known()
+                }
                 None => return Rest::Same,
             }
         }

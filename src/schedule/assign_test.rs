@@ -323,3 +323,29 @@ fn a_guarded_unit_waits_for_a_machine_that_reports_it_without_an_assignment() {
     reports(&mut cluster, &["m1"]);
     assert_eq!(held(&cluster), Some(None));
 }
+
+#[test]
+fn an_unplaced_service_stays_loaded_while_its_timer_runs() {
+    let mut cluster = cluster(Desired::Loaded, Some("m1"));
+    apply(&mut cluster);
+    reports(&mut cluster, &["m1"]);
+    cluster.units.get_mut(&unit("a.service")).unwrap().options.machine_of = vec![unit("a.timer")];
+    cluster.running.insert(unit("a.timer"), [id("m1")].into());
+    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = None;
+    assert_eq!(apply(&mut cluster), []);
+    cluster.running.clear();
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(Desired::Inactive, None)))]);
+}
+
+#[test]
+fn a_triggered_run_completes_on_the_machine_that_the_job_leaves() {
+    let mut cluster = cluster(Desired::Loaded, Some("m1"));
+    apply(&mut cluster);
+    reports(&mut cluster, &["m1"]);
+    cluster.running.insert(unit("a.service"), [id("m1")].into());
+    cluster.starting.insert((unit("a.service"), id("m1")));
+    let placement = cluster.schedule.get_mut(&unit("a.service")).unwrap();
+    (placement.machine, placement.finished) = (Some(id("m2")), Some(3));
+    let (old, new) = (told(Desired::Launched, Some("m2")), told(Desired::Loaded, None));
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(old)), ("m2".into(), Some(new))]);
+}

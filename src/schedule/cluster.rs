@@ -31,8 +31,8 @@ pub struct Cluster {
     pub finished: BTreeMap<UnitName, (MachineId, u64)>,
     /// Units that have failed where they are placed.
     pub failed: BTreeMap<UnitName, Failure>,
-    /// Units whose name the machine keeps to itself on which they are placed.
-    pub refused: BTreeMap<UnitName, MachineId>,
+    /// Units that the machine of their placement refuses, with that machine and its reason.
+    pub refused: BTreeMap<UnitName, (MachineId, String)>,
     /// Which machines have anything of a unit, running or not.
     pub reported: BTreeMap<UnitName, BTreeSet<MachineId>>,
     /// How long machines have been without a guard, as far as somebody has looked: those that have one are not in it.
@@ -95,6 +95,12 @@ impl Cluster {
             *request == record.generation && placement.machine.as_ref() == Some(machine)
         });
         says_so || placement.finished == Some(record.generation)
+    }
+
+    /// Returns whether `machine` has refused or failed the unit's current request.
+    pub fn has_failed_on(&self, unit: &UnitName, machine: &MachineId) -> bool {
+        let known = self.units.get(unit).zip(self.schedule.get(unit));
+        known.is_some_and(|(record, placement)| placement.failures.has(record.generation, machine))
     }
 
     /// The units that are to be placed somewhere, or everywhere if they are global.
@@ -200,7 +206,7 @@ impl Cluster {
         }
         let is_latest = self.is_latest(&unit, &id, state);
         match state.active.as_str() {
-            _ if state.refused && is_latest => drop(self.refused.insert(unit, id)),
+            _ if state.refused && is_latest => drop(self.refused.insert(unit, (id, state.problem.clone()))),
             _ if state.lost.is_some() && is_latest => self.fail(unit, id, state),
             "active" | "reloading" | "activating" => {
                 self.running.entry(unit).or_default().insert(id);

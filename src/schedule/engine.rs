@@ -354,7 +354,7 @@ impl<'a> Leader<'a> {
         let written = self.writer.write(&self.copies.schedule, &mut self.survey.indexes, writes).await;
         let all = written.iter().all(|written| *written);
         for ((unit, record), _) in records.into_iter().zip(written).filter(|(_, written)| *written) {
-            announce(&unit, record.as_ref());
+            announce(&unit, cluster.schedule.get(&unit), record.as_ref());
             match record {
                 Some(record) => drop(cluster.schedule.insert(unit, record)),
                 None => drop(cluster.schedule.remove(&unit)),

@@ -13,6 +13,7 @@ pub mod contact;
 mod copies;
 pub mod engine;
 mod family;
+mod finished;
 pub mod fit;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;

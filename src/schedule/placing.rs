@@ -31,16 +31,20 @@ pub(super) fn placement(
         }
     };
     let request = cluster.units.get(&unit).map_or(0, |record| record.generation);
-    let (since, finished) = (since.into(), None);
+    // Only a retry after a failed run starts a finished unit again.
+    let is_restart = failures.is_some() && !cluster.refused.contains_key(&unit);
+    let finished = (cluster.is_finished(&unit) && !is_restart).then_some(request);
+    let since = since.into();
     let failures = failures.unwrap_or_else(|| known(&unit));
     let record = ScheduleRecord { machine, generation, reason, since, request, finished, failures };
     (unit, Some(record))
 }
 
 /// Tells the log where a unit is from now on.
-pub(super) fn announce(unit: &UnitName, record: Option<&ScheduleRecord>) {
+pub(super) fn announce(unit: &UnitName, previous: Option<&ScheduleRecord>, record: Option<&ScheduleRecord>) {
+    let stays = previous.map(|it| &it.machine) == record.map(|it| &it.machine);
     match record {
-        Some(ScheduleRecord { finished: Some(_), .. }) => tracing::info!("{unit} has finished"),
+        Some(ScheduleRecord { finished: Some(_), .. }) if stays => tracing::info!("{unit} has finished"),
         Some(ScheduleRecord { machine: Some(machine), reason, .. }) => {
             tracing::info!("{unit} goes to {machine}: {reason}");
         }

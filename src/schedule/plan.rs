@@ -12,6 +12,7 @@ use crate::model::unit::Desired;
 
 use super::cluster::Cluster;
 use super::family::{self, Families};
+use super::finished;
 use super::fit::{self, Obstacle, Residents, Rules};
 use super::reason;
 use super::retry::{self, Retry};
@@ -94,23 +95,17 @@ pub fn plan(cluster: &Cluster) -> Vec<Action> {
             break;
         }
     }
+    // A finished unit that fits nowhere else keeps its placement.
+    homeless.retain(|unit, _| !cluster.is_finished(unit));
     actions.extend(homeless.iter().filter_map(|(unit, why_left)| board.wait(unit, why_left.as_deref())));
     actions.extend(board.idle_globals());
     let again = retry::retries(cluster).chain(retry::refusals(cluster));
     actions.extend(again.filter_map(|retry| board.retry(retry)));
-    actions.extend(finished(cluster));
+    // A move already records that the unit has finished.
+    let unmoved =
+        finished::unrecorded(cluster).filter(|(unit, id)| board.placed.get(unit).is_none_or(|to| to == id));
+    actions.extend(unmoved.map(|(unit, _)| Action::Finish { unit: unit.clone() }));
     actions
-}
-
-/// Units that have ended successfully where they were placed, and for which that is not noted yet.
-fn finished(cluster: &Cluster) -> impl Iterator<Item = Action> {
-    let is_news = |(unit, (machine, request)): &(&UnitName, &(MachineId, u64))| {
-        let asked = cluster.units.get(*unit).map(|record| record.generation);
-        let here = cluster.schedule.get(*unit).is_some_and(|record| record.machine.as_ref() == Some(machine));
-        let noted = cluster.schedule.get(*unit).and_then(|record| record.finished);
-        here && asked == Some(*request) && noted != asked
-    };
-    cluster.finished.iter().filter(is_news).map(|(unit, _)| Action::Finish { unit: unit.clone() })
 }
 
 /// Placements of units that nobody wants placed, or that run everywhere anyway.
@@ -186,8 +181,10 @@ impl<'a> Board<'a> {
         for (_, unit, machine) in &placed {
             self.count(unit, machine);
         }
+        let colocated = finished::colocated(cluster);
         for (_, unit, machine) in placed {
-            match self.reason_to_leave(unit, machine) {
+            let may_move = !cluster.is_finished(unit) || colocated.contains(unit);
+            match self.reason_to_leave(unit, machine).filter(|_| may_move) {
                 None => {
                     homeless.remove(unit);
                     self.settle(unit, machine);
@@ -226,9 +223,6 @@ impl<'a> Board<'a> {
     }
 
     fn reason_to_leave(&self, unit: &UnitName, id: &MachineId) -> Option<String> {
-        if self.cluster.is_finished(unit) {
-            return None;
-        }
         let Some(machine) = self.cluster.machines.get(id) else {
             return self.cluster.may_bury.then(|| format!("machine {} is gone", id.short()));
         };
@@ -236,7 +230,8 @@ impl<'a> Board<'a> {
         let obstacle = self.obstacle(unit, id, true).filter(|obstacle| !self.is_about_global(obstacle));
         let obstacle = obstacle.or_else(|| self.replaced(unit, id));
         // It may be at work that would be done twice.
-        let is_starting = self.cluster.starting.contains(&(unit.clone(), id.clone()));
+        let is_starting =
+            self.cluster.starting.contains(&(unit.clone(), id.clone())) && !self.cluster.is_finished(unit);
         let obstacle = obstacle.or_else(|| fit::emptied(machine).filter(|_| !is_starting))?;
         Some(reason::here(machine, &obstacle))
     }
@@ -353,6 +348,7 @@ impl<'a> Board<'a> {
             .iter()
             .filter(|rank| rank.id != from && here.as_ref().is_none_or(|here| likes(rank) <= *here));
         let others = others.filter(|rank| self.refusal(unit, rank.id).is_none());
+        let others = others.filter(|rank| !self.cluster.has_failed_on(unit, rank.id));
         let best = others.map(|rank| (load(rank.id), rank.id)).min().map(|(load, id)| (id, load));
         self.settle(unit, from);
         best
@@ -398,8 +394,8 @@ impl<'a> Board<'a> {
         let id = id?;
         let on = self.cluster.machines.get(from).map_or(from.short(), |machine| &machine.hostname);
         let limit = if limit == u32::MAX { String::new() } else { format!(" of {limit}") };
-        let reason = match (retry.refused, retry.silent) {
-            (true, _) => format!("{on} has a unit of that name itself"),
+        let reason = match (self.cluster.refused.get(unit), retry.silent) {
+            (Some((_, why)), _) => format!("refused by {on}: {why}"),
             (_, true) => format!("its heartbeat was lost on {on}; try {}{limit}", failures.count),
             _ => format!("it has failed on {on}; try {}{limit}", failures.count),
         };
@@ -409,9 +405,11 @@ impl<'a> Board<'a> {
     /// The best machine for a unit among those that may run it.
     fn best(&self, unit: &UnitName) -> Option<Rank<'a>> {
         let has_taste = self.rules.get(unit).is_some_and(|rules| !rules.options.taste.is_none());
-        if has_taste || self.cluster.running.contains_key(unit) {
+        let has_failures = self.cluster.schedule.get(unit).is_some_and(|record| !record.failures.is_none());
+        if has_taste || has_failures || self.cluster.running.contains_key(unit) {
             let mut candidates = self.candidates(unit);
             candidates.sort();
+            candidates.sort_by_key(|rank| (rank.moves, self.cluster.has_failed_on(unit, rank.id)));
             return candidates.into_iter().find(|rank| self.refusal(unit, rank.id).is_none());
         }
         let (load, id) = self.by_load.iter().find(|(_, id)| self.refusal(unit, id).is_none())?;

@@ -389,3 +389,48 @@ fn a_unit_that_has_finished_stays_where_it_was_and_is_started_nowhere_until_some
     cluster.units.get_mut(&unit("job.service")).unwrap().generation = 2;
     assert_eq!(places(&plan(&cluster)), [("job.service", "m2")]);
 }
+
+#[test]
+fn a_finished_job_moves_with_its_timer_and_stays_finished() {
+    let events: [fn(&mut Cluster); 3] = [
+        |cluster| drop(cluster.machines.remove(&machine("m1"))),
+        |cluster| cluster.machines.get_mut(&machine("m1")).unwrap().drained = true,
+        |cluster| cluster.machines.get_mut(&machine("m1")).unwrap().reboots = true,
+    ];
+    for (leader, follower) in [("cron.timer", "job.service"), ("job.service", "cron.timer")] {
+        for event in events {
+            let mut cluster = cluster(&["m1", "m2"]);
+            for (name, machine_of) in [(leader, vec![]), (follower, vec![unit(leader)])] {
+                cluster.units.insert(unit(name), launched(Options { machine_of, ..Options::default() }));
+                cluster.schedule.insert(unit(name), placed("m1", 5));
+            }
+            cluster.finished.insert(unit("job.service"), (machine("m1"), 1));
+            event(&mut cluster);
+            let actions = plan(&cluster);
+            assert_eq!((places(&actions), actions.len()), (vec![(leader, "m2"), (follower, "m2")], 2));
+            for action in actions {
+                let (unit, record) = crate::schedule::placing::placement(action, &cluster, 6, "");
+                cluster.schedule.insert(unit, record.unwrap());
+            }
+            assert!(cluster.is_finished(&unit("job.service")));
+            // Without another machine, only the timer is pending.
+            cluster.machines.clear();
+            assert_eq!(waits(&plan(&cluster)), ["cron.timer: no machine is present (machine m2 is gone)"]);
+        }
+    }
+}
+
+#[test]
+fn a_unit_avoids_a_machine_that_has_refused_it() {
+    let mut cluster = cluster(&["m1", "m2"]);
+    let failures = Failures::default().and(1, &machine("m1"));
+    for name in ["a.service", "b.service"] {
+        cluster.units.insert(unit(name), launched(Options::default()));
+        cluster.schedule.insert(unit(name), ScheduleRecord { failures: failures.clone(), ..placed("m2", 5) });
+        cluster.running.insert(unit(name), [machine("m2")].into());
+    }
+    assert_eq!(crate::schedule::balance::next_move(&cluster), None);
+    cluster.machines.remove(&machine("m2"));
+    cluster.machines.insert(machine("m3"), Machine::default());
+    assert_eq!(places(&plan(&cluster)), [("a.service", "m3"), ("b.service", "m3")]);
+}

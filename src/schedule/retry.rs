@@ -21,7 +21,7 @@ pub(super) struct Retry<'a> {
     pub stays: bool,
     /// It may still run there: its heartbeat was lost.
     pub silent: bool,
-    /// Its name is taken there: machines that are among its failures are not tried.
+    /// The machine refuses it: machines that are among its failures are not tried.
     pub refused: bool,
     /// Its failures, with this one.
     pub failures: Failures,
@@ -72,9 +72,9 @@ pub(super) fn retries(cluster: &Cluster) -> impl Iterator<Item = Retry<'_>> {
     })
 }
 
-/// The units whose name is taken where they are placed: another machine may have it free.
+/// Returns a retry on another machine for each unit that its machine refuses.
 pub(super) fn refusals(cluster: &Cluster) -> impl Iterator<Item = Retry<'_>> {
-    cluster.refused.iter().filter_map(|(unit, from)| {
+    cluster.refused.iter().filter_map(|(unit, (from, _))| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.schedule.get(unit)?);
         let failures = placement.failures.and(record.generation, from);
         Some(Retry {
@@ -186,7 +186,7 @@ mod tests {
     fn a_unit_whose_name_is_taken_goes_where_it_is_free_and_waits_when_that_is_nowhere() {
         let mut taken = cluster(OnFailure::GiveUp, Failures::default());
         taken.failed.clear();
-        taken.refused.insert(unit(), id("m1"));
+        taken.refused.insert(unit(), (id("m1"), "taken".into()));
         assert_eq!(again(&taken), Some(("m2".into(), 1)));
         let placement = taken.schedule.get_mut(&unit()).unwrap();
         placement.failures = failed(4, 2, &["m2", "m3"]);

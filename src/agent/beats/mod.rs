@@ -267,7 +267,7 @@ impl Beats {
         beaters.retain(|unit, _| states.contains_key(unit) || others.contains(unit));
         for (unit, state) in states {
             let is_known = beaters.get(unit).is_some_and(|(hash, _)| *hash == state.hash);
-            if is_known || state.hash.is_empty() {
+            if is_known || state.hash.is_empty() || state.refused {
                 continue;
             }
             let read = self.with_files(unit, |files, unit| {

@@ -1,6 +1,6 @@
 //! What is to be done, from what is wanted and what is there, and the part of it that is done at once: units' files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use futures_util::future::join_all;
@@ -11,11 +11,11 @@ use crate::agent::steps::{Assignment, Observed, Remedy, Step, steps};
 use crate::chain::chain;
 use crate::ids::UnitName;
 use crate::model::failure::OnLost;
-use crate::model::unitfile;
-use crate::model::vital::vital;
+use crate::model::trigger::is_trigger;
 use crate::systemd::UnitStatus;
 
 use super::jobs::unread;
+use super::problems::ProblemKind;
 use super::{Driver, RETRY, SAME_TIME_US};
 
 impl Driver {
@@ -31,7 +31,8 @@ impl Driver {
             }
             _ => None,
         });
-        self.write(writes.collect()).await;
+        let written = self.write(writes.collect()).await;
+        self.retry_triggers(&written);
         self.remove(
             steps
                 .iter()
@@ -42,8 +43,16 @@ impl Driver {
                 .collect(),
         )
         .await;
+        let deferred = self.services_awaiting_sockets(desired);
+        // Retrying a write that keeps failing must not reload systemd each time.
+        let has_new_files =
+            !written.is_empty() || self.unread.iter().any(|unit| !self.held_up.contains_key(unit));
         for step in steps {
-            self.step(step).await;
+            match step {
+                Step::Reload if !has_new_files => {}
+                Step::Start { unit, .. } if deferred.contains(&unit) => {}
+                step => self.step(step).await,
+            }
         }
         // Texts are kept only from their reading to their writing.
         if self.work.is_empty() {
@@ -115,6 +124,7 @@ impl Driver {
             Step::Reload => self.reload().await,
             // A unit whose file could not be written a moment ago waits.
             Step::Start { unit, .. } | Step::Note { unit, .. } if self.held_up.contains_key(&unit) => {}
+            Step::Start { unit, ticket } if is_trigger(&unit) => self.start_trigger(unit, ticket).await,
             Step::Start { unit, ticket } => self.job(unit, Some(ticket), true),
             Step::Stop { unit, ticket } => self.job(unit, ticket, false),
             Step::Call { unit, ticket } => self.call(unit, ticket),
@@ -123,24 +133,32 @@ impl Driver {
                 if self.statuses.get(&unit).is_none_or(|status| status.load == "not-found") {
                     self.unasked.insert(unit.clone());
                 }
-                self.done(&unit, Done { ticket, problem: String::new(), failed: false });
+                self.done(&unit, Done { ticket, problem: String::new(), failed: false, refused: false });
             }
         }
     }
 
     /// Writes units' files and makes them known to systemd: by name, text, generation, and within how many seconds they stop, if they
-    /// are bound to the guard.
-    async fn write(&mut self, units: Vec<(&UnitName, &String, u64, Option<u64>)>) {
+    /// are bound to the guard. Returns the units that were installed completely.
+    async fn write(&mut self, units: Vec<(&UnitName, &String, u64, Option<u64>)>) -> BTreeSet<UnitName> {
+        let (mut installed, mut to_enable) = (BTreeSet::new(), BTreeSet::new());
         if units.is_empty() {
-            return;
+            return installed;
         }
         let mut written = Vec::new();
         // Members come and go.
         self.parts.files.tell(&self.parts.me, &self.parts.client.endpoints());
         for (unit, hash, generation, stop_within) in units {
             let Some(text) = self.texts.get(hash) else { continue };
+            match self.check_install(unit, text).await {
+                Ok(needs_enable) => to_enable.extend(needs_enable.then_some(unit)),
+                Err((kind, problem)) => {
+                    self.retry_later(unit.clone(), kind, problem);
+                    continue;
+                }
+            }
             if let Err(error) = self.parts.files.write_unit(unit, text) {
-                self.hold_up(unit.clone(), chain(&error));
+                self.retry_later(unit.clone(), ProblemKind::MachineFault, chain(&error));
                 continue;
             }
             let done = self.managed.remove(unit).and_then(|disk| disk.done);
@@ -149,13 +167,15 @@ impl Driver {
             written.push((unit, generation, stop_within));
         }
         for (unit, generation, stop_within) in self.link(written).await {
-            if let Err(problem) = self.enable(unit).await {
-                self.hold_up(unit.clone(), problem);
+            if to_enable.contains(unit)
+                && let Err(error) = self.parts.systemd.enable(&[self.parts.files.unit(unit)]).await
+            {
+                self.retry_later(unit.clone(), ProblemKind::of(&error), chain(&error));
                 continue;
             }
             let hash = self.managed.get(unit).map_or("", |disk| &disk.hash);
             if let Err(error) = self.parts.files.write_drop_in(unit, hash, generation, stop_within) {
-                self.hold_up(unit.clone(), chain(&error));
+                self.retry_later(unit.clone(), ProblemKind::MachineFault, chain(&error));
                 continue;
             }
             if self.statuses.get(unit).is_none_or(|status| status.load != "not-found") {
@@ -164,49 +184,20 @@ impl Driver {
             if let Some(disk) = self.managed.get_mut(unit) {
                 disk.generation = Some(generation);
             }
-            if unit.suffix() == "service" {
-                self.encourage(unit);
-            }
+            installed.insert(unit.clone());
         }
+        let enabled = to_enable.into_iter().filter(|unit| installed.contains(*unit)).cloned().collect();
+        self.reload_after_enable(enabled).await;
+        installed
     }
 
-    /// Has a unit with an `[Install]` section be started as that says, as fleet did, but under no name of the machine's own.
-    async fn enable(&self, unit: &UnitName) -> Result<(), String> {
-        if unit.is_template() {
-            return Ok(());
+    /// After a unit is enabled, recent systemd reports all units as "changed on disk" until it reloads.
+    async fn reload_after_enable(&mut self, enabled: Vec<UnitName>) {
+        let Some(sample) = enabled.get(..1) else { return };
+        if !self.parts.systemd.unread(sample).await.is_ok_and(|unread| unread.is_empty()) {
+            self.unread.extend(enabled);
+            self.reload().await;
         }
-        let place = self.parts.files.unit(unit);
-        let text =
-            std::fs::read_to_string(&place).map_err(|error| format!("{}: {error}", place.display()))?;
-        let entries = unitfile::parse(&text).unwrap_or_default();
-        let install =
-            || entries.iter().filter(|entry| &*entry.section == "Install" && !entry.value.is_empty());
-        if install().next().is_none() {
-            return Ok(());
-        }
-        let folders = self.parts.systemd.unit_path().await.map_err(|error| chain(&error))?;
-        // To stop it would stop what requires it.
-        let requires = install()
-            .filter(|entry| matches!(entry.key.as_str(), "RequiredBy" | "UpheldBy"))
-            .flat_map(|entry| entry.value.split_whitespace().map(|name| (&entry.key, name)));
-        for (key, name) in requires {
-            let is_ours = name.parse::<UnitName>().is_ok_and(|name| self.managed.contains_key(&name));
-            if !is_ours {
-                return Err(format!(
-                    "{key}={name}: that unit is this machine's own, and would depend on the cluster's"
-                ));
-            }
-        }
-        let aliases =
-            install().filter(|entry| entry.key == "Alias").flat_map(|entry| entry.value.split_whitespace());
-        for alias in aliases {
-            let name: UnitName = alias.parse().map_err(|error| format!("Alias={alias}: {error}"))?;
-            let theirs = self.parts.files.of_the_host(&name, &folders);
-            if let Some(why) = vital(&name).or_else(|| theirs.into_iter().next()) {
-                return Err(format!("Alias={alias}: that name is this machine's own ({why})"));
-            }
-        }
-        self.parts.systemd.enable(&[place]).await.map_err(|error| chain(&error))
     }
 
     /// Links written files into systemd; gives back those units for which that was done.
@@ -224,7 +215,7 @@ impl Driver {
         for (unit, generation, stop_within) in written {
             match self.parts.systemd.link(&[self.parts.files.unit(unit)]).await {
                 Ok(()) => linked.push((unit, generation, stop_within)),
-                Err(error) => self.hold_up(unit.clone(), chain(&error)),
+                Err(error) => self.retry_later(unit.clone(), ProblemKind::of(&error), chain(&error)),
             }
         }
         linked
@@ -242,7 +233,9 @@ impl Driver {
             }
             Err(error) => {
                 let problem = unread(&error);
-                self.unread.clone().into_iter().for_each(|unit| self.hold_up(unit, problem.clone()));
+                for unit in self.unread.clone() {
+                    self.retry_later(unit, ProblemKind::MachineFault, problem.clone());
+                }
             }
         }
     }
@@ -305,22 +298,6 @@ impl Driver {
         gone
     }
 
-    /// Has a unit started that systemd has refused because it did not know this one, which it triggers.
-    fn encourage(&mut self, unit: &UnitName) {
-        for kind in ["socket", "timer", "path"] {
-            let Ok(trigger) = format!("{}.{kind}", unit.stem()).parse::<UnitName>() else { continue };
-            let done = self.managed.get(&trigger).and_then(|disk| disk.done.as_ref());
-            if !done.is_some_and(|done| done.failed && done.ticket.launched) {
-                continue;
-            }
-            if let Err(error) = self.parts.files.forget_done(&trigger) {
-                self.hold_up(trigger, chain(&error));
-            } else if let Some(disk) = self.managed.get_mut(&trigger) {
-                disk.done = None;
-            }
-        }
-    }
-
     /// Forgets what systemd has said of a unit that has gone.
     fn forget(&mut self, unit: &UnitName) {
         self.unread.remove(unit);
@@ -338,7 +315,13 @@ impl Driver {
     }
 
     pub(super) fn hold_up(&mut self, unit: UnitName, problem: String) {
-        tracing::warn!("{unit}: {problem}; trying again soon");
-        self.held_up.insert(unit, (Instant::now() + RETRY, problem));
+        self.retry_later(unit, ProblemKind::Transient, problem);
+    }
+
+    pub(super) fn retry_later(&mut self, unit: UnitName, kind: ProblemKind, problem: String) {
+        if self.problems.record(&unit, kind, &problem, Instant::now()) {
+            tracing::warn!(%unit, error = %problem, "cannot apply the unit's desired state; retrying");
+        }
+        self.held_up.insert(unit, Instant::now() + RETRY);
     }
 }

@@ -42,7 +42,7 @@ impl Driver {
             limit: LIMIT,
         };
         // Once, whatever becomes of this agent; and nobody waits for it.
-        self.done(&unit, Done { ticket, problem: String::new(), failed: false });
+        self.done(&unit, Done { ticket, problem: String::new(), failed: false, refused: false });
         self.helping.insert(unit.clone());
         let on_panic = move |unit| Outcome::Called { unit, ticket, problem: PANICKED.into() };
         self.spawn(unit.clone(), on_panic, async move {

@@ -15,10 +15,12 @@ use crate::agent::steps::Ticket;
 use crate::agent::text;
 use crate::chain::chain;
 use crate::ids::UnitName;
+use crate::model::trigger::missing_target_problem;
 use crate::model::unit::Verb;
 use crate::systemd::{BusError, JobResult, Queued, Systemd};
 
 use super::Driver;
+use super::problems::ProblemKind;
 
 /// What came of something that was done in the background.
 pub(super) enum Outcome {
@@ -60,6 +62,8 @@ pub(super) struct Work {
     number: u64,
     /// It is a start.
     pub starts: bool,
+    /// The unit that this trigger starts, if the machine lacked it when the job began.
+    pub missing_target: Option<UnitName>,
     /// Ends the waiting for it.
     task: AbortHandle,
 }
@@ -76,7 +80,7 @@ pub(super) struct Ended {
 }
 
 /// Shown with a unit whose background task has panicked.
-pub(super) const PANICKED: &str = "an agent task panicked; see journalctl -u muster-agent";
+pub(super) const PANICKED: &str = "an agent task panicked; see muster unit logs muster-agent";
 
 impl Driver {
     /// Runs `job` in the background. If it panics, `on_panic` supplies the outcome that releases the unit.
@@ -102,7 +106,7 @@ impl Driver {
             let text = text::fetch(&client, &unit, &hash).await;
             Outcome::Fetched { unit, hash, text }
         });
-        self.begin(name, Work { number, starts: false, task });
+        self.begin(name, Work { number, starts: false, missing_target: None, task });
     }
 
     pub(super) fn job(&mut self, unit: UnitName, ticket: Option<Ticket>, start: bool) {
@@ -149,7 +153,12 @@ impl Driver {
             let queued = || {
                 has_queued.store(true, Ordering::Relaxed);
                 // Should this agent end now, the next one does not do it again.
-                let done = ticket.map(|ticket| Done { ticket, problem: String::new(), failed: false });
+                let done = ticket.map(|ticket| Done {
+                    ticket,
+                    problem: String::new(),
+                    failed: false,
+                    refused: false,
+                });
                 if let Some(Err(error)) = done.map(|done| files.write_done(&unit, &done)) {
                     tracing::warn!(error = %chain(&error), "{unit}: its start is not noted");
                 }
@@ -161,11 +170,13 @@ impl Driver {
             let ended =
                 Ended { result, unread, queued: has_queued.load(Ordering::Relaxed), took: began.elapsed() };
             if is_guarded && was_refused(&systemd, &unit).await {
-                return Outcome::Held { unit, problem: "the store does not let it start here now".into() };
+                let problem =
+                    format!("its start check or another ExecCondition= failed; see muster unit logs {unit}");
+                return Outcome::Held { unit, problem };
             }
             Outcome::Job { unit, number, ticket, start, ended }
         });
-        self.begin(name, Work { number, starts: start, task });
+        self.begin(name, Work { number, starts: start, missing_target: None, task });
     }
 
     /// Reads the last words of units that have just failed.
@@ -217,8 +228,8 @@ impl Driver {
                 self.unasked.insert(unit.clone());
                 // A start whose place a stop has taken says nothing of the unit any more.
                 if self.work.get(&unit).is_some_and(|work| work.number == number) {
-                    self.work.remove(&unit);
-                    self.job_ended(unit, ticket, start, &ended);
+                    let missing_target = self.work.remove(&unit).and_then(|work| work.missing_target);
+                    self.job_ended(unit, ticket, start, &ended, missing_target);
                 }
             }
             Ok(Outcome::LastWords { unit, since_us, lines }) => {
@@ -228,7 +239,7 @@ impl Driver {
                 self.helping.remove(&unit);
                 let done = self.managed.get(&unit).and_then(|disk| disk.done.as_ref());
                 if done.is_some_and(|done| done.ticket == ticket) && !problem.is_empty() {
-                    self.done(&unit, Done { ticket, problem, failed: false });
+                    self.done(&unit, Done { ticket, problem, failed: false, refused: false });
                 }
             }
             Ok(Outcome::Held { unit, problem }) => {
@@ -253,7 +264,14 @@ impl Driver {
         }
     }
 
-    pub(super) fn job_ended(&mut self, unit: UnitName, ticket: Option<Ticket>, start: bool, ended: &Ended) {
+    pub(super) fn job_ended(
+        &mut self,
+        unit: UnitName,
+        ticket: Option<Ticket>,
+        start: bool,
+        ended: &Ended,
+        missing_target: Option<UnitName>,
+    ) {
         let verb = match ticket.map(|ticket| ticket.verb) {
             Some(Verb::Reload) if start => "reload",
             Some(Verb::Restart) if start => "restart",
@@ -266,7 +284,10 @@ impl Driver {
             // The unit goes on, and does not say that it has failed at this.
             Ok(JobResult::Failed) if verb == "reload" => "it failed to reload its configuration".into(),
             // Of a unit that failed systemd tells more than the job's result.
-            Ok(JobResult::Done | JobResult::Skipped | JobResult::Failed) => String::new(),
+            Ok(JobResult::Failed) => {
+                missing_target.map(|target| missing_target_problem(&unit, &target)).unwrap_or_default()
+            }
+            Ok(JobResult::Done | JobResult::Skipped) => String::new(),
             Ok(result) => format!("the {verb} job ended with \"{}\"", result.as_str()),
             Err(error) if ended.unread => unread(error),
             Err(error) if error.is_not_applicable() => {
@@ -281,15 +302,20 @@ impl Driver {
             Err(BusError::Lost { .. }) => ended.queued,
             Err(error) => error.is_refusal() && !ended.unread,
         };
-        if !problem.is_empty() {
-            tracing::warn!("{unit}: {problem}");
-        }
         match ticket {
             Some(ticket) if settled => {
+                if !problem.is_empty() {
+                    tracing::warn!(%unit, job = verb, error = %problem, "unit job failed");
+                }
+                let is_refusal = |error: &BusError| ProblemKind::of(error) == ProblemKind::Refusal;
+                let refused = matches!(verb, "start" | "restart")
+                    && ended.result.as_ref().is_err_and(is_refusal)
+                    && !self.statuses.get(&unit).is_some_and(|status| status.is_up());
                 let failed = matches!(ended.result, Ok(JobResult::Failed));
-                self.done(&unit, Done { ticket, problem, failed });
+                self.done(&unit, Done { ticket, problem, failed, refused });
             }
             None if problem.is_empty() => {}
+            _ if ended.unread => self.retry_later(unit, ProblemKind::MachineFault, problem),
             _ => self.hold_up(unit, problem),
         }
     }

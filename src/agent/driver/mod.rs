@@ -4,9 +4,12 @@
 
 mod act;
 mod help;
+mod install;
 mod jobs;
 mod memory;
+mod problems;
 mod tell;
+mod triggers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -38,6 +41,7 @@ use crate::agent::steps::Assignment;
 use crate::agent::vet::Vetting;
 
 use jobs::{Outcome, Work};
+use problems::Problems;
 
 /// Pause between two rounds: the first change after it is acted on at once, and those that come meanwhile together.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -94,8 +98,9 @@ pub struct Driver {
     vetting: Vetting,
     /// Units whose files have changed since systemd has read them, those that have gone among them.
     unread: BTreeSet<UnitName>,
-    /// Units to be left alone for a while, and why.
-    held_up: BTreeMap<UnitName, (Instant, String)>,
+    /// Time of the next retry for each unit whose last attempt failed.
+    held_up: BTreeMap<UnitName, Instant>,
+    problems: Problems,
     handovers: Handovers,
     /// The last words of units that have failed, by when they did; none while they are being read.
     last_words: BTreeMap<UnitName, (u64, Option<Vec<String>>)>,
@@ -131,6 +136,7 @@ impl Driver {
             vetting: Vetting::default(),
             unread: BTreeSet::new(),
             held_up: BTreeMap::new(),
+            problems: Problems::default(),
             handovers: Handovers::new(parts.client.clone()),
             last_words: BTreeMap::new(),
             readers: Arc::new(Semaphore::new(READERS)),
@@ -186,7 +192,7 @@ impl Driver {
     /// Looks at everything once and does what is to be done. Says when to look again if nothing is heard.
     async fn round(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        self.held_up.retain(|_, (until, _)| *until > now);
+        self.held_up.retain(|_, until| *until > now);
         let desired = self.desired();
         if !self.statuses.contains_key(&self.guard)
             && self.managed.values().any(|disk| disk.stop_within.is_some())
@@ -209,9 +215,12 @@ impl Driver {
             let concerns = |unit: &UnitName| {
                 desired.contains_key(unit) || self.managed.contains_key(unit) || self.unread.contains(unit)
             };
-            self.held_up.retain(|unit, _| concerns(unit));
+            self.held_up
+                .retain(|unit, _| concerns(unit) && !self.problems.is_outdated(unit, desired.get(unit)));
             self.forgive();
             self.pursue(&desired).await;
+            self.problems
+                .update(&desired, |unit| self.held_up.contains_key(unit) || self.work.contains_key(unit));
             self.remember();
             let of_interest = |unit: &UnitName| {
                 *unit == self.guard && self.managed.values().any(|disk| disk.stop_within.is_some())
@@ -227,7 +236,7 @@ impl Driver {
         self.read_last_words();
         self.publish();
         again = again.or_else(|| (!self.unasked.is_empty()).then_some(now));
-        self.held_up.values().map(|(until, _)| *until).chain(again).min()
+        self.held_up.values().copied().chain(again).min()
     }
 
     /// Does what is to be done for what is wanted, once it is known whose the names are.

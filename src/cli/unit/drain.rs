@@ -69,6 +69,10 @@ pub(in crate::cli) async fn drain(
                     drained.moved.push(unit.clone());
                     false
                 }
+                Settled::Finished => {
+                    errln!("{unit}: finished");
+                    false
+                }
                 Settled::Failed(why) => {
                     errln!("{unit}: has left, and does not run: {why}");
                     drained.failed.push((unit.clone(), why));
@@ -105,16 +109,24 @@ pub(in crate::cli) async fn drain(
 /// The units that are to run here and nowhere else.
 fn running(view: &View, machine: &MachineId) -> BTreeSet<UnitName> {
     let is_wanted = |unit: &UnitName| {
+        if view.is_finished(unit) {
+            return is_up_on(view, unit, machine);
+        }
         view.units
             .get(unit)
             .is_some_and(|record| record.desired == Desired::Launched && !record.options.global)
     };
     // Also those that are on their way to another machine.
     let is_here = |unit: &UnitName, record: &ScheduleRecord| {
-        record.machine.as_ref() == Some(machine) || view.running_on(unit) == Some(machine)
+        record.machine.as_ref() == Some(machine) || is_up_on(view, unit, machine)
     };
     let here = view.schedule.iter().filter(|(unit, record)| is_here(unit, record));
     here.map(|(unit, _)| unit.clone()).filter(is_wanted).collect()
+}
+
+fn is_up_on(view: &View, unit: &UnitName, machine: &MachineId) -> bool {
+    let state = view.states.get(unit).and_then(|states| states.get(machine));
+    state.is_some_and(|state| !matches!(state.active.as_str(), "inactive" | "failed"))
 }
 
 /// What came of a unit that was here.
@@ -122,6 +134,8 @@ fn running(view: &View, machine: &MachineId) -> BTreeSet<UnitName> {
 enum Settled {
     /// It runs on another machine, and nothing of it is here.
     Elsewhere(String),
+    /// A oneshot service that has completed and need not run elsewhere.
+    Finished,
     /// Another machine has it, where it does not run, and why.
     Failed(String),
     /// No other machine can take it, and why.
@@ -131,14 +145,24 @@ enum Settled {
 }
 
 fn settled(view: &View, unit: &UnitName, machine: &MachineId) -> Settled {
+    if view.is_finished(unit) {
+        return if is_up_on(view, unit, machine) {
+            Settled::Open("still running its job".into())
+        } else {
+            Settled::Finished
+        };
+    }
     if view.placed_on(unit) == Some(machine) {
         return Settled::Open("not placed elsewhere yet".into());
     }
+    let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
+    let is_refused = new_state.is_some_and(|state| state.refused);
     match progress(view, unit, Goal::Started(0)) {
         Progress::Reached(_) if view.states.get(unit).is_some_and(|states| states.contains_key(machine)) => {
             Settled::Open("being stopped here".into())
         }
         Progress::Reached(how) => Settled::Elsewhere(how),
+        Progress::Failed(why) if is_refused && is_up_on(view, unit, machine) => Settled::Nowhere(why),
         // The engine tries it elsewhere, as long as the old copy runs.
         Progress::Failed(how) if view.running_on(unit) == Some(machine) => Settled::Open(how),
         Progress::Failed(how) => Settled::Failed(how),
@@ -215,6 +239,10 @@ mod tests {
             r#"{"m1":{"load":"loaded","active":"active","sub":"running","generation":7},"m2""#,
         );
         assert_eq!(place(&on(&m2), &both), (1, open("being stopped here")), "it is waited for");
+        let finished = on(&m1).replace('}', r#","finished":3}"#);
+        assert_eq!(place(&finished, "{}"), (0, Settled::Finished));
+        let triggered = r#"{"m1":{"load":"loaded","active":"activating","sub":"start","generation":7}}"#;
+        assert_eq!(place(&finished, triggered), (1, open("still running its job")));
         let nowhere =
             r#"{"generation":7,"request":3,"reason":"two is cordoned","since":"2026-01-31T12:00:00Z"}"#;
         assert_eq!(place(nowhere, "{}").1, Settled::Nowhere("two is cordoned".into()));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::view::View;
 use crate::ids::{MachineId, UnitName};
+use crate::model::trigger::missing_target;
 use crate::model::unit::{Desired, UnitState, Verb};
 
 /// What is to be waited for.
@@ -107,6 +108,9 @@ fn started(view: &View, unit: &UnitName, request: u64) -> Progress {
         Ok(acted) => acted,
         Err(progress) => return progress,
     };
+    if let Some(target) = awaited_target(view, unit, state) {
+        return Under(format!("waiting for {target} on {name}"));
+    }
     let (active, sub) = (&state.active, &state.sub);
     match active.as_str() {
         "active" | "reloading" if reloads && !state.problem.is_empty() => {
@@ -125,6 +129,23 @@ fn started(view: &View, unit: &UnitName, request: u64) -> Progress {
         }
         _ => Failed(format!("{active} on {name}: {}", failure(state))),
     }
+}
+
+/// Returns the unit that a trigger lacks, if that unit is on its way to the trigger's machine.
+fn awaited_target(view: &View, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
+    let target = missing_target(&state.problem).filter(|_| state.active != "active")?;
+    let record = view
+        .units
+        .get(&target)
+        .filter(|record| record.desired > Desired::Inactive || target.is_template())?;
+    let Some(placement) = view.schedule.get(&target) else { return Some(target) };
+    let is_coming = if placement.machine.as_ref() == view.placed_on(trigger) {
+        !matches!(acted(view, &target, 0), Err(Failed(_) | Blocked(_)))
+    } else {
+        // A follower is placed up to one scheduling round after its trigger.
+        record.options.machine_of.contains(trigger) && placement.generation < state.generation
+    };
+    is_coming.then_some(target)
 }
 
 /// Whether the engine does something about a unit's failure.
@@ -238,6 +259,9 @@ fn started_everywhere(view: &View, unit: &UnitName, request: u64) -> Progress {
     }
     let complaint = |id: &MachineId, state: &UnitState| match state.active.as_str() {
         _ if state.refused => Some(view.says(id, state)),
+        _ if missing_target(&state.problem).is_some() && awaited_target(view, unit, state).is_none() => {
+            Some(format!("inactive on {}: {}", view.name(id), state.problem))
+        }
         "failed" => Some(format!("failed on {}: {}", view.name(id), failure(state))),
         _ => None,
     };
@@ -388,5 +412,23 @@ mod tests {
     fn a_request_that_somebody_takes_back_fails() {
         assert!(matches!(progress(&view(LOADED, PLACED, ""), &unit(), Goal::Started(3)), Failed(_)));
         assert!(matches!(progress(&view("", "", ""), &unit(), Goal::Started(3)), Failed(_)));
+    }
+
+    #[test]
+    fn a_trigger_fails_only_if_its_service_is_not_on_its_way() {
+        let timer: UnitName = "a.timer".parse().unwrap();
+        let at = |service: &str, placement: &str| {
+            let mut view = view(service, placement, "");
+            let problem = crate::model::trigger::missing_target_problem(&timer, &unit());
+            let state = UnitState { problem, ..serde_json::from_str(&state("inactive", 7, 3)).unwrap() };
+            view.units.insert(timer.clone(), serde_json::from_str(LAUNCHED).unwrap());
+            view.schedule.insert(timer.clone(), serde_json::from_str(PLACED).unwrap());
+            view.states.insert(timer.clone(), [("m1".parse().unwrap(), state)].into());
+            progress(&view, &timer, Goal::Started(3))
+        };
+        assert_eq!(at(LOADED, PLACED), Under("waiting for a.service on one/m1".into()));
+        for failed in [at("", ""), at(LOADED, &PLACED.replace("m1", "m2"))] {
+            assert!(matches!(&failed, Failed(why) if why.contains("MachineOf=a.timer")), "{failed:?}");
+        }
     }
 }

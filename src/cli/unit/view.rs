@@ -161,7 +161,7 @@ impl View {
     pub fn refusal(&self, unit: &UnitName) -> Option<String> {
         let states = self.states.get(unit)?;
         let global = self.units.get(unit).is_some_and(|record| record.options.global);
-        if global || states.values().any(|state| !state.refused) {
+        if global || states.values().any(|state| !state.is_name_refused()) {
             return None;
         }
         let (id, state) = states.iter().next()?;
@@ -170,6 +170,9 @@ impl View {
 
     /// Why a machine refuses a unit, in its own words.
     pub fn says(&self, id: &MachineId, state: &UnitState) -> String {
+        if !state.is_name_refused() {
+            return format!("refused by {}: {}", self.name(id), state.problem);
+        }
         format!("{} says that {}", self.name(id), state.problem)
     }
 

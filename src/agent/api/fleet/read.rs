@@ -179,7 +179,7 @@ fn states_in(machines: &Tree) -> BTreeMap<(UnitName, MachineId), unit::UnitState
         (_, MachineKey::Info) => None,
     };
     let mut states: BTreeMap<_, unit::UnitState> = read(machines, about);
-    states.retain(|_, state| !state.refused);
+    states.retain(|_, state| !state.is_name_refused());
     states
 }
 

@@ -1,0 +1,101 @@
+//! Checks that a unit's `[Install]` section leaves the host's own units alone.
+
+use std::fs::{canonicalize, read_to_string};
+
+use super::Driver;
+use super::problems::ProblemKind;
+use crate::agent::{facts, host};
+use crate::chain::chain;
+use crate::ids::UnitName;
+use crate::model::specifiers::{HostValues, install_names};
+use crate::model::unitfile;
+use crate::model::vital::vital;
+use crate::systemd::BusError;
+
+impl Driver {
+    /// Returns whether `unit` must be enabled, or why this machine cannot enable it.
+    pub(super) async fn check_install(
+        &self,
+        unit: &UnitName,
+        text: &str,
+    ) -> Result<bool, (ProblemKind, String)> {
+        let entries = unitfile::parse(text).unwrap_or_default();
+        let has_install = entries.iter().any(|entry| &*entry.section == "Install" && !entry.value.is_empty());
+        if unit.is_template() || !has_install {
+            return Ok(false);
+        }
+        let refusal = |text: String| (ProblemKind::Refusal, text);
+        let bus_fault = |error: BusError| (ProblemKind::MachineFault, chain(&error));
+        let (files, systemd, values) = (&self.parts.files, &self.parts.systemd, host_values(text));
+        let folders = systemd.unit_path().await.map_err(bus_fault)?;
+        // Stopping the unit would stop the units that require it.
+        for key in ["RequiredBy", "UpheldBy"] {
+            let names = install_names(&entries, key, unit, &values).map_err(refusal)?;
+            for (name, origin) in names.iter().zip(systemd.origins(&names).await.map_err(bus_fault)?) {
+                let is_managed = origin.id.parse::<UnitName>().is_ok_and(|id| self.managed.contains_key(&id));
+                let host_files = files.of_the_host(name, &folders);
+                if !is_managed && host::kept(name, &origin, &host_files, &files.places(name)).is_some() {
+                    return Err(refusal(format!(
+                        "{key}={name}: that unit is this machine's own, and would depend on the cluster's"
+                    )));
+                }
+            }
+        }
+        let own_file = canonicalize(files.unit(unit)).ok();
+        for alias in install_names(&entries, "Alias", unit, &values).map_err(refusal)? {
+            // The alias from an earlier enable may reach the unit's file through a second link.
+            let is_foreign = |path: &String| own_file.is_none() || canonicalize(path).ok() != own_file;
+            let host_file = files.of_the_host(&alias, &folders).into_iter().find(is_foreign);
+            if let Some(why) = vital(&alias).or(host_file) {
+                return Err(refusal(format!("Alias={alias}: that name is this machine's own ({why})")));
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Reads this machine's specifier values, if `text` may need them. Values that cannot be read are left out.
+pub(super) fn host_values(text: &str) -> HostValues {
+    let mut values = HostValues::new();
+    if !text.contains('%') {
+        return values;
+    }
+    values.extend(facts::machine_id().ok().map(|id| ('m', id.to_string())));
+    let boot_id = read_to_string(crate::systemd::BOOT_ID).ok();
+    values.extend(boot_id.map(|id| ('b', id.trim().replace('-', ""))));
+    if let Ok(uname) = nix::sys::utsname::uname() {
+        let hostname = uname.nodename().to_string_lossy();
+        let short = hostname.split('.').next().unwrap_or_default();
+        let pretty =
+            read_to_string("/etc/machine-info").ok().and_then(|text| field(&text, "PRETTY_HOSTNAME"));
+        values.insert('H', hostname.to_string());
+        values.insert('l', short.into());
+        values.insert('q', pretty.unwrap_or_else(|| short.into()));
+        values.insert('v', uname.release().to_string_lossy().into());
+        values.insert('a', architecture(&uname.machine().to_string_lossy()).into());
+    }
+    if let Ok(release) = read_to_string("/etc/os-release").or_else(|_| read_to_string("/usr/lib/os-release"))
+    {
+        let keys = ["ID", "VERSION_ID", "VARIANT_ID", "BUILD_ID", "IMAGE_ID", "IMAGE_VERSION"];
+        values.extend("owWBMA".chars().zip(keys.map(|key| field(&release, key).unwrap_or_default())));
+    }
+    values
+}
+
+/// Returns a value from a file in the format of os-release(5).
+fn field(text: &str, key: &str) -> Option<String> {
+    let value = text.lines().rev().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))?;
+    Some(value.trim().trim_matches(['"', '\'']).into())
+}
+
+/// Translates `uname -m` to systemd's name of the architecture.
+fn architecture(machine: &str) -> &str {
+    match machine {
+        "x86_64" => "x86-64",
+        "i386" | "i486" | "i586" | "i686" => "x86",
+        "aarch64" => "arm64",
+        "ppc64le" => "ppc64-le",
+        arm if arm.starts_with("armv") => "arm",
+        same => same,
+    }
+}

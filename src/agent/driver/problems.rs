@@ -1,0 +1,140 @@
+//! Problems that persist across retries, so that each is logged and published once.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::agent::steps::{Assignment, Ticket};
+use crate::ids::UnitName;
+use crate::systemd::BusError;
+
+/// Time after which a [`ProblemKind::MachineFault`] counts as a refusal.
+const FAULT_GRACE_PERIOD: Duration = Duration::from_secs(20);
+
+/// Decides whether the scheduler should try another machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ProblemKind {
+    /// Moving the unit would not help, as with a store error.
+    Transient,
+    /// An error of this machine that may pass, such as a full `/run`.
+    MachineFault,
+    /// This machine rejects the unit.
+    Refusal,
+}
+
+impl ProblemKind {
+    /// Classifies an error from linking, enabling or starting a unit.
+    pub fn of(error: &BusError) -> Self {
+        match error {
+            BusError::Refused { name, .. } if name.starts_with("org.freedesktop.systemd1.") => Self::Refusal,
+            _ => Self::MachineFault,
+        }
+    }
+}
+
+struct Problem {
+    kind: ProblemKind,
+    text: String,
+    since: Instant,
+    /// The assignment under which the last attempt failed; `None` until [`Problems::update`] has seen it.
+    assignment: Option<Assignment>,
+}
+
+/// The current problem of each unit.
+#[derive(Default)]
+pub(super) struct Problems(BTreeMap<UnitName, Problem>);
+
+impl Problems {
+    /// Records a failed attempt. Returns whether the problem is new and should be logged.
+    pub fn record(&mut self, unit: &UnitName, kind: ProblemKind, text: &str, now: Instant) -> bool {
+        let previous = self.0.get(unit);
+        let is_new = previous.is_none_or(|previous| previous.text != text);
+        let since = previous.filter(|previous| previous.kind == kind).map_or(now, |previous| previous.since);
+        self.0.insert(unit.clone(), Problem { kind, text: text.into(), since, assignment: None });
+        is_new
+    }
+
+    /// Drops the problems of units that are no longer retried, and attributes new failures to their assignments.
+    pub fn update(
+        &mut self,
+        desired: &BTreeMap<UnitName, Assignment>,
+        is_retried: impl Fn(&UnitName) -> bool,
+    ) {
+        self.0.retain(|unit, _| is_retried(unit));
+        for (unit, problem) in self.0.iter_mut().filter(|(_, problem)| problem.assignment.is_none()) {
+            problem.assignment = desired.get(unit).cloned();
+        }
+    }
+
+    /// Returns whether the unit's assignment has changed since its last failed attempt.
+    pub fn is_outdated(&self, unit: &UnitName, current: Option<&Assignment>) -> bool {
+        self.0
+            .get(unit)
+            .and_then(|problem| problem.assignment.as_ref())
+            .is_some_and(|old| Some(old) != current)
+    }
+
+    pub fn text(&self, unit: &UnitName) -> Option<&str> {
+        self.0.get(unit).map(|problem| problem.text.as_str())
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&UnitName, &str)> {
+        self.0.iter().map(|(unit, problem)| (unit, problem.text.as_str()))
+    }
+
+    /// Returns the text hash and the request that this machine refuses, if any.
+    pub fn refused_request(&self, unit: &UnitName, now: Instant) -> Option<(&str, Ticket)> {
+        let problem = self.0.get(unit)?;
+        let Some(Assignment::Here { hash, ticket, .. }) = &problem.assignment else { return None };
+        let is_refusal = match problem.kind {
+            ProblemKind::Transient => false,
+            ProblemKind::MachineFault => now >= problem.since + FAULT_GRACE_PERIOD,
+            ProblemKind::Refusal => true,
+        };
+        is_refusal.then_some((hash.as_str(), *ticket))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn unit() -> UnitName {
+        "a.service".parse().unwrap()
+    }
+
+    fn desired(request: u64) -> BTreeMap<UnitName, Assignment> {
+        let ticket = Ticket { generation: 7, request, launched: true, verb: Default::default() };
+        [(unit(), Assignment::Here { hash: "h".into(), ticket, stop_within: None })].into()
+    }
+
+    #[test]
+    fn a_lasting_problem_is_logged_once_and_becomes_a_refusal_by_its_kind() {
+        for (kind, expected) in [
+            (ProblemKind::Transient, [false, false]),
+            (ProblemKind::MachineFault, [false, true]),
+            (ProblemKind::Refusal, [true, true]),
+        ] {
+            let (mut problems, start) = (Problems::default(), Instant::now());
+            let refused = [start, start + FAULT_GRACE_PERIOD].map(|now| {
+                assert_eq!(problems.record(&unit(), kind, "no space", now), now == start);
+                problems.update(&desired(1), |_| true);
+                problems.refused_request(&unit(), now).is_some()
+            });
+            assert_eq!(refused, expected, "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_does_not_answer_a_later_request() {
+        let (mut problems, now) = (Problems::default(), Instant::now());
+        problems.record(&unit(), ProblemKind::Refusal, "taken", now);
+        problems.update(&desired(1), |_| true);
+        problems.update(&desired(2), |_| true);
+        assert_eq!(problems.refused_request(&unit(), now).unwrap().1.request, 1);
+        assert!(problems.is_outdated(&unit(), desired(2).get(&unit())));
+        problems.update(&desired(2), |_| false);
+        assert_eq!(problems.text(&unit()), None);
+    }
+}

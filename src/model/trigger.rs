@@ -1,0 +1,68 @@
+//! Units that start another unit: timers, path units, sockets and automounts.
+
+use super::{specifiers, unitfile};
+use crate::ids::UnitName;
+
+const MISSING: &str = ", which it triggers, is not on the same machine";
+
+/// Returns whether units of this type start another unit.
+pub fn is_trigger(unit: &UnitName) -> bool {
+    matches!(unit.suffix(), "timer" | "path" | "socket" | "automount")
+}
+
+/// Returns the unit that `unit` starts, or `None` if it is no trigger or its text names no valid unit.
+pub fn target(unit: &UnitName, text: &str, host: &specifiers::HostValues) -> Option<UnitName> {
+    let entries = unitfile::parse(text).ok()?;
+    let values = |section: &'static str, key: &'static str| {
+        entries.iter().filter(move |it| &*it.section == section && it.key == key && !it.value.is_empty())
+    };
+    // systemd uses the first Unit=, but the last Service=.
+    let named = match unit.suffix() {
+        "timer" => values("Timer", "Unit").next(),
+        "path" => values("Path", "Unit").next(),
+        "socket" => match super::socket::template(unit, text).ok()? {
+            Some(template) => return Some(template),
+            None => values("Socket", "Service").next_back(),
+        },
+        "automount" => return format!("{}.mount", unit.stem()).parse().ok(),
+        _ => return None,
+    };
+    match named {
+        Some(entry) => specifiers::expand(&entry.value, unit, host).ok()?.parse().ok(),
+        None => format!("{}.service", unit.stem()).parse().ok(),
+    }
+}
+
+/// Returns the `problem` that an agent reports for a trigger whose target is missing.
+pub fn missing_target_problem(unit: &UnitName, target: &UnitName) -> String {
+    format!("{target}{MISSING}; give it MachineOf={unit} in [X-Fleet] and run muster unit load {target}")
+}
+
+/// Returns the target that a [`missing_target_problem`] names, or `None` for any other problem.
+pub fn missing_target(problem: &str) -> Option<UnitName> {
+    problem.split_once(MISSING)?.0.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_target_follows_systemds_defaults_and_settings() {
+        for (unit, text, expected) in [
+            ("a.timer", "[Timer]\nOnActiveSec=1", Some("a.service")),
+            ("a@1.timer", "[Timer]\nUnit=job@%i.service\nUnit=b.service", Some("job@1.service")),
+            ("a.path", "[Path]\nUnit=b.target", Some("b.target")),
+            ("a.socket", "[Socket]\nService=b.service\nService=c.service", Some("c.service")),
+            ("a.socket", "[Socket]\nAccept=yes", Some("a@.service")),
+            ("srv.automount", "[Automount]\nWhere=/srv", Some("srv.mount")),
+            ("a.service", "[Timer]\nUnit=b.service", None),
+        ] {
+            let unit = unit.parse().unwrap();
+            let found = target(&unit, text, &Default::default());
+            assert_eq!(found.as_ref().map(UnitName::as_str), expected, "{text}");
+            let problem = found.as_ref().map(|target| missing_target_problem(&unit, target));
+            assert_eq!(missing_target(&problem.unwrap_or_default()), found);
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! Oneshot services that have completed their request.
+//!
+//! A finished unit normally keeps its placement, even on a dead machine. If `MachineOf=` links it to another unit, such
+//! as its timer, it moves like any unit but stays finished: the new machine loads it without starting it.
+
+use std::collections::BTreeSet;
+
+use super::cluster::Cluster;
+use crate::ids::{MachineId, UnitName};
+
+/// Returns the units on either side of a `MachineOf=`.
+pub(super) fn colocated(cluster: &Cluster) -> BTreeSet<&UnitName> {
+    let pairs = cluster
+        .wanted()
+        .flat_map(|(unit, record)| record.options.machine_of.iter().map(move |other| [unit, other]));
+    pairs.flatten().collect()
+}
+
+/// Returns the units that have finished on their machine, and whose placement does not record that yet.
+pub(super) fn unrecorded(cluster: &Cluster) -> impl Iterator<Item = (&UnitName, &MachineId)> {
+    cluster.finished.iter().filter_map(|(unit, (machine, request))| {
+        let (record, placement) = (cluster.units.get(unit)?, cluster.schedule.get(unit)?);
+        let is_current = placement.machine.as_ref() == Some(machine) && record.generation == *request;
+        (is_current && placement.finished != Some(*request)).then_some((unit, machine))
+    })
+}
