@@ -1124,9 +1124,18 @@ async fn wait_through_an_outage(words: &[&str], trigger: &'static str) {
 }
 
 #[tokio::test]
-async fn waiting_outlasts_a_store_outage_at_any_step() {
+async fn watch_fails_if_the_store_is_unreachable_at_its_start() {
+    let Some(story) = Story::begin() else { return };
+    let relay = Relay::start(&story.etcd.url(), |_| Act::HangUp);
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_muster"));
+    command.args(["--endpoints", &relay.url, "reboot", "watch"]).env("MUSTER_CONFIG", "/dev/null");
+    let output = tokio::time::timeout(LIMIT, command.kill_on_drop(true).output()).await.expect("an end");
+    assert_eq!(output.expect("a status").status.code(), Some(1));
+}
+
+#[tokio::test]
+async fn waiting_outlasts_a_store_outage_at_any_later_step() {
     tokio::join!(
-        wait_through_an_outage(&["watch"], "GET"),
         wait_through_an_outage(&["watch"], "/muster/settings"),
         wait_through_an_outage(&["watch"], "wait=true"),
         wait_through_an_outage(&["request", "--machine", "m1", "--wait"], "PUT"),

@@ -86,7 +86,8 @@ pub(super) async fn request(args: Args, client: Client, group: Group, output: Fo
 
 /// Follows all machines of a group that are on their way.
 pub(super) async fn watch(client: Client, group: Group, output: Format) -> Result<(), Failure> {
-    let follow = patiently(async || Follow::begin(&client, &group, output).await).await?;
+    // No retry here: a wrong endpoint must end the command.
+    let follow = Follow::begin(&client, &group, output).await.map_err(Failure::new)?;
     let mut failures = 0;
     loop {
         let overview = patiently(async || Overview::read(&client, &group).await).await?;
