@@ -282,7 +282,10 @@ fn weight(command: &Command) -> usize {
             let compared = compare.value.as_ref().map_or(0, |value| value.len());
             key.as_bytes().len() + content.value.len() + compared + 32
         }
-        Command::Delete { key, .. } | Command::CompareAndDelete { key, .. } => key.as_bytes().len() + 32,
+        Command::CompareAndDelete { key, compare } => {
+            key.as_bytes().len() + compare.value.as_ref().map_or(0, |value| value.len()) + 32
+        }
+        Command::Delete { key, .. } => key.as_bytes().len() + 32,
         Command::Restore(step) => step.weight(),
         Command::Auth(command) => command.weight(),
         Command::Expire
@@ -297,5 +300,17 @@ fn weight(command: &Command) -> usize {
         | Command::RaiseVersion { .. } => 64,
         #[cfg(debug_assertions)]
         Command::Remark { text, .. } => 64 + text.len(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keyspace::{Compare, Key};
+
+    #[test]
+    fn the_compared_value_of_a_delete_counts_towards_the_byte_limits() {
+        let compare = Compare { value: Some(vec![0; 10_000].into()), index: None };
+        assert!(weight(&Command::CompareAndDelete { key: Key::root(), compare }) > 10_000);
     }
 }
