@@ -1,7 +1,7 @@
-//! Errors for people: what was tried, and everything that it failed for.
+//! Formats an error with its causes for display.
 
-/// An error with everything behind it, on one line.
-pub fn chain(error: &dyn std::error::Error) -> String {
+/// Joins the messages of `error` and its sources with colons.
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     std::iter::successors(Some(error), |error| error.source())
         .map(ToString::to_string)
         .collect::<Vec<_>>()
@@ -19,6 +19,6 @@ mod tests {
     #[test]
     fn causes_stand_behind_what_was_tried() {
         let error = Outer("/etc/machine-id", std::io::Error::other("no disk"));
-        assert_eq!(chain(&error), "cannot read /etc/machine-id: no disk");
+        assert_eq!(format_error_chain(&error), "cannot read /etc/machine-id: no disk");
     }
 }

@@ -1,162 +1,154 @@
-//! Whose a machine id is, by the presence in the store. The agent, its engine and the reboot coordinator of a machine ask
-//! before they act under its id, so that of two machines with the same one the second touches nothing of the first's.
+//! Decides which machine owns a machine id, using the presence directory in the store. The agent, the scheduler and the
+//! reboot coordinator check ownership before they act, so a second machine with the same id cannot disturb the first.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, ClientError, GetOptions, Node, PutOptions};
+use crate::client::{Client, ClientError, GetOptions, KeyNode, PutOptions};
 use crate::ids::MachineId;
 use crate::model;
-use crate::model::claim::{Owner, Sighting, Suspicion, owner};
-use crate::model::machine::Refusal;
+use crate::model::duplicate_id::{DuplicateIdDetector, PresenceObservation, PresenceOwner, presence_owner};
+use crate::model::machine::RefusedMachineRecord;
 
-/// How often a presence is looked at that may be about to expire.
-const POLL: Duration = Duration::from_millis(250);
-/// How long the note of a refused machine stays, in seconds: a day, so that whoever looks for it finds it.
-const NOTE_TTL: u64 = 24 * 60 * 60;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// TTL of the record of a refused machine; long enough for an operator to find it.
+const REFUSAL_TTL_SECONDS: u64 = 24 * 60 * 60;
 
-/// Another machine that is alive has the same id. Nothing was touched.
+/// Another live machine has the same id. This machine has changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "machine id {id} is in use by the living machine {other} (boot id {boot_id}): give one of them another, with \
      `systemd-id128 new >/etc/machine-id` and a reboot"
 )]
-pub struct Duplicate {
-    /// The id.
+pub struct DuplicateMachineId {
     pub id: MachineId,
-    /// The other's host name.
+    /// Host name of the other machine.
     pub other: String,
-    /// The other's boot id.
+    /// Boot id of the other machine.
     pub boot_id: String,
 }
 
-/// A machine's presence as it was found.
+/// A machine's presence directory as read from the store.
 #[derive(Clone, Debug)]
-pub struct Found {
-    /// Whom it belongs to.
-    pub owner: Owner,
-    /// The directory, with all below it if that was asked for.
-    pub dir: Node,
-    /// The index of the description's last change; `None` if it has none.
-    pub described: Option<u64>,
+pub struct FoundPresence {
+    pub owner: PresenceOwner,
+    /// The presence directory; includes unit states only if they were requested.
+    pub dir: KeyNode,
+    /// Modified index of the `info` key; `None` if the key is missing.
+    pub info_index: Option<u64>,
 }
 
-impl Found {
-    fn new(dir: Node, boot_id: &str) -> Self {
+impl FoundPresence {
+    fn new(dir: KeyNode, boot_id: &str) -> Self {
         let file = dir.nodes.iter().find(|node| node.key.ends_with("/info"));
         let described = file.map(|file| file.modified_index);
         let description = file.and_then(|file| serde_json::from_str(file.value.as_deref()?).ok());
         let expires = dir.ttl.is_some() || dir.expiration.is_some();
-        Self { owner: owner(description, expires, boot_id), described, dir }
+        Self { owner: presence_owner(description, expires, boot_id), info_index: described, dir }
     }
 
-    /// How it looks to whoever does not know the boot `boot_id` that it belongs to.
-    fn sighting<'a>(&'a self, boot_id: &'a str) -> Sighting<'a> {
+    /// Returns the TTL and expiration of this presence, which belongs to boot `boot_id`.
+    fn sighting<'a>(&'a self, boot_id: &'a str) -> PresenceObservation<'a> {
         let left = self.dir.ttl.and_then(|seconds| seconds.try_into().ok()).unwrap_or_default();
         let expires = self.dir.expiration.as_deref().unwrap_or_default();
-        Sighting { boot_id, left: Duration::from_secs(left), expires }
+        PresenceObservation { boot_id, remaining_ttl: Duration::from_secs(left), expires }
     }
 }
 
-/// Whether the machine's id is its own at this moment. Whoever acts under it asks before each step: another machine may
-/// have taken it while this one was cut off.
+/// Tracks whether this machine currently owns its id. Check it before each action: another machine may take the id
+/// during a network partition.
 #[derive(Clone, Debug)]
-pub struct Standing(watch::Receiver<Option<watch::Receiver<Instant>>>);
+pub struct IdClaim(watch::Receiver<Option<watch::Receiver<Instant>>>);
 
-impl Standing {
-    /// What `registrations` tells: until when the present one is certain; `None` while there is none.
+impl IdClaim {
+    /// `registrations` holds the time until which the current registration is valid, or `None` while unregistered.
     pub fn new(registrations: watch::Receiver<Option<watch::Receiver<Instant>>>) -> Self {
         Self(registrations)
     }
 
-    /// Whether the id is certainly ours.
-    pub fn holds(&self) -> bool {
+    /// Whether the machine is registered and the registration cannot have expired yet.
+    pub fn is_valid(&self) -> bool {
         self.0.borrow().as_ref().is_some_and(|until| *until.borrow() > Instant::now())
     }
 
-    /// Waits until there is another registration, or none any longer; for ever once there will be no change.
+    /// Waits until the registration is replaced or ends. Never returns once the sender is dropped.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Waits for a registration. False: there will be none.
-    pub async fn begun(&mut self) -> bool {
+    /// Returns `true` once the machine is registered, or `false` if the sender is dropped first.
+    pub async fn wait_for_registration(&mut self) -> bool {
         self.0.wait_for(Option::is_some).await.is_ok()
     }
 }
 
-/// Looks for the presence of the machine `id`, from the boot `boot_id`; `None` if it is absent.
-///
-/// # Errors
-/// The store does not answer.
-pub async fn find(
+/// Reads the presence of machine `id` linearizably; `None` if absent. `boot_id` is the caller's own boot id.
+pub async fn find_presence(
     client: &Client,
     id: &MachineId,
     boot_id: &str,
     with_units: bool,
-) -> Result<Option<Found>, ClientError> {
+) -> Result<Option<FoundPresence>, ClientError> {
     let options = GetOptions { recursive: with_units, ..GetOptions::linearizable() };
     match client.get(&model::machine_dir(id), &options).await {
-        Ok(answer) => Ok(Some(Found::new(answer.node, boot_id))),
+        Ok(answer) => Ok(Some(FoundPresence::new(answer.node, boot_id))),
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Waits until it is certain whether another machine that is alive has the id `id`: at once if none is present, and for
-/// up to the rest of its TTL if one is, because that may be an earlier boot of this machine. A store that does not
-/// answer is asked for ever. Returns what was found of a presence that is nobody else's.
+/// Waits until no other boot holds machine id `id`, and returns the remaining presence, if any. A presence from another
+/// boot may be left over from this machine's last boot, so the wait can last its remaining TTL. Retries store errors
+/// forever.
 ///
 /// # Errors
-/// `Duplicate`.
-pub async fn settle(
+/// Another live machine has the id.
+pub async fn resolve_ownership(
     client: &Client,
     id: &MachineId,
     boot_id: &str,
     with_units: bool,
-) -> Result<Option<Found>, Duplicate> {
+) -> Result<Option<FoundPresence>, DuplicateMachineId> {
     let epoch = Instant::now();
-    let mut suspicion = Suspicion::default();
+    let mut suspicion = DuplicateIdDetector::default();
     let mut told = false;
     loop {
         let began = epoch.elapsed();
-        match find(client, id, boot_id, with_units).await {
+        match find_presence(client, id, boot_id, with_units).await {
             Ok(Some(found)) => match &found.owner {
-                Owner::Nobody | Owner::Us => return Ok(Some(found)),
-                Owner::Other(other) => {
-                    if suspicion.confirmed_by(&found.sighting(&other.boot_id), began, epoch.elapsed()) {
+                PresenceOwner::Unowned | PresenceOwner::ThisBoot => return Ok(Some(found)),
+                PresenceOwner::OtherBoot(other) => {
+                    if suspicion.is_confirmed_by(&found.sighting(&other.boot_id), began, epoch.elapsed()) {
                         let (other, boot_id) = (other.hostname.clone(), other.boot_id.clone());
-                        return Err(Duplicate { id: id.clone(), other, boot_id });
+                        return Err(DuplicateMachineId { id: id.clone(), other, boot_id });
                     }
                     if !std::mem::replace(&mut told, true) {
                         tracing::info!(
                             boot_id = other.boot_id,
-                            "this machine's id is present from another boot of {}; waiting to see whether that is over",
-                            other.hostname
+                            hostname = %other.hostname, "machine id is registered by another boot; waiting for that registration to expire"
                         );
                     }
                 }
             },
             Ok(None) => return Ok(None),
             Err(error) => {
-                tracing::debug!(%error, "whose this machine's id is cannot be read yet");
-                suspicion.forget();
+                tracing::debug!(%error, "cannot read the owner of this machine id; retrying");
+                suspicion.reset();
             }
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Leaves a note for those who look at the machine that has the id `id`: who else was refused with it. Nothing depends
-/// on it.
-pub async fn leave_note(client: &Client, id: &MachineId, note: &Refusal) {
+/// Records for operators that this machine was refused because `id` is in use. Best effort.
+pub async fn record_refusal(client: &Client, id: &MachineId, note: &RefusedMachineRecord) {
     let value = serde_json::to_string(note).unwrap_or_default();
-    let put = PutOptions { value: Some(value), ttl: Some(NOTE_TTL), ..Default::default() };
-    if let Err(error) = client.put(&model::refusal(id, &note.boot_id), &put).await {
-        tracing::warn!(%error, "no note of this refusal could be left in the store");
+    let put = PutOptions { value: Some(value), ttl: Some(REFUSAL_TTL_SECONDS), ..Default::default() };
+    if let Err(error) = client.put(&model::refused_machine_key(id, &note.boot_id), &put).await {
+        tracing::warn!(%error, "cannot record the duplicate machine id in the store");
     }
 }

@@ -1,16 +1,15 @@
-//! Time as data. The replicated core never reads a clock: the leader stamps every log entry, and everyone else takes
-//! the stamp from the entry. This file is the only one that reads the wall clock (`tests/layout.rs` sees to it).
+//! The cluster clock and the wall clock. The state machine never reads a clock: the leader stamps every log entry, and
+//! all members use that stamp. Only this file reads the wall clock, which `tests/layout.rs` enforces.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds in a second.
-pub const NANOS: i64 = 1_000_000_000;
+pub const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
-/// When something happened, twice: on the replicated cluster clock, by which keys expire, and on the leader's wall
-/// clock, which is only ever shown.
+/// Time of a log entry on two clocks: the replicated cluster clock, which expires keys, and the leader's wall clock,
+/// which is only displayed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
     /// Nanoseconds on the cluster clock, which starts at zero with the cluster and never goes back.
@@ -19,7 +18,7 @@ pub struct Stamp {
     pub wall: i64,
 }
 
-/// Nanoseconds since 1970 by this machine's wall clock; for showing, never for deciding.
+/// Returns the local wall time in nanoseconds since the Unix epoch. Do not use it for timeouts or expiry.
 pub fn wall_nanos() -> i64 {
     match SystemTime::now().duration_since(UNIX_EPOCH) {
         Ok(since) => i64::try_from(since.as_nanos()).unwrap_or(i64::MAX),
@@ -27,36 +26,35 @@ pub fn wall_nanos() -> i64 {
     }
 }
 
-/// This machine's wall clock; for showing, never for deciding.
+/// Returns the local wall time. Do not use it for timeouts or expiry.
 pub fn wall_time() -> Timestamp {
     Timestamp::now()
 }
 
-/// Longest step that the cluster clock takes between two readings. A process that was stopped for longer, or a
-/// machine that was paused, goes on where it was: clients could not refresh their keys in that time either.
-pub const LONGEST_STEP: Duration = Duration::from_millis(500);
+/// Maximum advance of the cluster clock between two readings. A longer suspension of the process is not counted, because
+/// clients could not refresh their keys during it.
+pub const MAX_CLOCK_STEP: Duration = Duration::from_millis(500);
 
-/// A node's reading of the cluster clock. The leader lets it run by its own monotonic clock; a follower takes over what
-/// the leader tells it, and carries that on when it becomes leader itself.
+/// A node's copy of the cluster clock. The leader advances it with its monotonic clock. A follower adopts the leader's
+/// readings and continues from them if it is elected.
 ///
-/// No reading is ever ahead of the leader's, or a key would run out early under the next one: a leader that was
-/// cut off and went on counting goes back to the reading of the one that followed it. The time of an election or an
-/// outage does not count against any key.
+/// A follower must not be ahead of the leader, or keys would expire early after an election. A deposed leader therefore
+/// resets to its successor's reading. Elections and outages do not count against TTLs.
 #[derive(Debug)]
 pub struct ClusterClock {
     reading: i64,
     read_at: Instant,
-    /// The term of the leader that was followed last.
+    /// Term of the leader whose reading was last adopted.
     term: u64,
 }
 
 impl ClusterClock {
-    /// A clock that starts at the newest stamp known to this node.
+    /// Starts the clock at `reading`, the newest stamp known to this node.
     pub fn new(reading: i64, now: Instant) -> Self {
         Self { reading, read_at: now, term: 0 }
     }
 
-    /// Takes over a stamp seen in the log; an older one changes nothing.
+    /// Moves the clock forward to a stamp from the log; ignores older stamps.
     pub fn observe(&mut self, stamp: i64, now: Instant) {
         if stamp > self.reading {
             self.reading = stamp;
@@ -64,28 +62,28 @@ impl ClusterClock {
         }
     }
 
-    /// Lets the clock run up to `now`, by at most [`LONGEST_STEP`], and reads it.
-    pub fn drive(&mut self, now: Instant) -> i64 {
-        let step = now.saturating_duration_since(self.read_at).min(LONGEST_STEP);
+    /// Advances the clock to `now`, by at most [`MAX_CLOCK_STEP`], and returns the reading.
+    pub fn advance(&mut self, now: Instant) -> i64 {
+        let step = now.saturating_duration_since(self.read_at).min(MAX_CLOCK_STEP);
         self.reading += i64::try_from(step.as_nanos()).unwrap_or(i64::MAX);
         self.read_at = self.read_at.max(now);
         self.reading
     }
 
     /// Skips the time up to `now` without counting it, and returns the reading.
-    pub fn hold(&mut self, now: Instant) -> i64 {
+    pub fn skip_to(&mut self, now: Instant) -> i64 {
         self.read_at = self.read_at.max(now);
         self.reading
     }
 
-    /// The reading in nanoseconds, as last driven or received.
+    /// Returns the stored reading in nanoseconds, without adding elapsed time.
     pub fn reading(&self) -> i64 {
         self.reading
     }
 
-    /// Takes over the reading of the leader of `term`; that of a new leader also when this clock was ahead of it.
-    pub fn follow(&mut self, term: u64, reading: i64, now: Instant) {
-        // Of what one leader tells, the highest counts: its messages may overtake each other.
+    /// Adopts the reading of the leader of `term`. A new term can move the clock backwards.
+    pub fn adopt(&mut self, term: u64, reading: i64, now: Instant) {
+        // Messages may arrive out of order, so keep the highest reading within a term.
         if term == self.term && reading < self.reading {
             return;
         }
@@ -93,9 +91,9 @@ impl ClusterClock {
         self.read_at = self.read_at.max(now);
     }
 
-    /// The reading at `now` without moving the clock.
+    /// Returns the reading at `now` without advancing the clock.
     pub fn peek(&self, now: Instant) -> i64 {
-        let step = now.saturating_duration_since(self.read_at).min(LONGEST_STEP);
+        let step = now.saturating_duration_since(self.read_at).min(MAX_CLOCK_STEP);
         self.reading + i64::try_from(step.as_nanos()).unwrap_or(i64::MAX)
     }
 }
@@ -110,35 +108,35 @@ mod tests {
     fn a_driven_clock_follows_the_monotonic_clock() {
         let start = Instant::now();
         let mut clock = ClusterClock::new(5, start);
-        assert_eq!(clock.drive(start + SECOND / 4), 5 + NANOS / 4);
-        assert_eq!(clock.drive(start + SECOND / 2), 5 + NANOS / 2);
-        assert_eq!(clock.peek(start + SECOND), 5 + NANOS);
+        assert_eq!(clock.advance(start + SECOND / 4), 5 + NANOS_PER_SECOND / 4);
+        assert_eq!(clock.advance(start + SECOND / 2), 5 + NANOS_PER_SECOND / 2);
+        assert_eq!(clock.peek(start + SECOND), 5 + NANOS_PER_SECOND);
     }
 
     #[test]
     fn a_long_pause_counts_as_one_step() {
         let start = Instant::now();
         let mut clock = ClusterClock::new(0, start);
-        assert_eq!(clock.drive(start + 60 * SECOND), NANOS / 2);
-        assert_eq!(clock.drive(start + 60 * SECOND), NANOS / 2);
+        assert_eq!(clock.advance(start + 60 * SECOND), NANOS_PER_SECOND / 2);
+        assert_eq!(clock.advance(start + 60 * SECOND), NANOS_PER_SECOND / 2);
     }
 
     #[test]
     fn no_time_passes_while_a_clock_is_held() {
         let start = Instant::now();
         let mut clock = ClusterClock::new(5, start);
-        assert_eq!(clock.hold(start + 60 * SECOND), 5);
-        assert_eq!(clock.drive(start + 60 * SECOND + SECOND / 4), 5 + NANOS / 4);
-        assert_eq!(clock.reading(), 5 + NANOS / 4);
+        assert_eq!(clock.skip_to(start + 60 * SECOND), 5);
+        assert_eq!(clock.advance(start + 60 * SECOND + SECOND / 4), 5 + NANOS_PER_SECOND / 4);
+        assert_eq!(clock.reading(), 5 + NANOS_PER_SECOND / 4);
     }
 
     #[test]
     fn newer_stamps_are_taken_over() {
         let start = Instant::now();
         let mut clock = ClusterClock::new(0, start);
-        clock.observe(7 * NANOS, start + SECOND / 4);
-        clock.observe(3 * NANOS, start + SECOND / 2);
-        assert_eq!(clock.peek(start + SECOND / 4), 7 * NANOS);
+        clock.observe(7 * NANOS_PER_SECOND, start + SECOND / 4);
+        clock.observe(3 * NANOS_PER_SECOND, start + SECOND / 2);
+        assert_eq!(clock.peek(start + SECOND / 4), 7 * NANOS_PER_SECOND);
     }
 
     #[test]
@@ -146,15 +144,15 @@ mod tests {
         let start = Instant::now();
         let (mut old, mut new) = (ClusterClock::new(0, start), ClusterClock::new(0, start));
         for step in 1..=30 {
-            old.drive(start + SECOND / 10 * step);
+            old.advance(start + SECOND / 10 * step);
         }
-        // The new one hears nothing for 2 s, then leads: a key that it stamps for 4 s must last for 4 s.
-        let stamped = new.drive(start + SECOND * 2);
-        let told = new.drive(start + SECOND * 3);
+        // The new leader takes over after 2 s of silence. A key that it gives a 4 s TTL must last 4 s.
+        let stamped = new.advance(start + SECOND * 2);
+        let told = new.advance(start + SECOND * 3);
         assert!(old.peek(start + SECOND * 3) > told);
-        old.follow(2, told, start + SECOND * 3);
-        assert!(old.drive(start + SECOND * 3) <= stamped + NANOS);
-        old.follow(2, stamped, start + SECOND * 3);
+        old.adopt(2, told, start + SECOND * 3);
+        assert!(old.advance(start + SECOND * 3) <= stamped + NANOS_PER_SECOND);
+        old.adopt(2, stamped, start + SECOND * 3);
         assert_eq!(old.peek(start + SECOND * 3), told, "a message that was overtaken");
     }
 }

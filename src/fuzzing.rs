@@ -1,7 +1,6 @@
-//! The doors by which bytes from outside come in, each as a function of such bytes. It panics when they are too much for
-//! whatever takes them, or when a promise does not hold about what was made of them. `contrib/fuzz` has libFuzzer look for
-//! bytes like that; the tests here run those that are known (`tests/data/fuzz`), and mutations of them. No build for
-//! people has any of this.
+//! Fuzz targets, one for each parser of untrusted input. A target panics if the parser does or an invariant is violated.
+//! `contrib/fuzz` runs them under libFuzzer; the tests here replay and mutate the corpus in `tests/data/fuzz`. Normal
+//! builds omit this module.
 
 use crate::client;
 use crate::config;
@@ -12,13 +11,13 @@ use crate::schedule;
 use crate::store;
 use crate::trust;
 
-/// Takes any bytes.
+/// A fuzz target.
 pub type Door = fn(&[u8]);
 
-/// Declares the doors, and a test for each.
+/// Declares the fuzz targets and a corpus test for each.
 macro_rules! doors {
     ($($name:ident: $door:path, $words:literal;)*) => {
-        /// Every door by its name, with what stands behind it.
+        /// Name, function and description of every fuzz target.
         pub const DOORS: &[(&str, Door, &str)] = &[$((stringify!($name), $door, $words)),*];
 
         #[cfg(test)]
@@ -54,7 +53,7 @@ doors! {
     unit_file: model::fuzz_test::unit_file, "unit files";
 }
 
-/// Cuts an input into pieces, each behind a byte that says how long it is: 255 takes the rest. No length is too long.
+/// Splits `input` into chunks, each prefixed by a length byte. A length of 255, or one past the end, takes the rest.
 pub fn pieces(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = input;
     std::iter::from_fn(move || {
@@ -66,7 +65,7 @@ pub fn pieces(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The number that an input begins with, little endian, and what follows; what is missing is zeros.
+/// Splits a little-endian `u64` off the start of `input`, padding short input with zeros.
 pub fn number(input: &[u8]) -> (u64, &[u8]) {
     let (digits, rest) = input.split_at(input.len().min(8));
     (digits.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)), rest)

@@ -1,20 +1,19 @@
-//! Runs what is known, and mutations of it. The same ones each time: who looks for new ones has `contrib/fuzz`.
+//! Replays the fuzz corpus and deterministic mutations of it. Use `contrib/fuzz` to search for new inputs.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::{Door, pieces};
 
-/// Mutations of all inputs of a door together, at most; a debug build does some thousands a second.
+/// Maximum mutations per target. A debug build runs a few thousand per second.
 const MUTATIONS: usize = 5000;
 
-/// For how long they are made.
+/// Time limit for the mutations of one target.
 const TIME: Duration = Duration::from_secs(2);
 
-/// No input may take longer, in a debug build on a busy machine.
+/// Time limit for one input, sized for a debug build on a busy machine.
 const LONGEST: Duration = Duration::from_secs(10);
 
-/// Changes of an input.
 const CHANGES: [Change; 6] = [
     |input, chance, _| flip(input, chance),
     |input, chance, _| replace(input, chance),
@@ -24,13 +23,13 @@ const CHANGES: [Change; 6] = [
     splice,
 ];
 
-/// Changes an input; others are at hand.
+/// Mutates an input. The last argument is the corpus.
 type Change = fn(&mut Vec<u8>, &mut Chance, &[Vec<u8>]);
 
-/// Bytes that mean something somewhere.
+/// Boundary values and delimiters that parsers treat specially.
 const TELLING: &[u8] = &[0, 1, 0x7f, 0x80, 0xff, b'\n', b' ', b'"', b'%', b'/', b'=', b'[', b'{', b'\\'];
 
-/// Hands every known input to a door, and then mutations.
+/// Runs a fuzz target on its corpus, then on mutations of the corpus.
 pub fn try_known_inputs(name: &str, door: Door) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data/fuzz").join(name);
     let files = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
@@ -40,7 +39,7 @@ pub fn try_known_inputs(name: &str, door: Door) {
     assert!(!inputs.is_empty(), "{} is empty", folder.display());
     let hand_in = |input: &[u8], what: &dyn Fn() -> String| {
         let began = Instant::now();
-        // It panics with words of its own, and nextest shows those of this one as well.
+        // If the target panics, this guard adds the failing input to the test output.
         let harm = Told(what, input);
         door(input);
         std::mem::forget(harm);
@@ -62,7 +61,7 @@ pub fn try_known_inputs(name: &str, door: Door) {
     }
 }
 
-/// Says which input it was when dropped in a panic.
+/// Prints the failing input when dropped during a panic.
 struct Told<'a>(&'a dyn Fn() -> String, &'a [u8]);
 
 impl Drop for Told<'_> {
@@ -72,7 +71,7 @@ impl Drop for Told<'_> {
     }
 }
 
-/// Numbers that look random and are the same each time (splitmix64).
+/// Deterministic pseudo-random generator (splitmix64).
 struct Chance(u64);
 
 impl Chance {

@@ -1,4 +1,4 @@
-//! Names that came from outside, parsed once: what holds one of these types is known to be well formed.
+//! Validated identifiers. A value of one of these types is always well formed.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,51 +21,29 @@ pub struct MachineId(Box<str>);
 #[serde(try_from = "String", into = "String")]
 pub struct UnitName(Box<str>);
 
-/// Under what a machine or a person was given its first certificate: 16 lower-case hex digits. Renewals keep it, so that
-/// barring it bars them all.
+/// Id assigned with a machine's or user's first certificate: 16 lower-case hex digits. Renewed certificates keep the id,
+/// so revoking it revokes them all.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Admission(Box<str>);
+pub struct AdmissionId(Box<str>);
 
-/// Why a text is not one of these names.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// The text is empty or longer than systemd allows.
     #[error("{kind} \"{text}\" must be 1 to {max} bytes long")]
     Length {
-        /// What was parsed.
+        /// Kind of identifier, such as "unit name".
         kind: &'static str,
-        /// The text as given.
         text: String,
-        /// The longest that is allowed, in bytes.
         max: usize,
     },
-    /// A character that may not stand in such a name.
     #[error("{kind} \"{text}\" must not contain '{bad}'")]
-    Character {
-        /// What was parsed.
-        kind: &'static str,
-        /// The text as given.
-        text: String,
-        /// The first offending character.
-        bad: char,
-    },
-    /// A character that may not begin such a name.
+    Character { kind: &'static str, text: String, bad: char },
     #[error("{kind} \"{text}\" must not begin with '{bad}'")]
-    Beginning {
-        /// What was parsed.
-        kind: &'static str,
-        /// The text as given.
-        text: String,
-        /// The first character.
-        bad: char,
-    },
+    Beginning { kind: &'static str, text: String, bad: char },
     /// A unit name without one of systemd's suffixes.
     #[error("unit name \"{text}\" must end in one of {}", UNIT_SUFFIXES.join(", "))]
-    Suffix {
-        /// The text as given.
-        text: String,
-    },
+    Suffix { text: String },
 }
 
 /// Unit name suffixes that systemd knows (systemd.unit(5)).
@@ -83,13 +61,12 @@ pub const UNIT_SUFFIXES: [&str; 11] = [
     ".scope",
 ];
 
-const ADMISSION_LEN: usize = 16;
-const MACHINE_ID_MAX: usize = 64;
-/// A file's name has at most 255 bytes, and systemd looks for more of a unit in the folder `NAME.d`.
-const UNIT_NAME_MAX: usize = 253;
+const ADMISSION_ID_BYTES: usize = 16;
+const MAX_MACHINE_ID_BYTES: usize = 64;
+/// File names are limited to 255 bytes, and systemd appends `.d` for the drop-in directory.
+const MAX_UNIT_NAME_BYTES: usize = 253;
 
 impl MachineId {
-    /// The id as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -100,25 +77,22 @@ impl MachineId {
     }
 }
 
-impl Admission {
-    /// The admission with this number.
+impl AdmissionId {
     pub fn new(number: u64) -> Self {
         Self(format!("{number:016x}").into())
     }
 
-    /// The digits.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
 impl UnitName {
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The part behind the last dot, without the dot: `service`, `timer`, …
+    /// Returns the unit type without the dot, such as `service` or `timer`.
     pub fn suffix(&self) -> &str {
         self.0.rsplit('.').next().unwrap_or_default()
     }
@@ -159,8 +133,8 @@ impl FromStr for MachineId {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let kind = "machine id";
-        check(kind, text, MACHINE_ID_MAX, |c| c.is_ascii_alphanumeric() || "._-".contains(c))?;
-        // They would make another key of what they are a part of.
+        check(kind, text, MAX_MACHINE_ID_BYTES, |c| c.is_ascii_alphanumeric() || "._-".contains(c))?;
+        // As path segments, `.` and `..` would address a different key.
         if [".", ".."].contains(&text) {
             return Err(NameError::Beginning { kind, text: text.into(), bad: '.' });
         }
@@ -168,14 +142,14 @@ impl FromStr for MachineId {
     }
 }
 
-impl FromStr for Admission {
+impl FromStr for AdmissionId {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let kind = "admission";
-        check(kind, text, ADMISSION_LEN, |c| matches!(c, '0'..='9' | 'a'..='f'))?;
-        if text.len() < ADMISSION_LEN {
-            return Err(NameError::Length { kind, text: text.into(), max: ADMISSION_LEN });
+        check(kind, text, ADMISSION_ID_BYTES, |c| matches!(c, '0'..='9' | 'a'..='f'))?;
+        if text.len() < ADMISSION_ID_BYTES {
+            return Err(NameError::Length { kind, text: text.into(), max: ADMISSION_ID_BYTES });
         }
         Ok(Self(text.into()))
     }
@@ -186,7 +160,7 @@ impl FromStr for UnitName {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let kind = "unit name";
-        check(kind, text, UNIT_NAME_MAX, |c| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c))?;
+        check(kind, text, MAX_UNIT_NAME_BYTES, |c| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c))?;
         if let Some(bad) = text.chars().next().filter(|c| "@.".contains(*c)) {
             return Err(NameError::Beginning { kind, text: text.into(), bad });
         }
@@ -236,7 +210,7 @@ macro_rules! text_conversions {
     };
 }
 
-text_conversions!(Admission);
+text_conversions!(AdmissionId);
 text_conversions!(MachineId);
 text_conversions!(UnitName);
 
@@ -277,9 +251,9 @@ mod tests {
 
     #[test]
     fn admissions_have_sixteen_digits() {
-        assert_eq!("00000000000000ff".parse(), Ok(Admission::new(255)));
+        assert_eq!("00000000000000ff".parse(), Ok(AdmissionId::new(255)));
         for bad in ["", "ff", "00000000000000FF", "00000000000000ff0", "../0000000000000"] {
-            assert!(bad.parse::<Admission>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<AdmissionId>().is_err(), "{bad:?} was taken");
         }
     }
 

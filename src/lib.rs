@@ -1,92 +1,93 @@
-//! Muster coordinates a group of Linux machines through systemd: a replicated key-value store that speaks the etcd v2
-//! API, a scheduler for systemd units, a reboot coordinator and heartbeats. This page is the map.
+//! Muster coordinates Linux machines through systemd: a replicated key-value store with the etcd v2 API, a scheduler for
+//! systemd units, a reboot coordinator and heartbeats.
 //!
-//! # Bird's-eye view
+//! **This crate is internal.** Its Rust API may change in any release. Muster's interface is its commands, settings,
+//! HTTP routes, keys and files.
 //!
-//! One binary, four kinds of daemons. `muster store` is a node of the store: Raft (openraft), HTTP (warp) for
-//! clients. The other three are *helpers*: `muster agent` (presence, units, scheduling), `muster rebootd` (reboots) and
-//! `muster heartbeat`. They are clients of the store's public HTTP API and of nothing else, so they run on machines
-//! without a node and against etcd, and each is restarted alone. They meet in the store: one writes a key, another
-//! watches it. All other commands read and write those keys for people.
+//! # Overview
 //!
-//! Whatever decides is a pure function or a value moved by events; beside it stands a driver that reads, asks it, and
-//! does what it says. Nothing that Muster does to itself (ending, crashing, losing the store) stops a user's unit.
+//! One binary runs four daemons. `muster store` is a store node, built on openraft and warp. The other three are
+//! *helpers*: `muster agent` (presence, units, scheduling), `muster rebootd` and `muster heartbeat`. Helpers use only
+//! the store's public HTTP API, so they work on machines without a node, work against etcd, and restart independently.
+//! They communicate by writing and watching keys. The other commands read and write the same keys.
+//!
+//! Decisions are pure functions or event-driven state machines; a separate driver does the I/O. By default, users' units
+//! keep running when Muster exits, crashes or loses the store.
 //!
 //! # Code map
 //!
-//! | module | job | pure |
+//! | module | job | pure parts |
 //! |---|---|---|
-//! | [`cli`] | the command line: parses, calls, prints; one file or folder for each group of commands, `etcd` and `etcdctl` for the links of those names, `terminal` for what all share | |
-//! | [`agent`] | this machine: presence, facts, units, its `turns` with commands on many machines. `desired`, `host` and [`agent::steps`] say what is to be done, [`agent::driver`] does it; [`agent::api`] tells others | `desired`, `host`, `steps` |
-//! | [`schedule`] | which unit runs where. [`schedule::plan()`] says it from a `cluster`, `fit` and `reason`, `calm` after a change of few units, `runs` for commands on many machines; [`schedule::Engine`] holds the `lease`, watches its `contact` with the store, keeps its `survey`, and writes | `calm`, `cluster`, `fit`, `plan`, `reason`, `renew`, `runs` |
-//! | [`registry`] | the units that people want: texts and records, and every change of them, by command or over HTTP | |
-//! | [`reboot`] | the reboot lock and a machine's way through a reboot. `semaphore`, `lifecycle`, `gate` and `sentinel` decide, `driver` does | `semaphore`, `lifecycle`, `gate`, `sentinel` |
-//! | [`heartbeat`] | keys that somebody keeps alive (`pulse`, `supervise`), and who is lost or back (`tracker`, `watch`) | `tracker` |
-//! | [`session`] | locks and elections for programs: a `queue` of keys that expire | `queue` |
-//! | [`serve`] | HTTP of the helpers, such as FleetLock | |
-//! | [`claim`] | whose a machine id is, by the presence in the store: `agent`, the engine and `reboot` ask before they act under it; `model::claim` judges | |
-//! | [`enrollment`] | a machine's place in its cluster as it lies below `/etc/muster`: certificates, keys, the configuration of `muster init` and `muster join`; renewals; `rotation` to another authority | |
-//! | [`client`] | HTTP client of an etcd v2 API: `endpoints` (who is asked, fail-over), `watch` (streams that resume, directories that are followed), `api` (users, members, backups, directories) | |
-//! | [`systemd`] | systemd and logind over D-Bus; signs of life; commands of people as units of their own | |
-//! | [`model`] | where the helpers' records lie in the store, and what they look like; unit files; a directory's copy as a tree | all |
-//! | [`store`] | one node: `admission` (who is given certificates), writes (`propose`, `pending`), reads, `watch`, `members`, `bootstrap` (discovery, founding, joining), `backup`, limits, metrics | |
-//! | [`store::http`] | its HTTP API: `router` and `routes` to `pages`, `server` (connections, one exchange, watches), `go` (what Go's libraries do to forms, URLs, JSON and paths), `guard` (who may) | |
-//! | [`raft`] | openraft: `log` (write-ahead log, watermark, compaction), `state` (state machine, sessions, snapshots), `peer` (wire, channels, both ends), `membership` (plan, progress, reconciliation, joining, removal), `offline` (data folders at rest); the node, its identity and tasks | `membership/plan` |
-//! | [`keyspace`] | the replicated state machine: `command` and `ops` on the `tree`, `history` and events, `auth` (users and roles), `members`, `backup` (records checked, framed, restored) | all |
-//! | [`format`](mod@format) | how what outlives a version is written: versions, first lines of files, records that grow | all |
-//! | [`clock`] | time as data; the cluster clock; the one reader of the wall clock | |
-//! | [`trust`] | `tls` for every listener and every client: who is let in, who is believed, certificates that are read again; the cluster's own `authority` and the `token`s by which machines join | |
-//! | [`config`] | settings from files, environment and flags; `store` has a folder of its own | |
-//! | [`chain`](mod@chain) | an error with its causes on one line, for people | |
-//! | [`repeats`] | what would be logged again and again is said once, and then how often | |
-//! | `fuzzing` | for tests and `contrib/fuzz` alone: every door by which bytes from outside come in | |
-//! | [`ids`] | names from outside, parsed once | all |
+//! | [`cli`] | argument parsing and output; one module per command group or emulated program | |
+//! | [`agent`] | this machine's presence, facts, units and command executions; the agent API | desired state, next steps |
+//! | [`schedule`] | unit placement; the engine holds the scheduler lease and writes placements | full and incremental planning |
+//! | [`registry`] | submitted unit files and unit records, changed by command or over HTTP | |
+//! | [`reboot`] | the reboot lock and the phases of a reboot | semaphore, lifecycle, preconditions |
+//! | [`heartbeat`] | refreshing TTL keys; detecting lost and recovered heartbeats | tracker |
+//! | [`session`] | locks and elections for applications, as queues of TTL keys | queue |
+//! | [`serve`] | HTTP serving for helpers, such as FleetLock | |
+//! | [`claim`] | ownership of a machine id | |
+//! | [`enrollment`] | certificates, keys and configuration in `/etc/muster`; renewal; CA rotation | |
+//! | [`client`] | etcd v2 client: failover, resumable watches, users, members, backups | |
+//! | [`systemd`] | systemd and logind over D-Bus; service notifications; transient units | |
+//! | [`model`] | key layout and record types of the helpers; unit file parsing | all |
+//! | [`store`] | one node: reads, writes, watches, members, bootstrap, certificate issuing, backups | |
+//! | [`store::http`] | the node's HTTP API: server, routing, authorization, Go-compatible parsing | |
+//! | [`raft`] | openraft integration: log, snapshots, peer protocol, membership | bootstrap and membership decisions |
+//! | [`keyspace`] | the replicated state machine: keys, history, users, roles, members | all |
+//! | [`format`](mod@format) | versioned encoding of files, records and messages | all |
+//! | [`clock`] | the cluster clock and the wall clock | |
+//! | [`trust`] | TLS, the cluster's certificate authority, join tokens | |
+//! | [`config`] | settings from files, environment and flags | |
+//! | [`chain`](mod@chain) | formatting an error with its causes | |
+//! | [`repeats`] | log throttling | |
+//! | `fuzzing` | fuzz targets, for tests and `contrib/fuzz` only | |
+//! | [`ids`] | validated identifiers | all |
 //!
-//! A folder's `mod.rs` is its door: it says what the folder is about and hands on what others may use.
+//! Each directory's `mod.rs` describes the directory and exports its API.
 //!
-//! # What is absent where
+//! # Invariants
 //!
-//! `tests/layout.rs` reads the sources and checks the first seven.
+//! `tests/layout.rs` enforces these:
 //!
-//! - Pure rooms name no runtime, disk, bus, clock, socket, and no collection whose order depends on a hash.
-//! - `openraft` and `sled` are named only in `raft`, `warp` only in `store::http`, `zbus` only in `systemd`, `reqwest`
-//!   and `hickory_resolver` only in `client`, `rustls` and what makes and reads certificates only in `trust`.
+//! - Pure modules use no runtime, disk, D-Bus, clock, socket or hash-ordered collection.
+//! - `openraft` and `sled` appear only in `raft`, `warp` only in `store::http`, `zbus` only in `systemd`, `reqwest` and
+//!   `hickory_resolver` only in `client`, and TLS and certificate crates only in `trust`.
 //! - Helpers never use `store`, `raft` or `keyspace`.
-//! - Dependencies never point up: `cli` > `agent` > `schedule`; `cli` > {`schedule`, `reboot`, `heartbeat`} > {`client`,
-//!   `systemd`} > `config` > `model` > `ids`; `store` > `raft` > `keyspace` > `format`; `trust` stands between `config` and `client`, `raft`, `store`. `clock` is below all that show or keep time.
-//!   `store` stands above `client` as well, because a node without data finds its cluster as a client of others.
-//! - `claim` stands between `agent`, `schedule` and `reboot` and the client.
-//! - No files use each other in a circle.
-//! - The wall clock is read in `clock` alone. It is shown, and nothing is decided by it.
-//! - No lock that a panic has poisoned is passed over.
-//! - The keyspace never reads a clock: the leader stamps each entry, and the stamp alone moves time.
-//! - Nothing is acknowledged before it is flushed, and no damage on disk is passed over.
-//! - No decision of a helper rests on a read that may be old, on wall time, or on the absence of something that could
-//!   not be read: losing the store is not losing the machines.
-//! - Every write of a helper that others could make as well carries a condition on what was read.
+//! - Dependencies point downwards; the test lists those allowed for each module. `store` may use `client`, because a
+//!   node without data finds its cluster as a client.
+//! - Files have no dependency cycles.
+//! - Only `clock` reads the wall clock.
+//! - Lock poisoning is never ignored.
+//!
+//! That test does not cover these:
+//!
+//! - Time in the keyspace advances only through the leader's stamp on each log entry.
+//! - Writes are flushed before they are acknowledged, and disk corruption is never ignored.
+//! - Helpers do not act on possibly stale reads, do not judge liveness by wall time, and never treat unreadable data as
+//!   absent. An unreachable store does not mean that machines are dead.
+//! - A helper's write is conditional on what it read whenever another writer could race with it.
 //!
 //! # Four flows
 //!
-//! **PUT.** [`store::http`] parses the request, which needs none of warp's filters when it is for a key, to a [`keyspace::Command`]. [`store::Store::propose`] puts it into a batch,
-//! which goes to the leader, is stamped there and becomes one entry of the log. openraft replicates it; each member
-//! appends and flushes it on its disk thread. Once a majority has, every member applies it with
-//! [`keyspace::Keyspace::apply`]. The change goes into the history and to the watchers of that member; on the member
-//! that was asked, it is also the answer.
+//! **PUT.** [`store::http`] parses the request into a keyspace command; key requests bypass warp's filters. The store
+//! batches the command and sends the batch to the leader, which stamps it and appends it as one log entry. Once a
+//! majority has flushed the entry, every member applies it with [`keyspace::Keyspace::apply`], updates its history and
+//! notifies its watchers. The member that received the request responds.
 //!
-//! **Unit start.** `muster unit start` writes the text and the record with the wish `launched` and a new generation. The
-//! machine that holds the engine's lease hears of it, asks [`schedule::plan()`] and writes the placement, on condition
-//! that nobody else has. The agent of that machine hears of the placement, asks [`agent::steps::steps`], writes and links the
-//! file and has systemd start it over D-Bus. `JobRemoved` ends the job; the unit's state and the generations that were
-//! acted on go to the store, where the command waits for them.
+//! **Unit start.** `muster unit start` writes the unit file and a record with desired state `launched` and a new
+//! generation. The holder of the scheduler lease plans a placement and writes it conditionally. The chosen machine's
+//! agent writes and links the file and starts the unit over D-Bus. After `JobRemoved` it publishes the unit's state and
+//! the handled generations, which the command waits for.
 //!
-//! **Reboot.** `muster reboot request` writes a request. The machine's `rebootd` writes its record and waits until the
-//! lock has a free slot and the store can spare its member, takes the slot by compare-and-swap, looks at everything once
-//! more and asks logind. After the boot it finds its record with another boot id, waits until systemd and the member are
-//! well, and removes request, slot and record.
+//! **Reboot.** `muster reboot request` writes a request. The machine's `rebootd` writes a reboot record and waits until
+//! the lock has a free slot and the store can spare this member. It takes the slot by compare-and-swap, rechecks all
+//! conditions and calls logind. After the boot it finds its record with the old boot id, waits until systemd and the
+//! member are healthy, and removes the request, slot and record.
 //!
-//! **Heartbeat.** A beat refreshes a key's TTL, which moves a deadline and wakes nobody. When a deadline comes, the leader
-//! proposes expiry; every member drops the key at the same entry and tells its watchers. Presence of machines is the same
-//! thing with a directory: when it expires, the engine places that machine's units anew.
+//! **Heartbeat.** A heartbeat refreshes a key's TTL without waking watchers. When a TTL runs out, the leader proposes
+//! expiry; every member deletes the key at the same log entry and notifies its watchers. A machine's presence is a
+//! directory with a TTL: when it expires, the scheduler moves that machine's units.
 
 pub mod agent;
 pub mod chain;

@@ -1,8 +1,8 @@
-//! The `muster` program: parse, run, exit code.
+//! Entry point of the `muster` binary.
 
 use std::process::ExitCode;
 
-/// The system's own allocator takes more time where much is allocated on one thread and freed on another.
+/// mimalloc is faster than the system allocator when memory is allocated on one thread and freed on another.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

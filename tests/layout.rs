@@ -14,30 +14,30 @@ const PURE: [&str; 29] = [
     "format/",
     "keyspace/",
     "model/",
-    "raft/log/budget",
+    "raft/log/disk_budget",
     "raft/log/wal/record",
-    "raft/membership/founding",
+    "raft/membership/bootstrap_decision",
     "raft/membership/plan",
-    "raft/peer/card",
-    "schedule/calm",
+    "raft/peer/identity",
+    "schedule/incremental",
     "schedule/cluster",
-    "schedule/family",
-    "schedule/fit",
-    "schedule/ledger",
+    "schedule/instance_counts",
+    "schedule/constraints",
+    "schedule/budget_updates",
     "schedule/plan",
-    "schedule/reason",
-    "schedule/renew",
+    "schedule/explain",
+    "schedule/changed_units",
     "schedule/runs",
-    "agent/desired",
-    "agent/host",
+    "agent/assignments",
+    "agent/host_units",
     "agent/steps",
-    "heartbeat/tally",
+    "heartbeat/statistics",
     "reboot/semaphore",
     "reboot/lifecycle",
-    "reboot/gate",
+    "reboot/health",
     "reboot/method",
     "reboot/queue",
-    "reboot/sentinel",
+    "reboot/trigger_policy",
     "heartbeat/tracker",
     "session/queue",
 ];
@@ -230,7 +230,7 @@ fn no_poisoned_lock_is_passed_over() {
 /// Files that open standard output or standard error: the filter, the log (which calls the filter), the binary backup stream and
 /// etcdctl's `--debug` trace of its own requests.
 const OUTPUT_WRITERS: [&str; 4] =
-    ["cli/terminal/say.rs", "cli/logging.rs", "cli/backup/file.rs", "cli/etcdctl/session.rs"];
+    ["cli/terminal/say.rs", "cli/logging.rs", "cli/backup/file.rs", "cli/etcdctl/context.rs"];
 
 /// Files that print unfiltered text other than JSON: values that programs read, and cursor movements.
 const VERBATIM_WRITERS: [&str; 9] = [

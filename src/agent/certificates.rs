@@ -1,5 +1,5 @@
-//! Keeps this machine's certificates fresh, and follows the cluster's authority when that changes. The agent does it because it
-//! runs on every machine and may write the files.
+//! Renews this machine's certificates and follows CA rotations. The agent does this because it runs on every machine and
+//! may write the files.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,88 +8,90 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::facts;
-use crate::chain::chain;
-use crate::client::{Client, Watch};
+use crate::chain::format_error_chain;
+use crate::client::{Client, KeyWatch};
 use crate::clock::wall_time;
-use crate::enrollment::{EnrollmentError, File, Folder, Held, keep_current};
+use crate::enrollment::{
+    EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, sync_certificates,
+};
 use crate::model::certificate::AUTHORITY;
 use crate::systemd::Bus;
-use crate::systemd::transient::{self, Command, Outcome};
+use crate::systemd::transient::{self, TransientCommand, TransientOutcome};
 
-/// Between two looks: often enough for addresses that change.
-const LOOK_EVERY: Duration = Duration::from_secs(5 * 60);
+/// Short enough to pick up changes of the machine's addresses.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// Before it is looked again when something is left to do; twice as long each time, up to [`LOOK_EVERY`].
-const RETRY: Duration = Duration::from_secs(2);
+/// Doubles after each failure, up to [`CHECK_INTERVAL`].
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// What gets the authority's key on a member of the store. The agent may not: it takes the host's own key and its TPM.
+/// Fetches the CA key on a store member. It needs the host key and the TPM, which the agent cannot access.
 const KEY_COMMAND: [&str; 3] = ["/usr/bin/muster", "cert", "key"];
 
-/// How often it is run when nothing has changed: the node may have been started again without its key.
-const KEY_EVERY: Duration = Duration::from_secs(60 * 60);
+/// The fetch is repeated even without a CA change, because the store node may have restarted without its key.
+const CA_KEY_FETCH_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// How long that may take.
-const KEY_LIMIT: Duration = Duration::from_secs(60);
+const CA_KEY_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// This machine's certificates.
-struct Keeper {
-    folder: Folder,
+struct CertificateRenewer {
+    folder: EnrollmentDir,
     client: Client,
     hostname: String,
-    /// The authorities whose keys are known to be here, in PEM, and since when.
-    has_keys_of: Option<(String, Instant)>,
-    /// What was wrong when it was looked last.
-    trouble: Option<String>,
-    retry: Duration,
+    /// PEM certificates of the CAs whose keys were last fetched, and the time of that fetch.
+    ca_keys_fetched: Option<(String, Instant)>,
+    last_error: Option<String>,
+    retry_delay: Duration,
 }
 
-/// Renews what is due until `stop`, at the endpoints that `client` knows. A machine without certificates of the cluster's own
-/// authority has nothing to renew.
-pub async fn keep_fresh(client: Client, hostname: String, stop: CancellationToken) {
-    let Ok(folder) = Folder::system() else { return };
-    let mut keeper = Keeper { folder, client, hostname, has_keys_of: None, trouble: None, retry: RETRY };
+/// Renews certificates as they become due, until `stop`. Does nothing on a machine without certificates from the
+/// cluster's CA.
+pub async fn renew_until_stopped(client: Client, hostname: String, stop: CancellationToken) {
+    let Ok(folder) = EnrollmentDir::system() else { return };
+    let mut keeper = CertificateRenewer {
+        folder,
+        client,
+        hostname,
+        ca_keys_fetched: None,
+        last_error: None,
+        retry_delay: MIN_RETRY_DELAY,
+    };
     while stop.run_until_cancelled(keeper.round()).await.is_some() {}
 }
 
-/// Begins to listen for changes of the cluster's authority. `None`: the store does not tell of them now, and they are seen with
-/// the next look.
-pub async fn listen(client: &Client) -> Option<Watch> {
+/// Starts a watch on the CA record. Returns `None` on failure; the next periodic check then finds any change.
+pub async fn watch_authority(client: &Client) -> Option<KeyWatch> {
     let mut news = client.watch(AUTHORITY, false, None);
-    match news.begin().await {
+    match news.start().await {
         Ok(()) => Some(news),
         Err(error) => {
             if error.is_denied() {
-                tracing::warn!(%error, "changes of the cluster's authority are heard of late");
+                tracing::warn!(%error, "cannot watch for CA changes; polling every 5 minutes");
             }
             None
         }
     }
 }
 
-impl Keeper {
-    /// Looks once, and waits until it is worth looking again.
+impl CertificateRenewer {
+    /// Checks once, then waits for a CA change or the next check.
     async fn round(&mut self) {
-        if matches!(Held::all(&self.folder), Ok(held) if held.is_empty()) {
-            return tokio::time::sleep(LOOK_EVERY).await;
+        if matches!(LocalCertificate::all(&self.folder), Ok(held) if held.is_empty()) {
+            return tokio::time::sleep(CHECK_INTERVAL).await;
         }
-        // Begun before the look, so that no change falls between the two.
-        let news = listen(&self.client).await;
-        let pause = match self.look().await {
+        // Start the watch before the check, so that no change is missed.
+        let news = watch_authority(&self.client).await;
+        let pause = match self.check().await {
             Ok(()) => {
-                (self.trouble, self.retry) = (None, RETRY);
-                LOOK_EVERY
+                (self.last_error, self.retry_delay) = (None, MIN_RETRY_DELAY);
+                CHECK_INTERVAL
             }
             Err(error) => {
-                let trouble = chain(&error);
-                if self.trouble.as_ref() != Some(&trouble) {
-                    tracing::warn!(
-                        error = trouble,
-                        "this machine's certificates are not as they should be yet"
-                    );
+                let trouble = format_error_chain(&error);
+                if self.last_error.as_ref() != Some(&trouble) {
+                    tracing::warn!(error = trouble, "cannot update this machine's certificates; retrying");
                 }
-                self.trouble = Some(trouble);
-                let pause = self.retry;
-                self.retry = (pause * 2).min(LOOK_EVERY);
+                self.last_error = Some(trouble);
+                let pause = self.retry_delay;
+                self.retry_delay = (pause * 2).min(CHECK_INTERVAL);
                 pause
             }
         };
@@ -103,39 +105,45 @@ impl Keeper {
             }
         };
         if tokio::time::timeout(pause, changed).await.is_ok() {
-            self.retry = RETRY;
+            self.retry_delay = MIN_RETRY_DELAY;
         }
     }
 
-    async fn look(&mut self) -> Result<(), EnrollmentError> {
+    async fn check(&mut self) -> Result<(), EnrollmentError> {
         let addresses: Vec<IpAddr> =
             facts::addresses().iter().filter_map(|address| address.parse().ok()).collect();
         let endpoints = self.client.endpoints();
-        let trusted = keep_current(&self.folder, &endpoints, &self.hostname, &addresses, wall_time()).await?;
-        if self.folder.read(File::Store)?.is_some() { self.get_keys(trusted).await } else { Ok(()) }
+        let trusted =
+            sync_certificates(&self.folder, &endpoints, &self.hostname, &addresses, wall_time()).await?;
+        if self.folder.read(EnrollmentFile::Store)?.is_some() {
+            self.fetch_ca_keys(trusted).await
+        } else {
+            Ok(())
+        }
     }
 
-    /// Makes sure that this member of the store has the keys of the authorities in `trusted`, PEM, and no others.
-    async fn get_keys(&mut self, trusted: String) -> Result<(), EnrollmentError> {
-        let is_known = |(known, since): &(String, Instant)| *known == trusted && since.elapsed() < KEY_EVERY;
-        if self.has_keys_of.as_ref().is_some_and(is_known) {
+    /// Ensures that this store member has exactly the keys of the CAs in `trusted` (PEM).
+    async fn fetch_ca_keys(&mut self, trusted: String) -> Result<(), EnrollmentError> {
+        let is_known =
+            |(known, since): &(String, Instant)| *known == trusted && since.elapsed() < CA_KEY_FETCH_INTERVAL;
+        if self.ca_keys_fetched.as_ref().is_some_and(is_known) {
             return Ok(());
         }
-        let command = Command {
+        let command = TransientCommand {
             purpose: "certificates",
-            words: KEY_COMMAND.map(str::to_string).to_vec(),
+            argv: KEY_COMMAND.map(str::to_string).to_vec(),
             environment: BTreeMap::new(),
             user: None,
-            folder: None,
-            limit: KEY_LIMIT,
+            working_dir: None,
+            timeout: CA_KEY_FETCH_TIMEOUT,
         };
         match transient::run(&Bus::system(), &command).await {
-            Ok(Outcome::Exited(0)) => {
-                self.has_keys_of = Some((trusted, Instant::now()));
+            Ok(TransientOutcome::Exited(0)) => {
+                self.ca_keys_fetched = Some((trusted, Instant::now()));
                 Ok(())
             }
             Ok(outcome) => Err(EnrollmentError::KeyCommand(format!("it {outcome}"))),
-            Err(error) => Err(EnrollmentError::KeyCommand(chain(&error))),
+            Err(error) => Err(EnrollmentError::KeyCommand(format_error_chain(&error))),
         }
     }
 }

@@ -1,16 +1,16 @@
-//! What a machine has made of a unit: whatever of it the cluster has not given. It is shown, and left as it is.
+//! Detects local changes to cluster units. They are reported, not reverted.
 
 use std::path::{Path, PathBuf};
 
 use crate::ids::UnitName;
 use crate::systemd::UnitStatus;
 
-use super::files::{DROP_IN, Files};
+use super::files::{AgentFiles, DROP_IN};
 
-/// Tells masks, other texts and drop-ins of `unit`, whose text has this `hash`, and files of its name that have come to the `folders` of units
-/// since. Drop-ins for all units of a kind are the machine's usual way.
-pub(super) fn drift(
-    files: &Files,
+/// Describes local changes to `unit`: a mask, a unit file that does not match `hash`, drop-ins, and host files of the
+/// same name in `folders`. Ignores drop-ins for a whole unit type, such as `service.d`.
+pub(super) fn detect_drift(
+    files: &AgentFiles,
     folders: &[PathBuf],
     unit: &UnitName,
     hash: &str,
@@ -21,12 +21,12 @@ pub(super) fn drift(
     }
     let mut drift = Vec::new();
     let fragment = &status.fragment;
-    if !fragment.is_empty() && !files.places(unit).contains(fragment) {
+    if !fragment.is_empty() && !files.fragment_paths(unit).contains(fragment) {
         drift.push(format!("its text is {fragment}"));
     } else if files.is_edited(unit, hash) {
-        drift.push(format!("{} was edited", files.unit(unit).display()));
+        drift.push(format!("{} was edited", files.unit_path(unit).display()));
     }
-    let hidden = files.of_the_host(unit, folders).into_iter().filter(|file| file != fragment);
+    let hidden = files.host_files(unit, folders).into_iter().filter(|file| file != fragment);
     drift.extend(hidden.map(|file| format!("hides {file}, which has come later")));
     let everyones = format!("{}.d", unit.suffix());
     let is_its_own = |path: &&String| {
@@ -48,7 +48,7 @@ mod tests {
     fn whatever_the_cluster_has_not_given_is_told() {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name);
-        let files = Files::open(&path("run"), &path("etc")).unwrap();
+        let files = AgentFiles::open(&path("run"), &path("etc")).unwrap();
         let unit: UnitName = "web.service".parse().unwrap();
         files.write_unit(&unit, "text").unwrap();
         let hash = unitfile::hash("text");
@@ -56,11 +56,11 @@ mod tests {
             load: load.into(),
             fragment: fragment.into(),
             drop_ins: drop_ins.iter().map(|path| path.to_string()).collect(),
-            ..UnitStatus::nothing(unit.clone())
+            ..UnitStatus::not_found(unit.clone())
         };
         let folders = [path("lib")];
-        let told = |status: UnitStatus| drift(&files, &folders, &unit, &hash, &status).join("; ");
-        let [link, place] = files.places(&unit);
+        let told = |status: UnitStatus| detect_drift(&files, &folders, &unit, &hash, &status).join("; ");
+        let [link, place] = files.fragment_paths(&unit);
         let usual =
             ["/run/systemd/system/web.service.d/50-muster.conf", "/etc/systemd/system/service.d/all.conf"];
         assert_eq!(told(status("loaded", &link, &usual)), "");
@@ -72,7 +72,7 @@ mod tests {
         std::fs::create_dir(path("lib")).unwrap();
         std::fs::write(path("lib/web.service"), "").unwrap();
         assert!(told(status("loaded", &link, &[])).ends_with("lib/web.service, which has come later"));
-        std::fs::write(files.unit(&unit), "edited").unwrap();
+        std::fs::write(files.unit_path(&unit), "edited").unwrap();
         assert!(told(status("loaded", &link, &[])).contains("web.service was edited"));
     }
 }

@@ -1,4 +1,4 @@
-//! What this machine knows of itself.
+//! Collects facts about this machine: ids, host name, addresses and resources.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -10,36 +10,31 @@ use url::Url;
 
 use crate::config::AgentSettings;
 use crate::ids::MachineId;
-use crate::model::machine::{self, MachineInfo, Resources};
-use crate::systemd::{self, BOOT_ID};
+use crate::model::machine::{self, MachineInfo, MachineResources};
+use crate::systemd::{self, BOOT_ID_PATH};
 
-const MACHINE_ID: &str = "/etc/machine-id";
-const MEMORY: &str = "/proc/meminfo";
+const MACHINE_ID_PATH: &str = "/etc/machine-id";
+const MEMINFO_PATH: &str = "/proc/meminfo";
 
-/// How long names of the store's members may take to be looked up.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for resolving the host names of store members.
+const ADDRESS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a machine cannot say who it is.
 #[derive(Debug, thiserror::Error)]
 pub enum FactsError {
-    /// A file of the system cannot be read.
     #[error("cannot read {path}")]
     Read {
-        /// The file.
         path: &'static str,
-        /// What the system said.
         #[source]
         cause: std::io::Error,
     },
-    /// The machine has no usable id.
-    #[error("{MACHINE_ID}: {0}")]
+    #[error("{MACHINE_ID_PATH}: {0}")]
     MachineId(#[from] crate::ids::NameError),
 }
 
-/// Gathers what the machine is registered with, at the time `since` (RFC 3339).
+/// Builds the machine's registration record. `since` is an RFC 3339 timestamp.
 ///
 /// # Errors
-/// No machine-id or no boot id: without them nobody can tell machines apart.
+/// The machine id or boot id is unavailable.
 pub fn gather(settings: &AgentSettings, since: String) -> Result<MachineInfo, FactsError> {
     let id = match &settings.machine_id {
         Some(id) => id.clone(),
@@ -51,9 +46,12 @@ pub fn gather(settings: &AgentSettings, since: String) -> Result<MachineInfo, Fa
         id,
         addresses: addresses(),
         metadata: settings.metadata.clone(),
-        resources: Resources {
+        resources: MachineResources {
             cpus: std::thread::available_parallelism().map_or(0, |count| count.get() as u64),
-            memory_bytes: std::fs::read_to_string(MEMORY).ok().and_then(|text| memory(&text)).unwrap_or(0),
+            memory_bytes: std::fs::read_to_string(MEMINFO_PATH)
+                .ok()
+                .and_then(|text| total_memory_bytes(&text))
+                .unwrap_or(0),
         },
         fleetlock_id: machine_id().ok().as_ref().and_then(machine::zincati_id),
         version: env!("CARGO_PKG_VERSION").into(),
@@ -66,54 +64,50 @@ pub fn gather(settings: &AgentSettings, since: String) -> Result<MachineInfo, Fa
     })
 }
 
-/// This machine's id.
-///
-/// # Errors
-/// The file is missing or holds no id.
+/// Reads `/etc/machine-id`.
 pub fn machine_id() -> Result<MachineId, FactsError> {
-    Ok(read(MACHINE_ID)?.parse()?)
+    Ok(read(MACHINE_ID_PATH)?.parse()?)
 }
 
-/// The kernel's id of this boot.
-///
-/// # Errors
-/// The file cannot be read.
 pub fn boot_id() -> Result<String, FactsError> {
-    systemd::boot_id().map_err(|cause| FactsError::Read { path: BOOT_ID, cause })
+    systemd::boot_id().map_err(|cause| FactsError::Read { path: BOOT_ID_PATH, cause })
 }
 
-/// The machine's addresses that others may reach it at: no loopback, none that is valid on one link only.
+/// Returns the machine's IP addresses, except loopback and link-local ones.
 pub fn addresses() -> Vec<String> {
     let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Vec::new() };
     let mut all: Vec<IpAddr> =
-        interfaces.filter_map(|interface| ip(&interface.address?)).filter(is_public).collect();
+        interfaces.filter_map(|interface| ip(&interface.address?)).filter(is_routable).collect();
     all.sort();
     all.dedup();
     all.iter().map(IpAddr::to_string).collect()
 }
 
-/// The URL at which other machines reach what listens at `listen`; `None` if only this one does. Where that is every address, it is the one
-/// from which the store is reached: a machine may have others that mean something else elsewhere, such as those of containers.
-pub async fn reached_at(listen: &Url, store: &[Url], addresses: &[String]) -> Option<String> {
+/// Returns the URL at which other machines reach `listen`, or `None` for a loopback address.
+///
+/// A wildcard is replaced by the source address of the route to the store, because other addresses, such as a container
+/// bridge's, may be local only.
+pub async fn advertised_url(listen: &Url, store: &[Url], addresses: &[String]) -> Option<String> {
     let mut url = listen.clone();
     let host: Option<IpAddr> = url.host_str().and_then(|host| host.trim_matches(['[', ']']).parse().ok());
     match host {
         Some(host) if host.is_loopback() => return None,
         Some(host) if host.is_unspecified() => {
-            let address = match tokio::time::timeout(PATIENCE, towards(store)).await {
+            let address = match tokio::time::timeout(ADDRESS_LOOKUP_TIMEOUT, source_address_for(store)).await
+            {
                 Ok(Some(address)) => address,
                 _ => addresses.first()?.parse().ok()?,
             };
             url.set_ip_host(address).ok()?;
         }
-        // Others have to know the name.
+        // A host name or specific address is advertised unchanged.
         _ => {}
     }
     Some(url.as_str().trim_end_matches('/').into())
 }
 
-/// The address from which the first of some places is reached that is not on this machine alone. Nothing is sent.
-async fn towards(places: &[Url]) -> Option<IpAddr> {
+/// Returns the first source address towards `places` that is neither loopback nor link-local. Sends them no packets.
+async fn source_address_for(places: &[Url]) -> Option<IpAddr> {
     for place in places {
         let host = place.host_str().unwrap_or_default().trim_matches(['[', ']']).to_string();
         let found = tokio::net::lookup_host((host, place.port_or_known_default().unwrap_or_default())).await;
@@ -125,7 +119,7 @@ async fn towards(places: &[Url]) -> Option<IpAddr> {
             };
             let Ok(socket) = UdpSocket::bind((any, 0)).await else { continue };
             let from = socket.connect(there).await.and_then(|()| socket.local_addr());
-            if let Some(from) = from.ok().map(|from| from.ip()).filter(is_public) {
+            if let Some(from) = from.ok().map(|from| from.ip()).filter(is_routable) {
                 return Some(from);
             }
         }
@@ -138,7 +132,7 @@ fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
     v4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
 }
 
-fn is_public(address: &IpAddr) -> bool {
+fn is_routable(address: &IpAddr) -> bool {
     let link_local = match address {
         IpAddr::V4(v4) => v4.is_link_local(),
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
@@ -151,8 +145,8 @@ fn read(path: &'static str) -> Result<String, FactsError> {
     Ok(text.trim().into())
 }
 
-/// Bytes of memory by `MemTotal:`, which proc(5) gives in units of 1024.
-fn memory(meminfo: &str) -> Option<u64> {
+/// Parses `MemTotal:` into bytes; proc(5) gives it in KiB.
+fn total_memory_bytes(meminfo: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     line.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
 }
@@ -163,15 +157,15 @@ mod tests {
 
     #[test]
     fn memory_is_told_in_bytes() {
-        assert_eq!(memory("MemTotal:       16384 kB\nMemFree: 1 kB"), Some(16_777_216));
-        assert_eq!(memory("nothing"), None);
+        assert_eq!(total_memory_bytes("MemTotal:       16384 kB\nMemFree: 1 kB"), Some(16_777_216));
+        assert_eq!(total_memory_bytes("nothing"), None);
     }
 
     #[tokio::test]
     async fn others_are_told_an_address_that_they_can_reach() {
         let at = async |listen: &str, store: &str, addresses: &[&str]| {
             let addresses: Vec<String> = addresses.iter().map(|address| address.to_string()).collect();
-            reached_at(&listen.parse().unwrap(), &[store.parse().unwrap()], &addresses).await
+            advertised_url(&listen.parse().unwrap(), &[store.parse().unwrap()], &addresses).await
         };
         let store = "https://127.0.0.1:2379";
         assert_eq!(at("http://127.0.0.1:2390", store, &["10.0.0.1"]).await, None);
@@ -197,7 +191,7 @@ mod tests {
             ("fe80::1", false),
             ("10.0.0.1", true),
         ] {
-            assert_eq!(is_public(&address.parse().unwrap()), public, "{address}");
+            assert_eq!(is_routable(&address.parse().unwrap()), public, "{address}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Units that another machine has now: here they are kept running until they run there.
+//! Tracks moved units, which keep running here until they are active on their new machine.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -12,28 +12,26 @@ use crate::ids::UnitName;
 use crate::model;
 use crate::model::unit::UnitState;
 
-use super::desired::Handover;
+use super::assignments::UnitMove;
 
-/// Pause after the store did not answer.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The handovers under way.
-pub(super) struct Handovers {
+pub(super) struct PendingMoves {
     client: Client,
-    under_way: BTreeMap<UnitName, (Handover, tokio::task::AbortHandle)>,
-    complete: BTreeMap<UnitName, Handover>,
-    waits: JoinSet<(UnitName, Handover)>,
+    in_progress: BTreeMap<UnitName, (UnitMove, tokio::task::AbortHandle)>,
+    complete: BTreeMap<UnitName, UnitMove>,
+    waits: JoinSet<(UnitName, UnitMove)>,
 }
 
-impl Handovers {
+impl PendingMoves {
     pub fn new(client: Client) -> Self {
-        Self { client, under_way: BTreeMap::new(), complete: BTreeMap::new(), waits: JoinSet::new() }
+        Self { client, in_progress: BTreeMap::new(), complete: BTreeMap::new(), waits: JoinSet::new() }
     }
 
-    /// Takes the handovers that are wanted now and says which of the units still have to wait.
-    pub fn waiting(&mut self, wanted: &BTreeMap<UnitName, Handover>) -> Vec<UnitName> {
+    /// Sets the moves to track. Returns the units that are not active on their new machine yet.
+    pub fn update(&mut self, wanted: &BTreeMap<UnitName, UnitMove>) -> Vec<UnitName> {
         self.complete.retain(|unit, handover| wanted.get(unit) == Some(handover));
-        self.under_way.retain(|unit, (handover, wait)| {
+        self.in_progress.retain(|unit, (handover, wait)| {
             let still = wanted.get(unit) == Some(handover);
             if !still {
                 wait.abort();
@@ -41,36 +39,35 @@ impl Handovers {
             still
         });
         for (unit, handover) in wanted {
-            if !self.complete.contains_key(unit) && !self.under_way.contains_key(unit) {
+            if !self.complete.contains_key(unit) && !self.in_progress.contains_key(unit) {
                 tracing::info!(
-                    "{unit} is placed on {} now; it goes from here once it runs there",
-                    handover.to
+                    %unit, machine = %handover.to, "unit moved; it stops here once it runs on its new machine"
                 );
                 let (client, name, wait) = (self.client.clone(), unit.clone(), handover.clone());
                 let wait = self.waits.spawn(async move {
                     while AssertUnwindSafe(until_active(&client, &name, &wait)).catch_unwind().await.is_err()
                     {
                         tracing::error!(unit = %name, "handover task panicked; restarting it");
-                        tokio::time::sleep(RETRY).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                     (name, wait)
                 });
-                self.under_way.insert(unit.clone(), (handover.clone(), wait));
+                self.in_progress.insert(unit.clone(), (handover.clone(), wait));
             }
         }
-        self.under_way.keys().cloned().collect()
+        self.in_progress.keys().cloned().collect()
     }
 
-    /// Waits until a handover is complete; for ever if none is under way.
-    pub async fn done(&mut self) {
+    /// Waits until a move completes. Never resolves if none is in progress.
+    pub async fn next_completed(&mut self) {
         loop {
             match self.waits.join_next().await {
                 Some(Ok((unit, handover))) => {
-                    self.under_way.remove(&unit);
+                    self.in_progress.remove(&unit);
                     self.complete.insert(unit, handover);
                     return;
                 }
-                // Called off.
+                // The move was cancelled.
                 Some(Err(_)) => {}
                 None => std::future::pending().await,
             }
@@ -78,9 +75,9 @@ impl Handovers {
     }
 }
 
-/// Waits until the other machine says that the unit is active there by this placement or a later one.
-async fn until_active(client: &Client, unit: &UnitName, handover: &Handover) {
-    let key = model::machine_unit(&handover.to, unit);
+/// Waits until the new machine reports the unit as active, for this placement or a later one.
+async fn until_active(client: &Client, unit: &UnitName, handover: &UnitMove) {
+    let key = model::unit_state_key(&handover.to, unit);
     let there = |value: Option<&str>| {
         let state = value.and_then(|value| serde_json::from_str::<UnitState>(value).ok());
         state.is_some_and(|state| state.active == "active" && state.generation >= handover.generation)
@@ -101,8 +98,8 @@ async fn until_active(client: &Client, unit: &UnitName, handover: &Handover) {
                     Err(error) => break error,
                 }
             };
-            tracing::debug!(key, %error, "reading anew");
+            tracing::debug!(key, %error, "watch of a moved unit failed; reading its state again");
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

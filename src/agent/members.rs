@@ -1,34 +1,39 @@
-//! Keeps the agent and the machine's configuration up with the store's members. The agent does it because it runs on every machine
-//! and may write the file.
+//! Keeps the store endpoints in the agent's client and the machine's configuration current. The agent does this because
+//! it runs on every machine and may write the file.
 
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::chain::chain;
+use crate::chain::format_error_chain;
 use crate::client::Client;
-use crate::enrollment::{Folder, keep_up};
+use crate::enrollment::{EnrollmentDir, update_endpoints};
 
-/// Between two looks: members come and go seldom.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Learns until `stop` which members there are, and writes them down. What somebody else has configured stays as it is.
-pub async fn follow(client: Client, stop: CancellationToken) {
-    let folder = Folder::system().ok();
+/// Polls the member list until `stop` and saves the endpoints. Manual configuration is left unchanged.
+pub async fn track_members(client: Client, stop: CancellationToken) {
+    let folder = EnrollmentDir::system().ok();
     loop {
-        // While the store is away, nothing changes.
-        if let (Ok(members), Some(folder)) = (client.learn().await, &folder) {
-            match keep_up(folder, &members) {
+        // Keep the endpoints while the store is unreachable.
+        if let (Ok(members), Some(folder)) = (client.refresh_endpoints().await, &folder) {
+            match update_endpoints(folder, &members) {
                 Ok(true) => {
-                    tracing::info!(members = members.len(), "the configuration names the store's members")
+                    tracing::info!(
+                        members = members.len(),
+                        "updated the store endpoints in the configuration"
+                    )
                 }
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::warn!(error = chain(&error), "the store's members are not written down")
+                    tracing::warn!(
+                        error = format_error_chain(&error),
+                        "cannot update the store endpoints in the configuration"
+                    )
                 }
             }
         }
-        if stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_none() {
+        if stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_none() {
             return;
         }
     }

@@ -1,4 +1,4 @@
-//! What the agent tells to Prometheus: of this machine's units and, where it decides, of the cluster's.
+//! Prometheus metrics of the agent and its engine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,30 +9,24 @@ use prometheus::{
     exponential_buckets,
 };
 
-use super::presence::States;
+use super::presence::UnitStates;
 use crate::schedule;
 
-/// Active states that systemd has (org.freedesktop.systemd1(5)), and `unknown`: each is told of, also when no unit is in it.
-const STATES: [&str; 7] =
+/// systemd's active states (org.freedesktop.systemd1(5)) and `unknown`. Each is exported even if its count is zero.
+const ACTIVE_STATES: [&str; 7] =
     ["active", "reloading", "inactive", "failed", "activating", "deactivating", "unknown"];
 
-/// The figures of one agent.
 #[derive(Debug)]
-pub struct Metrics {
+pub struct AgentMetrics {
     registry: Registry,
-    /// Those of the engine.
-    pub engine: Arc<schedule::Metrics>,
+    pub engine: Arc<schedule::EngineMetrics>,
     registered: IntGauge,
     units: IntGaugeVec,
     drifted: IntGauge,
     jobs: HistogramVec,
 }
 
-impl Metrics {
-    /// The figures, at zero.
-    ///
-    /// # Errors
-    /// Two have the same name.
+impl AgentMetrics {
     pub fn new() -> prometheus::Result<Arc<Self>> {
         let registry = Registry::new();
         let jobs = HistogramOpts::new(
@@ -40,7 +34,7 @@ impl Metrics {
             "Time that systemd took for a unit's job, by what that was and how it ended.",
         );
         let this = Self {
-            engine: schedule::Metrics::new(&registry)?,
+            engine: schedule::EngineMetrics::new(&registry)?,
             registered: IntGauge::new(
                 "muster_agent_registered",
                 "1 if this machine is registered in the cluster.",
@@ -61,7 +55,7 @@ impl Metrics {
         }
         this.registry.register(Box::new(this.units.clone()))?;
         this.registry.register(Box::new(this.jobs.clone()))?;
-        this.units(&States::new());
+        this.units(&UnitStates::new());
         Ok(Arc::new(this))
     }
 
@@ -69,9 +63,8 @@ impl Metrics {
         self.registered.set(is_registered.into());
     }
 
-    /// Counts the units as they are now.
-    pub(super) fn units(&self, states: &States) {
-        let mut counts: BTreeMap<&str, i64> = STATES.iter().map(|state| (*state, 0)).collect();
+    pub(super) fn units(&self, states: &UnitStates) {
+        let mut counts: BTreeMap<&str, i64> = ACTIVE_STATES.iter().map(|state| (*state, 0)).collect();
         for state in states.values() {
             *counts.entry(&state.active).or_default() += 1;
         }
@@ -82,15 +75,11 @@ impl Metrics {
         self.drifted.set(i64::try_from(drifted).unwrap_or(i64::MAX));
     }
 
-    /// Notes a job of systemd's that has ended.
-    pub(super) fn job(&self, job: &str, result: &str, time: Duration) {
+    pub(super) fn record_job(&self, job: &str, result: &str, time: Duration) {
         self.jobs.with_label_values(&[job, result]).observe(time.as_secs_f64());
     }
 
-    /// All figures in Prometheus's text format.
-    ///
-    /// # Errors
-    /// Two contradict each other.
+    /// Encodes all metrics in Prometheus's text format.
     pub fn text(&self) -> prometheus::Result<String> {
         let mut text = Vec::new();
         TextEncoder::new().encode(&self.registry.gather(), &mut text)?;
@@ -104,10 +93,10 @@ mod tests {
 
     #[test]
     fn every_state_is_told_of() {
-        let metrics = Metrics::new().unwrap();
+        let metrics = AgentMetrics::new().unwrap();
         let state = r#"{"load":"loaded","active":"failed","sub":"failed","generation":1,"drift":["x"]}"#;
         metrics.units(&[("a.service".parse().unwrap(), serde_json::from_str(state).unwrap())].into());
-        metrics.job("start", "failed", Duration::from_millis(3));
+        metrics.record_job("start", "failed", Duration::from_millis(3));
         let text = metrics.text().unwrap();
         for line in [
             "muster_agent_units{state=\"failed\"} 1",

@@ -1,32 +1,35 @@
-//! The agent: this machine's presence in the cluster, and its part of the cluster's units.
+//! The agent: registers this machine in the cluster and runs the units assigned to it.
 //!
-//! What is to be done is decided by pure functions ([`desired`] reads what the store wants, [`steps`] what follows from
-//! it); the [`driver`] does it. Whatever happens to the agent, the units go on: it never stops one because it ends,
-//! crashes, is upgraded or cannot reach the store.
+//! - [`assignments`] and [`steps`] are pure functions that decide what to do; [`driver`] does it.
+//! - [`presence`] keeps the machine registered and publishes unit states.
+//! - [`lease_guard`], [`start_permission`] and [`stop_deadline`] keep `OnPartition=stop` units from running twice.
+//! - `heartbeats` sends unit heartbeats, `executions` runs `muster run` commands, and [`api`] serves HTTP.
+//!
+//! The agent never stops a unit because it exits, crashes, is upgraded or cannot reach the store.
 
 pub mod api;
-mod beats;
+pub mod assignments;
 pub mod certificates;
-pub mod deadman;
-pub mod desired;
+pub mod cluster_watchdog;
 mod drift;
 pub mod driver;
+mod executions;
 pub mod facts;
 pub mod files;
-pub mod guard;
 mod handover;
-pub mod host;
-pub mod leave;
+mod heartbeats;
+pub mod host_units;
+pub mod lease_guard;
 pub mod members;
-pub mod memory;
 mod metrics;
-pub mod overdue;
+mod name_check;
 pub mod presence;
 mod report;
+pub mod saved_units;
+pub mod start_permission;
 pub mod steps;
-mod text;
-mod turns;
-mod vet;
+pub mod stop_deadline;
+mod unit_text;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -37,78 +40,85 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::claim::{Duplicate, Standing};
+use crate::claim::{DuplicateMachineId, IdClaim};
 use crate::client::{Client, Mirror};
 use crate::config::AgentSettings;
 use crate::model;
 use crate::model::machine::MachineInfo;
-use crate::schedule::{Contact, Engine};
+use crate::schedule::{Engine, StoreReachability};
 use crate::systemd::{Systemd, notify};
 
-use beats::{Beats, Losses};
-use driver::{Driver, Parts};
-use files::{FileError, Files};
-use memory::Memory;
-pub use metrics::Metrics;
-use presence::{Presence, States};
-use turns::Turns;
+use driver::{DriverContext, UnitDriver};
+use executions::RunExecutor;
+use files::{AgentFileError, AgentFiles};
+use heartbeats::{LostHeartbeats, UnitHeartbeatSender};
+pub use metrics::AgentMetrics;
+use presence::{MachinePresence, UnitStates};
+use saved_units::SavedUnits;
 
-/// How long a machine that boots waits for the store before it goes by what it remembers: a whole cluster that was without power needs
-/// some time to come up.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Time to wait for the store before starting the saved units. A cluster needs a while to come up after a power failure.
+const OFFLINE_START_DELAY: Duration = Duration::from_secs(30);
 
-/// Why the agent cannot work on this machine.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// Its folders cannot be used.
     #[error(transparent)]
-    Files(#[from] FileError),
-    /// Another machine has its id.
+    Files(#[from] AgentFileError),
+    /// Another machine is registered with the same id.
     #[error(transparent)]
-    Duplicate(#[from] Duplicate),
+    Duplicate(#[from] DuplicateMachineId),
 }
 
-/// Runs the agent of the machine that `info` describes, until `stop`. Calls [`notify::ready`] once it works; the store
-/// need not be there for that.
+/// Runs the agent until `stop`. Calls [`notify::ready`] without waiting for the store.
 ///
 /// # Errors
-/// The machine cannot be registered or its folders cannot be used. No unit is touched then.
+/// Another machine has this machine's id, or the agent's directories are unusable. Units are left unchanged.
 pub async fn run(
     settings: &AgentSettings,
     client: Client,
     systemd: Systemd,
     info: MachineInfo,
-    metrics: Arc<Metrics>,
+    metrics: Arc<AgentMetrics>,
     stop: CancellationToken,
 ) -> Result<(), AgentError> {
     let epoch = Instant::now();
     let ttl = settings.presence_ttl;
-    let contact = Arc::new(Mutex::new(Contact::new(ttl, epoch.elapsed())));
-    let assignments = Mirror::open(&client, &model::assignments(&info.id));
-    let (states, published) = watch::channel(States::new());
+    let contact = Arc::new(Mutex::new(StoreReachability::new(ttl, epoch.elapsed())));
+    let assignments = Mirror::open(&client, &model::assignments_dir(&info.id));
+    let (states, published) = watch::channel(UnitStates::new());
     let (registered, registrations) = watch::channel(None);
-    let mut standing = Standing::new(registrations);
-    let remembered = memory::recall(&settings.state_directory, &memory::machine(info.id.as_str()));
+    let mut standing = IdClaim::new(registrations);
+    let remembered =
+        saved_units::load(&settings.state_directory, &saved_units::hardware_identity(info.id.as_str()));
     let (memory, news) = watch::channel(remembered.clone());
-    let _keeping = AbortOnDropHandle::new(tokio::spawn(memory::keep(settings.state_directory.clone(), news)));
-    let (losses, lost) = watch::channel(Losses::new());
-    let parts = Parts {
+    let _keeping = AbortOnDropHandle::new(tokio::spawn(saved_units::save_changes(
+        settings.state_directory.clone(),
+        news,
+    )));
+    let (losses, lost) = watch::channel(LostHeartbeats::new());
+    let parts = DriverContext {
         client: client.clone(),
         systemd,
-        files: Files::open(&settings.run_directory, &settings.systemd_directory)?,
+        files: AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?,
         me: info.id.clone(),
         assignments,
-        memory,
+        saved_units: memory,
         states,
-        standing: standing.clone(),
-        lost,
+        id_claim: standing.clone(),
+        lost_heartbeats: lost,
         metrics: metrics.clone(),
     };
-    let turns = Turns::new(&parts, &info.boot_id);
-    let beats = Beats::new(&parts, settings, published.clone(), losses);
-    let mut driver = Driver::new(parts).await?;
-    let presence =
-        Presence::new(client.clone(), info.clone(), ttl, contact.clone(), epoch, published, registered);
+    let turns = RunExecutor::new(&parts, &info.boot_id);
+    let beats = UnitHeartbeatSender::new(&parts, settings, published.clone(), losses);
+    let mut driver = UnitDriver::new(parts).await?;
+    let presence = MachinePresence::new(
+        client.clone(),
+        info.clone(),
+        ttl,
+        contact.clone(),
+        epoch,
+        published,
+        registered,
+    );
     notify::ready();
     notify::status("registering this machine");
     let ending = stop.child_token();
@@ -118,17 +128,17 @@ pub async fn run(
         me: info.id,
         lease_ttl: settings.lease_ttl,
         rebalance: settings.rebalance,
-        contact,
+        reachability: contact,
         epoch,
-        standing: standing.clone(),
+        id_claim: standing.clone(),
         metrics: metrics.engine.clone(),
     });
     let work = async {
-        let begun = begin(&mut driver, &mut standing, &remembered, &reached);
+        let begun = wait_for_registration(&mut driver, &mut standing, &remembered, &reached);
         if ending.run_until_cancelled(begun).await != Some(true) {
             return;
         }
-        say_registered();
+        report_registered();
         let decide = OptionFuture::from(engine.map(|engine| engine.run(ending.clone())));
         tokio::join!(driver.run(ending.clone()), turns.run(ending.clone()), decide);
     };
@@ -138,29 +148,29 @@ pub async fn run(
         ending.cancel();
         outcome
     };
-    let (outcome, ()) = beats.beside(async { tokio::join!(stay, work) }).await;
+    let (outcome, ()) = beats.run_until(async { tokio::join!(stay, work) }).await;
     Ok(outcome?)
 }
 
-fn say_registered() {
+fn report_registered() {
     notify::status("this machine is registered");
     tracing::info!("this machine is registered");
 }
 
-/// Waits until the machine's id is its own: another machine with it may have the same units. When the store is away for long, what ran
-/// here before the boot is started meanwhile. False: the agent ends.
-async fn begin(
-    driver: &mut Driver,
-    standing: &mut Standing,
-    remembered: &Memory,
-    contact: &Mutex<Contact>,
+/// Waits until this machine holds its id, since a duplicate could run the same units. Starts the saved units if the
+/// store is still unreachable after [`OFFLINE_START_DELAY`]. Returns false if the agent is shutting down.
+async fn wait_for_registration(
+    driver: &mut UnitDriver,
+    standing: &mut IdClaim,
+    remembered: &SavedUnits,
+    contact: &Mutex<StoreReachability>,
 ) -> bool {
-    if let Ok(begun) = timeout(PATIENCE, standing.begun()).await {
+    if let Ok(begun) = timeout(OFFLINE_START_DELAY, standing.wait_for_registration()).await {
         return begun;
     }
-    let is_away = contact.lock().expect("contact lock poisoned").may_bury_from().is_none();
+    let is_away = contact.lock().expect("contact lock poisoned").may_declare_dead_from().is_none();
     if is_away {
-        driver.go_on_with(remembered).await;
+        driver.start_saved_units(remembered).await;
     }
-    standing.begun().await
+    standing.wait_for_registration().await
 }

@@ -1,12 +1,17 @@
-//! The state of a unit as it is published.
+//! Constructors for published unit states.
 
 use crate::model::unit::UnitState;
 use crate::systemd::UnitStatus;
 
-use super::steps::Ticket;
+use super::steps::UnitRequest;
 
-/// Puts together what systemd says of a unit and what the agent has done about it.
-pub fn state(status: &UnitStatus, hash: Option<&str>, done: Option<Ticket>, problem: &str) -> UnitState {
+/// Combines systemd's status of a unit with the request that the agent last completed.
+pub fn unit_state(
+    status: &UnitStatus,
+    hash: Option<&str>,
+    done: Option<UnitRequest>,
+    problem: &str,
+) -> UnitState {
     UnitState {
         load: status.load.clone(),
         active: status.active.clone(),
@@ -27,8 +32,8 @@ pub fn state(status: &UnitStatus, hash: Option<&str>, done: Option<Ticket>, prob
     }
 }
 
-/// The state of a unit that the agent has nothing of, whatever systemd has under that name.
-pub fn nothing(problem: &str) -> UnitState {
+/// Returns the state of a unit that the agent has not installed, ignoring any host unit of that name.
+pub fn not_installed(problem: &str) -> UnitState {
     UnitState {
         load: "not-found".into(),
         active: "inactive".into(),
@@ -52,10 +57,10 @@ pub fn nothing(problem: &str) -> UnitState {
 /// Returns the state of a unit for which systemd has not answered yet.
 pub fn unknown(hash: &str) -> UnitState {
     let [load, active, sub] = ["unknown"; 3].map(String::from);
-    UnitState { load, active, sub, hash: hash.into(), ..nothing("") }
+    UnitState { load, active, sub, hash: hash.into(), ..not_installed("") }
 }
 
-/// Microseconds since 1970 in RFC 3339, whole milliseconds; empty for never.
+/// Formats Unix microseconds as RFC 3339 with millisecond precision. Returns an empty string for 0.
 fn timestamp(microseconds: u64) -> String {
     let milliseconds = i64::try_from(microseconds / 1000).unwrap_or_default();
     match jiff::Timestamp::from_millisecond(milliseconds) {

@@ -1,202 +1,184 @@
-//! What an agent has to do, as data: a pure function of what is wanted on its machine and what systemd says of it.
+//! Plans the agent's steps as a pure function of the assignments and the observed units.
 //!
-//! Every unit is looked at by itself, so none waits for another. Order within one answer: files are written and
-//! removed, systemd reads its files once if it has to, then units are started and stopped.
+//! Units are planned independently, except that a service waits for its socket. A plan has file changes first, then at
+//! most one daemon-reload, then starts and stops.
 //!
-//! Reading all files again makes systemd run its generators, which can take half a second. It finds the files of units
-//! that it has never heard of without that; so a unit that moves here from a dead machine starts at once.
+//! A daemon-reload runs generators and can take half a second. systemd finds new units without one, so a unit that fails
+//! over to this machine starts at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::UnitName;
-use crate::model::unit::Verb;
+use crate::model::unit::UnitJobType;
 
-/// A request that an agent acts on exactly once. Whoever stops a unit by hand afterwards is not fought.
+/// A request that the agent acts on exactly once. A unit stopped manually afterwards stays stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ticket {
+pub struct UnitRequest {
     /// The placement's generation.
     pub generation: u64,
     /// The generation of the unit's record.
     pub request: u64,
-    /// Whether the unit is to run.
+    /// Whether the unit should run.
     pub launched: bool,
-    /// What is asked of it if it runs already.
+    /// The job to run if the unit is already running.
     #[serde(default)]
-    pub verb: Verb,
+    pub verb: UnitJobType,
 }
 
-/// What the cluster wants of a unit on this machine. A unit that is not mentioned is not wanted here.
+/// Desired state of a unit on this machine. A unit without an assignment is removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Assignment {
-    /// It belongs here.
-    Here {
-        /// SHA-1 of its text.
+pub enum UnitAssignment {
+    Assigned {
+        /// SHA-1 of the unit file.
         hash: String,
-        /// What is asked.
-        ticket: Ticket,
-        /// It must not run twice: it runs under the machine's guard alone, and stops within so many seconds.
+        ticket: UnitRequest,
+        /// Stop timeout in seconds, if the unit must be bound to the lease guard.
         stop_within: Option<u64>,
     },
-    /// It stays as it is: nothing certain is known, or nobody else has it yet.
-    Leave,
+    /// The assignment is unknown, or the unit does not run on its new machine yet.
+    Unchanged,
 }
 
-/// What this machine has of a unit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Observed {
-    /// SHA-1 of the file that systemd was given; `None` if it was given none.
+pub struct ObservedUnit {
+    /// SHA-1 of the installed unit file, if any.
     pub file: Option<String>,
-    /// The generation that the unit is told of.
+    /// Placement generation in the unit's drop-in.
     pub generation: Option<u64>,
-    /// Whether files of it were written which systemd was not given to the end.
-    pub half: bool,
-    /// Whether something of it runs; `None` while systemd has not been asked.
-    pub up: Option<bool>,
-    /// Whether systemd has read some file of that name.
+    /// The unit file exists, but its installation did not complete.
+    pub is_partial: bool,
+    /// `None` until the status has been read from systemd.
+    pub is_running: Option<bool>,
+    /// Whether systemd has loaded any unit file of this name.
     pub loaded: bool,
-    /// Whether its files have changed since systemd has read them.
-    pub unread: bool,
-    /// The last request that was acted on.
-    pub done: Option<Ticket>,
-    /// Something is being done about it, or was tried in vain a moment ago.
+    pub needs_reload: bool,
+    pub completed: Option<UnitRequest>,
+    /// No step may begin: a job is running, a retry is pending or the name is blocked.
     pub busy: bool,
-    /// Something is being done about it, its text being read or a job.
-    pub at_work: bool,
-    /// That something is its start, which may take any time.
+    /// A unit file fetch or a systemd job is in progress.
+    pub has_job: bool,
+    /// A start job is in progress; it may take arbitrarily long.
     pub starting: bool,
-    /// Its heartbeat is lost, and this helps.
-    pub remedy: Option<Remedy>,
+    /// The action to take, if the unit has lost its heartbeat.
+    pub recovery: Option<RecoveryAction>,
 }
 
-/// What is done about a unit whose heartbeat is lost, once the engine asks for it anew without anybody else having done so.
+/// Response to a lost heartbeat. The engine triggers it with a new placement generation for the same request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remedy {
-    /// It is stopped and started.
-    Anew,
-    /// A program is run.
-    Call,
+pub enum RecoveryAction {
+    Restart,
+    RunProgram,
 }
 
-/// One thing to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Read a unit's text from the store.
+pub enum UnitStep {
+    /// Fetch the unit file from the store.
     Fetch {
-        /// The unit.
         unit: UnitName,
-        /// SHA-1 of the text.
+        /// SHA-1 of the unit file.
         hash: String,
     },
-    /// Write a unit's file and tell systemd where it is.
+    /// Write the unit file and link it into systemd.
     Write {
-        /// The unit.
         unit: UnitName,
-        /// SHA-1 of the text.
+        /// SHA-1 of the unit file.
         hash: String,
-        /// The generation to tell it of.
+        /// Placement generation for the drop-in.
         generation: u64,
-        /// Within how many seconds it stops, if it is bound to the machine's guard.
+        /// Stop timeout in seconds, if the unit must be bound to the lease guard.
         stop_within: Option<u64>,
     },
-    /// Take a unit's file away.
+    /// Remove the unit's files.
     Remove {
-        /// The unit.
         unit: UnitName,
     },
-    /// Let systemd read its files again.
+    /// Run a daemon-reload.
     Reload,
-    /// Start a unit, or do what else the ticket asks of one that runs.
+    /// Start, restart or reload the unit, as the request specifies.
     Start {
-        /// The unit.
         unit: UnitName,
-        /// What this acts on.
-        ticket: Ticket,
+        ticket: UnitRequest,
     },
-    /// Stop a unit.
     Stop {
-        /// The unit.
         unit: UnitName,
-        /// What this acts on; `None` if the unit has to make way first for something else.
-        ticket: Option<Ticket>,
+        /// The request that the stop completes; `None` if the stop only prepares another step.
+        ticket: Option<UnitRequest>,
     },
-    /// Run the program that is to help a unit whose heartbeat is lost.
-    Call {
-        /// The unit.
+    RunRecoveryProgram {
         unit: UnitName,
-        /// What this acts on.
-        ticket: Ticket,
+        ticket: UnitRequest,
     },
-    /// Nothing is left to do for a request.
-    Note {
-        /// The unit.
+    /// Record a request that needs no job.
+    MarkCompleted {
         unit: UnitName,
-        /// The request.
-        ticket: Ticket,
+        ticket: UnitRequest,
     },
 }
 
-/// What has to be done now. `texts` are the hashes of the texts at hand.
-pub fn steps(
-    desired: &BTreeMap<UnitName, Assignment>,
-    observed: &BTreeMap<UnitName, Observed>,
+/// Returns the steps to run now. `texts` are the hashes of the unit files already fetched.
+pub fn plan_steps(
+    desired: &BTreeMap<UnitName, UnitAssignment>,
+    observed: &BTreeMap<UnitName, ObservedUnit>,
     texts: &BTreeSet<String>,
-) -> Vec<Step> {
+) -> Vec<UnitStep> {
     let mut files = Vec::new();
     let mut jobs = Vec::new();
     let mut reload = false;
     let units: BTreeSet<&UnitName> = desired.keys().chain(observed.keys()).collect();
-    let nothing = Observed::default();
+    let nothing = ObservedUnit::default();
     for unit in units {
         let has = observed.get(unit).unwrap_or(&nothing);
-        reload |= has.unread && !has.busy;
+        reload |= has.needs_reload && !has.busy;
         if has.starting {
-            jobs.extend(called_off(unit, desired.get(unit), has));
+            jobs.extend(cancel_start(unit, desired.get(unit), has));
         }
-        let Some(up) = has.up.filter(|_| !has.busy) else { continue };
+        let Some(up) = has.is_running.filter(|_| !has.busy) else { continue };
         match desired.get(unit) {
-            Some(Assignment::Leave) => {}
-            Some(Assignment::Here { hash, ticket, stop_within }) => {
+            Some(UnitAssignment::Unchanged) => {}
+            Some(UnitAssignment::Assigned { hash, ticket, stop_within }) => {
                 let unit = unit.clone();
-                if let Some(step) = remedy(&unit, ticket, up, has) {
+                if let Some(step) = recovery_step(&unit, ticket, up, has) {
                     jobs.push(step);
                 } else if has.file.as_ref() == Some(hash) && has.generation == Some(ticket.generation) {
-                    jobs.extend(job(unit, ticket, up, has.done));
+                    jobs.extend(request_step(unit, ticket, up, has.completed));
                 } else if has.file.as_ref().is_some_and(|file| file != hash) && up {
-                    // A new text: the old one's processes go first.
-                    jobs.push(Step::Stop { unit, ticket: None });
+                    // Stop the unit before replacing its file.
+                    jobs.push(UnitStep::Stop { unit, ticket: None });
                 } else if texts.contains(hash) {
                     let (hash, generation, stop_within) = (hash.clone(), ticket.generation, *stop_within);
-                    files.push(Step::Write { unit: unit.clone(), hash, generation, stop_within });
-                    // What such a unit starts is not looked for again.
+                    files.push(UnitStep::Write { unit: unit.clone(), hash, generation, stop_within });
+                    // Without a reload, systemd does not look up a trigger's target again.
                     reload |=
                         has.loaded || matches!(unit.suffix(), "automount" | "path" | "socket" | "timer");
-                    jobs.extend(job(unit, ticket, up, has.done));
+                    jobs.extend(request_step(unit, ticket, up, has.completed));
                 } else {
-                    files.push(Step::Fetch { unit, hash: hash.clone() });
+                    files.push(UnitStep::Fetch { unit, hash: hash.clone() });
                 }
             }
-            None if has.file.is_none() && !has.half => {}
-            None if up => jobs.push(Step::Stop { unit: unit.clone(), ticket: None }),
-            None => files.push(Step::Remove { unit: unit.clone() }),
+            None if has.file.is_none() && !has.is_partial => {}
+            None if up => jobs.push(UnitStep::Stop { unit: unit.clone(), ticket: None }),
+            None => files.push(UnitStep::Remove { unit: unit.clone() }),
         }
     }
     if reload {
-        files.push(Step::Reload);
+        files.push(UnitStep::Reload);
     }
-    // systemd refuses a socket whose service runs: a service waits until its socket's start is over, from the moment that it is wanted.
+    // systemd refuses to start a socket whose service is running, so a service waits for its socket's pending start.
     let is_coming = |socket: &UnitName| {
         let has = observed.get(socket).unwrap_or(&nothing);
         let is_new = match desired.get(socket) {
-            Some(Assignment::Here { ticket, .. }) => ticket.launched && has.done != Some(*ticket),
+            Some(UnitAssignment::Assigned { ticket, .. }) => {
+                ticket.launched && has.completed != Some(*ticket)
+            }
             _ => false,
         };
-        // One that cannot be started now holds up nobody.
-        is_new && (has.at_work || !has.busy && has.up != Some(true))
+        // A socket that cannot start now does not block its service.
+        is_new && (has.has_job || !has.busy && has.is_running != Some(true))
     };
-    let waits = |job: &Step| match job {
-        Step::Start { unit, .. } if unit.suffix() == "service" => {
+    let waits = |job: &UnitStep| match job {
+        UnitStep::Start { unit, .. } if unit.suffix() == "service" => {
             format!("{}.socket", unit.stem()).parse().is_ok_and(|socket| is_coming(&socket))
         }
         _ => false,
@@ -205,11 +187,11 @@ pub fn steps(
     files
 }
 
-/// The stop of a unit that is still starting, if nobody wants it started any more: it takes the place of the start.
-fn called_off(unit: &UnitName, wish: Option<&Assignment>, has: &Observed) -> Option<Step> {
+/// Returns a stop that replaces a running start job, if that start is no longer wanted.
+fn cancel_start(unit: &UnitName, wish: Option<&UnitAssignment>, has: &ObservedUnit) -> Option<UnitStep> {
     let ticket = match wish {
-        Some(Assignment::Leave) => return None,
-        Some(Assignment::Here { hash, ticket, .. }) => {
+        Some(UnitAssignment::Unchanged) => return None,
+        Some(UnitAssignment::Assigned { hash, ticket, .. }) => {
             match (ticket.launched, has.file.as_ref() == Some(hash)) {
                 (true, true) => return None,
                 (false, true) => Some(*ticket),
@@ -218,32 +200,40 @@ fn called_off(unit: &UnitName, wish: Option<&Assignment>, has: &Observed) -> Opt
         }
         None => None,
     };
-    Some(Step::Stop { unit: unit.clone(), ticket })
+    Some(UnitStep::Stop { unit: unit.clone(), ticket })
 }
 
-/// What is to be done first about a unit whose heartbeat is lost.
-fn remedy(unit: &UnitName, ticket: &Ticket, up: bool, has: &Observed) -> Option<Step> {
-    let done = has.done.filter(|done| done.request == ticket.request && done.generation < ticket.generation);
-    match has.remedy.filter(|_| done.is_some() && ticket.launched)? {
-        Remedy::Call => Some(Step::Call { unit: unit.clone(), ticket: *ticket }),
-        // Its start follows.
-        Remedy::Anew => up.then(|| Step::Stop { unit: unit.clone(), ticket: None }),
+/// Returns the first recovery step for a unit that has lost its heartbeat.
+fn recovery_step(unit: &UnitName, ticket: &UnitRequest, up: bool, has: &ObservedUnit) -> Option<UnitStep> {
+    let done =
+        has.completed.filter(|done| done.request == ticket.request && done.generation < ticket.generation);
+    match has.recovery.filter(|_| done.is_some() && ticket.launched)? {
+        RecoveryAction::RunProgram => {
+            Some(UnitStep::RunRecoveryProgram { unit: unit.clone(), ticket: *ticket })
+        }
+        // A later round starts the unit again.
+        RecoveryAction::Restart => up.then(|| UnitStep::Stop { unit: unit.clone(), ticket: None }),
     }
 }
 
-/// What a request asks for, unless it was acted on before.
-fn job(unit: UnitName, ticket: &Ticket, up: bool, done: Option<Ticket>) -> Option<Step> {
+/// Returns the step that fulfils a request, or `None` if the request is already completed.
+fn request_step(
+    unit: UnitName,
+    ticket: &UnitRequest,
+    up: bool,
+    done: Option<UnitRequest>,
+) -> Option<UnitStep> {
     let ticket = *ticket;
     if done == Some(ticket) {
         return None;
     }
-    // Only a unit that was started by an earlier request: otherwise it was just found here.
+    // Restart or reload only if an earlier request was completed here; otherwise adopt the running unit.
     let again = !ticket.verb.is_start() && done.is_some_and(|done| done.request < ticket.request);
     Some(match (ticket.launched, up) {
-        (true, false) => Step::Start { unit, ticket },
-        (true, true) if again => Step::Start { unit, ticket },
-        (false, true) => Step::Stop { unit, ticket: Some(ticket) },
-        (true, true) | (false, false) => Step::Note { unit, ticket },
+        (true, false) => UnitStep::Start { unit, ticket },
+        (true, true) if again => UnitStep::Start { unit, ticket },
+        (false, true) => UnitStep::Stop { unit, ticket: Some(ticket) },
+        (true, true) | (false, false) => UnitStep::MarkCompleted { unit, ticket },
     })
 }
 
@@ -255,104 +245,121 @@ mod tests {
         name.parse().unwrap()
     }
 
-    fn ticket(generation: u64, request: u64, launched: bool) -> Ticket {
-        Ticket { generation, request, launched, verb: Verb::Start }
+    fn ticket(generation: u64, request: u64, launched: bool) -> UnitRequest {
+        UnitRequest { generation, request, launched, verb: UnitJobType::Start }
     }
 
-    /// Steps for one unit `a.service`, whose wanted text `new` is at hand.
-    fn one(desired: Option<Assignment>, has: Observed) -> Vec<Step> {
+    /// Plans the steps for `a.service`, with the unit file `new` already fetched.
+    fn one(desired: Option<UnitAssignment>, has: ObservedUnit) -> Vec<UnitStep> {
         let desired = desired.map(|desired| (unit("a.service"), desired)).into_iter().collect();
         let observed = BTreeMap::from([(unit("a.service"), has)]);
-        steps(&desired, &observed, &BTreeSet::from(["new".to_string()]))
+        plan_steps(&desired, &observed, &BTreeSet::from(["new".to_string()]))
     }
 
     #[test]
     fn a_unit_whose_heartbeat_is_lost_is_helped_once_it_is_asked_for_anew() {
         let (old, new) = (ticket(7, 1, true), ticket(8, 1, true));
-        let lost = |remedy, up, done| Observed { remedy: Some(remedy), ..has(Some("new"), up, Some(done)) };
-        let stop = Step::Stop { unit: unit("a.service"), ticket: None };
-        assert_eq!(one(here(old), lost(Remedy::Anew, true, old)), [], "the engine has yet to decide");
-        assert_eq!(one(here(new), lost(Remedy::Anew, true, old)), [stop]);
-        let call = Step::Call { unit: unit("a.service"), ticket: new };
-        assert_eq!(one(here(new), lost(Remedy::Call, true, old)), [call]);
+        let lost =
+            |remedy, up, done| ObservedUnit { recovery: Some(remedy), ..has(Some("new"), up, Some(done)) };
+        let stop = UnitStep::Stop { unit: unit("a.service"), ticket: None };
+        assert_eq!(
+            one(here(old), lost(RecoveryAction::Restart, true, old)),
+            [],
+            "the engine has yet to decide"
+        );
+        assert_eq!(one(here(new), lost(RecoveryAction::Restart, true, old)), [stop]);
+        let call = UnitStep::RunRecoveryProgram { unit: unit("a.service"), ticket: new };
+        assert_eq!(one(here(new), lost(RecoveryAction::RunProgram, true, old)), [call]);
         let by_hand = ticket(8, 2, true);
-        let note = Step::Note { unit: unit("a.service"), ticket: by_hand };
-        assert!(one(here(by_hand), lost(Remedy::Call, true, old)).contains(&note), "somebody else has asked");
+        let note = UnitStep::MarkCompleted { unit: unit("a.service"), ticket: by_hand };
+        assert!(
+            one(here(by_hand), lost(RecoveryAction::RunProgram, true, old)).contains(&note),
+            "somebody else has asked"
+        );
     }
 
-    fn here(ticket: Ticket) -> Option<Assignment> {
-        Some(Assignment::Here { hash: "new".into(), ticket, stop_within: None })
+    fn here(ticket: UnitRequest) -> Option<UnitAssignment> {
+        Some(UnitAssignment::Assigned { hash: "new".into(), ticket, stop_within: None })
     }
 
-    fn has(file: Option<&str>, up: bool, done: Option<Ticket>) -> Observed {
+    fn has(file: Option<&str>, up: bool, done: Option<UnitRequest>) -> ObservedUnit {
         let generation = file.map(|_| 7);
         let loaded = file.is_some() || up;
         let file = file.map(str::to_string);
-        Observed { file, generation, up: Some(up), loaded, done, ..Observed::default() }
+        ObservedUnit {
+            file,
+            generation,
+            is_running: Some(up),
+            loaded,
+            completed: done,
+            ..ObservedUnit::default()
+        }
     }
 
     #[test]
     fn a_new_unit_is_written_then_started() {
         let t = ticket(7, 1, true);
         let write =
-            Step::Write { unit: unit("a.service"), hash: "new".into(), generation: 7, stop_within: None };
-        let start = Step::Start { unit: unit("a.service"), ticket: t };
+            UnitStep::Write { unit: unit("a.service"), hash: "new".into(), generation: 7, stop_within: None };
+        let start = UnitStep::Start { unit: unit("a.service"), ticket: t };
         assert_eq!(one(here(t), has(None, false, None)), [write.clone(), start.clone()]);
         // systemd has read a file of that name, such as one that the distribution ships.
-        let known = Observed { loaded: true, ..has(None, false, None) };
-        assert_eq!(one(here(t), known), [write, Step::Reload, start]);
+        let known = ObservedUnit { loaded: true, ..has(None, false, None) };
+        assert_eq!(one(here(t), known), [write, UnitStep::Reload, start]);
     }
 
     #[test]
     fn what_could_not_be_made_known_to_the_end_goes_as_well() {
-        let half = Observed { half: true, ..has(None, false, None) };
-        assert_eq!(one(None, half.clone()), [Step::Remove { unit: unit("a.service") }]);
-        assert_eq!(one(None, Observed { half: false, ..half }), []);
+        let half = ObservedUnit { is_partial: true, ..has(None, false, None) };
+        assert_eq!(one(None, half.clone()), [UnitStep::Remove { unit: unit("a.service") }]);
+        assert_eq!(one(None, ObservedUnit { is_partial: false, ..half }), []);
     }
 
     #[test]
     fn one_reload_serves_all_files_and_comes_before_the_first_start() {
         let names = ["a.service", "b.service", "c.service"];
-        let desired = Assignment::Here { hash: "new".into(), ticket: ticket(7, 1, true), stop_within: None };
+        let desired =
+            UnitAssignment::Assigned { hash: "new".into(), ticket: ticket(7, 1, true), stop_within: None };
         let desired = names.iter().map(|name| (unit(name), desired.clone())).collect();
         let observed = names.iter().map(|name| (unit(name), has(Some("old"), false, None))).collect();
-        let steps = steps(&desired, &observed, &BTreeSet::from(["new".to_string()]));
-        let reload = steps.iter().position(|step| *step == Step::Reload).unwrap();
-        assert!(steps[..reload].iter().all(|step| matches!(step, Step::Write { .. })));
-        assert!(steps[reload + 1..].iter().all(|step| matches!(step, Step::Start { .. })));
+        let steps = plan_steps(&desired, &observed, &BTreeSet::from(["new".to_string()]));
+        let reload = steps.iter().position(|step| *step == UnitStep::Reload).unwrap();
+        assert!(steps[..reload].iter().all(|step| matches!(step, UnitStep::Write { .. })));
+        assert!(steps[reload + 1..].iter().all(|step| matches!(step, UnitStep::Start { .. })));
         assert_eq!(steps.len(), 7);
     }
 
     #[test]
     fn files_that_systemd_has_not_read_are_read_before_anything_is_started() {
         let t = ticket(7, 1, true);
-        let unread = Observed { unread: true, ..has(Some("new"), false, None) };
-        let start = Step::Start { unit: unit("a.service"), ticket: t };
-        assert_eq!(one(here(t), unread.clone()), [Step::Reload, start]);
-        // So are those of a unit that has gone meanwhile, but not while it has just failed.
-        let gone = Observed { unread: true, ..Observed::default() };
-        assert_eq!(one(None, gone.clone()), [Step::Reload]);
-        assert_eq!(one(None, Observed { busy: true, ..gone }), []);
+        let unread = ObservedUnit { needs_reload: true, ..has(Some("new"), false, None) };
+        let start = UnitStep::Start { unit: unit("a.service"), ticket: t };
+        assert_eq!(one(here(t), unread.clone()), [UnitStep::Reload, start]);
+        // A removed unit also needs a reload, but not while it awaits a retry.
+        let gone = ObservedUnit { needs_reload: true, ..ObservedUnit::default() };
+        assert_eq!(one(None, gone.clone()), [UnitStep::Reload]);
+        assert_eq!(one(None, ObservedUnit { busy: true, ..gone }), []);
     }
 
     #[test]
     fn a_service_waits_for_its_socket() {
-        let here = || Assignment::Here { hash: "new".into(), ticket: ticket(7, 1, true), stop_within: None };
+        let here =
+            || UnitAssignment::Assigned { hash: "new".into(), ticket: ticket(7, 1, true), stop_within: None };
         let names = ["a.service", "a.socket"];
         let desired = names.iter().map(|name| (unit(name), here())).collect();
-        let start = |name: &str| Step::Start { unit: unit(name), ticket: ticket(7, 1, true) };
-        let mut observed: BTreeMap<UnitName, Observed> =
+        let start = |name: &str| UnitStep::Start { unit: unit(name), ticket: ticket(7, 1, true) };
+        let mut observed: BTreeMap<UnitName, ObservedUnit> =
             names.iter().map(|name| (unit(name), has(Some("new"), false, None))).collect();
-        assert_eq!(steps(&desired, &observed, &BTreeSet::new()), [start("a.socket")]);
+        assert_eq!(plan_steps(&desired, &observed, &BTreeSet::new()), [start("a.socket")]);
         let socket = observed.get_mut(&unit("a.socket")).unwrap();
-        // Its text is being read, or it is being started.
-        (socket.busy, socket.at_work) = (true, true);
-        assert_eq!(steps(&desired, &observed, &BTreeSet::new()), []);
-        // It cannot be started for now.
-        observed.get_mut(&unit("a.socket")).unwrap().at_work = false;
-        assert_eq!(steps(&desired, &observed, &BTreeSet::new()), [start("a.service")]);
+        // The socket is being fetched or started.
+        (socket.busy, socket.has_job) = (true, true);
+        assert_eq!(plan_steps(&desired, &observed, &BTreeSet::new()), []);
+        // The socket cannot be started now.
+        observed.get_mut(&unit("a.socket")).unwrap().has_job = false;
+        assert_eq!(plan_steps(&desired, &observed, &BTreeSet::new()), [start("a.service")]);
         *observed.get_mut(&unit("a.socket")).unwrap() = has(Some("new"), true, Some(ticket(7, 1, true)));
-        assert_eq!(steps(&desired, &observed, &BTreeSet::new()), [start("a.service")]);
+        assert_eq!(plan_steps(&desired, &observed, &BTreeSet::new()), [start("a.service")]);
     }
 
     #[test]
@@ -360,28 +367,36 @@ mod tests {
         let desired = BTreeMap::from([
             (
                 unit("a.service"),
-                Assignment::Here { hash: "other".into(), ticket: ticket(7, 1, true), stop_within: None },
+                UnitAssignment::Assigned {
+                    hash: "other".into(),
+                    ticket: ticket(7, 1, true),
+                    stop_within: None,
+                },
             ),
             (
                 unit("b.service"),
-                Assignment::Here { hash: "new".into(), ticket: ticket(7, 1, true), stop_within: None },
+                UnitAssignment::Assigned {
+                    hash: "new".into(),
+                    ticket: ticket(7, 1, true),
+                    stop_within: None,
+                },
             ),
         ]);
         let observed = desired.keys().map(|unit| (unit.clone(), has(None, false, None))).collect();
-        let steps = steps(&desired, &observed, &BTreeSet::from(["new".to_string()]));
-        assert_eq!(steps[0], Step::Fetch { unit: unit("a.service"), hash: "other".into() });
-        assert_eq!(steps[2], Step::Start { unit: unit("b.service"), ticket: ticket(7, 1, true) });
+        let steps = plan_steps(&desired, &observed, &BTreeSet::from(["new".to_string()]));
+        assert_eq!(steps[0], UnitStep::Fetch { unit: unit("a.service"), hash: "other".into() });
+        assert_eq!(steps[2], UnitStep::Start { unit: unit("b.service"), ticket: ticket(7, 1, true) });
     }
 
     #[test]
     fn what_runs_already_is_adopted() {
         let t = ticket(7, 1, true);
-        let note = Step::Note { unit: unit("a.service"), ticket: t };
+        let note = UnitStep::MarkCompleted { unit: unit("a.service"), ticket: t };
         assert_eq!(one(here(t), has(Some("new"), true, None)), std::slice::from_ref(&note));
-        // The files in /run were lost: they are written again, and what runs goes on running.
+        // The files in /run were lost: they are written again and the unit keeps running.
         let all = one(here(t), has(None, true, None));
         assert_eq!(all.last(), Some(&note));
-        assert!(!all.iter().any(|step| matches!(step, Step::Stop { .. } | Step::Start { .. })));
+        assert!(!all.iter().any(|step| matches!(step, UnitStep::Stop { .. } | UnitStep::Start { .. })));
     }
 
     #[test]
@@ -391,32 +406,33 @@ mod tests {
         let again = ticket(7, 2, true);
         assert_eq!(
             one(here(again), has(Some("new"), false, Some(t))),
-            [Step::Start { unit: unit("a.service"), ticket: again }]
+            [UnitStep::Start { unit: unit("a.service"), ticket: again }]
         );
     }
 
     #[test]
     fn a_start_that_nobody_wants_any_more_is_replaced_by_a_stop() {
-        let starting = |file: &str| Observed { busy: true, starting: true, ..has(Some(file), true, None) };
-        let stop = |ticket| Step::Stop { unit: unit("a.service"), ticket };
+        let starting =
+            |file: &str| ObservedUnit { busy: true, starting: true, ..has(Some(file), true, None) };
+        let stop = |ticket| UnitStep::Stop { unit: unit("a.service"), ticket };
         assert_eq!(one(None, starting("new")), [stop(None)]);
         let halt = ticket(7, 2, false);
         assert_eq!(one(here(halt), starting("new")), [stop(Some(halt))]);
         assert_eq!(one(here(ticket(7, 2, true)), starting("old")), [stop(None)]);
         assert_eq!(one(here(ticket(7, 2, true)), starting("new")), []);
-        assert_eq!(one(Some(Assignment::Leave), starting("new")), []);
+        assert_eq!(one(Some(UnitAssignment::Unchanged), starting("new")), []);
     }
 
     #[test]
     fn a_restart_is_done_once_and_only_where_the_unit_was_started_before() {
-        let again = Ticket { verb: Verb::Restart, ..ticket(7, 2, true) };
-        let start = Step::Start { unit: unit("a.service"), ticket: again };
+        let again = UnitRequest { verb: UnitJobType::Restart, ..ticket(7, 2, true) };
+        let start = UnitStep::Start { unit: unit("a.service"), ticket: again };
         let before = Some(ticket(7, 1, true));
         assert_eq!(one(here(again), has(Some("new"), true, before)), std::slice::from_ref(&start));
         assert_eq!(one(here(again), has(Some("new"), false, before)), [start]);
         assert_eq!(one(here(again), has(Some("new"), true, Some(again))), []);
         let found = one(here(again), has(Some("new"), true, None));
-        assert_eq!(found, [Step::Note { unit: unit("a.service"), ticket: again }]);
+        assert_eq!(found, [UnitStep::MarkCompleted { unit: unit("a.service"), ticket: again }]);
     }
 
     #[test]
@@ -424,7 +440,7 @@ mod tests {
         let t = ticket(7, 2, false);
         assert_eq!(
             one(here(t), has(Some("new"), true, Some(ticket(7, 1, true)))),
-            [Step::Stop { unit: unit("a.service"), ticket: Some(t) }]
+            [UnitStep::Stop { unit: unit("a.service"), ticket: Some(t) }]
         );
         assert_eq!(one(here(t), has(Some("new"), true, Some(t))), []);
     }
@@ -435,9 +451,14 @@ mod tests {
         assert_eq!(
             one(here(t), has(Some("new"), true, Some(ticket(7, 1, true)))),
             [
-                Step::Write { unit: unit("a.service"), hash: "new".into(), generation: 9, stop_within: None },
-                Step::Reload,
-                Step::Note { unit: unit("a.service"), ticket: t },
+                UnitStep::Write {
+                    unit: unit("a.service"),
+                    hash: "new".into(),
+                    generation: 9,
+                    stop_within: None
+                },
+                UnitStep::Reload,
+                UnitStep::MarkCompleted { unit: unit("a.service"), ticket: t },
             ]
         );
     }
@@ -445,27 +466,27 @@ mod tests {
     #[test]
     fn a_new_text_stops_the_old_processes_before_it_is_written() {
         let t = ticket(7, 2, true);
-        let stop = Step::Stop { unit: unit("a.service"), ticket: None };
+        let stop = UnitStep::Stop { unit: unit("a.service"), ticket: None };
         assert_eq!(one(here(t), has(Some("old"), true, Some(ticket(7, 1, true)))), [stop]);
         let after = one(here(t), has(Some("old"), false, Some(ticket(7, 1, true))));
-        assert!(matches!(after[..], [Step::Write { .. }, Step::Reload, Step::Start { .. }]));
+        assert!(matches!(after[..], [UnitStep::Write { .. }, UnitStep::Reload, UnitStep::Start { .. }]));
     }
 
     #[test]
     fn what_is_not_wanted_is_stopped_and_only_then_removed() {
         assert_eq!(
             one(None, has(Some("old"), true, None)),
-            [Step::Stop { unit: unit("a.service"), ticket: None }]
+            [UnitStep::Stop { unit: unit("a.service"), ticket: None }]
         );
-        assert_eq!(one(None, has(Some("old"), false, None)), [Step::Remove { unit: unit("a.service") }]);
-        // A unit of the host's own is none of ours.
+        assert_eq!(one(None, has(Some("old"), false, None)), [UnitStep::Remove { unit: unit("a.service") }]);
+        // A host unit is left alone.
         assert_eq!(one(None, has(None, true, None)), []);
     }
 
     #[test]
     fn what_is_uncertain_busy_or_not_asked_about_is_left_alone() {
-        assert_eq!(one(Some(Assignment::Leave), has(Some("old"), true, None)), []);
-        assert_eq!(one(None, Observed { busy: true, ..has(Some("old"), true, None) }), []);
-        assert_eq!(one(None, Observed { up: None, ..has(Some("old"), true, None) }), []);
+        assert_eq!(one(Some(UnitAssignment::Unchanged), has(Some("old"), true, None)), []);
+        assert_eq!(one(None, ObservedUnit { busy: true, ..has(Some("old"), true, None) }), []);
+        assert_eq!(one(None, ObservedUnit { is_running: None, ..has(Some("old"), true, None) }), []);
     }
 }

@@ -4,11 +4,11 @@ use std::io;
 
 use tokio_util::task::AbortOnDropHandle;
 
-use super::terminal::signals::Ending;
-use super::{Context, Failure, USAGE, block_on, instance, logging, machine_id};
-use crate::agent::api::Host;
-use crate::agent::{self, AgentError, Metrics, certificates, deadman, facts, members};
-use crate::chain::chain;
+use super::terminal::signals::ShutdownSignals;
+use super::{Context, EX_USAGE, Failure, block_on, instance, logging, machine_id};
+use crate::agent::api::AgentApiServer;
+use crate::agent::{self, AgentError, AgentMetrics, certificates, cluster_watchdog, facts, members};
+use crate::chain::format_error_chain;
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::config::{AgentFragment, AgentSettings};
@@ -16,62 +16,62 @@ use crate::systemd::{Bus, sockets, systemd1, watchdog};
 
 /// Run this machine's agent: presence, units, scheduling.
 ///
-/// It keeps the machine present in the cluster, runs the units that are placed on it, and decides where units run while
-/// it holds the engine's lease. Usually started by muster-agent.service. Its settings are [agent] in the configuration.
+/// The agent keeps the machine registered in the cluster and runs the units placed on it. While it holds the engine
+/// lease, it also schedules the cluster's units. Usually started by muster-agent.service and configured in [agent].
 ///
-/// Stopping it stops no unit.
+/// Stopping the agent stops no units.
 #[derive(clap::Args, Debug)]
 pub struct Args {}
 
 pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
     let mut client_settings = context.machine_settings()?;
-    // A request that takes longer than this is of no use to a presence that has to be refreshed in time.
+    // Requests must time out early enough to refresh the presence key before it expires.
     client_settings.request_timeout = client_settings.request_timeout.min(settings.presence_ttl / 4);
     logging::init()?;
-    let id = settings.machine_id.clone().map_or_else(facts::machine_id, Ok).map_err(explained)?;
-    machine_id::expect_matching_certificate(&id, &client_settings)?;
+    let id = settings.machine_id.clone().map_or_else(facts::machine_id, Ok).map_err(failure_with_causes)?;
+    machine_id::require_matching_certificate(&id, &client_settings)?;
     instance::lock_identity("muster-agent", &id, &client_settings)?;
     instance::lock_directory("muster-agent", &settings.run_directory)?;
-    let metrics = Metrics::new().map_err(explained)?;
-    // Whatever is wrong with that, the machine's units matter more.
+    let metrics = AgentMetrics::new().map_err(failure_with_causes)?;
+    // A failure to start the API is not fatal: the machine's units matter more.
     let api = sockets::inherited().and_then(|sockets| {
         let (machine, person) = (context.machine_settings(), context.client_settings());
         let [machine, person] =
             [machine, person].map(|settings| settings.map_err(|error| io::Error::other(error.message)));
         let (listen, metrics) = (settings.listen.clone(), metrics.clone());
-        Host { sockets, listen, machine: machine?, person: person?, metrics }.begin()
+        AgentApiServer { sockets, listen, machine: machine?, cli: person?, metrics }.spawn()
     });
     if let Err(error) = api {
-        tracing::error!("fleet's API is not served: {error}");
+        tracing::error!(%error, "cannot start the agent's HTTP API; units keep running without it");
     }
     block_on(async {
-        let stop = Ending::token()?;
+        let stop = ShutdownSignals::token()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
-        let mut info = facts::gather(&settings, format!("{:.0}", wall_time())).map_err(explained)?;
+        let mut info =
+            facts::gather(&settings, format!("{:.0}", wall_time())).map_err(failure_with_causes)?;
         if let Some((url, _)) = &settings.listen {
-            info.api = facts::reached_at(url, &client_settings.endpoints, &info.addresses).await;
+            info.api = facts::advertised_url(url, &client_settings.endpoints, &info.addresses).await;
         }
-        let client = Client::new(&client_settings).map_err(explained)?;
-        let following = tokio::spawn(members::follow(client.clone(), stop.clone()));
+        let client = Client::new(&client_settings).map_err(failure_with_causes)?;
+        let following = tokio::spawn(members::track_members(client.clone(), stop.clone()));
         let _following = AbortOnDropHandle::new(following);
-        let systemd = systemd1::connect(Bus::system()).await.map_err(explained)?;
-        // Beside the rest: systemd starts that unit after the store's, which may take its time.
+        let systemd = systemd1::connect(Bus::system()).await.map_err(failure_with_causes)?;
+        // Runs in the background, because systemd starts the watchdog unit after the store's unit, which can be slow.
         let (manager, wanted) = (systemd.clone(), settings.machine_watchdog);
-        let arranging = tokio::spawn(async move { deadman::arrange(&manager, wanted).await });
+        let arranging = tokio::spawn(async move { cluster_watchdog::apply_setting(&manager, wanted).await });
         let _arranging = AbortOnDropHandle::new(arranging);
-        let renewing = certificates::keep_fresh(client.clone(), info.hostname.clone(), stop.clone());
+        let renewing = certificates::renew_until_stopped(client.clone(), info.hostname.clone(), stop.clone());
         let renewing = tokio::spawn(renewing);
         let _renewing = AbortOnDropHandle::new(renewing);
         agent::run(&settings, client, systemd, info, metrics, stop).await.map_err(|error| match error {
-            // It does not heal by itself, so systemd must not try for ever.
-            AgentError::Duplicate(_) => Failure { code: USAGE, ..explained(error) },
-            AgentError::Files(_) => explained(error),
+            // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
+            AgentError::Duplicate(_) => Failure { code: EX_USAGE, ..failure_with_causes(error) },
+            AgentError::Files(_) => failure_with_causes(error),
         })
     })
 }
 
-/// One line with every cause.
-fn explained(error: impl std::error::Error) -> Failure {
-    Failure::new(chain(&error))
+fn failure_with_causes(error: impl std::error::Error) -> Failure {
+    Failure::new(format_error_chain(&error))
 }

@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::terminal::machines::Machines;
+use super::terminal::machines::MachineLookup;
 use super::terminal::table;
 use super::unit::expand;
 use super::{Context, Failure, Format, block_on};
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::clock::wall_time;
-use crate::model::Moment;
-use crate::model::budget::{self, BUDGETS, Budget, Cause, Limit, Slot};
-use crate::model::options::Patterns;
+use crate::model::RecordTime;
+use crate::model::budget::{self, BUDGETS, Budget, BudgetSlot, DisruptionCause, MaxUnavailable};
+use crate::model::options::UnitPatterns;
 use crate::schedule::budget as books;
 
-/// Say how many of some units or machines may be away at a time.
+/// Limit how many units or machines may be unavailable at once.
 ///
-/// Reboots, drained machines, moves and `muster unit stop` take slots before they take anything away, and wait or refuse while there is none.
-/// What is down by itself counts as well.
+/// Reboots, drains, moves and `muster unit stop` reserve a slot first, and wait or fail if none is free. Units and
+/// machines that are already down count against the limit.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub struct Args {
@@ -29,15 +29,15 @@ pub struct Args {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Make a budget or change it; a unit can name it as well, by Budget= in [X-Muster]
+    /// Create or update a budget; a unit can also join it with Budget= in [X-Muster]
     Set(Set),
-    /// List budgets, what is away, and who has taken it away
+    /// List budgets, their unavailable members and the causes
     #[command(visible_alias = "list")]
     Ls,
     /// Remove budgets
     #[command(visible_alias = "remove")]
     Rm {
-        /// Their names
+        /// Budget names
         #[arg(required = true, value_name = "BUDGET")]
         names: Vec<String>,
     },
@@ -45,20 +45,20 @@ enum Command {
 
 #[derive(clap::Args, Debug)]
 struct Set {
-    /// Its name: letters, digits, - and _
+    /// Budget name: letters, digits, - and _
     name: String,
 
     /// Count the units that match these patterns, such as 'db@*'
     #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
     units: Vec<String>,
 
-    /// Count the machines with this metadata; of several, those that have all
+    /// Count the machines with this metadata; all pairs must match
     #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',')]
     machines: Vec<String>,
 
-    /// How many of them may be away: a number, or a part such as 25%
+    /// Maximum unavailable: a number, or a percentage such as 25%
     #[arg(long, value_name = "N")]
-    max_unavailable: Limit,
+    max_unavailable: MaxUnavailable,
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
@@ -83,16 +83,16 @@ async fn set(client: &Client, args: Set) -> Result<(), Failure> {
         let (key, value) = pair.ok_or_else(|| Failure::usage(format!("\"{text}\" is no KEY=VALUE")))?;
         metadata.insert(key.to_string(), value.to_string());
     }
-    // As with names, the suffix of a service may be left out.
+    // The `.service` suffix is optional, as in unit names.
     let whole = |text: &String| if text.contains('.') { text.clone() } else { format!("{text}.service") };
     let is_pattern = |text: &&String| {
-        !text.is_empty() && !text.contains('/') && !Patterns::new(std::slice::from_ref(text)).is_empty()
+        !text.is_empty() && !text.contains('/') && !UnitPatterns::new(std::slice::from_ref(text)).is_empty()
     };
     if let Some(bad) = units.iter().find(|text| !is_pattern(text)) {
         return Err(Failure::usage(format!("\"{bad}\" is no pattern of names of units")));
     }
     let units: Vec<String> = expand(&units)?.iter().map(whole).collect();
-    let key = budget::budget(&name);
+    let key = budget::record_key(&name);
     loop {
         let found = match client.get(&key, &GetOptions::linearizable()).await {
             Ok(answer) => Some(answer.node),
@@ -108,14 +108,14 @@ async fn set(client: &Client, args: Set) -> Result<(), Failure> {
             if after.units.is_empty() && after.machines.is_empty() {
                 (after.units, after.machines) = (before.units, before.machines.clone());
             }
-            // An absent machine has no metadata that could be looked at.
+            // Keep the known machines: an absent one has no metadata to match again.
             if after.machines == before.machines {
                 after.known = before.known;
             }
             after.holders = before.holders;
         }
-        let cluster = books::survey(client).await.map_err(Failure::new)?;
-        after.known.extend(books::newcomers(&cluster, &after));
+        let cluster = books::read_cluster(client).await.map_err(Failure::new)?;
+        after.known.extend(books::uncounted_machines(&cluster, &after));
         let index = found.map(|node| node.modified_index);
         let put = PutOptions {
             value: Some(serde_json::to_string(&after).map_err(Failure::new)?),
@@ -125,7 +125,7 @@ async fn set(client: &Client, args: Set) -> Result<(), Failure> {
         };
         match client.put(&key, &put).await {
             Ok(_) => {
-                let count = books::account(&cluster, &name, &after).members.len();
+                let count = books::budget_members(&cluster, &name, &after).members.len();
                 outln!("{name}: at most {max_unavailable} of {count} may be away");
                 if count == 0 {
                     errln!("muster: nothing that it counts is there yet: muster unit ls, muster machine ls");
@@ -141,15 +141,15 @@ async fn set(client: &Client, args: Set) -> Result<(), Failure> {
 
 async fn ls(client: &Client, output: Format) -> Result<(), Failure> {
     let all = client.tree(BUDGETS).await.map_err(Failure::new)?;
-    let cluster = books::survey(client).await.map_err(Failure::new)?;
-    let machines = Machines::load(client, []).await?;
+    let cluster = books::read_cluster(client).await.map_err(Failure::new)?;
+    let machines = MachineLookup::load(client, []).await?;
     let (mut rows, mut documents) = (Vec::new(), Vec::new());
     for name in books::names(&all) {
-        let text = all.files.get(&budget::budget(&name)).map_or("", |file| &file.value);
+        let text = all.files.get(&budget::record_key(&name)).map_or("", |file| &file.value);
         let budget: Budget = serde_json::from_str(text)
             .map_err(|cause| Failure::new(books::BudgetError::Unreadable { name: name.clone(), cause }))?;
-        let account = books::account(&cluster, &name, &budget);
-        let away = budget.away(&account);
+        let account = books::budget_members(&cluster, &name, &budget);
+        let away = budget.unavailable(&account);
         documents.push(json!({
             "name": name, "budget": budget, "members": account.members, "down": account.down, "away": away,
         }));
@@ -158,12 +158,13 @@ async fn ls(client: &Client, output: Format) -> Result<(), Failure> {
         let most = format!("{} of {}", budget.max_unavailable, account.members.len());
         let only = (!budget.only.is_empty()).then(|| "a run's machines".to_string());
         let counts = counts.chain(metadata).chain(only).collect::<Vec<_>>().join(",");
-        let mut details: Vec<Vec<String>> = budget.holders.iter().map(|slot| held(slot, &machines)).collect();
+        let mut details: Vec<Vec<String>> =
+            budget.holders.iter().map(|slot| holder_row(slot, &machines)).collect();
         let is_held = |what: &String| budget.holders.iter().any(|slot| slot.what == *what);
         let down = account.down.iter().filter(|what| !is_held(what));
-        details.extend(
-            down.map(|what| vec![machines.told(what), "is down".into(), String::new(), String::new()]),
-        );
+        details.extend(down.map(|what| {
+            vec![machines.with_host_names(what), "is down".into(), String::new(), String::new()]
+        }));
         if details.is_empty() {
             details.push(vec![String::new(); 4]);
         }
@@ -182,16 +183,16 @@ async fn ls(client: &Client, output: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-fn held(slot: &Slot, machines: &Machines) -> Vec<String> {
+fn holder_row(slot: &BudgetSlot, machines: &MachineLookup) -> Vec<String> {
     let on = slot.machine.as_ref().map(|id| format!(" of {}", machines.name(id))).unwrap_or_default();
     let by = match slot.by {
-        Cause::Reboot => format!("reboot{on}"),
-        Cause::Move => "move".into(),
-        Cause::Stop => "a person".into(),
-        Cause::Run => format!("a command{on}"),
+        DisruptionCause::Reboot => format!("reboot{on}"),
+        DisruptionCause::Move => "move".into(),
+        DisruptionCause::Stop => "a person".into(),
+        DisruptionCause::Run => format!("a command{on}"),
     };
-    let time = table::span(slot.since.seconds_until(wall_time()));
-    vec![machines.told(&slot.what), by, time, machines.told(&slot.reason)]
+    let time = table::format_duration(slot.since.seconds_until(wall_time()));
+    vec![machines.with_host_names(&slot.what), by, time, machines.with_host_names(&slot.reason)]
 }
 
 async fn remove(client: &Client, names: &[String]) -> Result<(), Failure> {
@@ -201,9 +202,9 @@ async fn remove(client: &Client, names: &[String]) -> Result<(), Failure> {
             unknown.push(name.as_str());
             continue;
         }
-        // Whatever somebody has put in its place.
+        // Recursive, in case the key was replaced with a directory.
         let whole = DeleteOptions { recursive: true, ..DeleteOptions::default() };
-        match client.delete(&budget::budget(name), &whole).await {
+        match client.delete(&budget::record_key(name), &whole).await {
             Ok(_) => outln!("{name}: removed"),
             Err(error) if error.is_not_found() => unknown.push(name.as_str()),
             Err(error) => return Err(Failure::new(error)),
@@ -219,11 +220,11 @@ fn quoted(names: &[&str]) -> String {
     names.iter().map(|name| format!("\"{name}\"")).collect::<Vec<_>>().join(", ")
 }
 
-/// Takes slots for units that somebody is about to stop, for `reason`, unless `force` says that it does not matter.
+/// Reserves budget slots for units that are about to be stopped. Does nothing if `force` is set.
 ///
 /// # Errors
-/// Too many would be away.
-pub(super) async fn ask<'a>(
+/// A budget would be exceeded.
+pub(super) async fn reserve_slots<'a>(
     client: &Client,
     units: impl IntoIterator<Item = &'a crate::ids::UnitName>,
     reason: &str,
@@ -232,16 +233,16 @@ pub(super) async fn ask<'a>(
     if force {
         return Ok(());
     }
-    let since = Moment::new(wall_time());
-    let slot = |unit: &crate::ids::UnitName| Slot {
+    let since = RecordTime::new(wall_time());
+    let slot = |unit: &crate::ids::UnitName| BudgetSlot {
         what: unit.to_string(),
-        by: Cause::Stop,
+        by: DisruptionCause::Stop,
         machine: None,
         since,
         reason: reason.into(),
     };
-    let slots: Vec<Slot> = units.into_iter().map(slot).collect();
-    books::take(client, &slots).await.map_err(|error| match error {
+    let slots: Vec<BudgetSlot> = units.into_iter().map(slot).collect();
+    books::reserve_slots(client, &slots).await.map_err(|error| match error {
         books::BudgetError::Exhausted { .. } => {
             Failure::new(format!("nothing was done: {error}; --force does it all the same"))
         }

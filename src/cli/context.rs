@@ -1,4 +1,4 @@
-//! What every command gets: the global flags and the configuration behind them.
+//! Global flags and configuration, passed to every command.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -7,36 +7,37 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 
 use super::terminal::password;
-use super::terminal::say::{Format, Voice};
-use super::{Failure, USAGE};
+use super::terminal::say::{Format, MessageStyle};
+use super::{EX_USAGE, Failure};
 use crate::config::{
-    ClientFragment, ClientSettings, ClientTlsFragment, Config, DEFAULT_PATHS, Section, Span,
+    ClientFragment, ClientSettings, ClientTlsFragment, Config, ConfigSection, DEFAULT_PATHS, HumanDuration,
 };
-use crate::heartbeat::discovery::Form;
+use crate::heartbeat::export::ServiceListFormat;
 
-/// How errors begin when no endpoint answers.
-const NO_STORE: &str = "no endpoint of the store answers";
+/// Start of the client's error message when all endpoints are unavailable.
+const UNAVAILABLE_PREFIX: &str = "no endpoint of the store answers";
 
 /// Flags that every command takes.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Options of every command")]
-pub struct Global {
-    /// Client URLs of store nodes, tried in turn; without a scheme they speak TLS where there are certificates [default: 127.0.0.1:2379]
+pub struct GlobalArgs {
+    /// Client URLs of store nodes, tried in turn; the scheme defaults to https if certificates are configured [default:
+    /// 127.0.0.1:2379]
     #[arg(long, global = true, env = "MUSTER_ENDPOINTS", hide_env_values = true, value_delimiter = ',')]
     #[arg(value_name = "URLS")]
     endpoints: Option<Vec<String>>,
 
-    /// Time limit of one request [default: 5s]
+    /// Timeout of one request [default: 5s]
     #[arg(long, global = true, value_parser = humantime::parse_duration, value_name = "TIME")]
     timeout: Option<Duration>,
 
-    /// Whom requests are made by, where the store controls access; the password is better left out, for others can see
-    /// it in the list of processes: it is asked for then, or taken from MUSTER_PASSWORD or MUSTER_PASSWORD_FILE
+    /// User to authenticate as. A password given here is visible in the process list; omit it to use MUSTER_PASSWORD,
+    /// MUSTER_PASSWORD_FILE or a prompt
     #[arg(short, long, global = true, env = "MUSTER_USERNAME", hide_env_values = true)]
     #[arg(value_name = "USER[:PASSWORD]")]
     username: Option<String>,
 
-    /// Trust certificates of this authority (PEM) [default: the system's]
+    /// CA certificate for verifying servers (PEM) [default: the system's CAs]
     #[arg(
         id = "tls-cacert",
         long = "cacert",
@@ -47,7 +48,7 @@ pub struct Global {
     )]
     cacert: Option<PathBuf>,
 
-    /// Show this certificate (PEM)
+    /// Client certificate (PEM)
     #[arg(
         id = "tls-cert",
         long = "cert",
@@ -58,7 +59,7 @@ pub struct Global {
     )]
     cert: Option<PathBuf>,
 
-    /// The key of that certificate (PEM)
+    /// Private key of the client certificate (PEM)
     #[arg(
         id = "tls-key",
         long = "key",
@@ -69,20 +70,20 @@ pub struct Global {
     )]
     key: Option<PathBuf>,
 
-    /// How values are printed: simple, extended (or wide) or json
+    /// Output format: simple, extended (or wide) or json
     #[arg(short, long, global = true, value_enum, default_value_t, hide_possible_values = true)]
     #[arg(value_name = "FORMAT")]
-    output: Output,
+    output: OutputFlag,
 
-    /// Read this file or folder instead of the system's configuration; may be given several times
+    /// Read this file or directory instead of the system's configuration; may be repeated
     #[arg(long, global = true, env = "MUSTER_CONFIG", hide_env_values = true, value_delimiter = ':')]
     #[arg(value_name = "PATH")]
     config: Option<Vec<PathBuf>>,
 }
 
-/// What `--output` takes.
+/// Values of `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum Output {
+enum OutputFlag {
     #[default]
     Simple,
     #[value(alias = "wide")]
@@ -98,99 +99,93 @@ enum Output {
     Prometheus,
 }
 
-impl Output {
-    /// The format that every command has, or that of a list of services.
-    fn split(self) -> (Format, Option<Form>) {
+impl OutputFlag {
+    /// Splits the flag into the general format and the format specific to `muster heartbeat ls`.
+    fn split(self) -> (Format, Option<ServiceListFormat>) {
         match self {
             Self::Simple => (Format::Simple, None),
             Self::Extended => (Format::Extended, None),
             Self::Json => (Format::Json, None),
-            Self::Env => (Format::Simple, Some(Form::Env)),
-            Self::Hosts => (Format::Simple, Some(Form::Hosts)),
-            Self::Haproxy => (Format::Simple, Some(Form::Haproxy)),
-            Self::Prometheus => (Format::Simple, Some(Form::Prometheus)),
+            Self::Env => (Format::Simple, Some(ServiceListFormat::Env)),
+            Self::Hosts => (Format::Simple, Some(ServiceListFormat::Hosts)),
+            Self::Haproxy => (Format::Simple, Some(ServiceListFormat::Haproxy)),
+            Self::Prometheus => (Format::Simple, Some(ServiceListFormat::Prometheus)),
         }
     }
 }
 
-/// Global flags with the configuration read.
+/// Global flags and the loaded configuration.
 #[derive(Debug)]
 pub struct Context {
-    /// How values are printed.
     pub output: Format,
-    /// The form of a list of services, which `muster heartbeat ls` alone has.
-    pub form: Option<Form>,
+    /// Format of a service list. Only `muster heartbeat ls` accepts one.
+    pub service_format: Option<ServiceListFormat>,
     config: Config,
     endpoints: Option<Vec<String>>,
     timeout: Option<Duration>,
     username: Option<String>,
-    /// Authority, certificate and key.
+    /// Values of `--cacert`, `--cert` and `--key`, in that order.
     tls: [Option<PathBuf>; 3],
-    /// Whether somebody may be asked for a password.
-    asks: bool,
+    /// Whether the command may prompt for a password.
+    may_prompt: bool,
 }
 
 impl Context {
-    /// Reads the configuration that `global` names.
-    ///
-    /// # Errors
-    /// A configuration that cannot be used: exit status 64.
-    pub fn load(global: Global) -> Result<Self, Failure> {
+    /// Loads the configuration from `--config` or the default paths. Fails with status 64 if it is invalid.
+    pub fn load(global: GlobalArgs) -> Result<Self, Failure> {
         if let Some(missing) = global.config.iter().flatten().find(|path| !path.exists()) {
             return Err(Failure::usage(format!("--config: {} does not exist", missing.display())));
         }
         let paths = global.config.unwrap_or_else(|| DEFAULT_PATHS.iter().map(PathBuf::from).collect());
         let config = Config::load(&paths, std::env::vars())?;
-        let Global { output, endpoints, timeout, username, cacert, cert, key, .. } = global;
+        let GlobalArgs { output, endpoints, timeout, username, cacert, cert, key, .. } = global;
         let (output, form) = output.split();
-        Ok(Self { output, form, config, endpoints, timeout, username, tls: [cacert, cert, key], asks: true })
+        Ok(Self {
+            output,
+            service_format: form,
+            config,
+            endpoints,
+            timeout,
+            username,
+            tls: [cacert, cert, key],
+            may_prompt: true,
+        })
     }
 
-    /// For where nobody can answer: a password that is missing is an error.
-    pub fn without_questions(self) -> Self {
-        Self { asks: false, ..self }
+    /// Makes a missing password an error instead of prompting for it.
+    pub fn without_prompts(self) -> Self {
+        Self { may_prompt: false, ..self }
     }
 
-    /// What files and environment say of one section; flags go over it afterwards.
-    ///
-    /// # Errors
-    /// A bad value: exit status 64.
-    pub fn section<T: Section>(&self) -> Result<T, Failure> {
+    /// Returns one configuration section from files and environment, without flags applied. Fails with status 64 on an
+    /// invalid value.
+    pub fn section<T: ConfigSection>(&self) -> Result<T, Failure> {
         Ok(self.config.section()?)
     }
 
-    /// Whether anything is said of TLS towards the store.
-    ///
-    /// # Errors
-    /// As [`Context::section`].
+    /// Returns whether a flag or the configuration sets any client TLS option.
     pub fn has_client_tls(&self) -> Result<bool, Failure> {
         let said = self.tls.iter().any(Option::is_some);
         Ok(said || self.section::<ClientFragment>()?.tls.is_some())
     }
 
-    /// How a helper reaches the store: with the machine's certificate, where there is one.
-    ///
-    /// # Errors
-    /// As [`Context::client_settings`].
+    /// Returns the client settings for daemons, which use the machine's certificate if there is one.
     pub fn machine_settings(&self) -> Result<ClientSettings, Failure> {
-        self.client_settings_as(ClientTlsFragment::of_machine)
+        self.client_settings_as(ClientTlsFragment::with_machine_certificate)
     }
 
-    /// How to reach the store.
-    ///
-    /// # Errors
-    /// An endpoint that is no URL, a name that is none: exit status 64.
+    /// Returns the client settings for commands. Fails with status 64 on an invalid endpoint or name.
     pub fn client_settings(&self) -> Result<ClientSettings, Failure> {
         self.client_settings_as(|tls| tls)
     }
 
     /// Adds the source of an invalid setting, or the hint for a machine without a cluster, to a failure.
-    pub fn advised(&self, failure: Failure) -> Failure {
+    pub fn with_hint(&self, failure: Failure) -> Failure {
         let message = match self.no_cluster_hint() {
-            Some(hint) if failure.message.contains(NO_STORE) && !failure.message.contains(hint) => {
+            Some(hint) if failure.message.contains(UNAVAILABLE_PREFIX) && !failure.message.contains(hint) => {
                 format!("{}\n{hint}", failure.message)
             }
-            _ if failure.code == USAGE => self.with_source(failure.message),
+            _ if failure.code == EX_USAGE => self.with_source(failure.message),
             _ => failure.message,
         };
         Failure { message, ..failure }
@@ -229,22 +224,22 @@ impl Context {
     ) -> Result<ClientSettings, Failure> {
         let mut fragment: ClientFragment = self.section()?;
         fragment.endpoints = self.endpoints.clone().or(fragment.endpoints);
-        fragment.request_timeout = self.timeout.map(Span).or(fragment.request_timeout);
+        fragment.request_timeout = self.timeout.map(HumanDuration).or(fragment.request_timeout);
         fragment.tls = fragment.tls.map(identity);
         let [authority, cert, key] = self.tls.clone();
         if authority.is_some() || cert.is_some() || key.is_some() {
             let tls = fragment.tls.get_or_insert_default();
             tls.trusted_ca_file = authority.or(tls.trusted_ca_file.take());
-            // A certificate and a key of different origin would not belong together.
+            // Override both, because a certificate and a key from different sources would not match.
             if cert.is_some() || key.is_some() {
                 (tls.cert_file, tls.key_file) = (cert, key);
             }
         }
         if let Some(given) = &self.username {
-            // Who gives a name needs no certificate, and root's key in the configuration is root's alone to read.
+            // A client with a user name needs no certificate, so skip a configured key that only root can read.
             if let Some(tls) = &mut fragment.tls
                 && [&self.tls[1], &self.tls[2]].iter().all(|flag| flag.is_none())
-                && tls.key_file.as_ref().is_some_and(|key| is_kept_from_us(key))
+                && tls.key_file.as_ref().is_some_and(|key| is_permission_denied(key))
             {
                 (tls.cert_file, tls.key_file) = (None, None);
             }
@@ -255,8 +250,8 @@ impl Context {
             fragment.username = Some(username.into());
             fragment.password = match password {
                 None if fragment.password_file.is_some() => None,
-                None if !self.asks => return Err(Failure::new("a password is needed")),
-                None => Some(password::ask("Password: ", Voice::Muster)?),
+                None if !self.may_prompt => return Err(Failure::new("a password is needed")),
+                None => Some(password::prompt("Password: ", MessageStyle::Muster)?),
                 given => given,
             };
         }
@@ -264,7 +259,7 @@ impl Context {
     }
 }
 
-fn is_kept_from_us(file: &Path) -> bool {
+fn is_permission_denied(file: &Path) -> bool {
     std::fs::File::open(file).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
 
@@ -275,6 +270,8 @@ mod tests {
 
     #[test]
     fn the_clients_words_are_known() {
-        assert!(ClientError::Unavailable { attempts: Vec::new() }.to_string().starts_with(NO_STORE));
+        assert!(
+            ClientError::Unavailable { attempts: Vec::new() }.to_string().starts_with(UNAVAILABLE_PREFIX)
+        );
     }
 }

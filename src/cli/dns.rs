@@ -2,30 +2,30 @@
 
 use std::net::SocketAddr;
 
-use super::terminal::signals::Ending;
+use super::terminal::signals::ShutdownSignals;
 use super::{Context, Failure, block_on, logging};
 use crate::client::Client;
 use crate::config::{DnsFragment, DnsSettings};
-use crate::heartbeat::dns::{self, Settings};
+use crate::heartbeat::dns::{self, DnsServerSettings};
 use crate::heartbeat::metrics;
-use crate::serve::Door;
+use crate::serve::HttpServer;
 use crate::systemd::{notify, watchdog};
 
-/// Answer DNS for services that beat, and for machines.
+/// Serve DNS records for machines and for services with heartbeats.
 ///
-/// web.service.muster is every machine with a heartbeat called web (A, AAAA, SRV, TXT), m1.machine.muster the machine m1. Answers come from
-/// a copy of the keys, also while the store is away.
+/// web.service.muster resolves to every machine with a heartbeat named web (A, AAAA, SRV, TXT). m1.machine.muster
+/// resolves to the machine m1. Responses come from a local copy of the keys, even while the store is unavailable.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Listen there, over UDP and TCP; may be given several times [default: 127.0.0.1:8600]
+    /// Address to listen on, over UDP and TCP; may be repeated [default: 127.0.0.1:8600]
     #[arg(long, value_name = "ADDRESS:PORT", value_delimiter = ',')]
     listen: Option<Vec<String>>,
 
-    /// Answer below this name [default: muster]
+    /// Domain to serve [default: muster]
     #[arg(long, value_name = "NAME")]
     domain: Option<String>,
 
-    /// Tell Prometheus of heartbeats there, at /metrics [default: nowhere]
+    /// Serve Prometheus metrics of heartbeats at /metrics on this address [default: off]
     #[arg(long, value_name = "ADDRESS:PORT")]
     metrics: Option<String>,
 }
@@ -40,19 +40,19 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     logging::init()?;
     block_on(async {
         let client = Client::new(&client_settings).map_err(Failure::new)?;
-        let _learning = client.keep_learning();
-        let mut ending = Ending::listen()?;
+        let _learning = client.spawn_endpoint_refresh();
+        let mut ending = ShutdownSignals::listen()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
-        let settings = Settings { listen, domain, ttl, stale };
+        let settings = DnsServerSettings { listen, domain, ttl, max_staleness: stale };
         let said: Vec<String> = settings.listen.iter().map(SocketAddr::to_string).collect();
         let ready = || {
-            tracing::info!("answering for {} at {}", settings.domain, said.join(", "));
+            tracing::info!(domain = %settings.domain, listen = %said.join(","), "DNS server is ready");
             notify::ready();
         };
         let door = match metrics {
             Some(address) => {
                 let failed = |error| Failure::new(format!("cannot listen on {address}: {error}"));
-                Some(Door::plain(address).await.map_err(failed)?)
+                Some(HttpServer::bind_plaintext(address).await.map_err(failed)?)
             }
             None => None,
         };

@@ -1,4 +1,4 @@
-//! How a command ends when it does not succeed.
+//! The error type of commands, and their exit statuses.
 
 use std::fmt::Display;
 use std::os::unix::process::ExitStatusExt;
@@ -6,46 +6,42 @@ use std::process::ExitStatus;
 
 use crate::config::ConfigError;
 use crate::registry::RegistryError;
-use crate::store::FoundError;
+use crate::store::OfflineBackupError;
 
-/// Exit status of wrong use or configuration (sysexits.h: EX_USAGE).
-pub const USAGE: u8 = 64;
+/// Exit status for invalid usage or configuration (sysexits.h).
+pub const EX_USAGE: u8 = 64;
 
 /// A command's failure: one line for standard error and the exit status.
 #[derive(Debug)]
 pub struct Failure {
     /// The process's exit status.
     pub code: u8,
-    /// One line that says what to do about it; empty to print nothing.
+    /// Error message with the action to take. If empty, nothing is printed.
     pub message: String,
 }
 
 impl Failure {
-    /// Something went wrong while doing what was asked: status 1.
+    /// Creates a runtime failure with status 1.
     pub fn new(message: impl Display) -> Self {
         Self { code: 1, message: message.to_string() }
     }
 
-    /// What was asked makes no sense: status 64.
+    /// Creates a usage or configuration failure with status 64.
     pub fn usage(message: impl Display) -> Self {
-        Self { code: USAGE, message: message.to_string() }
+        Self { code: EX_USAGE, message: message.to_string() }
     }
 
-    /// Any other exit status.
     pub fn with_code(code: u8, message: impl Display) -> Self {
         Self { code, message: message.to_string() }
     }
 }
 
-/// What a shell adds to a signal's number for the status of a process that it ended.
-const KILLED: i32 = 128;
+/// Shells report a process killed by a signal as this value plus the signal number.
+const SIGNAL_STATUS_BASE: i32 = 128;
 
-/// Ends as a command has ended that ran in our place, without a word.
-///
-/// # Errors
-/// It has not succeeded.
-pub(super) fn as_ended(status: ExitStatus) -> Result<(), Failure> {
-    let code = status.code().unwrap_or_else(|| KILLED + status.signal().unwrap_or(0));
+/// Converts a child's exit status into this command's result, without a message.
+pub(super) fn propagate_status(status: ExitStatus) -> Result<(), Failure> {
+    let code = status.code().unwrap_or_else(|| SIGNAL_STATUS_BASE + status.signal().unwrap_or(0));
     match u8::try_from(code) {
         Ok(0) => Ok(()),
         Ok(code) => Err(Failure::with_code(code, "")),
@@ -53,8 +49,8 @@ pub(super) fn as_ended(status: ExitStatus) -> Result<(), Failure> {
     }
 }
 
-impl From<FoundError> for Failure {
-    fn from(error: FoundError) -> Self {
+impl From<OfflineBackupError> for Failure {
+    fn from(error: OfflineBackupError) -> Self {
         Self::new(error)
     }
 }

@@ -1,46 +1,48 @@
 //! `muster guard`.
 
-use super::terminal::signals::Ending;
+use super::terminal::signals::ShutdownSignals;
 use super::{Context, Failure, block_on, instance, logging};
-use crate::agent::files::Files;
-use crate::agent::{facts, guard, leave, overdue};
-use crate::chain::chain;
+use crate::agent::files::AgentFiles;
+use crate::agent::{facts, lease_guard, start_permission, stop_deadline};
+use crate::chain::format_error_chain;
 use crate::client::Client;
 use crate::config::{AgentFragment, AgentSettings};
 use crate::ids::UnitName;
 
-/// Guard this machine's units that must not run twice.
+/// Run the lease guard for units that must not run twice.
 ///
-/// Started by muster-guard.service, which systemd starts and stops with such units: those that have OnPartition=stop in [X-Muster].
-/// When the store has not confirmed for 10 seconds that this machine is in touch, it ends with status 1, and systemd stops them.
+/// Started by muster-guard.service, which systemd runs alongside units that set OnPartition=stop in [X-Muster]. If the
+/// store does not confirm this machine's lease for 10 seconds, the guard exits with status 1 and systemd stops those
+/// units.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Only say whether this unit may start here now: status 0 or 1. systemd asks so before each start of such a unit
+    /// Only check whether this unit may start here now (exit status 0 or 1); systemd runs this before each start of a
+    /// guarded unit
     #[arg(long, value_name = "UNIT")]
     check: Option<UnitName>,
 
-    /// Only kill those units that are still there when others may start them. systemd has that done at the guard's end, by
-    /// muster-guard-end.service
+    /// Only kill guarded units that outlast their stop deadline; muster-guard-end.service runs this when the guard exits
     #[arg(long, conflicts_with = "check")]
     end: bool,
 }
 
-/// What the unit is told of its placement.
-const GENERATION: &str = "MUSTER_GENERATION";
+/// Environment variable that holds the generation of the unit's placement.
+const GENERATION_VARIABLE: &str = "MUSTER_GENERATION";
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if args.end {
-        return end(context);
+        return kill_overdue_units(context);
     }
     let store = context.machine_settings()?;
     let client = Client::new(&store).map_err(Failure::new)?;
-    let unknown = |error: facts::FactsError| Failure::new(chain(&error));
+    let unknown = |error: facts::FactsError| Failure::new(format_error_chain(&error));
     let me = facts::machine_id().map_err(unknown)?;
     if let Some(unit) = args.check {
-        let generation = std::env::var(GENERATION).ok().and_then(|text| text.parse().ok());
-        let generation = generation.ok_or_else(|| Failure::usage(format!("{GENERATION} is not set")))?;
+        let generation = std::env::var(GENERATION_VARIABLE).ok().and_then(|text| text.parse().ok());
+        let generation =
+            generation.ok_or_else(|| Failure::usage(format!("{GENERATION_VARIABLE} is not set")))?;
         let asked = async {
-            let leave = leave::obtain(&client, &me, &unit, generation).await;
+            let leave = start_permission::request_start(&client, &me, &unit, generation).await;
             leave.map_err(|problem| Failure::new(format!("{unit} does not start: {problem}")))
         };
         return block_on(asked);
@@ -49,15 +51,17 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     instance::lock_identity("muster-guard", &me, &store)?;
     let boot_id = facts::boot_id().map_err(unknown)?;
     block_on(async {
-        let stop = Ending::token()?;
-        guard::run(&client, &me, &boot_id, stop).await.map_err(Failure::new)
+        let stop = ShutdownSignals::token()?;
+        lease_guard::run(&client, &me, &boot_id, stop).await.map_err(Failure::new)
     })
 }
 
-fn end(context: &Context) -> Result<(), Failure> {
+fn kill_overdue_units(context: &Context) -> Result<(), Failure> {
     logging::init()?;
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
-    let files = Files::open(&settings.run_directory, &settings.systemd_directory);
-    let files = files.map_err(|error| Failure::new(chain(&error)))?;
-    block_on(async { overdue::run(&files).await.map_err(|error| Failure::new(chain(&error))) })
+    let files = AgentFiles::open(&settings.run_directory, &settings.systemd_directory);
+    let files = files.map_err(|error| Failure::new(format_error_chain(&error)))?;
+    block_on(async {
+        stop_deadline::run(&files).await.map_err(|error| Failure::new(format_error_chain(&error)))
+    })
 }

@@ -17,10 +17,10 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::Failure;
 use crate::config::ClientSettings;
-use crate::enrollment::USER;
+use crate::enrollment::DAEMON_USER;
 use crate::ids::MachineId;
 
-/// A holder cannot be identified between its `bind` and `listen`, or while it exits.
+/// Attempts to identify the lock holder, which is impossible between its `bind` and `listen` and while it exits.
 const MAX_ATTEMPTS: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -67,7 +67,8 @@ pub(super) fn explain_port_conflict(service: &str, mut failure: Failure) -> Fail
     failure
 }
 
-/// Fails with status 1 rather than 64, so that systemd retries and takes over when a manually started process exits.
+/// Takes the instance lock. A conflict fails with status 1, not 64, so that systemd retries until a manually started
+/// instance exits.
 fn lock(service: &str, key: &str, scope: &str) -> Result<(), Failure> {
     let failed = |error| Failure::new(format!("cannot check whether {service} is already running: {error}"));
     let name = socket_name(service, key);
@@ -122,7 +123,7 @@ fn holder(name: &str) -> io::Result<UnixCredentials> {
 
 fn is_trusted(uid: u32) -> bool {
     let is_service_user =
-        || User::from_name(USER).ok().flatten().is_some_and(|user| user.uid.as_raw() == uid);
+        || User::from_name(DAEMON_USER).ok().flatten().is_some_and(|user| user.uid.as_raw() == uid);
     uid == 0 || uid == geteuid().as_raw() || is_service_user()
 }
 

@@ -1,23 +1,23 @@
-//! What a link named `locksmithctl` does: locksmithctl 0.6.2 on the same lock, with its flags, variables, words and exit statuses.
-//! Where it differs on purpose: `contrib/doc/reboots.md`.
+//! Emulates the flags, variables, output and exit statuses of locksmithctl 0.6.2 when invoked as `locksmithctl`. Uses
+//! the same lock. `contrib/doc/reboots.md` lists the deliberate differences.
 
 use std::process::ExitCode;
 
-use super::{Failure, block_on, ended};
+use super::{Failure, block_on, exit_code};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment, Config};
 use crate::ids::MachineId;
-use crate::model::Moment;
-use crate::model::reboot::{Group, Holder, Phase};
+use crate::model::RecordTime;
+use crate::model::reboot::{RebootGroup, RebootPhase, RebootRecord};
 use crate::reboot::RebootError;
-use crate::reboot::lock::Lock;
-use crate::reboot::records::Records;
-use crate::reboot::semaphore::Outcome;
+use crate::reboot::lock::RebootLock;
+use crate::reboot::records::RebootRecords;
+use crate::reboot::semaphore::SemaphoreChange;
 use crate::systemd::{self, Bus, login1, systemd1};
 
 /// Exit status of an unknown command or flag.
-const UNKNOWN: u8 = 2;
+const USAGE_STATUS: u8 = 2;
 
 const HELP: &str = "\
 NAME:
@@ -54,11 +54,9 @@ For example, \"some-flag\" => \"LOCKSMITHCTL_SOME_FLAG\"
 Run \"locksmithctl help <command>\" for more details on a specific command.
 ";
 
-/// What the help is about.
 const COMMANDS: [&str; 7] = ["help", "lock", "reboot", "send-need-reboot", "set-max", "status", "unlock"];
 
-/// The flags that take a value.
-const FLAGS: [&str; 7] =
+const VALUE_FLAGS: [&str; 7] =
     ["endpoint", "etcd-cafile", "etcd-certfile", "etcd-keyfile", "etcd-password", "etcd-username", "group"];
 
 /// Runs this process's command line; the exit status is locksmithctl's.
@@ -67,26 +65,26 @@ pub(super) fn main() -> ExitCode {
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     match run(&words) {
         Ok(()) => ExitCode::SUCCESS,
-        // locksmithctl says it without its name.
+        // locksmithctl prints errors without a program name.
         Err(Failure { code, message }) => {
             if !message.is_empty() {
                 errln!("{message}");
             }
-            ended(Err(Failure::with_code(code, "")))
+            exit_code(Err(Failure::with_code(code, "")))
         }
     }
 }
 
-/// What stands before the command.
+/// Global flags, which precede the command.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Flags {
+struct LocksmithFlags {
     values: Vec<(String, String)>,
     version: bool,
 }
 
-impl Flags {
-    /// The values of a flag that may be given several times and hold several, or of its variable.
-    fn of(&self, name: &str) -> Vec<String> {
+impl LocksmithFlags {
+    /// Returns the values of a repeatable, comma-separated flag, falling back to its environment variable.
+    fn list(&self, name: &str) -> Vec<String> {
         let given: Vec<String> = self
             .values
             .iter()
@@ -96,25 +94,25 @@ impl Flags {
         if !given.is_empty() {
             return given;
         }
-        let text = std::env::var(variable(name)).unwrap_or_default();
+        let text = std::env::var(env_var_name(name)).unwrap_or_default();
         text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(Into::into).collect()
     }
 
-    /// The value of another flag: the last one, as it stands there.
-    fn one(&self, name: &str) -> Option<String> {
+    /// Returns the last value of a flag, falling back to its environment variable.
+    fn value(&self, name: &str) -> Option<String> {
         let given = self.values.iter().rev().find(|(known, _)| known == name).map(|(_, value)| value.clone());
-        given.or_else(|| std::env::var(variable(name)).ok()).filter(|value| !value.is_empty())
+        given.or_else(|| std::env::var(env_var_name(name)).ok()).filter(|value| !value.is_empty())
     }
 }
 
-/// The variable that stands for a flag.
-fn variable(flag: &str) -> String {
+fn env_var_name(flag: &str) -> String {
     format!("LOCKSMITHCTL_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Reads flags as Go's `flag` does: one dash or two, the value behind `=` or as the next word; the first other word is the command.
-fn parse(words: &[String]) -> Result<(Flags, &[String]), Failure> {
-    let (mut flags, mut rest) = (Flags::default(), words);
+/// Parses flags like Go's `flag` package: one or two dashes, the value after `=` or in the next argument. Stops at the
+/// first non-flag.
+fn parse(words: &[String]) -> Result<(LocksmithFlags, &[String]), Failure> {
+    let (mut flags, mut rest) = (LocksmithFlags::default(), words);
     while let Some((word, behind)) = rest.split_first() {
         if word == "--" {
             return Ok((flags, behind));
@@ -128,12 +126,12 @@ fn parse(words: &[String]) -> Result<(Flags, &[String]), Failure> {
         match name {
             "version" => flags.version = value.as_deref() != Some("false"),
             "debug" => {}
-            name if FLAGS.contains(&name) => {
+            name if VALUE_FLAGS.contains(&name) => {
                 let value = match value {
                     Some(value) => value,
                     None => {
                         let (next, behind) = rest.split_first().ok_or_else(|| {
-                            Failure::with_code(UNKNOWN, format!("flag needs an argument: -{name}"))
+                            Failure::with_code(USAGE_STATUS, format!("flag needs an argument: -{name}"))
                         })?;
                         rest = behind;
                         next.clone()
@@ -141,10 +139,10 @@ fn parse(words: &[String]) -> Result<(Flags, &[String]), Failure> {
                 };
                 flags.values.push((name.into(), value));
             }
-            "h" | "help" => return Err(Failure::with_code(UNKNOWN, HELP.trim_end())),
+            "h" | "help" => return Err(Failure::with_code(USAGE_STATUS, HELP.trim_end())),
             name => {
                 let why = format!("flag provided but not defined: -{name}");
-                return Err(Failure::with_code(UNKNOWN, why));
+                return Err(Failure::with_code(USAGE_STATUS, why));
             }
         }
     }
@@ -173,34 +171,34 @@ fn run(words: &[String]) -> Result<(), Failure> {
         },
         "status" | "lock" | "unlock" | "set-max" | "reboot" => {
             let (lock, records) = connect(&flags)?;
-            block_on(carry_out(command, arguments, &lock, &records))
+            block_on(dispatch(command, arguments, &lock, &records))
         }
         "send-need-reboot" => Err(Failure::new(
             "Error sending signal: there is no update_engine to send it for; muster reboot request asks for a reboot",
         )),
         _ => {
             outln!("locksmithctl: unknown subcommand: \"{command}\"\nRun 'locksmithctl help' for usage.");
-            Err(Failure::with_code(UNKNOWN, ""))
+            Err(Failure::with_code(USAGE_STATUS, ""))
         }
     }
 }
 
-/// The lock that the flags name, and Muster's records of its group. Without any endpoint they are this machine's cluster's.
-fn connect(flags: &Flags) -> Result<(Lock, Records), Failure> {
+/// Opens the lock and reboot records of the selected group. Without an endpoint, uses this machine's configuration.
+fn connect(flags: &LocksmithFlags) -> Result<(RebootLock, RebootRecords), Failure> {
     let failed = |why: &dyn std::fmt::Display| Failure::new(format!("Error initializing etcd client: {why}"));
-    let group = match flags.one("group") {
+    let group = match flags.value("group") {
         Some(text) if !text.is_empty() => text.parse().map_err(|error| failed(&error))?,
-        _ => Group::default(),
+        _ => RebootGroup::default(),
     };
-    let endpoints = flags.of("endpoint");
+    let endpoints = flags.list("endpoint");
     let fragment = if endpoints.is_empty() {
-        let config = Config::usual().map_err(|error| failed(&error))?;
+        let config = Config::load_default().map_err(|error| failed(&error))?;
         config.section().map_err(|error| failed(&error))?
     } else {
         ClientFragment { endpoints: Some(endpoints), ..ClientFragment::default() }
     };
-    let file = |name: &str| flags.one(name).map(Into::into);
-    // An authority alone is enough, unlike in locksmith.
+    let file = |name: &str| flags.value(name).map(Into::into);
+    // Unlike locksmith, accept a CA file without a client certificate.
     let (authority, cert, key) = (file("etcd-cafile"), file("etcd-certfile"), file("etcd-keyfile"));
     let tls = match (&authority, &cert, &key) {
         (None, None, None) => fragment.tls.clone(),
@@ -211,7 +209,7 @@ fn connect(flags: &Flags) -> Result<(Lock, Records), Failure> {
             ..ClientTlsFragment::default()
         }),
     };
-    let (username, password) = (flags.one("etcd-username"), flags.one("etcd-password"));
+    let (username, password) = (flags.value("etcd-username"), flags.value("etcd-password"));
     let fragment = ClientFragment {
         tls,
         username: username.or(fragment.username.clone()),
@@ -220,14 +218,14 @@ fn connect(flags: &Flags) -> Result<(Lock, Records), Failure> {
     };
     let settings = ClientSettings::try_from(fragment).map_err(|error| failed(&error))?;
     let client = Client::new(&settings).map_err(|error| failed(&error))?;
-    Ok((Lock::new(client.clone(), &group), Records::new(client, group)))
+    Ok((RebootLock::new(client.clone(), &group), RebootRecords::new(client, group)))
 }
 
-async fn carry_out(
+async fn dispatch(
     command: &str,
     arguments: &[String],
-    lock: &Lock,
-    records: &Records,
+    lock: &RebootLock,
+    records: &RebootRecords,
 ) -> Result<(), Failure> {
     let max = match (command, arguments.first()) {
         ("set-max", None) => return Err(Failure::new("New maximum value must be set.")),
@@ -254,58 +252,60 @@ async fn carry_out(
             let changed = lock.set_max(max).await;
             let failed = |error| Failure::new(format!("Error setting value: {error}"));
             let changed = changed.map_err(failed)?;
-            // A part of the group would soon be applied again.
-            records.put_share(None).await.map_err(failed)?;
+            // Remove any percentage limit, which would overwrite the new maximum.
+            records.put_percentage(None).await.map_err(failed)?;
             outln!("Old-Max: {}\nMax: {}", changed.before.max(), changed.after.max());
             Ok(())
         }
         "unlock" => {
             let given_back = lock.release(&machine(arguments)?).await;
             match given_back.map(|changed| changed.outcome) {
-                Ok(Outcome::Made) => Ok(()),
-                Ok(Outcome::None) => Err(Failure::new("Error unlocking: holder does not exist")),
+                Ok(SemaphoreChange::Changed) => Ok(()),
+                Ok(SemaphoreChange::Unchanged) => Err(Failure::new("Error unlocking: holder does not exist")),
                 Err(error) => Err(Failure::new(format!("Error unlocking: {error}"))),
             }
         }
-        "lock" => take(lock, &machine(arguments)?).await,
+        "lock" => acquire_slot(lock, &machine(arguments)?).await,
         _ => reboot(lock, records, &machine(&[])?).await,
     }
 }
 
-/// Takes the lock and reboots this machine. Whoever coordinates its reboots gives the lock back when it is well again: locksmithd by
-/// itself, and Muster's coordinator by the record that it finds.
-async fn reboot(lock: &Lock, records: &Records, id: &MachineId) -> Result<(), Failure> {
+/// Acquires the lock and reboots this machine. locksmithd or rebootd releases the lock afterwards; rebootd needs the
+/// record written here.
+async fn reboot(lock: &RebootLock, records: &RebootRecords, id: &MachineId) -> Result<(), Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(format!("Error rebooting: {error}"));
     if let Some(other) = records.other_group(id).await.map_err(|error| failed(&error))? {
         return Err(failed(&format!("this machine reboots with the group {other}: -group {other}")));
     }
-    take(lock, id).await?;
+    acquire_slot(lock, id).await?;
     let members = records.members().await.map_err(|error| failed(&error))?;
     let is_ours = members.contains_key(id);
     if is_ours {
-        let now = Moment::new(wall_time());
+        let now = RecordTime::new(wall_time());
         let boot_id = systemd::boot_id().map_err(|error| failed(&error))?;
         let request = records.request(id).await.map_err(|error| failed(&error))?.0;
-        let holder = Holder {
-            phase: Phase::Leaving,
+        let holder = RebootRecord {
+            phase: RebootPhase::Leaving,
             took_lock: true,
             request_index: request.map(|(_, index)| index),
             system_before: systemd1::system_state(&Bus::system()).await.ok(),
             left: Some(now),
             hostname: members.get(id).map(|(member, _)| member.hostname.clone()),
-            ..Holder::new(now, boot_id, "locksmithctl reboot".into())
+            ..RebootRecord::new(now, boot_id, "locksmithctl reboot".into())
         };
-        records.put_holder(id, &holder).await.map_err(|error| failed(&error))?;
+        records.put_reboot(id, &holder).await.map_err(|error| failed(&error))?;
     }
-    let Err(refusal) = login1::leave(&Bus::system(), login1::Way::Reboot).await else { return Ok(()) };
+    let Err(refusal) = login1::shut_down(&Bus::system(), login1::ShutdownMethod::Reboot).await else {
+        return Ok(());
+    };
     if is_ours {
-        records.remove_holder(id).await.map_err(|error| failed(&error))?;
+        records.remove_reboot(id).await.map_err(|error| failed(&error))?;
     }
     lock.release(id).await.map_err(|error| failed(&error))?;
     Err(failed(&refusal))
 }
 
-/// The machine that is named, or this one.
+/// Returns the machine id from the arguments or from `/etc/machine-id`.
 fn machine(arguments: &[String]) -> Result<MachineId, Failure> {
     let text = match arguments.first() {
         Some(text) => text.clone(),
@@ -315,23 +315,23 @@ fn machine(arguments: &[String]) -> Result<MachineId, Failure> {
     text.trim().parse().map_err(|error| Failure::new(format!("Cannot use machine-id: {error}")))
 }
 
-/// As locksmith, which looks for a free slot before it looks whether the machine has one.
-async fn take(lock: &Lock, id: &MachineId) -> Result<(), Failure> {
+/// Acquires a slot. Like locksmith, reports a full semaphore before checking whether the machine already holds it.
+async fn acquire_slot(lock: &RebootLock, id: &MachineId) -> Result<(), Failure> {
     let failed = |why: &dyn std::fmt::Display| Failure::new(format!("Error locking: {why}"));
     let semaphore = lock.read().await.map_err(|error| failed(&error))?.semaphore;
     if semaphore.available() <= 0 {
         return Err(failed(&format!("semaphore is at {}", semaphore.available())));
     }
     match lock.acquire(id).await {
-        Ok(changed) if changed.outcome == Outcome::Made => Ok(()),
+        Ok(changed) if changed.outcome == SemaphoreChange::Changed => Ok(()),
         Ok(_) => Err(failed(&"holder exists")),
-        // Somebody was faster.
+        // Another client won the race.
         Err(RebootError::Semaphore(_)) => Err(failed(&"semaphore is at 0")),
         Err(error) => Err(failed(&error)),
     }
 }
 
-async fn status(lock: &Lock) -> Result<(), Failure> {
+async fn status(lock: &RebootLock) -> Result<(), Failure> {
     let reading = lock.read().await;
     let semaphore = reading.map_err(|error| Failure::new(format!("Error reading value: {error}")))?.semaphore;
     outln!("Available: {}\nMax: {}", semaphore.available(), semaphore.max());
@@ -356,12 +356,12 @@ mod tests {
     fn flags_are_gos() {
         let all = words("-endpoint=http://a:1 --endpoint http://b:1,http://c:1 -debug -group g lock -x");
         let (flags, rest) = parse(&all).unwrap();
-        assert_eq!(flags.of("endpoint"), ["http://a:1", "http://b:1", "http://c:1"]);
-        assert_eq!((flags.one("group").as_deref(), rest), (Some("g"), &words("lock -x")[..]));
+        assert_eq!(flags.list("endpoint"), ["http://a:1", "http://b:1", "http://c:1"]);
+        assert_eq!((flags.value("group").as_deref(), rest), (Some("g"), &words("lock -x")[..]));
         let comma = words("-etcd-password=a,b status");
-        assert_eq!(parse(&comma).unwrap().0.one("etcd-password").as_deref(), Some("a,b"));
+        assert_eq!(parse(&comma).unwrap().0.value("etcd-password").as_deref(), Some("a,b"));
         for bad in ["-nope lock", "-group"] {
-            assert_eq!(parse(&words(bad)).map(drop).unwrap_err().code, UNKNOWN, "{bad}");
+            assert_eq!(parse(&words(bad)).map(drop).unwrap_err().code, USAGE_STATUS, "{bad}");
         }
     }
 }

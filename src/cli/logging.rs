@@ -1,5 +1,5 @@
-//! Where a daemon's log goes: to the journal when systemd started it, else to standard
-//! error. `MUSTER_LOG` takes levels, for everything and for modules, such as `debug` or `info,muster::raft=trace`.
+//! Sets up logging for daemons: to the journal under systemd, otherwise to standard error. `MUSTER_LOG` sets global and
+//! per-module levels, such as `debug` or `info,muster::raft=trace`.
 
 use std::env::VarError;
 use std::io::IsTerminal;
@@ -13,47 +13,40 @@ use tracing_subscriber::fmt::{FormatFields, layer};
 use tracing_subscriber::{Layer, layer::SubscriberExt, reload, util::SubscriberInitExt};
 
 use super::Failure;
-use super::audit_lines::Lines;
-use super::journal_lines::JournalLines;
+use super::audit_format::JsonAuditFormat;
+use super::journal_format::JournalLogFormat;
 use super::terminal::say::printable_lines;
-use crate::store::audit::AUDIT;
+use crate::store::audit::AUDIT_LOG_TARGET;
 use crate::store::log_level;
 
-/// The variable that says what is logged.
-const VARIABLE: &str = "MUSTER_LOG";
+const LEVEL_VARIABLE: &str = "MUSTER_LOG";
 
-/// Where the log goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Output {
-    /// To the journal, or to standard error where that is not the journal's.
+pub(super) enum LogOutput {
+    /// The journal if standard error is connected to it, otherwise plain standard error.
     Journal,
-    /// To standard error in any case.
     Stderr,
-    /// To standard output in any case.
     Stdout,
 }
 
-/// Starts logging. Call once, in daemons only: commands print to the terminal themselves.
-///
-/// # Errors
-/// As [`init_as`].
+/// Starts logging at level `info`. Call once, and only in daemons: commands print directly.
 pub(super) fn init() -> Result<(), Failure> {
-    init_as(LevelFilter::INFO, Output::Journal)
+    init_with(LevelFilter::INFO, LogOutput::Journal)
 }
 
-/// Starts logging at another level, over which `MUSTER_LOG` still wins, and to another place. Call once.
+/// Starts logging with the given level and output. `MUSTER_LOG` overrides the level. Call once.
 ///
 /// # Errors
-/// `MUSTER_LOG` cannot be read.
-pub(super) fn init_as(level: LevelFilter, output: Output) -> Result<(), Failure> {
-    let filter = match std::env::var(VARIABLE) {
-        Ok(wanted) if !wanted.is_empty() => targets(&wanted)?,
+/// Fails with status 64 if `MUSTER_LOG` is invalid.
+pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Failure> {
+    let filter = match std::env::var(LEVEL_VARIABLE) {
+        Ok(wanted) if !wanted.is_empty() => parse_levels(&wanted)?,
         Ok(_) | Err(VarError::NotPresent) => filter(level),
-        Err(error @ VarError::NotUnicode(_)) => return Err(unreadable(error)),
+        Err(error @ VarError::NotUnicode(_)) => return Err(invalid_levels(error)),
     };
     let (filter, handle) = reload::Layer::new(filter);
     log_level::install(move |level| handle.reload(self::filter(level)).map_err(|error| error.to_string()));
-    let to_journal = output == Output::Journal && connected_to_journal();
+    let to_journal = output == LogOutput::Journal && connected_to_journal();
     let journal = tracing_journald::layer().ok().filter(|_| to_journal);
     let registry = tracing_subscriber::registry().with(filter);
     let (audit, rest) = (filter_fn(is_audit), filter_fn(|event| !is_audit(event)));
@@ -61,28 +54,29 @@ pub(super) fn init_as(level: LevelFilter, output: Output) -> Result<(), Failure>
         (Some(changes), _) => {
             let log = layer()
                 .fmt_fields(PrintableFields)
-                .event_format(JournalLines)
+                .event_format(JournalLogFormat)
                 .with_writer(std::io::stderr)
                 .with_ansi(false);
-            // Its fields have names of their own.
+            // Audit fields keep their names in the journal, without a prefix.
             let changes = changes.with_syslog_identifier("muster".into()).with_field_prefix(None);
             registry.with(log.with_filter(rest)).with(changes.with_filter(audit)).init();
         }
-        (None, Output::Stdout) => {
+        (None, LogOutput::Stdout) => {
             let lines = layer()
                 .fmt_fields(PrintableFields)
                 .with_ansi(std::io::stdout().is_terminal())
                 .with_filter(rest);
-            registry.with(lines).with(layer().event_format(Lines).with_filter(audit)).init();
+            registry.with(lines).with(layer().event_format(JsonAuditFormat).with_filter(audit)).init();
         }
-        (None, Output::Journal | Output::Stderr) => {
+        (None, LogOutput::Journal | LogOutput::Stderr) => {
             let colours = std::io::stderr().is_terminal();
             let lines = layer()
                 .fmt_fields(PrintableFields)
                 .with_writer(std::io::stderr)
                 .with_ansi(colours)
                 .with_filter(rest);
-            let changes = layer().event_format(Lines).with_writer(std::io::stderr).with_filter(audit);
+            let changes =
+                layer().event_format(JsonAuditFormat).with_writer(std::io::stderr).with_filter(audit);
             registry.with(lines).with(changes).init();
         }
     }
@@ -100,35 +94,37 @@ impl<'writer> FormatFields<'writer> for PrintableFields {
     }
 }
 
-/// Whether an event says who has changed what.
 fn is_audit(event: &Metadata<'_>) -> bool {
-    event.target() == AUDIT
+    event.target() == AUDIT_LOG_TARGET
 }
 
-/// Reads levels as `MUSTER_LOG` has them. A word that is no level is not taken for the name of a module of which all is
-/// wanted: that would be no log at all, and no error.
-fn targets(wanted: &str) -> Result<Targets, Failure> {
+/// Parses the value of `MUSTER_LOG`. Rejects a bare word that is not a level: `tracing` would treat it as a module name
+/// and silently disable all other logging.
+fn parse_levels(wanted: &str) -> Result<Targets, Failure> {
     for part in wanted.split(',').filter(|part| !part.trim().is_empty()) {
         let (module, level) =
             part.rsplit_once('=').map_or((None, part), |(module, level)| (Some(module), level));
         if level.trim().is_empty() || level.parse::<LevelFilter>().is_err() {
-            return Err(unreadable(format!("\"{}\" is no level", level.trim())));
+            return Err(invalid_levels(format!("\"{}\" is no level", level.trim())));
         }
         if module.is_some_and(|module| module.trim().is_empty()) {
-            return Err(unreadable(format!("\"{part}\" names no module")));
+            return Err(invalid_levels(format!("\"{part}\" names no module")));
         }
     }
-    // What is written down of changes is a setting of the store.
-    wanted.parse().map(|targets: Targets| targets.with_target(AUDIT, LevelFilter::INFO)).map_err(unreadable)
+    // A store setting controls audit logging, regardless of `MUSTER_LOG`.
+    wanted
+        .parse()
+        .map(|targets: Targets| targets.with_target(AUDIT_LOG_TARGET, LevelFilter::INFO))
+        .map_err(invalid_levels)
 }
 
-fn unreadable(error: impl std::fmt::Display) -> Failure {
+fn invalid_levels(error: impl std::fmt::Display) -> Failure {
     let expected = "expected levels such as debug or info,muster::raft=trace";
-    Failure::usage(format!("{VARIABLE}: {expected}: {error}"))
+    Failure::usage(format!("{LEVEL_VARIABLE}: {expected}: {error}"))
 }
 
-/// What is logged at a level. Openraft tells of each step at debug, and of every lost connection at its own warn; the DNS server of each
-/// question at info.
+/// Returns the filter for `level`, with noisy dependencies turned down. Openraft logs every step at `debug` and every
+/// lost connection at `warn`; the DNS server logs every query at `info`.
 fn filter(level: LevelFilter) -> Targets {
     let raft = match level {
         LevelFilter::TRACE => LevelFilter::TRACE,
@@ -137,7 +133,7 @@ fn filter(level: LevelFilter) -> Targets {
     };
     let questions = if level >= LevelFilter::DEBUG { level } else { level.min(LevelFilter::WARN) };
     let all = Targets::new().with_default(level).with_target("openraft", raft);
-    all.with_target("hickory_server", questions).with_target(AUDIT, LevelFilter::INFO)
+    all.with_target("hickory_server", questions).with_target(AUDIT_LOG_TARGET, LevelFilter::INFO)
 }
 
 /// Whether standard error is the journal's stream: `JOURNAL_STREAM` holds its device and inode (systemd.exec(5)).
@@ -158,7 +154,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let log = layer()
             .fmt_fields(PrintableFields)
-            .event_format(JournalLines)
+            .event_format(JournalLogFormat)
             .with_writer(file.reopen().unwrap());
         tracing::subscriber::with_default(tracing_subscriber::registry().with(log), || {
             tracing::warn!(host = %"a\x1b[2Jb", "refused");
@@ -168,7 +164,7 @@ mod tests {
 
     #[test]
     fn levels_are_read_for_everything_and_for_modules() {
-        let chosen = targets("warn,muster::raft=trace").unwrap();
+        let chosen = parse_levels("warn,muster::raft=trace").unwrap();
         assert!(chosen.would_enable("muster::raft::node", &Level::TRACE));
         assert!(chosen.would_enable("muster::store", &Level::WARN));
         assert!(!chosen.would_enable("muster::store", &Level::INFO));
@@ -177,8 +173,8 @@ mod tests {
     #[test]
     fn levels_that_cannot_be_read_are_wrong_use() {
         for wrong in ["muster=loud", "a=b=c", "loud", "muster", "junk=,=", "=debug", "info,=", "muster="] {
-            let failure = targets(wrong).unwrap_err();
-            assert_eq!(failure.code, crate::cli::USAGE);
+            let failure = parse_levels(wrong).unwrap_err();
+            assert_eq!(failure.code, crate::cli::EX_USAGE);
             assert!(failure.message.starts_with("MUSTER_LOG: expected levels"), "{}", failure.message);
         }
     }

@@ -4,9 +4,9 @@ use super::Failure;
 use super::instance::certificate_path;
 use crate::agent::facts;
 use crate::config::ClientSettings;
-use crate::enrollment::{File, Folder};
+use crate::enrollment::{EnrollmentDir, EnrollmentFile};
 use crate::ids::MachineId;
-use crate::model::rights;
+use crate::model::builtin_roles;
 use crate::trust::Certificate;
 
 /// A mismatch between the machine's ID and its certificate. The store denies every write under the new ID.
@@ -19,9 +19,9 @@ pub(super) struct MachineIdChange {
 impl MachineIdChange {
     /// Returns `None` also if either ID is unreadable; the code that needs that file reports the error.
     pub fn detect() -> Option<Self> {
-        let pem = Folder::system().ok()?.read(File::Machine).ok()??;
+        let pem = EnrollmentDir::system().ok()?.read(EnrollmentFile::Machine).ok()??;
         let name = Certificate::read_pem(&pem).ok()?.common_name?;
-        let enrolled: MachineId = name.strip_prefix(rights::MACHINE)?.parse().ok()?;
+        let enrolled: MachineId = name.strip_prefix(builtin_roles::MACHINE_USER_PREFIX)?.parse().ok()?;
         let current = facts::machine_id().ok()?;
         (enrolled != current).then_some(Self { enrolled, current })
     }
@@ -42,14 +42,14 @@ impl MachineIdChange {
 }
 
 /// Fails if the machine's ID has changed.
-pub(super) fn expect_unchanged() -> Result<(), Failure> {
+pub(super) fn require_unchanged() -> Result<(), Failure> {
     MachineIdChange::detect().map_or(Ok(()), |change| Err(change.failure()))
 }
 
 /// Fails if a service would act under the new ID with the certificate of the old one.
-pub(super) fn expect_matching_certificate(id: &MachineId, store: &ClientSettings) -> Result<(), Failure> {
+pub(super) fn require_matching_certificate(id: &MachineId, store: &ClientSettings) -> Result<(), Failure> {
     let is_enrolled = |path: &std::path::Path| {
-        Folder::system().is_ok_and(|folder| folder.path(File::Machine).as_path() == path)
+        EnrollmentDir::system().is_ok_and(|folder| folder.path(EnrollmentFile::Machine).as_path() == path)
     };
     if store.credentials.is_some() || !certificate_path(store).is_some_and(is_enrolled) {
         return Ok(());

@@ -1,10 +1,17 @@
-//! The command line: one file per command group. Parses, calls, prints; decides nothing.
+//! The command line, with one module per command group. These modules parse arguments, call the rest of the crate and
+//! print results.
+//!
+//! - `context` holds the global flags and the configuration.
+//! - `failure` defines the error type and its exit statuses.
+//! - `terminal` provides printing, tables, prompts and signal handling.
+//! - `multicall` dispatches to the emulations of `etcd`, `etcdctl`, `fleetctl` and `locksmithctl`.
+//! - `logging` sets up the log of daemons.
 
 #[macro_use]
 mod terminal;
 
 mod agent;
-mod audit_lines;
+mod audit_format;
 mod backup;
 mod budget;
 mod cert;
@@ -23,9 +30,8 @@ mod heartbeat;
 mod install;
 mod instance;
 mod journal;
-mod journal_lines;
+mod journal_format;
 mod kv;
-mod links;
 mod lock;
 mod locksmithctl;
 mod logging;
@@ -33,6 +39,7 @@ mod machine;
 mod machine_id;
 mod manual;
 mod member;
+mod multicall;
 mod reboot;
 mod rebootd;
 mod restore;
@@ -45,8 +52,8 @@ mod token;
 mod unit;
 mod watchdog;
 
-pub use context::{Context, Global};
-pub use failure::{Failure, USAGE};
+pub use context::{Context, GlobalArgs};
+pub use failure::{EX_USAGE, Failure};
 pub use terminal::say::Format;
 
 use std::process::ExitCode;
@@ -67,13 +74,13 @@ use clap::{Parser, Subcommand, error::ErrorKind};
 )]
 pub struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
 
     #[command(subcommand)]
     command: Command,
 }
 
-// A variant without a comment shows its arguments' own, which is longer than one line.
+// A variant without a doc comment uses the longer help text of its argument type.
 #[derive(Subcommand, Debug)]
 enum Command {
     Install(install::Args),
@@ -83,11 +90,11 @@ enum Command {
     Store(Box<store::Args>),
     /// Read, write and watch keys
     Kv(kv::Args),
-    /// Look at the members of the store's cluster and change them
+    /// List and change the store's members
     Member(member::Args),
     /// Manage the store's users and their roles
     User(kv::user::UserCommand),
-    /// Manage roles and their rights, those among them that Muster itself needs
+    /// Manage roles and their permissions, including the built-in roles
     Role(kv::role::RoleCommand),
     Agent(agent::Args),
     Guard(guard::Args),
@@ -95,13 +102,13 @@ enum Command {
     Unit(unit::Args),
     Run(run::Args),
     Ssh(ssh::Args),
-    /// Look at the cluster's machines
+    /// List and manage the cluster's machines
     Machine(machine::Args),
-    /// Say how many of some units or machines may be away at a time
+    /// Limit how many units or machines may be unavailable at once
     Budget(budget::Args),
     /// Run this machine's reboot coordinator
     Rebootd(rebootd::Args),
-    /// Ask for reboots, look at and change the reboot lock
+    /// Request reboots and manage the reboot lock
     Reboot(reboot::Args),
     /// Keep a key alive while a service is healthy, and watch such keys
     Heartbeat(heartbeat::Args),
@@ -110,33 +117,34 @@ enum Command {
     Elect(lock::ElectArgs),
     Backup(backup::Args),
     Restore(restore::Args),
-    /// Make, list and revoke the tokens with which machines join
+    /// Create, list and revoke join tokens
     Token(token::Args),
-    /// Look at certificates and renew them
+    /// List, renew and revoke certificates
     Cert(cert::Args),
     Demo(demo::Args),
     Doctor(doctor::Args),
-    /// The whole cluster on one screen
+    /// Show the status of the whole cluster
     Status(status::Args),
     Completion(completion::Args),
     Manual(manual::Args),
 }
 
-/// Parses the command line, runs the command and turns its result into an exit status: 0, 64 for wrong use or
-/// configuration, 1 otherwise unless a command documents more. Called through a link with another program's name, it
-/// takes that program's command line and ends with its statuses.
+/// Parses the command line and runs the command. Returns 0 on success, 64 for invalid usage or configuration, and 1 for
+/// other failures unless the command documents further statuses.
+///
+/// When invoked through a link named after an emulated program, uses that program's syntax and exit statuses.
 pub fn main() -> ExitCode {
-    if let Some(code) = links::run().or_else(completion::answer).or_else(manual::help) {
+    if let Some(code) = multicall::run().or_else(completion::complete).or_else(manual::help) {
         return code;
     }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
-    ended(run(cli))
+    exit_code(run(cli))
 }
 
-fn ended(outcome: Result<(), Failure>) -> ExitCode {
+fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -150,10 +158,10 @@ fn ended(outcome: Result<(), Failure>) -> ExitCode {
 
 fn run(cli: Cli) -> Result<(), Failure> {
     let context = Context::load(cli.global)?;
-    if context.form.is_some() && !matches!(&cli.command, Command::Heartbeat(args) if args.lists()) {
+    if context.service_format.is_some() && !matches!(&cli.command, Command::Heartbeat(args) if args.is_ls()) {
         return Err(Failure::usage("-o env, hosts, haproxy and prometheus are for muster heartbeat ls"));
     }
-    dispatch(cli.command, &context).map_err(|failure| context.advised(failure))
+    dispatch(cli.command, &context).map_err(|failure| context.with_hint(failure))
 }
 
 fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
@@ -196,11 +204,11 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// Prints help and version as clap has them, and anything else as one line with exit status 64.
+/// Prints clap's help or version output. Prints any other parse error as one line and returns status 64.
 fn usage(error: &clap::Error) -> ExitCode {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
-            // A reader that has seen enough, such as head, has gone by now.
+            // Ignore write errors: a reader such as `head` may close the pipe early.
             let _ = terminal::say::text(format_args!("{error}"));
             ExitCode::SUCCESS
         }
@@ -214,12 +222,12 @@ fn usage(error: &clap::Error) -> ExitCode {
                 .collect();
             let line = line.join(" ");
             errln!("muster: {} (see --help)", line.strip_prefix("error: ").unwrap_or(&line));
-            ExitCode::from(USAGE)
+            ExitCode::from(EX_USAGE)
         }
     }
 }
 
-/// Runs `work` on a small runtime of one thread: enough for commands and helpers, whose work is waiting.
+/// Runs `work` on a single-threaded runtime, which suffices for I/O-bound commands and daemons.
 fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::new)?.block_on(work)
 }

@@ -7,11 +7,11 @@ use tokio_util::task::AbortOnDropHandle;
 use super::terminal::this_machine;
 use super::{Context, Failure, block_on, instance, logging, machine_id};
 use crate::client::Client;
-use crate::config::{Listener, RebootdFragment, RebootdSettings};
+use crate::config::{ListenerKind, RebootdFragment, RebootdSettings};
 use crate::ids::MachineId;
-use crate::model::reboot::Group;
-use crate::reboot::{Driver, RebootError, fleetlock, host::ThisMachine};
-use crate::serve::{Door, DoorError};
+use crate::model::reboot::RebootGroup;
+use crate::reboot::{RebootCoordinator, RebootError, fleetlock, host::SystemdRebootHost};
+use crate::serve::{HttpServer, HttpServerError};
 use crate::systemd::{Bus, notify, watchdog};
 
 /// Run this machine's reboot coordinator.
@@ -25,7 +25,7 @@ pub struct Args {
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
 
-    /// Stand for this machine instead of the one in /etc/machine-id
+    /// Act as this machine instead of the one in /etc/machine-id
     #[arg(long, value_name = "ID")]
     machine: Option<MachineId>,
 }
@@ -34,40 +34,50 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let mut fragment: RebootdFragment = context.section()?;
     fragment.group = args.group.or(fragment.group);
     let settings = RebootdSettings::try_from(fragment)?;
-    let id = this_machine::or_this(args.machine)?;
+    let id = this_machine::or_local_id(args.machine)?;
     let client_settings = context.machine_settings()?;
     logging::init()?;
-    machine_id::expect_matching_certificate(&id, &client_settings)?;
+    machine_id::require_matching_certificate(&id, &client_settings)?;
     instance::lock_identity("muster-rebootd", &id, &client_settings)?;
     block_on(async {
         let client = Client::new(&client_settings).map_err(Failure::new)?;
-        tracing::info!("coordinating reboots of machine {id} in group {}", settings.group);
-        let _learning = client.keep_learning();
+        tracing::info!(machine = %id, group = %settings.group, "reboot coordinator started");
+        let _learning = client.spawn_endpoint_refresh();
         let (listen, secret) = (settings.listen.clone(), settings.listen_secret.clone());
-        let coordinator =
-            |settings| Driver::new(client.clone(), ThisMachine::new(Bus::system()), id.clone(), settings);
+        let coordinator = |settings| {
+            RebootCoordinator::new(
+                client.clone(),
+                SystemdRebootHost::new(Bus::system()),
+                id.clone(),
+                settings,
+            )
+        };
         let driver = Arc::new(coordinator(settings.clone()));
         let door = match &listen {
             Some((url, tls)) => {
-                tracing::info!("FleetLock is served at {url}");
-                Some(Door::open(url, tls.as_ref(), Listener::FleetLock).await.map_err(unopened)?)
+                tracing::info!(%url, "starting the FleetLock server");
+                Some(
+                    HttpServer::bind(url, tls.as_ref(), ListenerKind::FleetLock)
+                        .await
+                        .map_err(listen_failure)?,
+                )
             }
             None => None,
         };
         let serving = door.map(|door| tokio::spawn(fleetlock::serve(door, driver.clone(), secret)));
         let _serving = serving.map(AbortOnDropHandle::new);
-        let mut signals = crate::cli::terminal::signals::Ending::listen()?;
+        let mut signals = crate::cli::terminal::signals::ShutdownSignals::listen()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
         notify::ready();
         tokio::select! {
             error = coordinate(&driver, |group| coordinator(RebootdSettings { group, ..settings.clone() })) => Err(match error {
-                // It does not heal by itself, so systemd must not try for ever.
+                // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
                 RebootError::Duplicate(_) => Failure::usage(error),
                 _ => Failure::new(error),
             }),
             signal = signals.recv() => {
-                // Whatever was under way goes on from its record when the coordinator starts again.
-                tracing::info!("ending after {signal}");
+                // A reboot in progress resumes from its record when the coordinator restarts.
+                tracing::info!(signal, "reboot coordinator is shutting down");
                 notify::stopping();
                 Ok(())
             }
@@ -75,25 +85,26 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     })
 }
 
-/// Runs this machine's coordinator, and before it that of the group in which the machine has yet to finish a reboot.
+/// Runs the coordinator. If the machine has an unfinished reboot in another group, finishes that reboot first.
 async fn coordinate(
-    driver: &Driver<ThisMachine>,
-    of_group: impl Fn(Group) -> Driver<ThisMachine>,
+    driver: &RebootCoordinator<SystemdRebootHost>,
+    of_group: impl Fn(RebootGroup) -> RebootCoordinator<SystemdRebootHost>,
 ) -> RebootError {
     loop {
         let Err(error) = driver.run().await;
         let RebootError::Unfinished(group) = &error else { return error };
-        tracing::info!("{error}");
+        tracing::info!(%error, "finishing a reboot in the machine's previous group first");
         if let Err(error) = of_group(group.clone()).finish().await {
             return error;
         }
     }
 }
 
-/// An address may be there a moment later, and systemd tries again then; a certificate has to be mended.
-fn unopened(error: DoorError) -> Failure {
+/// Returns status 1 for a bind error, so that systemd retries until the address exists. A certificate error needs an
+/// operator and gets status 64.
+fn listen_failure(error: HttpServerError) -> Failure {
     match error {
-        DoorError::Listen { .. } => Failure::new(error),
-        DoorError::Trust { .. } => Failure::usage(error),
+        HttpServerError::Listen { .. } => Failure::new(error),
+        HttpServerError::Trust { .. } => Failure::usage(error),
     }
 }

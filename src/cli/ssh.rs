@@ -5,51 +5,51 @@ use std::process::{Command, Stdio};
 
 use url::Url;
 
-use super::failure::as_ended;
-use super::unit::{View, unit_name};
+use super::failure::propagate_status;
+use super::unit::{ClusterView, unit_name};
 use super::{Context, Failure, block_on};
 use crate::client::Client;
 use crate::ids::MachineId;
 
-/// Log in to a machine, or to the one where a unit runs, with ssh(1)
+/// Log in with ssh(1) to a machine, or to the machine that runs a unit
 ///
-/// The machine is called by its address, with all that your configuration of ssh says. The exit status is that of ssh.
+/// Connects to the machine's address, using your ssh configuration. Exits with the status of ssh.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// A machine, by host name, machine-id or the beginning of either, or a unit
+    /// Machine (host name, machine ID or a prefix of either) or unit
     #[arg(value_name = "MACHINE|UNIT")]
     target: String,
 
-    /// Whom to log in as
+    /// User to log in as
     #[arg(short, long, value_name = "USER")]
     login: Option<String>,
 
-    /// Another port than 22
+    /// Port to connect to instead of 22
     #[arg(short, long)]
     port: Option<u16>,
 
-    /// What to run there instead of a shell
+    /// Command to run instead of a shell
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
-    let view = block_on(View::load(&client))?;
+    let view = block_on(ClusterView::load(&client))?;
     let machine = find(&view, &args.target)?;
     let address = address(&view, &machine)
         .ok_or_else(|| Failure::new(format!("{} says no address that can be one", view.name(&machine))))?;
     let mut ssh = Command::new("ssh");
     ssh.args(args.login.iter().flat_map(|user| ["-l", user.as_str()]));
     ssh.args(args.port.iter().flat_map(|port| ["-p".to_string(), port.to_string()]));
-    // Whatever a machine says of itself is no option.
+    // The machine reports its own address, which must not be parsed as an option.
     ssh.arg("--").arg(address).args((!args.command.is_empty()).then_some("--")).args(&args.command);
     let status = ssh.stdin(Stdio::inherit()).status();
-    as_ended(status.map_err(|error| Failure::new(format!("cannot run ssh: {error}")))?)
+    propagate_status(status.map_err(|error| Failure::new(format!("cannot run ssh: {error}")))?)
 }
 
-/// The machine of that name, or the one that has the unit of that name.
-fn find(view: &View, target: &str) -> Result<MachineId, Failure> {
+/// Resolves `target` as a machine, or else as a unit, in which case it returns the unit's machine.
+fn find(view: &ClusterView, target: &str) -> Result<MachineId, Failure> {
     let unknown = match view.find(target) {
         Ok(machine) => return Ok(machine),
         Err(unknown) => unknown,
@@ -62,15 +62,16 @@ fn find(view: &View, target: &str) -> Result<MachineId, Failure> {
     home.ok_or_else(|| Failure::new(format!("{unit} is on no machine")))
 }
 
-/// Where a machine is reached: where its agent is, else at the first of its addresses.
-fn address(view: &View, machine: &MachineId) -> Option<String> {
+/// Returns the host of the machine's agent API, or else its first address.
+fn address(view: &ClusterView, machine: &MachineId) -> Option<String> {
     let info = view.machines.get(machine)?;
     let api = info.api.as_deref().and_then(|text| Url::parse(text).ok());
     let host = api.and_then(|url| Some(url.host_str()?.trim_matches(['[', ']']).to_string()));
     host.or_else(|| info.addresses.first().cloned()).filter(|host| is_host(host))
 }
 
-/// Whether a word can be the address or the name of a machine. Machines write theirs themselves, and ssh reads much into one.
+/// Returns whether `word` is a plain IP address or host name. Machines report these themselves, and ssh interprets
+/// special characters in a destination.
 pub(super) fn is_host(word: &str) -> bool {
     let is_name = |word: &str| {
         let good = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);

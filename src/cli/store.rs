@@ -13,36 +13,37 @@ use tokio_util::sync::CancellationToken;
 
 use super::store_tls::TlsArgs;
 use super::{Context, Failure, logging};
-use crate::config::{ClientTls, Millis, StoreFragment, StoreSettings, boolean};
-use crate::enrollment::{self, Folder, USER};
-use crate::store::{self, Limits, RunError, Threads};
+use crate::config::{ClientTls, MillisDuration, StoreFragment, StoreSettings, parse_bool};
+use crate::enrollment::{self, DAEMON_USER, EnrollmentDir};
+use crate::store::{self, ClientLimits, RuntimeHandles, StoreNodeError};
 use crate::systemd::{notify, watchdog};
 
-/// Threads that tell watchers: they are busy in bursts only, and beyond a few the network is what takes time.
-const MOST_WATCHER_THREADS: usize = 4;
+/// Limit on threads that notify watchers. They work in bursts, and with more threads the network is the bottleneck.
+const MAX_WATCHER_THREADS: usize = 4;
 
-/// Threads that send large answers: more would only send more of them at a time.
-const MOST_ANSWER_THREADS: usize = 2;
+/// Limit on threads that send large responses. More threads would not speed up a single response.
+const MAX_RESPONSE_THREADS: usize = 2;
 
-/// How far they give way to all others (setpriority(2)): on a busy machine they get about a tenth of a processor each.
-const ANSWERS_NICE: i32 = 10;
+/// Nice value (setpriority(2)) that gives each response thread about a tenth of a processor on a busy machine.
+const RESPONSE_THREAD_NICE: i32 = 10;
 
-/// Threads that make handshakes: they are busy when many clients come at once.
-const MOST_HANDSHAKE_THREADS: usize = 2;
+/// Limit on threads for TLS handshakes, which are busy when many clients connect at once.
+const MAX_HANDSHAKE_THREADS: usize = 2;
 
-/// How far they give way: on a busy machine they get about a quarter of a processor each, for hundreds of handshakes a second.
-const HANDSHAKES_NICE: i32 = 5;
+/// Nice value that gives each handshake thread about a quarter of a processor on a busy machine, enough for hundreds of
+/// handshakes per second.
+const HANDSHAKE_THREAD_NICE: i32 = 5;
 
-/// Exit status of a node that was removed from its cluster: starting it again is of no use.
-const REMOVED: u8 = 3;
+/// Exit status of a node that was removed from its cluster and should not be restarted.
+const REMOVED_STATUS: u8 = 3;
 
-/// Exit status of a node whose data folder is not the one that its cluster knows: somebody must see to it.
-const DISMISSED: u8 = 4;
+/// Exit status of a node whose data directory is not the one that the cluster has on record. An operator must intervene.
+const WRONG_DATA_STATUS: u8 = 4;
 
-/// Run a node of the replicated store, which speaks the etcd v2 HTTP API.
+/// Run a node of the replicated store, which serves the etcd v2 HTTP API.
 ///
-/// Without any flag it is a cluster of its own with its data in ./default.muster. For a cluster of three, start each
-/// node with its own --name, its URLs, and the same --initial-cluster. What is not given as a flag comes from
+/// Without flags, it runs a single-node cluster with its data in ./default.muster. For a cluster of three, start each
+/// node with its own --name and URLs, and the same --initial-cluster. Settings not given as flags come from
 /// MUSTER_STORE_* or ETCD_* variables and from [store] in the configuration.
 #[derive(clap::Args, Debug)]
 #[command(
@@ -55,41 +56,41 @@ pub struct Args {
     #[arg(long)]
     name: Option<String>,
 
-    /// Where everything durable lies [default: ./NAME.muster]
+    /// Data directory [default: ./NAME.muster]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// Where to listen for clients [default: http://localhost:2379]
+    /// URLs to listen on for clients [default: http://localhost:2379]
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     listen_client_urls: Option<Vec<String>>,
 
-    /// Where clients reach this member [default: http://localhost:2379]
+    /// URLs to advertise to clients [default: http://localhost:2379]
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     advertise_client_urls: Option<Vec<String>>,
 
-    /// Where to listen for other members [default: http://localhost:2380]
+    /// URLs to listen on for other members [default: http://localhost:2380]
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     listen_peer_urls: Option<Vec<String>>,
 
-    /// Where other members reach this member [default: http://localhost:2380]
+    /// Peer URLs to advertise to other members [default: http://localhost:2380]
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     initial_advertise_peer_urls: Option<Vec<String>>,
 
-    /// The first members, the same on each: a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,...
+    /// Initial members, identical for every member: a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,...
     #[arg(long, value_name = "NAME=URL,...")]
     initial_cluster: Option<String>,
 
-    /// "new" to found a cluster with the first members, "existing" to start only with the data that is there [default:
-    /// new]
+    /// "new" to bootstrap a cluster from the initial members, "existing" to never bootstrap and use only existing data
+    /// [default: new]
     #[arg(long, value_name = "STATE")]
     initial_cluster_state: Option<String>,
 
-    /// With how many of the first members a cluster is founded: "majority" goes without those that do not come within some
-    /// seconds, "all" waits for every one [default: majority]
+    /// Initial members needed to bootstrap: "majority" waits only a few seconds for the rest, "all" waits for every one
+    /// [default: majority]
     #[arg(long, value_name = "WHOM")]
     found_with: Option<String>,
 
-    /// Keeps clusters with the same URLs apart [default: etcd-cluster]
+    /// Token that distinguishes clusters with the same URLs [default: etcd-cluster]
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
 
@@ -97,72 +98,72 @@ pub struct Args {
     #[arg(long, value_name = "N")]
     snapshot_count: Option<u64>,
 
-    /// Time between two heartbeats of the leader, in milliseconds [default: 100]
+    /// Interval between the leader's heartbeats, in milliseconds [default: 100]
     #[arg(long, value_name = "MS")]
-    heartbeat_interval: Option<Millis>,
+    heartbeat_interval: Option<MillisDuration>,
 
-    /// Time without a heartbeat until an election, in milliseconds, at least 5 times as long [default:
-    /// 1000]
+    /// Election timeout in milliseconds; at least 5 heartbeat intervals [default: 1000]
     #[arg(long, value_name = "MS")]
-    election_timeout: Option<Millis>,
+    election_timeout: Option<MillisDuration>,
 
-    /// Changes that are remembered for watches in the past [default: 100000]
+    /// Number of events kept for watches that start at a past index [default: 100000]
     #[arg(long, value_name = "N")]
     history_events: Option<u64>,
 
-    /// Find the first members in this directory of a v2 store, as GET /new?size=3 of any store hands out
+    /// Discovery URL for finding the initial members; GET /new?size=3 on any store creates one
     #[arg(long, value_name = "URL")]
     discovery: Option<String>,
 
-    /// When the discovered cluster is full already: "learner" to become a read replica, "exit" to end [default: learner]
+    /// Action if the discovered cluster is full: "learner" (become a read replica) or "exit" [default: learner]
     #[arg(long, value_name = "WHAT")]
     discovery_fallback: Option<String>,
 
-    /// HTTP proxy on the way to the discovery URL
+    /// HTTP proxy for requests to the discovery URL
     #[arg(long, value_name = "URL")]
     discovery_proxy: Option<String>,
 
-    /// Find the first members by the _etcd-server._tcp records of this domain
+    /// Find the initial members in this domain's _etcd-server._tcp SRV records
     #[arg(long, value_name = "DOMAIN")]
     discovery_srv: Option<String>,
 
-    /// Ask for _etcd-server-NAME._tcp instead
+    /// With --discovery-srv: query _etcd-server-NAME._tcp instead
     #[arg(long, value_name = "NAME")]
     discovery_srv_name: Option<String>,
 
-    /// Name server to ask for SRV records [default: those of /etc/resolv.conf]
+    /// Name server for SRV queries [default: from /etc/resolv.conf]
     #[arg(long, value_name = "ADDRESS:PORT")]
     discovery_srv_resolver: Option<String>,
 
-    /// Listen on etcd's old ports as well: 4001 for clients, 7001 for members
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = boolean)]
+    /// Also listen on etcd's legacy ports: 4001 for clients, 7001 for peers
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = parse_bool)]
     legacy_ports: Option<bool>,
 
-    /// Join the cluster with these client URLs: the node adds itself if it is no member yet, and waits for the cluster
-    /// when it cannot be reached. Passed over when there is data already. Where access is restricted, as the user of
-    /// --username or of http://USER:PASSWORD@HOST:PORT
+    /// Join the cluster at these client URLs; ignored if the node already has data
+    ///
+    /// The node waits until the cluster is reachable and adds itself unless it is already a member. It authenticates
+    /// with --username or with http://USER:PASSWORD@HOST:PORT.
     #[arg(long, value_name = "URLS", value_delimiter = ',', conflicts_with = "initial_cluster")]
     join: Option<Vec<String>>,
 
-    /// With --join: get every change and serve clients, but never vote
+    /// With --join: replicate and serve clients, but never vote
     #[arg(long)]
     read_replica: bool,
 
-    /// Disaster recovery: start a cluster of this node alone from its data, without the members it had. Only when a
-    /// majority of them is lost for good
+    /// Disaster recovery: start a single-node cluster from this node's data. Use only if a majority of members is
+    /// permanently lost
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     #[arg(value_name = "BOOL")]
     force_new_cluster: Option<bool>,
 
-    /// Bytes of memory that those changes may take; the oldest are forgotten [default: 268435456]
+    /// Memory limit of the watch history; the oldest events are dropped [default: 268435456]
     #[arg(long, value_name = "BYTES")]
     history_bytes: Option<u64>,
 
-    /// Client connections at a time; more are told 503 [default: 20000]
+    /// Maximum number of client connections; further clients get status 503 [default: 20000]
     #[arg(long, value_name = "N")]
     max_connections: Option<u64>,
 
-    /// Watches that wait at a time; more are refused [default: 100000]
+    /// Maximum number of concurrent watches; further ones are rejected [default: 100000]
     #[arg(long, value_name = "N")]
     max_watchers: Option<u64>,
 
@@ -171,9 +172,9 @@ pub struct Args {
 }
 
 impl Args {
-    /// The configuration's fragment with the flags laid over it.
-    fn over(self, base: StoreFragment) -> StoreFragment {
-        let base = self.tls.over(base);
+    /// Overrides the settings in `base` with the flags that were given.
+    fn merge_over(self, base: StoreFragment) -> StoreFragment {
+        let base = self.tls.merge_over(base);
         StoreFragment {
             name: self.name.or(base.name),
             data_dir: self.data_dir.or(base.data_dir),
@@ -209,54 +210,55 @@ impl Args {
     }
 }
 
-/// How a cluster is called that a node joins: as clients do. The key of root's command line is not for an unprivileged node,
-/// which then shows itself as it does to other members.
-fn joining(member: ClientTls, client: ClientTls) -> ClientTls {
+/// Returns the client TLS settings for joining a cluster. Substitutes the peer certificate if the node cannot read the
+/// client key, which may be root's.
+fn join_tls(member: ClientTls, client: ClientTls) -> ClientTls {
     let is_ours = client.identity.as_ref().is_none_or(|pair| File::open(&pair.key).is_ok());
     if is_ours { client } else { ClientTls { identity: member.identity, ..client } }
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let fragment = args.over(context.section()?);
+    let fragment = args.merge_over(context.section()?);
     if fragment.listen_client_urls.is_none() {
-        expect_no_cluster()?;
+        require_no_cluster()?;
     }
     let mut settings = StoreSettings::try_from(fragment)?;
     if context.has_client_tls()? {
-        settings.join_tls = joining(settings.join_tls, context.client_settings()?.tls);
+        settings.join_tls = join_tls(settings.join_tls, context.client_settings()?.tls);
     }
-    // Only where the operator has named the cluster: what a registry leads to is not told a password.
-    if settings.join.is_some() && settings.join_as.is_none() {
-        settings.join_as = context.client_settings()?.credentials;
+    // Send credentials only to a cluster that the operator named, never to one found by discovery.
+    if settings.join.is_some() && settings.join_credentials.is_none() {
+        settings.join_credentials = context.client_settings()?.credentials;
     }
-    expect_own_folder(&settings.data_dir)?;
+    require_own_data_dir(&settings.data_dir)?;
     logging::init()?;
     serve(settings)
 }
 
-/// What root writes into the folder of muster-store.service could not be opened by that any more.
-fn expect_own_folder(data_dir: &Path) -> Result<(), Failure> {
-    // One that is not there yet would be made in that of the service.
+/// Refuses to run as root in the service user's data directory, because the service could not open the files that root
+/// creates.
+fn require_own_data_dir(data_dir: &Path) -> Result<(), Failure> {
+    // If the directory does not exist yet, check its nearest existing ancestor.
     let whole = std::path::absolute(data_dir).map_err(Failure::new)?;
     let known = whole.ancestors().find_map(|folder| Some((folder, std::fs::metadata(folder).ok()?)));
     let Some((data_dir, folder)) = known else { return Ok(()) };
-    let service = User::from_name(USER).ok().flatten();
+    let service = User::from_name(DAEMON_USER).ok().flatten();
     if Uid::effective().is_root() && service.is_some_and(|user| user.uid.as_raw() == folder.uid()) {
         return Err(Failure::usage(format!(
-            "{} belongs to the user {USER}, as whom muster-store.service runs: stop that, and put \
-             runuser -u {USER} -- before this command",
+            "{} belongs to the user {DAEMON_USER}, as whom muster-store.service runs: stop that, and put \
+             runuser -u {DAEMON_USER} -- before this command",
             data_dir.display()
         )));
     }
     Ok(())
 }
 
-/// A machine that has joined its cluster without a node of the store is not to found another store beside that.
-fn expect_no_cluster() -> Result<(), Failure> {
-    // Without Muster's own users nobody has joined anything here.
-    let Ok(folder) = Folder::system() else { return Ok(()) };
+/// Fails on a machine that joined a cluster without a store node, where a new node would bootstrap a second store.
+fn require_no_cluster() -> Result<(), Failure> {
+    // Without the service user, this machine cannot have joined a cluster.
+    let Ok(folder) = EnrollmentDir::system() else { return Ok(()) };
     let has = |file| folder.read(file).is_ok_and(|text| text.is_some());
-    if has(enrollment::File::Machine) && !has(enrollment::File::Store) {
+    if has(enrollment::EnrollmentFile::Machine) && !has(enrollment::EnrollmentFile::Store) {
         return Err(Failure::usage(
             "this machine is in a cluster, and has no node of the store: to give it one, muster leave, and muster join with a token \
              of muster token create --store. A store of its own is started with --listen-client-urls",
@@ -266,22 +268,23 @@ fn expect_no_cluster() -> Result<(), Failure> {
 }
 
 /// Reports the node as ready in every phase: a start job that waited for a quorum would hold up the machine's boot.
-fn notify_systemd(phase: store::Phase) {
+fn notify_systemd(phase: store::StoreNodePhase) {
     notify::status(phase.status());
     notify::ready();
 }
 
-/// Runs a node until it is asked to end; logging must have been started.
+/// Runs a node until SIGTERM or SIGINT. Logging must already be initialized.
 pub(super) fn serve(settings: StoreSettings) -> Result<(), Failure> {
-    let limits = Limits::of_process(settings.max_connections).map_err(Failure::new)?;
+    let limits = ClientLimits::for_process(settings.max_connections).map_err(Failure::new)?;
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
     // Raft keeps one processor busy.
-    let clients = threads("clients", processors.saturating_sub(1).max(1)).map_err(Failure::new)?;
-    let handshakes = low_threads("handshakes", processors.min(MOST_HANDSHAKE_THREADS), HANDSHAKES_NICE);
+    let clients = thread_pool("clients", processors.saturating_sub(1).max(1)).map_err(Failure::new)?;
+    let handshakes =
+        low_priority_pool("handshakes", processors.min(MAX_HANDSHAKE_THREADS), HANDSHAKE_THREAD_NICE);
     let handshakes = handshakes.map_err(Failure::new)?;
-    let watchers = threads("watchers", processors.min(MOST_WATCHER_THREADS)).map_err(Failure::new)?;
-    let answers =
-        low_threads("answers", processors.min(MOST_ANSWER_THREADS), ANSWERS_NICE).map_err(Failure::new)?;
+    let watchers = thread_pool("watchers", processors.min(MAX_WATCHER_THREADS)).map_err(Failure::new)?;
+    let answers = low_priority_pool("answers", processors.min(MAX_RESPONSE_THREADS), RESPONSE_THREAD_NICE)
+        .map_err(Failure::new)?;
     let runtime = Builder::new_current_thread().enable_all().build().map_err(Failure::new)?;
     let result = runtime.block_on(async {
         let stop = CancellationToken::new();
@@ -291,17 +294,17 @@ pub(super) fn serve(settings: StoreSettings) -> Result<(), Failure> {
             stopping.cancelled().await;
             notify::stopping();
         });
-        // Not those of answers: on a busy machine they have to wait for long.
+        // The watchdog skips the low-priority threads, which can stall for a long time on a busy machine.
         tokio::spawn(watchdog::keep_alive(vec![clients.handle().clone(), watchers.handle().clone()]));
-        let threads = Threads {
+        let threads = RuntimeHandles {
             clients: clients.handle().clone(),
             handshakes: handshakes.handle().clone(),
             watchers: watchers.handle().clone(),
-            answers: answers.handle().clone(),
+            responses: answers.handle().clone(),
         };
         store::run(settings, limits, &threads, stop, notify_systemd).await.map_err(|error| match error {
-            RunError::Removed { .. } => Failure::with_code(REMOVED, error),
-            error if error.is_of_folder() => Failure::with_code(DISMISSED, error),
+            StoreNodeError::Removed { .. } => Failure::with_code(REMOVED_STATUS, error),
+            error if error.is_data_dir_mismatch() => Failure::with_code(WRONG_DATA_STATUS, error),
             error => Failure::new(error),
         })
     });
@@ -313,17 +316,16 @@ pub(super) fn serve(settings: StoreSettings) -> Result<(), Failure> {
     result
 }
 
-/// A runtime of `count` threads.
-fn threads(name: &str, count: usize) -> std::io::Result<Runtime> {
+fn thread_pool(name: &str, count: usize) -> std::io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(count).thread_name(name).enable_all().build()
 }
 
-/// A runtime of `count` threads that give way to all others of the process and of the machine.
-fn low_threads(name: &str, count: usize, nice: i32) -> std::io::Result<Runtime> {
+/// Builds a runtime whose threads run with the given nice value.
+fn low_priority_pool(name: &str, count: usize, nice: i32) -> std::io::Result<Runtime> {
     Builder::new_multi_thread()
         .worker_threads(count)
         .thread_name(name)
-        .on_thread_start(move || store::give_way(nice))
+        .on_thread_start(move || store::lower_thread_priority(nice))
         .enable_all()
         .build()
 }
@@ -334,11 +336,12 @@ fn stop_on_signals(stop: &CancellationToken) -> std::io::Result<()> {
         let stop = stop.clone();
         tokio::spawn(async move {
             signals.recv().await;
-            tracing::info!("asked to stop");
+            tracing::info!("store node received a shutdown signal");
             stop.cancel();
         });
     }
-    // Its default is to end the process at once. Handled, a file that may not grow is an error that the log reports.
+    // SIGXFSZ kills the process by default. With a handler, exceeding the file size limit becomes a write error that can
+    // be reported.
     drop(signal(SignalKind::from_raw(nix::sys::signal::Signal::SIGXFSZ as i32))?);
     Ok(())
 }

@@ -1,93 +1,93 @@
-//! The flags of `muster store` for TLS; their names are etcd's.
+//! TLS flags of `muster store`, named as in etcd.
 
 use std::path::PathBuf;
 
-use crate::config::{CertAuth, ListenerTlsFragment, StoreFragment, boolean};
+use crate::config::{ClientCertAuth, ListenerTlsFragment, StoreFragment, parse_bool};
 
 /// TLS with clients and between members.
 #[derive(clap::Args, Debug)]
 #[command(next_help_heading = "TLS")]
 pub struct TlsArgs {
-    /// Certificate for client URLs that begin with https (PEM)
+    /// Server certificate for https client URLs (PEM)
     #[arg(long, value_name = "FILE")]
     cert_file: Option<PathBuf>,
 
-    /// Its key (PEM)
+    /// Private key of --cert-file (PEM)
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 
-    /// Authority of clients' certificates (PEM); with it they must show one
+    /// CA for verifying client certificates (PEM); if set, clients must present one
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
 
-    /// Whether clients must show a certificate, whose common name is their user then: true, false or optional
+    /// Require a client certificate and use its common name as the user: true, false or optional
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "WHETHER")]
-    client_cert_auth: Option<CertAuth>,
+    client_cert_auth: Option<ClientCertAuth>,
 
-    /// Revoked certificates of clients (PEM or DER)
+    /// Revocation list for client certificates (PEM or DER)
     #[arg(long, value_name = "FILE")]
     client_crl_file: Option<PathBuf>,
 
-    /// Host name that clients' certificates must be for
+    /// Host name that client certificates must match
     #[arg(long, value_name = "NAME")]
     client_cert_allowed_hostname: Option<String>,
 
-    /// Speak TLS with clients by a certificate of its own making
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = boolean)]
+    /// Use a generated self-signed certificate for client connections
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = parse_bool)]
     auto_tls: Option<bool>,
 
-    /// Certificate for peer URLs that begin with https, and towards other members (PEM)
+    /// Certificate for https peer URLs and for connections to other members (PEM)
     #[arg(long, value_name = "FILE")]
     peer_cert_file: Option<PathBuf>,
 
-    /// Its key (PEM)
+    /// Private key of --peer-cert-file (PEM)
     #[arg(long, value_name = "FILE")]
     peer_key_file: Option<PathBuf>,
 
-    /// Authority of other members' certificates (PEM)
+    /// CA for verifying peer certificates (PEM)
     #[arg(long, value_name = "FILE")]
     peer_trusted_ca_file: Option<PathBuf>,
 
-    /// Whether other members must show a certificate
+    /// Require a certificate from other members
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
-    peer_client_cert_auth: Option<CertAuth>,
+    peer_client_cert_auth: Option<ClientCertAuth>,
 
-    /// Revoked certificates of members (PEM or DER)
+    /// Revocation list for peer certificates (PEM or DER)
     #[arg(long, value_name = "FILE")]
     peer_crl_file: Option<PathBuf>,
 
-    /// Common name that other members' certificates must have
+    /// Common name that peer certificates must have
     #[arg(long, value_name = "NAME")]
     peer_cert_allowed_cn: Option<String>,
 
-    /// Host name that other members' certificates must be for
+    /// Host name that peer certificates must match
     #[arg(long, value_name = "NAME")]
     peer_cert_allowed_hostname: Option<String>,
 
-    /// Speak TLS with other members by certificates of their own making, which prove nothing
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = boolean)]
+    /// Use generated self-signed certificates for peer connections; peers are not authenticated
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = parse_bool)]
     peer_auto_tls: Option<bool>,
 
-    /// Years for which certificates of its own making are valid [default: 1]
+    /// Validity of self-signed certificates, in years [default: 1]
     #[arg(long, value_name = "YEARS")]
     self_signed_cert_validity: Option<u32>,
 
-    /// Cipher suites of TLS 1.2 and 1.3 by their IANA names [default: all good ones]
+    /// TLS 1.2 and 1.3 cipher suites, by IANA name [default: all secure suites]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     cipher_suites: Option<Vec<String>>,
 
-    /// Lowest version: TLS1.2 or TLS1.3 [default: TLS1.2]
+    /// Minimum TLS version: TLS1.2 or TLS1.3 [default: TLS1.2]
     #[arg(long, value_name = "VERSION")]
     tls_min_version: Option<String>,
 
-    /// Addresses without a scheme (ETCD_ADDR) are without TLS even where there are certificates
+    /// Use plain HTTP for addresses without a scheme (ETCD_ADDR), even if certificates are configured
     #[arg(long)]
     insecure: bool,
 }
 
 impl TlsArgs {
-    /// The configuration's fragment with these flags laid over it.
-    pub fn over(self, base: StoreFragment) -> StoreFragment {
+    /// Overrides the TLS settings in `base` with the flags that were given.
+    pub fn merge_over(self, base: StoreFragment) -> StoreFragment {
         let both = ListenerTlsFragment {
             self_signed_cert_validity: self.self_signed_cert_validity,
             cipher_suites: self.cipher_suites,
@@ -116,8 +116,8 @@ impl TlsArgs {
             ..both
         };
         StoreFragment {
-            tls: Some(clients.over(base.tls.unwrap_or_default())),
-            peer_tls: Some(peers.over(base.peer_tls.unwrap_or_default())),
+            tls: Some(clients.merge_over(base.tls.unwrap_or_default())),
+            peer_tls: Some(peers.merge_over(base.peer_tls.unwrap_or_default())),
             insecure: self.insecure.then_some(true).or(base.insecure),
             ..base
         }

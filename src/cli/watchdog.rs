@@ -1,16 +1,16 @@
 //! `muster watchdog`.
 
-use super::terminal::signals::Ending;
+use super::terminal::signals::ShutdownSignals;
 use super::terminal::this_machine;
 use super::{Context, Failure, block_on, instance, logging};
-use crate::agent::deadman;
+use crate::agent::cluster_watchdog;
 use crate::client::Client;
 use crate::config::{AgentFragment, AgentSettings};
 
-/// Reboot this machine when it has lost the cluster.
+/// Reboot this machine when it loses contact with the cluster.
 ///
-/// Started by muster-watchdog.service, which the agent starts if machine_watchdog = true stands in [agent]. It feeds the machine's watchdog for as long
-/// as the store answers. An outage of the whole store reboots every machine that has this.
+/// Started by muster-watchdog.service, which the agent starts if [agent] sets machine_watchdog = true. It feeds the
+/// watchdog device while the store responds. An outage of the whole store reboots every machine with this setting.
 #[derive(clap::Args, Debug)]
 pub struct Args {}
 
@@ -24,11 +24,15 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     let store = context.machine_settings()?;
     let client = Client::new(&store).map_err(Failure::new)?;
     logging::init()?;
-    instance::lock_identity("muster-watchdog", &this_machine::or_this(settings.machine_id.clone())?, &store)?;
+    instance::lock_identity(
+        "muster-watchdog",
+        &this_machine::or_local_id(settings.machine_id.clone())?,
+        &store,
+    )?;
     block_on(async {
-        // Members come and go, and this machine does not for that.
-        let _learning = client.keep_learning();
-        let stop = Ending::token()?;
-        deadman::run(&client, &settings.watchdog_device, stop).await.map_err(Failure::usage)
+        // Follow membership changes, so that replacing store members does not reboot this machine.
+        let _learning = client.spawn_endpoint_refresh();
+        let stop = ShutdownSignals::token()?;
+        cluster_watchdog::run(&client, &settings.watchdog_device, stop).await.map_err(Failure::usage)
     })
 }

@@ -1,149 +1,124 @@
-//! What can go wrong between a caller and the store.
+//! Errors of the store client.
 
 use std::fmt;
 
 use serde::Deserialize;
 use url::Url;
 
-/// Key not found.
-const NOT_FOUND: u32 = 100;
-/// A condition of a write did not hold.
+const KEY_NOT_FOUND: u32 = 100;
 const COMPARE_FAILED: u32 = 101;
-/// The key exists already.
-const EXISTS: u32 = 105;
-/// The watched history is gone.
-pub(super) const CLEARED: u32 = 401;
-/// The server sits between two leaders: nothing was proposed.
+const KEY_EXISTS: u32 = 105;
+/// The requested watch index is older than the event history.
+pub(super) const EVENT_INDEX_CLEARED: u32 = 401;
+/// An election is in progress, so the write was not proposed.
 const DURING_ELECTION: u32 = 301;
 
-/// A refusal as the etcd v2 API words it.
+/// Error body of the etcd v2 API.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct ApiError {
+pub struct EtcdError {
     /// The `errorCode`, such as 100 for a missing key.
     #[serde(rename = "errorCode")]
     pub code: u32,
-    /// The code in words.
     pub message: String,
-    /// What it is about, usually a key; empty when the server gave none.
+    /// Subject of the error, usually a key; may be empty.
     #[serde(default)]
     pub cause: String,
-    /// The store's index when it refused; 0 for requests that were refused unread.
+    /// Store index at the time of the error; 0 if the request was rejected before it reached the keyspace.
     #[serde(default)]
     pub index: u64,
 }
 
-impl ApiError {
-    /// Whether a server that answered so has surely not begun to carry out a write.
-    pub(super) fn left_alone(&self) -> bool {
+impl EtcdError {
+    /// Returns whether this error guarantees that the write was not applied.
+    pub(super) fn is_not_applied(&self) -> bool {
         self.code == DURING_ELECTION || self.cause.ends_with("no leader")
     }
 }
 
 /// `CODE: MESSAGE (CAUSE) [INDEX]`, the form etcdctl prints.
-impl fmt::Display for ApiError {
+impl fmt::Display for EtcdError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} ({}) [{}]", self.code, self.message, self.cause, self.index)
     }
 }
 
-/// An endpoint that was tried in vain, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attempt {
-    /// Whom the request was sent to.
+pub struct FailedAttempt {
     pub endpoint: Url,
-    /// What came of it, in a few words.
     pub problem: Box<str>,
-    /// Whether the connection failed, rather than what came over it or did not come.
+    /// Whether the connection failed, as opposed to a timeout or an error response.
     pub disconnected: bool,
 }
 
-impl fmt::Display for Attempt {
+impl fmt::Display for FailedAttempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.endpoint.as_str().trim_end_matches('/'), self.problem)
     }
 }
 
-/// Why a request to the store brought no answer that can be used.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The store understood the request and said no.
+    /// The store rejected the request with an etcd error code.
     #[error("{0}")]
-    Refused(ApiError),
+    Api(EtcdError),
 
-    /// The events a watch asked for are no longer kept, or the store is another one than before: read everything
-    /// anew, then watch from there.
+    /// The events that a watch needs are no longer in the history, or the cluster was replaced. Read the keys again and
+    /// watch from the new index.
     #[error("{refusal}")]
-    Cleared {
-        /// The server's words (code 401).
-        refusal: ApiError,
+    HistoryCleared {
+        /// etcd error with code 401.
+        refusal: EtcdError,
     },
 
-    /// The store understood a request about members or users and said no, in words alone.
+    /// The store rejected the request with an HTTP status and a message but no etcd error code, as the members and auth
+    /// APIs do.
     #[error("{message}")]
-    Declined {
+    Http {
         /// The HTTP status: 400, 401, 403, 404, 409, 410 or 415.
         status: u16,
-        /// The server's words.
         message: String,
     },
 
-    /// Whoever asked may not do that, or is not who they say.
+    /// Authentication failed, or the user lacks permission.
     #[error("{text}")]
-    Denied {
-        /// Who may not do what, and what to do about it.
+    AccessDenied {
+        /// Names the user, the operation and a fix.
         text: Box<str>,
-        /// In the server's words: `Refused` for keys, `Declined` for pages.
+        /// The server's error: `Api` for keys, `Http` for other routes.
         refusal: Box<ClientError>,
     },
 
-    /// No endpoint gave an answer, and a write was surely carried out by none. Worth trying again later.
+    /// No endpoint served the request. A write was certainly not applied, so it is safe to retry.
     #[error("no endpoint of the store answers: {}", list(.attempts))]
-    Unavailable {
-        /// What was tried, in order.
-        attempts: Vec<Attempt>,
-    },
+    Unavailable { attempts: Vec<FailedAttempt> },
 
-    /// A write was sent and no answer came back: it may have been carried out, or may still be. Read (with
-    /// `quorum`) before doing it again.
+    /// A write got no response. It may have been applied, or may be applied later. Do a quorum read before retrying.
     #[error("the write may or may not have been carried out: {attempt}")]
-    UnknownOutcome {
-        /// Where it was sent to.
-        attempt: Attempt,
-    },
+    UnknownOutcome { attempt: FailedAttempt },
 
-    /// Something answered that does not speak the etcd v2 API.
+    /// The response does not follow the etcd v2 API.
     #[error("not an answer of the etcd v2 API: {attempt}")]
-    Malformed {
-        /// Who answered, and what is wrong with it.
-        attempt: Attempt,
-    },
+    Malformed { attempt: FailedAttempt },
 
     /// The current user may not read the client's key or one of its certificates.
     #[error("run this command as root, or pass your own --cert and --key: no permission to read {path}")]
-    CredentialsUnreadable {
-        /// The unreadable file.
-        path: String,
-    },
+    CredentialsUnreadable { path: String },
 
-    /// The HTTP client could not be set up.
     #[error("cannot set up the HTTP client: {problem}")]
-    Setup {
-        /// In the words of the HTTP library.
-        problem: String,
-    },
+    Setup { problem: String },
 }
 
-fn list(attempts: &[Attempt]) -> String {
-    attempts.iter().map(Attempt::to_string).collect::<Vec<_>>().join("; ")
+fn list(attempts: &[FailedAttempt]) -> String {
+    attempts.iter().map(FailedAttempt::to_string).collect::<Vec<_>>().join("; ")
 }
 
 impl ClientError {
-    /// The store's own words, when it was the store that refused.
-    pub fn api(&self) -> Option<&ApiError> {
+    /// Returns the etcd error body, if the store sent one.
+    pub fn api(&self) -> Option<&EtcdError> {
         match self {
-            Self::Refused(api) | Self::Cleared { refusal: api } => Some(api),
-            Self::Denied { refusal, .. } => refusal.api(),
-            Self::Declined { .. }
+            Self::Api(api) | Self::HistoryCleared { refusal: api } => Some(api),
+            Self::AccessDenied { refusal, .. } => refusal.api(),
+            Self::Http { .. }
             | Self::Unavailable { .. }
             | Self::UnknownOutcome { .. }
             | Self::Malformed { .. }
@@ -152,35 +127,33 @@ impl ClientError {
         }
     }
 
-    /// The key, or a directory above it, does not exist.
+    /// Returns whether the key or one of its parent directories is missing.
     pub fn is_not_found(&self) -> bool {
-        self.has_code(NOT_FOUND)
+        self.has_code(KEY_NOT_FOUND)
     }
 
-    /// `prevValue` or `prevIndex` did not hold.
+    /// Returns whether a `prevValue` or `prevIndex` condition failed.
     pub fn is_compare_failed(&self) -> bool {
         self.has_code(COMPARE_FAILED)
     }
 
-    /// The key should have been created and exists already.
+    /// Returns whether a create failed because the key exists.
     pub fn is_exists(&self) -> bool {
-        self.has_code(EXISTS)
+        self.has_code(KEY_EXISTS)
     }
 
-    /// The store's index when it refused something about keys.
+    /// Returns the store index in the etcd error body, if there is one.
     pub fn index(&self) -> Option<u64> {
         match self {
-            Self::Refused(refusal) | Self::Cleared { refusal } => Some(refusal.index),
+            Self::Api(refusal) | Self::HistoryCleared { refusal } => Some(refusal.index),
             _ => None,
         }
     }
 
-    /// The store knows no such user with this password, or the user has no right to that.
     pub fn is_denied(&self) -> bool {
-        matches!(self, Self::Denied { .. })
+        matches!(self, Self::AccessDenied { .. })
     }
 
-    /// Nobody answered: the state of the keys is not known, and nothing was changed.
     pub fn is_unavailable(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
     }

@@ -1,4 +1,4 @@
-//! The base of every HTTP client.
+//! Builder settings shared by all HTTP clients.
 
 use reqwest::ClientBuilder;
 use tower::util::MapFutureLayer;
@@ -6,7 +6,7 @@ use tower::util::MapFutureLayer;
 use crate::trust;
 
 /// Starts a client without a proxy. If it `uses_tls`, it reloads changed certificate files before each new connection.
-pub(super) fn builder(tls: &trust::Client, uses_tls: bool) -> ClientBuilder {
+pub(super) fn builder(tls: &trust::TlsClient, uses_tls: bool) -> ClientBuilder {
     let builder = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls.config());
     if !uses_tls {
         return builder;
@@ -15,7 +15,7 @@ pub(super) fn builder(tls: &trust::Client, uses_tls: bool) -> ClientBuilder {
     builder.connector_layer(MapFutureLayer::new(move |connecting| reload_before(tls.clone(), connecting)))
 }
 
-async fn reload_before<F: Future>(tls: trust::Client, connecting: F) -> F::Output {
+async fn reload_before<F: Future>(tls: trust::TlsClient, connecting: F) -> F::Output {
     tls.reload().await;
     connecting.await
 }

@@ -1,37 +1,40 @@
-//! HTTP client of any server that speaks the etcd v2 API.
+//! HTTP client for any server with the etcd v2 API.
 //!
-//! A [`Client`] knows several endpoints and asks the one that answered last. When that one is gone, the next is
-//! asked: see `failover` for what may be asked twice. A [`Watch`] goes on over lost connections and lost
-//! endpoints without missing or repeating a change.
+//! A [`Client`] knows several endpoints, prefers the one that responded last, and fails over to the others;
+//! `endpoints::failover` explains which requests are retried. A [`KeyWatch`] survives lost connections and endpoints
+//! without missing or repeating an event. A [`Mirror`] keeps a local copy of a directory.
 //!
-//! The only place that names the HTTP library, and that of DNS. No proxy settings of the environment apply.
+//! Only this module uses the HTTP client library and the DNS resolver. Proxy environment variables are ignored.
 
-mod answer;
+mod access_denied;
 mod api;
-#[cfg(test)]
-mod canned;
-mod denial;
 mod endpoints;
 mod error;
 mod http;
 mod options;
 mod request;
+mod response;
+#[cfg(test)]
+mod scripted_server;
 #[cfg(test)]
 mod tests;
 mod watch;
 
-pub use answer::{Answer, Event, Member, MemberStatus, MemberStatuses, Node, Reachability, Role};
-pub use api::agents::{Agents, Lines};
-pub use api::auth::{AuthRole, Right, Rights, User};
-pub use api::backup::{Download, TransferError, Upload};
-pub use api::directory::Directory;
-pub use api::plain::exchange;
-pub use api::writes::Write;
+pub use api::agents::{AgentClient, ResponseLines};
+pub use api::auth::{AuthRole, PermissionKind, RolePermissions, UserInfo};
+pub use api::backup::{BackupDownload, BackupTransferError, RestoreUpload};
+pub use api::batch::WriteOp;
+pub use api::directory::RemoteDirectory;
+pub use api::one_off::exchange;
 pub use api::{probe, prometheus};
 pub use endpoints::srv;
-pub use error::{ApiError, Attempt, ClientError};
+pub use error::{ClientError, EtcdError, FailedAttempt};
 pub use options::{DeleteOptions, GetOptions, PutOptions};
-pub use watch::{Changed, Feed, Mirror, Watch};
+pub use response::{
+    KeyNode, KeyResponse, MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole,
+    WatchEvent,
+};
+pub use watch::{ChangeFeed, ChangedFiles, KeyWatch, Mirror};
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -45,60 +48,60 @@ use reqwest::{Method, redirect};
 use url::Url;
 
 use crate::config::{ClientSettings, Credentials};
-use crate::model::rights::ON_BEHALF_OF;
-use crate::model::tree::Tree;
-use crate::repeats::Repeats;
+use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
+use crate::model::tree::DirectoryTree;
+use crate::repeats::LogThrottle;
 use crate::trust::{self, Certificate};
 use endpoints::Endpoints;
-use request::{Reply, Request};
+use request::{EndpointRequest, HttpReply};
 
 /// Target of the log messages that show each request as a curl command.
-pub const CURL: &str = "muster::client::curl";
-/// How long a connection may take to be made before the endpoint counts as gone.
+pub const CURL_LOG_TARGET: &str = "muster::client::curl";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same with a handshake of TLS, which takes processor time on both sides.
+/// Connect timeout with TLS; longer because the handshake needs CPU time on both sides.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A connection on which nothing happens is probed this often.
-const KEEPALIVE: Duration = Duration::from_secs(5);
-/// Sent bytes, and probes, that nobody acknowledges for so long end the connection.
-const UNACKNOWLEDGED: Duration = Duration::from_secs(15);
-/// The same for watches, which would hear nothing from a node that is cut off while others know already what has expired. What they send is small.
-const WATCH_KEEPALIVE: Duration = Duration::from_secs(2);
-const WATCH_UNACKNOWLEDGED: Duration = Duration::from_secs(4);
-/// How often a request may be sent on elsewhere (servers before 2.0 point to their leader).
-const REDIRECTS: usize = 3;
+/// Interval of TCP keep-alive probes on an idle connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// A connection is closed when data or probes stay unacknowledged for this long.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Watches use shorter TCP limits: a watch on a partitioned node receives nothing while other clients already see keys
+/// expire. This is safe because watch requests are small.
+const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const WATCH_TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
+/// Servers older than etcd 2.0 redirect to their leader.
+const MAX_REDIRECTS: usize = 3;
 
-/// A handle on the store; cheap to clone, and clones share connections and what is known of the endpoints.
+/// Store client. Cheap to clone; clones share connections and endpoint state.
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
-    /// The same for the polls of watches.
-    polls: reqwest::Client,
+    /// Connection pool for the long polls of watches.
+    watch_http: reqwest::Client,
     endpoints: Arc<Endpoints>,
-    /// Time limit of a request over all endpoints it is tried on.
+    /// Total timeout of a request across all endpoints.
     timeout: Duration,
-    /// Time limit of a request to one endpoint.
-    attempt: Duration,
-    /// Whom the store takes it for; `None` for somebody who does not say.
-    asker: Option<Arc<str>>,
-    /// What was not allowed.
-    denials: Arc<Repeats<String>>,
-    /// The store takes no several writes in one request.
-    writes_apart: Arc<AtomicBool>,
-    /// How long a watch's poll may be silent before it is replaced; at least half of it.
-    renewal: Duration,
+    /// Timeout of a request to one endpoint.
+    attempt_timeout: Duration,
+    /// User as which the store sees this client; `None` if anonymous.
+    user_name: Option<Arc<str>>,
+    /// Throttles log lines about denied requests.
+    denials: Arc<LogThrottle<String>>,
+    /// Set once the store is known to lack the batch API.
+    batch_unsupported: Arc<AtomicBool>,
+    /// Idle time after which a watch replaces its long poll. Jitter shortens it by up to half.
+    poll_renewal_interval: Duration,
 }
 
 impl Client {
-    /// Prepares a client; connects to nothing yet.
+    /// Creates the client without connecting.
     ///
     /// # Errors
-    /// [`ClientError::Setup`] when the HTTP library cannot be set up.
+    /// There is no endpoint, or TLS or the HTTP library cannot be set up.
     pub fn new(settings: &ClientSettings) -> Result<Self, ClientError> {
-        let tls = trust::Client::new(&settings.tls);
-        let tls = tls.map_err(denial::tls_setup_error)?;
-        // Without another one to ask there is no hurry.
+        let tls = trust::TlsClient::new(&settings.tls);
+        let tls = tls.map_err(access_denied::tls_setup_error)?;
+        // With a single endpoint there is no failover, so connecting may use the whole timeout.
         let alone = settings.endpoints.len() == 1;
         let secure = settings.endpoints.iter().any(|url| url.scheme() == "https");
         let connect = match (alone, secure) {
@@ -112,7 +115,7 @@ impl Client {
                 .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
                 .default_headers(headers.clone())
                 .tls_info(true)
-                .redirect(redirect::Policy::custom(follow))
+                .redirect(redirect::Policy::custom(redirect_policy))
                 .connect_timeout(connect.min(settings.request_timeout))
                 .tcp_keepalive(keepalive)
                 .tcp_keepalive_interval(keepalive)
@@ -121,143 +124,143 @@ impl Client {
                 .build()
                 .map_err(|error| ClientError::Setup { problem: error.to_string() })
         };
-        let http = connections(KEEPALIVE, UNACKNOWLEDGED)?;
-        let polls = connections(WATCH_KEEPALIVE, WATCH_UNACKNOWLEDGED)?;
+        let http = connections(KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT)?;
+        let polls = connections(WATCH_KEEPALIVE_INTERVAL, WATCH_TCP_USER_TIMEOUT)?;
         if settings.endpoints.is_empty() {
             return Err(ClientError::Setup { problem: "no endpoint is known".into() });
         }
         let endpoints = Arc::new(Endpoints::new(settings.endpoints.clone()));
         Ok(Self {
             http,
-            polls,
+            watch_http: polls,
             endpoints,
-            asker: denial::asker(settings, &tls),
+            user_name: access_denied::requesting_user(settings, &tls),
             denials: Arc::default(),
-            writes_apart: Arc::default(),
+            batch_unsupported: Arc::default(),
             timeout: settings.request_timeout,
-            attempt: settings.request_timeout,
-            renewal: watch::RENEWAL,
+            attempt_timeout: settings.request_timeout,
+            poll_renewal_interval: watch::POLL_RENEWAL_INTERVAL,
         })
     }
 
-    /// The same client with a shorter limit for each endpoint that a request is tried on.
-    pub fn with_attempt_limit(self, attempt: Duration) -> Self {
-        Self { attempt, ..self }
+    /// Sets the timeout for each endpoint that a request tries.
+    pub fn with_attempt_timeout(self, attempt: Duration) -> Self {
+        Self { attempt_timeout: attempt, ..self }
     }
 
-    /// The same client for one endpoint alone.
-    pub fn at(&self, endpoint: Url) -> Self {
+    /// Returns a clone that uses only `endpoint`.
+    pub fn with_endpoint(&self, endpoint: Url) -> Self {
         Self { endpoints: Arc::new(Endpoints::new(vec![endpoint])), ..self.clone() }
     }
 
-    /// A directory with all files below it; an empty tree when it is missing.
-    ///
-    /// # Errors
-    /// As [`Client::get`].
-    pub async fn tree(&self, directory: &str) -> Result<Tree, ClientError> {
+    /// Reads all files below `directory` with a quorum read. A missing directory gives an empty result.
+    pub async fn tree(&self, directory: &str) -> Result<DirectoryTree, ClientError> {
         let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
         match self.get(directory, &options).await {
             Ok(answer) => Ok(watch::tree(&answer)),
-            Err(error) if error.is_not_found() => Ok(Tree::default()),
+            Err(error) if error.is_not_found() => Ok(DirectoryTree::default()),
             Err(error) => Err(error),
         }
     }
 
-    /// Reads a key. Keys may hold any character; a leading slash may be left out.
+    /// Reads a key. Keys may contain any character, and the leading slash is optional.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] (100 for a missing key), [`ClientError::Unavailable`], [`ClientError::Malformed`].
-    pub async fn get(&self, key: &str, options: &GetOptions) -> Result<Answer, ClientError> {
-        self.answer(Request::key(Method::GET, key, options.query(), None), true).await
+    /// [`ClientError::Api`] with code 100 if the key is missing.
+    pub async fn get(&self, key: &str, options: &GetOptions) -> Result<KeyResponse, ClientError> {
+        self.send_key_request(EndpointRequest::key(Method::GET, key, options.query(), None), true).await
     }
 
-    /// Writes a key, if the conditions hold.
+    /// Writes a key if the conditions in `options` hold.
     ///
     /// # Errors
-    /// [`ClientError::Refused`]: 101 a condition does not hold, 105 the key exists, 100 it does not, 102 it is a
-    /// directory; [`ClientError::UnknownOutcome`] (not for a refresh, which is repeated);
-    /// [`ClientError::Unavailable`]; [`ClientError::Malformed`].
-    pub async fn put(&self, key: &str, options: &PutOptions) -> Result<Answer, ClientError> {
-        let request = Request::key(Method::PUT, key, options.query(), Some(options.form()));
-        self.answer(request, options.repeatable()).await
+    /// [`ClientError::Api`] with code 100 (key missing), 101 (condition failed), 102 (is a directory) or 105 (key
+    /// exists). [`ClientError::UnknownOutcome`] if the response is lost, except for an idempotent refresh, which is
+    /// retried.
+    pub async fn put(&self, key: &str, options: &PutOptions) -> Result<KeyResponse, ClientError> {
+        let request = EndpointRequest::key(Method::PUT, key, options.query(), Some(options.form()));
+        self.send_key_request(request, options.is_idempotent()).await
     }
 
-    /// Creates a key below `dir` whose name is the index of its creation, 20 digits: they sort in order of creation.
+    /// Creates an in-order key below `dir`, named after its 20-digit creation index.
     ///
     /// # Errors
-    /// As [`Client::put`]; 104 when `dir` is a file.
-    pub async fn post(&self, dir: &str, value: &str, ttl: Option<u64>) -> Result<Answer, ClientError> {
+    /// As [`Client::put`]; code 104 if `dir` is a file.
+    pub async fn post(&self, dir: &str, value: &str, ttl: Option<u64>) -> Result<KeyResponse, ClientError> {
         let form = options::form(Some(value), ttl);
-        self.answer(Request::key(Method::POST, dir, String::new(), Some(form)), false).await
+        self.send_key_request(EndpointRequest::key(Method::POST, dir, String::new(), Some(form)), false).await
     }
 
     /// Removes a key, if the conditions hold.
     ///
     /// # Errors
     /// As [`Client::put`]; 108 when a directory is not empty.
-    pub async fn delete(&self, key: &str, options: &DeleteOptions) -> Result<Answer, ClientError> {
-        self.answer(Request::key(Method::DELETE, key, options.query(), None), false).await
+    pub async fn delete(&self, key: &str, options: &DeleteOptions) -> Result<KeyResponse, ClientError> {
+        self.send_key_request(EndpointRequest::key(Method::DELETE, key, options.query(), None), false).await
     }
 
-    /// Watches a key, with `recursive` everything below it as well: the events after index `after`, or those after
-    /// the first call of [`Watch::next`]. Use the `index` of an [`Answer`] to go on from what was read.
-    pub fn watch(&self, key: &str, recursive: bool, after: Option<u64>) -> Watch {
-        Watch::new(self.clone(), key, recursive, after)
+    /// Watches a key, or its whole subtree with `recursive`. Reports the events after index `after`, or, if `None`,
+    /// those after the first call of [`KeyWatch::next`]. Pass the `index` of a [`KeyResponse`] to resume from a read.
+    pub fn watch(&self, key: &str, recursive: bool, after: Option<u64>) -> KeyWatch {
+        KeyWatch::new(self.clone(), key, recursive, after)
     }
 
-    /// Status and body of `GET path` from this one endpoint, whatever it answers: health, statistics, version.
-    ///
-    /// # Errors
-    /// [`ClientError::Unavailable`] when the endpoint does not answer.
+    /// Sends `GET path` to one endpoint and returns the status and body, even for an error status.
     pub async fn get_raw(&self, endpoint: &Url, path: &str) -> Result<(u16, String), ClientError> {
-        let request = Request::get(path);
-        let whole = async { Reply::read(request.send(&self.http, endpoint).await?).await };
+        let request = EndpointRequest::get(path);
+        let whole = async { HttpReply::read(request.send(&self.http, endpoint).await?).await };
         let reply = tokio::time::timeout(self.timeout, whole)
             .await
-            .unwrap_or_else(|_| Err(request::Problem::silence(self.timeout)))
-            .map_err(|problem| ClientError::Unavailable { attempts: vec![problem.at(endpoint)] })?;
+            .unwrap_or_else(|_| Err(request::RequestFailure::timed_out(self.timeout)))
+            .map_err(|problem| ClientError::Unavailable { attempts: vec![problem.into_attempt(endpoint)] })?;
         Ok((reply.status, String::from_utf8_lossy(&reply.body).into_owned()))
     }
 
-    /// What time it is where this one endpoint is, to the second (RFC 9110, `Date`); `None` if it does not say or does not answer.
+    /// Returns an endpoint's time from its `Date` header (RFC 9110), in whole seconds; `None` without a response or the
+    /// header.
     pub async fn clock(&self, endpoint: &Url) -> Option<Timestamp> {
-        let answer = self.answer_of(endpoint).await?;
+        let answer = self.version_response(endpoint).await?;
         let date = answer.headers().get(reqwest::header::DATE)?.to_str().ok()?;
         jiff::fmt::rfc2822::parse(date).ok().map(|date| date.timestamp())
     }
 
-    /// The certificate that this one endpoint shows; `None` without TLS, or when it does not answer.
+    /// Returns an endpoint's server certificate; `None` without TLS or without a response.
     pub async fn certificate(&self, endpoint: &Url) -> Option<Certificate> {
-        let answer = self.answer_of(endpoint).await?;
+        let answer = self.version_response(endpoint).await?;
         let shown = answer.extensions().get::<reqwest::tls::TlsInfo>()?.peer_certificate()?;
         Certificate::read(shown).ok()
     }
 
-    /// The head of this one endpoint's answer to a question that everybody may ask.
-    async fn answer_of(&self, endpoint: &Url) -> Option<reqwest::Response> {
-        let request = Request::get("/version");
+    /// Requests `/version`, which needs no credentials, and returns once the headers arrive.
+    async fn version_response(&self, endpoint: &Url) -> Option<reqwest::Response> {
+        let request = EndpointRequest::get("/version");
         tokio::time::timeout(self.timeout, request.send(&self.http, endpoint)).await.ok()?.ok()
     }
 
-    /// The endpoints that it knows: those that it was made with, in that order, then others.
+    /// Returns the configured endpoints in order, followed by those learned from the member list.
     pub fn endpoints(&self) -> Vec<Url> {
         self.endpoints.urls()
     }
 
-    async fn answer(&self, request: Request, repeatable: bool) -> Result<Answer, ClientError> {
-        let (reply, from) = if repeatable { self.ask(&request).await? } else { self.tell(&request).await? };
-        reply.answer(&from)
+    async fn send_key_request(
+        &self,
+        request: EndpointRequest,
+        repeatable: bool,
+    ) -> Result<KeyResponse, ClientError> {
+        let (reply, from) =
+            if repeatable { self.send_idempotent(&request).await? } else { self.send_once(&request).await? };
+        reply.key_response(&from)
     }
 }
 
-/// The headers of every request: who makes it (RFC 7617), if anybody in particular.
+/// Builds the headers for every request: basic authentication (RFC 7617) and impersonation, if configured.
 fn headers(settings: &ClientSettings) -> Result<HeaderMap, ClientError> {
     let value = |text: &str| {
         HeaderValue::from_str(text).map_err(|error| ClientError::Setup { problem: error.to_string() })
     };
     let mut headers = HeaderMap::new();
     if let Some(name) = &settings.on_behalf_of {
-        headers.insert(ON_BEHALF_OF, value(name)?);
+        headers.insert(ON_BEHALF_OF_HEADER, value(name)?);
     }
     if let Some(Credentials { username, password }) = &settings.credentials {
         let mut value = value(&format!("Basic {}", STANDARD.encode(format!("{username}:{password}"))))?;
@@ -268,7 +271,7 @@ fn headers(settings: &ClientSettings) -> Result<HeaderMap, ClientError> {
 }
 
 /// Follows only redirects that keep method and body.
-fn follow(attempt: redirect::Attempt<'_>) -> redirect::Action {
+fn redirect_policy(attempt: redirect::Attempt<'_>) -> redirect::Action {
     let keeps = matches!(attempt.status().as_u16(), 307 | 308);
-    if keeps && attempt.previous().len() <= REDIRECTS { attempt.follow() } else { attempt.stop() }
+    if keeps && attempt.previous().len() <= MAX_REDIRECTS { attempt.follow() } else { attempt.stop() }
 }

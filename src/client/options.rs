@@ -1,22 +1,18 @@
-//! The parameters of requests, and where in a request the API expects them: conditions in the query, value and TTL
-//! in the form body, each sorted by name, as etcd's own clients send them.
+//! Request options and their encoding. As in etcd's clients, conditions go in the query, value and TTL go in the form
+//! body, and parameters are sorted by name.
 
 use url::form_urlencoded::Serializer;
 
-/// How to read a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GetOptions {
-    /// Lists directories below directories, to any depth.
     pub recursive: bool,
-    /// Lists in the order of keys.
     pub sorted: bool,
-    /// `Some(true)`: the answer reflects every write that ended before the request. `Some(false)`: the asked node's
-    /// copy will do. `None`: the parameter is not sent and the server decides.
+    /// `Some(true)` requests a linearizable read, and `Some(false)` allows a stale local read. `None` leaves the choice
+    /// to the server.
     pub quorum: Option<bool>,
 }
 
 impl GetOptions {
-    /// A read that decisions may be made on.
     pub fn linearizable() -> Self {
         Self { quorum: Some(true), ..Self::default() }
     }
@@ -24,7 +20,7 @@ impl GetOptions {
     pub(super) fn query(&self) -> String {
         let mut query = Serializer::new(String::new());
         match self.quorum {
-            // As etcd's own client does: all three or none.
+            // Like etcd's client, send all three parameters together.
             Some(quorum) => {
                 optional(&mut query, "quorum", Some(quorum));
                 optional(&mut query, "recursive", Some(self.recursive));
@@ -39,23 +35,23 @@ impl GetOptions {
     }
 }
 
-/// How to write a key. Several conditions at once must all hold.
+/// Options for writing a key. All given conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutOptions {
-    /// The value; a file written without one becomes empty. Not with `dir` or `refresh`.
+    /// `None` writes an empty value. Must be `None` with `dir` or `refresh`.
     pub value: Option<String>,
     /// Seconds until the key expires; `None` makes it permanent.
     pub ttl: Option<u64>,
     /// Makes a directory instead of a file.
     pub dir: bool,
-    /// Only moves the key's expiry: the value stays and no watcher hears of it. Needs `ttl`; a directory needs
-    /// `prev_exist: Some(true)`.
+    /// Resets only the TTL: the value is kept and watchers are not notified. Requires `ttl`, and `prev_exist:
+    /// Some(true)` for a directory.
     pub refresh: bool,
-    /// The key must (not) exist.
+    /// Requires that the key exists (`true`) or does not exist (`false`).
     pub prev_exist: Option<bool>,
-    /// The key must have this value, which cannot be empty.
+    /// Required current value; must not be empty.
     pub prev_value: Option<String>,
-    /// The key's `modified_index` must be this.
+    /// Required current `modified_index`.
     pub prev_index: Option<u64>,
 }
 
@@ -77,23 +73,23 @@ impl PutOptions {
         form(value, self.ttl)
     }
 
-    /// Whether carrying it out twice is the same as once, whoever writes in between: only a refresh, which changes
-    /// no value, and none that is tied to an index, because the first one moves the index.
-    pub(super) fn repeatable(&self) -> bool {
+    /// Returns whether the write is safe to repeat despite concurrent writers. Only a refresh qualifies, and not with
+    /// `prev_index`, because the first refresh changes the index.
+    pub(super) fn is_idempotent(&self) -> bool {
         self.refresh && self.prev_exist != Some(false) && self.prev_index.is_none()
     }
 }
 
-/// How to remove a key. With a condition, `dir` and `recursive` do not count (the API ignores them).
+/// Options for deleting a key. The API ignores `dir` and `recursive` if a condition is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
     /// Removes a directory with everything below.
     pub recursive: bool,
-    /// Allows an empty directory.
+    /// Allows deleting an empty directory.
     pub dir: bool,
-    /// The key must have this value, which cannot be empty.
+    /// Required current value; must not be empty.
     pub prev_value: Option<String>,
-    /// The key's `modified_index` must be this.
+    /// Required current `modified_index`.
     pub prev_index: Option<u64>,
 }
 
@@ -158,12 +154,12 @@ mod tests {
     #[test]
     fn only_refreshes_that_are_not_tied_to_an_index_may_be_repeated() {
         let refresh = PutOptions { refresh: true, ttl: Some(9), ..PutOptions::default() };
-        assert!(refresh.repeatable());
-        assert!(PutOptions { prev_exist: Some(true), ..refresh.clone() }.repeatable());
-        assert!(PutOptions { prev_value: Some("me".into()), ..refresh.clone() }.repeatable());
-        assert!(!PutOptions { prev_index: Some(3), ..refresh.clone() }.repeatable());
-        assert!(!PutOptions { prev_exist: Some(false), ..refresh }.repeatable());
-        assert!(!PutOptions { value: Some("v".into()), ..PutOptions::default() }.repeatable());
+        assert!(refresh.is_idempotent());
+        assert!(PutOptions { prev_exist: Some(true), ..refresh.clone() }.is_idempotent());
+        assert!(PutOptions { prev_value: Some("me".into()), ..refresh.clone() }.is_idempotent());
+        assert!(!PutOptions { prev_index: Some(3), ..refresh.clone() }.is_idempotent());
+        assert!(!PutOptions { prev_exist: Some(false), ..refresh }.is_idempotent());
+        assert!(!PutOptions { value: Some("v".into()), ..PutOptions::default() }.is_idempotent());
     }
 
     #[test]

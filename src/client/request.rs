@@ -1,4 +1,4 @@
-//! One request: what is sent, what comes back, and what a failure says about whether it was carried out.
+//! Sends one HTTP request, parses the reply, and determines whether a failed request may have been applied.
 
 use std::io;
 use std::time::Duration;
@@ -8,27 +8,25 @@ use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use reqwest::{Method, Response};
 use url::Url;
 
-use super::answer::{Answer, Event};
-use super::error::{ApiError, Attempt, CLEARED, ClientError};
+use super::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailedAttempt};
+use super::response::{KeyResponse, WatchEvent};
 use crate::trust;
 
-/// A request that any endpoint can be sent.
+/// An HTTP request that is not tied to an endpoint.
 #[derive(Clone, Debug)]
-pub(super) struct Request {
+pub(super) struct EndpointRequest {
     pub method: Method,
     /// The absolute path, percent-encoded.
     pub path: String,
     /// The query without `?`; empty for none.
     pub query: String,
-    /// The form body of a write.
     pub form: Option<String>,
-    /// The JSON body of a change of members.
     pub json: Option<String>,
-    /// A body of any bytes.
-    pub octets: Option<Bytes>,
+    /// Binary body; never logged.
+    pub raw_body: Option<Bytes>,
 }
 
-impl Request {
+impl EndpointRequest {
     pub fn key(method: Method, key: &str, query: String, form: Option<String>) -> Self {
         Self { query, form, ..Self::bare(method, &format!("/v2/keys{}", key_path(key))) }
     }
@@ -38,15 +36,15 @@ impl Request {
     }
 
     pub fn bare(method: Method, path: &str) -> Self {
-        Self { method, path: path.into(), query: String::new(), form: None, json: None, octets: None }
+        Self { method, path: path.into(), query: String::new(), form: None, json: None, raw_body: None }
     }
 
     pub fn json(method: Method, path: &str, json: String) -> Self {
         Self { json: Some(json), ..Self::bare(method, path) }
     }
 
-    /// Sends it and waits for the head of the answer.
-    pub async fn send(&self, http: &reqwest::Client, endpoint: &Url) -> Result<Response, Problem> {
+    /// Sends the request and waits for the response headers.
+    pub async fn send(&self, http: &reqwest::Client, endpoint: &Url) -> Result<Response, RequestFailure> {
         let mut url = endpoint.clone();
         url.set_path(&format!("{}{}", endpoint.path().trim_end_matches('/'), self.path));
         url.set_query(Some(self.query.as_str()).filter(|query| !query.is_empty()));
@@ -58,58 +56,55 @@ impl Request {
         if let Some(json) = &self.json {
             builder = builder.header(CONTENT_TYPE, "application/json").body(json.clone());
         }
-        if let Some(octets) = &self.octets {
+        if let Some(octets) = &self.raw_body {
             builder = builder.header(CONTENT_TYPE, "application/octet-stream").body(octets.clone());
         }
-        builder.send().await.map_err(Problem::from_http)
+        builder.send().await.map_err(RequestFailure::from_http)
     }
 
-    /// Shows the request as a curl command to whoever listens to [`super::CURL`].
+    /// Logs the request as a curl command.
     fn trace(&self, url: &Url) {
         let body = self.form.as_ref().or(self.json.as_ref()).filter(|body| !body.is_empty());
-        // A user's password.
+        // The body of a user request may contain a password.
         let data = match body {
             Some(_) if self.path.starts_with("/v2/auth/users") => " -d …".into(),
             Some(body) => format!(" -d {body:?}"),
             None => String::new(),
         };
-        tracing::debug!(target: super::CURL, "cURL Command: curl -X {} {url}{data}", self.method);
+        tracing::debug!(target: super::CURL_LOG_TARGET, "cURL Command: curl -X {} {url}{data}", self.method);
     }
 
-    /// Sends it and waits for the whole answer, `limit` at most. Answers by which a server says that it cannot
-    /// serve at the moment are problems, too.
+    /// Sends the request and reads the whole response within `limit`. A 5xx status counts as a failure.
     pub async fn exchange(
         &self,
         http: &reqwest::Client,
         endpoint: &Url,
         limit: Duration,
-    ) -> Result<Reply, Problem> {
+    ) -> Result<HttpReply, RequestFailure> {
         let whole = async {
-            let reply = Reply::read(self.send(http, endpoint).await?).await?;
-            if reply.status >= 500 { Err(reply.problem()) } else { Ok(reply) }
+            let reply = HttpReply::read(self.send(http, endpoint).await?).await?;
+            if reply.status >= 500 { Err(reply.to_failure()) } else { Ok(reply) }
         };
         match tokio::time::timeout(limit, whole).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(Problem::silence(limit)),
+            Err(_) => Err(RequestFailure::timed_out(limit)),
         }
     }
 }
 
-/// An endpoint did not serve a request.
+/// Failure of a request at one endpoint.
 #[derive(Clone, Debug)]
-pub(super) struct Problem {
-    /// What happened, in a few words.
+pub(super) struct RequestFailure {
     pub text: String,
-    /// Whether the request may have reached a server that acts on it.
+    /// Whether the server may have received and applied the request.
     pub sent: bool,
-    /// Whether the connection failed, rather than what came over it or did not come.
+    /// Whether the connection failed, as opposed to a timeout or an error response.
     pub disconnected: bool,
 }
 
-impl Problem {
-    /// No answer within `limit`.
-    pub fn silence(limit: Duration) -> Self {
-        // What is left of a limit is not round; nobody needs its nanoseconds.
+impl RequestFailure {
+    pub fn timed_out(limit: Duration) -> Self {
+        // Round the remaining timeout up to 10 ms for display.
         let limit =
             Duration::from_millis(u64::try_from(limit.as_millis().next_multiple_of(10)).unwrap_or(u64::MAX));
         Self {
@@ -119,18 +114,19 @@ impl Problem {
         }
     }
 
-    /// The server, or we, gave up waiting.
-    pub fn abandoned() -> Self {
+    /// Returns the failure for a long poll that either side ended without an event.
+    pub fn poll_ended() -> Self {
         Self { text: "the poll ended without an event".into(), sent: true, disconnected: false }
     }
 
-    /// Only a connection that could not be made says for sure that nothing was sent.
+    /// Classifies a transport error. The request counts as sent unless it failed before the connection was established.
     pub fn from_http(error: reqwest::Error) -> Self {
-        let sent = !error.is_connect() && !error.is_builder() && !trust::is_shut_out(&error);
+        let sent =
+            !error.is_connect() && !error.is_builder() && !trust::is_client_certificate_rejected(&error);
         let disconnected = !error.is_builder() && !error.is_timeout();
         let error = error.without_url();
         if let Some(text) = trust::explain(&error) {
-            // Somebody is there.
+            // A TLS error shows that the server is running.
             return Self { text, sent, disconnected: false };
         }
         let mut text = String::new();
@@ -147,90 +143,97 @@ impl Problem {
         Self { text, sent, disconnected }
     }
 
-    pub fn at(self, endpoint: &Url) -> Attempt {
+    pub fn into_attempt(self, endpoint: &Url) -> FailedAttempt {
         let mut endpoint = endpoint.clone();
-        // It will be shown, and a password may stand in it; what cannot have one has none.
+        // Strip credentials because the URL is displayed. This fails only for URLs that cannot have any.
         let _ = endpoint.set_username("").and_then(|()| endpoint.set_password(None));
-        Attempt { endpoint, problem: self.text.into(), disconnected: self.disconnected }
+        FailedAttempt { endpoint, problem: self.text.into(), disconnected: self.disconnected }
     }
 }
 
-/// How members and users are refused: words without a number.
+/// Error body of the members and auth APIs, which has no error code.
 #[derive(serde::Deserialize)]
-struct Words {
+struct PlainErrorBody {
     message: String,
 }
 
-/// A whole answer.
+/// An HTTP response with its complete body.
 #[derive(Clone, Debug)]
-pub(super) struct Reply {
+pub(super) struct HttpReply {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Vec<u8>,
 }
 
-impl Reply {
-    pub async fn read(response: Response) -> Result<Self, Problem> {
+impl HttpReply {
+    pub async fn read(response: Response) -> Result<Self, RequestFailure> {
         let (status, headers) = (response.status().as_u16(), response.headers().clone());
-        let body = response.bytes().await.map_err(Problem::from_http)?.to_vec();
+        let body = response.bytes().await.map_err(RequestFailure::from_http)?.to_vec();
         Ok(Self { status, headers, body })
     }
 
-    /// The body as JSON, if the server did what it was asked.
+    /// Parses the JSON body of a 2xx response. Any other status becomes an error.
     pub fn parse<T: serde::de::DeserializeOwned>(&self, endpoint: &Url) -> Result<T, ClientError> {
         if !(200..300).contains(&self.status) {
-            return Err(self.refusal(endpoint));
+            return Err(self.to_error(endpoint));
         }
         serde_json::from_slice(&self.body).map_err(|error| self.malformed(endpoint, &error.to_string()))
     }
 
-    /// The body as JSON documents, one after the other, if the server did what it was asked.
+    /// Like `parse`, for a body of concatenated JSON documents.
     pub fn parse_all<T: serde::de::DeserializeOwned>(&self, endpoint: &Url) -> Result<Vec<T>, ClientError> {
         if !(200..300).contains(&self.status) {
-            return Err(self.refusal(endpoint));
+            return Err(self.to_error(endpoint));
         }
         let documents = serde_json::Deserializer::from_slice(&self.body).into_iter();
         documents.collect::<Result<_, _>>().map_err(|error| self.malformed(endpoint, &error.to_string()))
     }
 
-    /// What came of a request for a key.
-    pub fn answer(&self, endpoint: &Url) -> Result<Answer, ClientError> {
-        let Event { action, node, prev_node, .. } = self.parse(endpoint)?;
-        let (index, raft_index, raft_term) =
-            (self.number("x-etcd-index"), self.number("x-raft-index"), self.number("x-raft-term"));
-        Ok(Answer { action, node, prev_node, index, raft_index, raft_term })
+    pub fn key_response(&self, endpoint: &Url) -> Result<KeyResponse, ClientError> {
+        let WatchEvent { action, node, prev_node, .. } = self.parse(endpoint)?;
+        let (index, raft_index, raft_term) = (
+            self.header_number("x-etcd-index"),
+            self.header_number("x-raft-index"),
+            self.header_number("x-raft-term"),
+        );
+        Ok(KeyResponse { action, node, prev_node, index, raft_index, raft_term })
     }
 
-    /// A number in a header; 0 when there is none.
-    pub fn number(&self, header: &str) -> u64 {
-        number(&self.headers, header)
+    /// Parses a numeric header; 0 if it is missing or invalid.
+    pub fn header_number(&self, header: &str) -> u64 {
+        header_number(&self.headers, header)
     }
 
-    /// A refusal in the server's words.
-    pub fn refusal(&self, endpoint: &Url) -> ClientError {
-        match serde_json::from_slice::<ApiError>(&self.body) {
-            Ok(refusal) if refusal.code == CLEARED => ClientError::Cleared { refusal },
-            Ok(refusal) => ClientError::Refused(refusal),
-            Err(_) => match serde_json::from_slice::<Words>(&self.body) {
-                Ok(Words { message }) => ClientError::Declined { status: self.status, message },
+    pub fn to_error(&self, endpoint: &Url) -> ClientError {
+        match serde_json::from_slice::<EtcdError>(&self.body) {
+            Ok(refusal) if refusal.code == EVENT_INDEX_CLEARED => ClientError::HistoryCleared { refusal },
+            Ok(refusal) => ClientError::Api(refusal),
+            Err(_) => match serde_json::from_slice::<PlainErrorBody>(&self.body) {
+                Ok(PlainErrorBody { message }) => ClientError::Http { status: self.status, message },
                 Err(_) => self.malformed(endpoint, &format!("status {}", self.status)),
             },
         }
     }
 
-    /// An answer that makes no sense, and `what` is wrong with it.
+    /// Builds a `Malformed` error from the description `what` and an excerpt of the body.
     pub fn malformed(&self, endpoint: &Url, what: &str) -> ClientError {
         let problem = format!("{what}: {}", self.excerpt());
         ClientError::Malformed {
-            attempt: Attempt { endpoint: endpoint.clone(), problem: problem.into(), disconnected: false },
+            attempt: FailedAttempt {
+                endpoint: endpoint.clone(),
+                problem: problem.into(),
+                disconnected: false,
+            },
         }
     }
 
-    /// What a server error says: usually that there is no quorum or no leader.
-    pub fn problem(&self) -> Problem {
-        match serde_json::from_slice::<ApiError>(&self.body) {
-            Ok(api) => Problem { text: api.to_string(), sent: !api.left_alone(), disconnected: false },
-            Err(_) => Problem {
+    /// Converts a 5xx response, which usually reports a missing quorum or leader.
+    pub fn to_failure(&self) -> RequestFailure {
+        match serde_json::from_slice::<EtcdError>(&self.body) {
+            Ok(api) => {
+                RequestFailure { text: api.to_string(), sent: !api.is_not_applied(), disconnected: false }
+            }
+            Err(_) => RequestFailure {
                 text: format!("status {}: {}", self.status, self.excerpt()),
                 sent: true,
                 disconnected: false,
@@ -238,7 +241,7 @@ impl Reply {
         }
     }
 
-    /// The body's start on one line.
+    /// Returns the start of the body as one line.
     fn excerpt(&self) -> String {
         const LIMIT_CHARS: usize = 200;
         let text = String::from_utf8_lossy(&self.body);
@@ -246,14 +249,13 @@ impl Reply {
     }
 }
 
-/// A number in a header; 0 when there is none.
-pub(super) fn number(headers: &HeaderMap, name: &str) -> u64 {
+/// Parses a numeric header; 0 if it is missing or invalid.
+pub(super) fn header_number(headers: &HeaderMap, name: &str) -> u64 {
     headers.get(name).and_then(|value| value.to_str().ok()).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// The path of a key: starts with a slash, has no empty components, `.` or `..` (which no key can have: they are
-/// resolved as in file names, as etcd's own client does), and every byte that is not plainly harmless escaped. A slash
-/// at the end stays: it names the same key, but access control looks at the path as it was asked.
+/// Converts a key to a percent-encoded absolute path. Like etcd's client, it drops empty components and resolves `.` and
+/// `..`. A trailing slash is kept, because access control checks the path as requested.
 fn key_path(key: &str) -> String {
     let mut components: Vec<&str> = Vec::new();
     for component in key.split('/') {
@@ -276,15 +278,14 @@ fn key_path(key: &str) -> String {
     path
 }
 
-/// A name as one component of a path.
-pub(super) fn segment(name: &str) -> String {
+/// Percent-encodes `name` as one path segment.
+pub(super) fn path_segment(name: &str) -> String {
     let mut path = String::new();
     escape(name, &mut path);
     path
 }
 
-/// A path with its escapes undone, for people.
-pub(super) fn plain(path: &str) -> String {
+pub(super) fn percent_decode(path: &str) -> String {
     let (mut bytes, mut rest) = (Vec::new(), path.as_bytes());
     while let Some((first, behind)) = rest.split_first() {
         let digits = behind.get(..2).filter(|_| *first == b'%').and_then(|two| std::str::from_utf8(two).ok());
@@ -327,8 +328,8 @@ mod tests {
         assert_eq!(key_path("/gr\u{fc}n/\u{1F980}\n\0"), "/gr%C3%BCn/%F0%9F%A6%80%0A%00");
         assert_eq!(key_path("/.../a.b"), "/.../a.b");
         for key in ["/gr\u{fc}n/a b%41", "/%", "/a%4"] {
-            assert_eq!(plain(&key_path(key)), key);
-            assert_eq!(plain(key), key.replace("%41", "A"));
+            assert_eq!(percent_decode(&key_path(key)), key);
+            assert_eq!(percent_decode(key), key.replace("%41", "A"));
         }
     }
 
@@ -338,8 +339,8 @@ mod tests {
         assert_eq!(key_path("/../../x"), "/x");
     }
 
-    fn reply(status: u16, body: &str) -> Reply {
-        Reply { status, headers: HeaderMap::new(), body: body.into() }
+    fn reply(status: u16, body: &str) -> HttpReply {
+        HttpReply { status, headers: HeaderMap::new(), body: body.into() }
     }
 
     fn endpoint() -> Url {
@@ -360,7 +361,7 @@ mod tests {
             r#"{"errorCode":401,"message":"The event in requested index is outdated and cleared","index":7}"#;
         let error = reply(400, body).parse::<serde_json::Value>(&endpoint()).expect_err("a refusal");
         assert!(
-            matches!(&error, ClientError::Cleared { refusal } if refusal.cause.is_empty() && refusal.index == 7)
+            matches!(&error, ClientError::HistoryCleared { refusal } if refusal.cause.is_empty() && refusal.index == 7)
         );
     }
 
@@ -377,12 +378,12 @@ mod tests {
     #[test]
     fn a_server_without_a_leader_has_not_begun_a_write_but_one_that_timed_out_may_have() {
         let timed_out = r#"{"errorCode":300,"message":"Raft Internal Error","cause":"etcdserver: request timed out","index":0}"#;
-        assert!(reply(500, timed_out).problem().sent);
+        assert!(reply(500, timed_out).to_failure().sent);
         let no_leader =
             r#"{"errorCode":300,"message":"Raft Internal Error","cause":"etcdserver: no leader","index":0}"#;
-        assert!(!reply(500, no_leader).problem().sent);
+        assert!(!reply(500, no_leader).to_failure().sent);
         let election = r#"{"errorCode":301,"message":"During Leader Election","index":0}"#;
-        assert!(!reply(500, election).problem().sent);
-        assert!(reply(502, "bad gateway").problem().sent);
+        assert!(!reply(500, election).to_failure().sent);
+        assert!(reply(502, "bad gateway").to_failure().sent);
     }
 }

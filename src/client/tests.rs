@@ -1,8 +1,8 @@
-//! Fail-over and watches against servers that misbehave on purpose.
+//! Tests of failover and watches against scripted faulty servers.
 
 use std::time::{Duration, Instant};
 
-use super::canned::{Act, Canned};
+use super::scripted_server::{ScriptedReply, ScriptedServer};
 use super::*;
 
 fn client(endpoints: &[&Url], timeout: Duration) -> Client {
@@ -17,33 +17,33 @@ fn client(endpoints: &[&Url], timeout: Duration) -> Client {
     .expect("a client")
 }
 
-/// A URL on which nobody listens.
+/// Returns a URL with no listener.
 async fn dead() -> Url {
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
     Url::parse(&format!("http://{}", listener.local_addr().expect("its address"))).expect("a URL")
 }
 
-fn got(value: &str) -> Act {
+fn got(value: &str) -> ScriptedReply {
     let body = format!(
         r#"{{"action":"get","node":{{"key":"/k","value":"{value}","modifiedIndex":3,"createdIndex":3}}}}"#
     );
-    Act::Answer(200, 3, body)
+    ScriptedReply::Answer(200, 3, body)
 }
 
-fn event(index: u64) -> Act {
+fn event(index: u64) -> ScriptedReply {
     let body = format!(
         r#"{{"action":"set","node":{{"key":"/k","value":"v","modifiedIndex":{index},"createdIndex":{index}}}}}"#
     );
-    Act::Answer(200, index, body)
+    ScriptedReply::Answer(200, index, body)
 }
 
-fn no_quorum() -> Act {
+fn no_quorum() -> ScriptedReply {
     let body = r#"{"errorCode":300,"message":"Raft Internal Error","cause":"etcdserver: request timed out","index":0}"#;
-    Act::Answer(500, 0, body.into())
+    ScriptedReply::Answer(500, 0, body.into())
 }
 
-fn refused(status: u16, code: u32) -> Act {
-    Act::Answer(status, 9, format!(r#"{{"errorCode":{code},"message":"m","cause":"c","index":9}}"#))
+fn refused(status: u16, code: u32) -> ScriptedReply {
+    ScriptedReply::Answer(status, 9, format!(r#"{{"errorCode":{code},"message":"m","cause":"c","index":9}}"#))
 }
 
 fn put() -> PutOptions {
@@ -54,7 +54,8 @@ const LIMIT: Duration = Duration::from_secs(5);
 
 #[tokio::test]
 async fn reads_pass_over_dead_endpoints_and_those_without_a_quorum_and_remember_who_answered() {
-    let (isolated, living) = (Canned::start([no_quorum()]).await, Canned::start([got("1"), got("2")]).await);
+    let (isolated, living) =
+        (ScriptedServer::start([no_quorum()]).await, ScriptedServer::start([got("1"), got("2")]).await);
     let client = client(&[&dead().await, &isolated.url, &living.url], LIMIT);
     for expected in ["1", "2"] {
         let answer = client.get("/k", &GetOptions::linearizable()).await.expect("the living one answers");
@@ -66,7 +67,8 @@ async fn reads_pass_over_dead_endpoints_and_those_without_a_quorum_and_remember_
 
 #[tokio::test]
 async fn a_silent_endpoint_costs_a_read_a_second_and_later_ones_nothing() {
-    let (silent, living) = (Canned::start([]).await, Canned::start([got("1"), got("2")]).await);
+    let (silent, living) =
+        (ScriptedServer::start([]).await, ScriptedServer::start([got("1"), got("2")]).await);
     let client = client(&[&silent.url, &living.url], LIMIT);
     let started = Instant::now();
     client.get("/k", &GetOptions::default()).await.expect("the living one answers");
@@ -78,15 +80,15 @@ async fn a_silent_endpoint_costs_a_read_a_second_and_later_ones_nothing() {
 
 #[tokio::test]
 async fn members_that_were_learnt_are_asked_when_those_that_were_given_fail() {
-    let other = Canned::start([got("1")]).await;
+    let other = ScriptedServer::start([got("1")]).await;
     let url = |url: &Url| url.as_str().trim_end_matches('/').to_string();
     let members = format!(
         r#"{{"members":[{{"id":"1","name":"a","peerURLs":[],"clientURLs":["https://127.0.0.1:1","{}"]}}]}}"#,
         url(&other.url)
     );
-    let given = Canned::start([Act::Answer(200, 0, members), Act::HangUp]).await;
+    let given = ScriptedServer::start([ScriptedReply::Answer(200, 0, members), ScriptedReply::HangUp]).await;
     let client = client(&[&given.url], LIMIT);
-    client.learn().await.expect("members");
+    client.refresh_endpoints().await.expect("members");
     assert_eq!(
         client.endpoints(),
         [given.url.clone(), other.url.clone()],
@@ -97,7 +99,7 @@ async fn members_that_were_learnt_are_asked_when_those_that_were_given_fail() {
 
 #[tokio::test]
 async fn nobody_answering_is_told_with_every_endpoint_and_its_problem() {
-    let (dead, isolated) = (dead().await, Canned::start([no_quorum(), no_quorum()]).await);
+    let (dead, isolated) = (dead().await, ScriptedServer::start([no_quorum(), no_quorum()]).await);
     let client = client(&[&dead, &isolated.url], LIMIT);
     let error = client.get("/k", &GetOptions::default()).await.expect_err("nobody can");
     assert!(error.is_unavailable());
@@ -107,9 +109,13 @@ async fn nobody_answering_is_told_with_every_endpoint_and_its_problem() {
 
 #[tokio::test]
 async fn writes_go_on_when_nothing_was_sent_or_the_server_had_no_leader() {
-    let election =
-        Act::Answer(500, 0, r#"{"errorCode":301,"message":"During Leader Election","index":0}"#.into());
-    let (leaderless, living) = (Canned::start([election]).await, Canned::start([got("v")]).await);
+    let election = ScriptedReply::Answer(
+        500,
+        0,
+        r#"{"errorCode":301,"message":"During Leader Election","index":0}"#.into(),
+    );
+    let (leaderless, living) =
+        (ScriptedServer::start([election]).await, ScriptedServer::start([got("v")]).await);
     let client = client(&[&dead().await, &leaderless.url, &living.url], LIMIT);
     client.put("/k", &put()).await.expect("the living one takes it");
     assert_eq!(living.seen(), ["PUT /v2/keys/k value=v"]);
@@ -117,8 +123,9 @@ async fn writes_go_on_when_nothing_was_sent_or_the_server_had_no_leader() {
 
 #[tokio::test]
 async fn writes_without_an_answer_are_not_repeated_and_their_outcome_is_called_unknown() {
-    for act in [Act::HangUp, Act::Silence, no_quorum()] {
-        let (bad, living) = (Canned::start([act.clone()]).await, Canned::start([got("v")]).await);
+    for act in [ScriptedReply::HangUp, ScriptedReply::Silence, no_quorum()] {
+        let (bad, living) =
+            (ScriptedServer::start([act.clone()]).await, ScriptedServer::start([got("v")]).await);
         let client = client(&[&bad.url, &living.url], Duration::from_millis(500));
         let error = client.put("/k", &put()).await.expect_err("nobody knows");
         assert!(matches!(error, ClientError::UnknownOutcome { .. }), "{act:?}: {error}");
@@ -129,7 +136,8 @@ async fn writes_without_an_answer_are_not_repeated_and_their_outcome_is_called_u
 
 #[tokio::test]
 async fn refreshes_are_repeated_because_twice_is_as_good_as_once() {
-    let (bad, living) = (Canned::start([Act::HangUp]).await, Canned::start([got("v")]).await);
+    let (bad, living) =
+        (ScriptedServer::start([ScriptedReply::HangUp]).await, ScriptedServer::start([got("v")]).await);
     let client = client(&[&bad.url, &living.url], LIMIT);
     let refresh =
         PutOptions { refresh: true, ttl: Some(10), prev_exist: Some(true), ..PutOptions::default() };
@@ -139,7 +147,8 @@ async fn refreshes_are_repeated_because_twice_is_as_good_as_once() {
 
 #[tokio::test]
 async fn a_refusal_is_final() {
-    let (first, second) = (Canned::start([refused(412, 101)]).await, Canned::start([got("v")]).await);
+    let (first, second) =
+        (ScriptedServer::start([refused(412, 101)]).await, ScriptedServer::start([got("v")]).await);
     let client = client(&[&first.url, &second.url], LIMIT);
     assert!(client.put("/k", &put()).await.expect_err("it said no").is_compare_failed());
     assert!(second.seen().is_empty());
@@ -147,7 +156,7 @@ async fn a_refusal_is_final() {
 
 #[tokio::test]
 async fn redirects_to_the_leader_are_followed_with_the_body() {
-    let leader = Canned::start([got("v")]).await;
+    let leader = ScriptedServer::start([got("v")]).await;
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
     let follower =
         Url::parse(&format!("http://{}", listener.local_addr().expect("its address"))).expect("a URL");
@@ -166,7 +175,13 @@ async fn redirects_to_the_leader_are_followed_with_the_body() {
 
 #[tokio::test]
 async fn a_watch_from_now_learns_the_index_first_so_that_a_broken_poll_skips_nothing() {
-    let server = Canned::start([refused(404, 100), Act::HangUp, Act::AcceptThenHangUp(9), event(12)]).await;
+    let server = ScriptedServer::start([
+        refused(404, 100),
+        ScriptedReply::HangUp,
+        ScriptedReply::AcceptThenHangUp(9),
+        event(12),
+    ])
+    .await;
     let mut watch = client(&[&server.url], LIMIT).watch("/k", true, None);
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 12);
     let poll = "GET /v2/keys/k?burst=true&recursive=true&wait=true&waitIndex=10";
@@ -176,7 +191,10 @@ async fn a_watch_from_now_learns_the_index_first_so_that_a_broken_poll_skips_not
 
 #[tokio::test]
 async fn a_watch_goes_on_at_another_endpoint_behind_its_last_event() {
-    let (first, second) = (Canned::start([event(5), Act::HangUp]).await, Canned::start([event(8)]).await);
+    let (first, second) = (
+        ScriptedServer::start([event(5), ScriptedReply::HangUp]).await,
+        ScriptedServer::start([event(8)]).await,
+    );
     let mut watch = client(&[&first.url, &second.url], LIMIT).watch("/k", false, Some(4));
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 5);
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 8);
@@ -185,8 +203,8 @@ async fn a_watch_goes_on_at_another_endpoint_behind_its_last_event() {
 
 #[tokio::test]
 async fn a_waiting_watch_leaves_an_endpoint_that_fails_other_requests() {
-    let cut_off = Canned::start([Act::Accept(4), no_quorum()]).await;
-    let living = Canned::start([got("v"), event(8)]).await;
+    let cut_off = ScriptedServer::start([ScriptedReply::Accept(4), no_quorum()]).await;
+    let living = ScriptedServer::start([got("v"), event(8)]).await;
     let client = client(&[&cut_off.url, &living.url], LIMIT);
     let mut watch = client.watch("/k", false, Some(4));
     assert!(tokio::time::timeout(Duration::from_millis(200), watch.next()).await.is_err(), "it waits");
@@ -196,16 +214,16 @@ async fn a_waiting_watch_leaves_an_endpoint_that_fails_other_requests() {
 
 #[tokio::test]
 async fn a_silent_poll_is_renewed_further_on_and_the_old_one_is_kept_when_history_is_too_short() {
-    let server = Canned::start([
-        Act::Accept(50),
+    let server = ScriptedServer::start([
+        ScriptedReply::Accept(50),
         refused(400, 401),
-        Act::Accept(90),
-        Act::AcceptThenHangUp(95),
+        ScriptedReply::Accept(90),
+        ScriptedReply::AcceptThenHangUp(95),
         event(100),
     ])
     .await;
     let mut client = client(&[&server.url], LIMIT);
-    client.renewal = Duration::from_millis(200);
+    client.poll_renewal_interval = Duration::from_millis(200);
     let event = client.watch("/k", false, Some(4)).next().await.expect("an event");
     assert_eq!(event.node.modified_index, 100);
     let asked: Vec<String> = server
@@ -219,33 +237,37 @@ async fn a_silent_poll_is_renewed_further_on_and_the_old_one_is_kept_when_histor
 
 #[tokio::test]
 async fn a_watch_that_is_refused_says_so_and_one_whose_history_is_gone_too() {
-    let server =
-        Canned::start([refused(401, 110), refused(400, 401), Act::Answer(200, 1, "<html>".into())]).await;
+    let server = ScriptedServer::start([
+        refused(401, 110),
+        refused(400, 401),
+        ScriptedReply::Answer(200, 1, "<html>".into()),
+    ])
+    .await;
     let client = client(&[&server.url], LIMIT);
     let mut watch = client.watch("/k", false, Some(4));
     assert!(matches!(watch.next().await, Err(error) if error.is_denied() && error.api().is_some()));
-    assert!(matches!(watch.next().await, Err(ClientError::Cleared { .. })));
+    assert!(matches!(watch.next().await, Err(ClientError::HistoryCleared { .. })));
     assert_eq!(watch.index(), Some(4));
 }
 
 #[tokio::test]
 async fn a_copy_whose_watch_is_refused_each_time_is_read_anew_less_and_less_often() {
-    let listed = Act::Answer(200, 7, r#"{"action":"get","node":{"key":"/d","dir":true}}"#.into());
+    let listed = ScriptedReply::Answer(200, 7, r#"{"action":"get","node":{"key":"/d","dir":true}}"#.into());
     let script = (0..50).flat_map(|_| [listed.clone(), refused(400, 401)]);
-    let server = Canned::start(script).await;
+    let server = ScriptedServer::start(script).await;
     let started = Instant::now();
     let _mirror = crate::client::Mirror::open(&client(&[&server.url], LIMIT), "/d");
     let watches = || server.seen().iter().filter(|seen| seen.contains("wait=true")).count();
     while watches() < 5 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // Four pauses of 100, 200, 400 and 800 ms, of each of which chance takes up to a half.
+    // Four delays of 100, 200, 400 and 800 ms; jitter removes up to half of each.
     assert!(started.elapsed() >= Duration::from_millis(750), "{:?}", started.elapsed());
 }
 
 #[tokio::test]
 async fn a_write_waits_a_second_for_a_connection_and_then_goes_on() {
-    // A listener whose queue of waiting connections is full lets further ones hang, as a dead network does.
+    // With a full accept backlog, further connections hang as on a dead network.
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
     let listener = socket.listen(1).expect("a listener");
@@ -257,7 +279,7 @@ async fn a_write_waits_a_second_for_a_connection_and_then_goes_on() {
         queued.push(stream);
     }
     let hole = Url::parse(&format!("http://{address}")).expect("a URL");
-    let living = Canned::start([got("v")]).await;
+    let living = ScriptedServer::start([got("v")]).await;
     let started = Instant::now();
     client(&[&hole, &living.url], LIMIT).put("/k", &put()).await.expect("the living one takes it");
     let elapsed = started.elapsed();

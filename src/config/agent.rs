@@ -1,4 +1,4 @@
-//! `[agent]`.
+//! The `[agent]` section.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,96 +6,84 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::listen::{Place, listen};
-use super::several::several;
-use super::{CertAuth, ConfigError, Listener, ListenerTlsFragment, Section, Span, is_open};
+use super::listen::{ListenAddress, parse_listen};
+use super::lists::string_list;
+use super::{
+    ClientCertAuth, ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment,
+    is_plaintext_remote,
+};
 use crate::ids::{MachineId, UnitName};
 
-/// Whether units are moved without need.
+/// Policy for moving units to even out the load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Rebalance {
-    /// Only when somebody asks.
+pub enum RebalancePolicy {
+    /// Rebalance only on request.
     #[default]
     Off,
-    /// One after the other, with pauses.
+    /// Rebalance automatically, one unit at a time with a delay between moves.
     Gentle,
 }
 
-/// What one source says of the agent.
+/// Unvalidated `[agent]` settings; see [`AgentSettings`] for their meaning.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AgentFragment {
-    /// How long a machine counts as present after its last sign of life.
-    pub presence_ttl: Option<Span>,
-    /// Whether this machine may decide where units run.
+    pub presence_ttl: Option<HumanDuration>,
     pub engine: Option<bool>,
-    /// How long the engine's lease lasts without renewal.
-    pub lease_ttl: Option<Span>,
-    /// Whether the engine evens out how many units machines have.
-    pub rebalance: Option<Rebalance>,
-    /// How many units it moves in a minute for that, at most.
+    pub lease_ttl: Option<HumanDuration>,
+    pub rebalance: Option<RebalancePolicy>,
+    /// Maximum number of rebalancing moves per minute.
     pub rebalance_moves: Option<u32>,
-    /// What users may choose machines by.
     pub metadata: Option<BTreeMap<String, String>>,
-    /// Units of the host for which it beats.
-    #[serde(default, deserialize_with = "several")]
+    #[serde(default, deserialize_with = "string_list")]
     pub beats: Option<Vec<String>>,
-    /// Where it answers over the network.
     pub listen: Option<String>,
-    /// How TLS is spoken there.
     pub tls: Option<ListenerTlsFragment>,
-    /// Whether the machine reboots when it has lost the cluster.
     pub machine_watchdog: Option<bool>,
-    /// What resets the machine when nobody writes to it.
     pub watchdog_device: Option<PathBuf>,
-    /// Another name than the host's.
     pub hostname: Option<String>,
-    /// Another id than that of `/etc/machine-id`.
     pub machine_id: Option<String>,
-    /// Where unit files and the record of what was done are kept until the next boot.
     pub run_directory: Option<PathBuf>,
-    /// Where it is kept what ran here, for a boot while the store is away.
     pub state_directory: Option<PathBuf>,
-    /// Where systemd reads runtime drop-ins.
     pub systemd_directory: Option<PathBuf>,
 }
 
-impl Section for AgentFragment {
+impl ConfigSection for AgentFragment {
     const NAME: &'static str = "agent";
     const TABLES: &'static [&'static str] = &["tls"];
 }
 
-/// Checked settings of the agent.
+/// Validated `[agent]` settings.
 #[derive(Clone, Debug)]
 pub struct AgentSettings {
-    /// How long a machine counts as present after its last sign of life. Whole seconds.
+    /// Time for which a machine counts as present after its last refresh. Whole seconds.
     pub presence_ttl: Duration,
-    /// Whether this machine may decide where units run.
+    /// Whether this machine may run the scheduling engine.
     pub engine: bool,
-    /// How long the engine's lease lasts without renewal. Whole seconds.
+    /// TTL of the engine's lease. Whole seconds.
     pub lease_ttl: Duration,
-    /// Pause between two moves that even out how many units machines have; `None` if nobody has to ask for them.
+    /// Delay between automatic rebalancing moves; `None` if rebalancing happens only on request.
     pub rebalance: Option<Duration>,
-    /// What users may choose machines by.
+    /// Labels by which units and users select machines.
     pub metadata: BTreeMap<String, String>,
-    /// Units of the host for which it beats.
-    pub beats: Vec<UnitName>,
-    /// Where it answers over the network, beside the socket on this machine.
-    pub listen: Option<Place>,
+    /// Host units for which the agent sends heartbeats.
+    pub heartbeat_units: Vec<UnitName>,
+    /// Network listener, in addition to the local Unix socket.
+    pub listen: Option<ListenAddress>,
     /// Whether the machine reboots when it has lost the cluster.
     pub machine_watchdog: bool,
-    /// What resets the machine when nobody writes to it.
+    /// Hardware watchdog that resets the machine unless it is written to regularly.
     pub watchdog_device: PathBuf,
-    /// Another name than the host's.
+    /// Overrides the system's host name.
     pub hostname: Option<String>,
-    /// Another id than that of `/etc/machine-id`.
+    /// Overrides `/etc/machine-id`.
     pub machine_id: Option<MachineId>,
-    /// Where unit files and the record of what was done are kept until the next boot.
+    /// Directory for unit files and agent state that last until the next boot.
     pub run_directory: PathBuf,
-    /// Where it is kept what ran here, for a boot while the store is away.
+    /// Directory that records which units ran here, for booting while the store is unavailable.
     pub state_directory: PathBuf,
-    /// Where systemd reads runtime drop-ins.
+    /// Directory from which systemd reads runtime drop-ins.
     pub systemd_directory: PathBuf,
 }
 
@@ -116,15 +104,15 @@ impl TryFrom<AgentFragment> for AgentSettings {
         if !(1..=600).contains(&moves) {
             return Err(ConfigError::key("agent", "rebalance_moves", "expected a number from 1 to 600"));
         }
-        let gentle = fragment.rebalance.unwrap_or_default() == Rebalance::Gentle;
+        let gentle = fragment.rebalance.unwrap_or_default() == RebalancePolicy::Gentle;
         Ok(Self {
             rebalance: gentle.then(|| Duration::from_secs(60) / moves),
             presence_ttl: ttl("presence_ttl", fragment.presence_ttl, 10)?,
             engine: fragment.engine.unwrap_or(true),
             lease_ttl: ttl("lease_ttl", fragment.lease_ttl, 5)?,
             metadata,
-            beats: units(fragment.beats.unwrap_or_default())?,
-            listen: guarded(fragment.listen.as_deref(), fragment.tls)?,
+            heartbeat_units: units(fragment.beats.unwrap_or_default())?,
+            listen: secure_listener(fragment.listen.as_deref(), fragment.tls)?,
             machine_watchdog: fragment.machine_watchdog.unwrap_or_default(),
             watchdog_device: directory("watchdog_device", fragment.watchdog_device, "/dev/watchdog")?,
             hostname: fragment.hostname,
@@ -140,12 +128,16 @@ impl TryFrom<AgentFragment> for AgentSettings {
     }
 }
 
-/// Whoever is on a network has to say who they are: units are changed there.
-fn guarded(text: Option<&str>, tls: Option<ListenerTlsFragment>) -> Result<Option<Place>, ConfigError> {
-    let place = listen(text, tls, Listener::Agent, 2390)?;
-    let is_open = |(url, tls): &Place| match tls.as_ref().filter(|_| url.scheme() == "https") {
-        Some(tls) => tls.auth != CertAuth::Required,
-        None => is_open(url),
+/// Parses `agent.listen`. The API can change units, so any listener other than plain HTTP on loopback must require
+/// client certificates.
+fn secure_listener(
+    text: Option<&str>,
+    tls: Option<ListenerTlsFragment>,
+) -> Result<Option<ListenAddress>, ConfigError> {
+    let place = parse_listen(text, tls, ListenerKind::Agent, 2390)?;
+    let is_open = |(url, tls): &ListenAddress| match tls.as_ref().filter(|_| url.scheme() == "https") {
+        Some(tls) => tls.auth != ClientCertAuth::Required,
+        None => is_plaintext_remote(url),
     };
     match place.filter(|place| !is_open(place)) {
         None if text.is_some_and(|text| !text.is_empty()) => Err(ConfigError::key(
@@ -157,8 +149,8 @@ fn guarded(text: Option<&str>, tls: Option<ListenerTlsFragment>) -> Result<Optio
     }
 }
 
-/// A time to live, which the store takes in whole seconds.
-fn ttl(key: &str, given: Option<Span>, default: u64) -> Result<Duration, ConfigError> {
+/// Validates a TTL. The store supports only whole seconds.
+fn ttl(key: &str, given: Option<HumanDuration>, default: u64) -> Result<Duration, ConfigError> {
     let ttl = given.map_or(Duration::from_secs(default), |span| span.0);
     if ttl.subsec_nanos() != 0 || ttl < Duration::from_secs(2) {
         return Err(ConfigError::key("agent", key, "expected whole seconds, at least 2s"));
@@ -166,7 +158,7 @@ fn ttl(key: &str, given: Option<Span>, default: u64) -> Result<Duration, ConfigE
     Ok(ttl)
 }
 
-/// Names of units; a service if a name has no suffix.
+/// Parses unit names, appending `.service` to names without a suffix.
 fn units(names: Vec<String>) -> Result<Vec<UnitName>, ConfigError> {
     let whole = |name: String| if name.contains('.') { name } else { format!("{name}.service") };
     let parsed = names.into_iter().map(|name| whole(name).parse());

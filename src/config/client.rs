@@ -1,4 +1,4 @@
-//! `[client]`: how helpers and commands reach the store.
+//! The `[client]` section: how daemons and commands connect to the store.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,68 +6,61 @@ use std::time::Duration;
 use serde::Deserialize;
 use url::Url;
 
-use super::several::several;
-use super::store::urls::{host_and_port, parse_url, presentable};
-use super::{ClientTls, ClientTlsFragment, ConfigError, Section, Span};
+use super::lists::string_list;
+use super::store::urls::{host_and_port, parse_url, redact_userinfo};
+use super::{ClientTls, ClientTlsFragment, ConfigError, ConfigSection, HumanDuration};
 
-/// Where a store listens when nobody says otherwise: with TLS where there are certificates, as any endpoint without a scheme.
+/// Has no scheme, so it uses TLS if certificates are configured.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 const DEFAULT_PORT: u16 = 2379;
 
-/// What one source says of the client.
+/// Unvalidated `[client]` settings; see [`ClientSettings`] for their meaning.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientFragment {
-    /// Client URLs of store nodes.
-    #[serde(default, deserialize_with = "several")]
+    #[serde(default, deserialize_with = "string_list")]
     pub endpoints: Option<Vec<String>>,
-    /// Time limit of one request.
-    pub request_timeout: Option<Span>,
-    /// Whom requests are made by, where the store controls access.
+    pub request_timeout: Option<HumanDuration>,
     pub username: Option<String>,
-    /// That user's password.
     pub password: Option<String>,
-    /// A file with the password in its first line, where none is given.
+    /// File whose first line is the password. Ignored if `password` is set.
     pub password_file: Option<PathBuf>,
-    /// TLS towards the store.
     pub tls: Option<ClientTlsFragment>,
-    /// Endpoints without a scheme are without TLS even where there are certificates.
+    /// Use plain HTTP for endpoints without a scheme, even if certificates are configured.
     pub insecure: Option<bool>,
 }
 
-impl Section for ClientFragment {
+impl ConfigSection for ClientFragment {
     const NAME: &'static str = "client";
     const ALIASES: &'static [(&'static str, &'static str)] =
         &[("MUSTER_PASSWORD", "password"), ("MUSTER_PASSWORD_FILE", "password_file")];
     const TABLES: &'static [&'static str] = &["tls"];
 }
 
-/// Checked settings of the client.
+/// Validated `[client]` settings.
 #[derive(Clone, Debug)]
 pub struct ClientSettings {
     /// Client URLs of store nodes; never empty.
     pub endpoints: Vec<Url>,
-    /// Time limit of one request to one endpoint.
+    /// Total timeout of a request across all endpoints.
     pub request_timeout: Duration,
-    /// Whom requests are made by; nobody in particular when absent.
     pub credentials: Option<Credentials>,
-    /// In whose name somebody asks who may do everything.
+    /// User to impersonate. The client itself must have the root role.
     pub on_behalf_of: Option<String>,
-    /// How those are called whose URL begins with `https`.
+    /// Applies to `https` endpoints.
     pub tls: ClientTls,
 }
 
-/// A user of a store that controls access.
+/// Credentials for HTTP basic authentication.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// The user's name; holds no colon.
+    /// Contains no colon.
     pub username: String,
-    /// The user's password.
     pub password: String,
 }
 
-/// Without the password.
+/// Omits the password.
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Credentials").field("username", &self.username).finish_non_exhaustive()
@@ -78,7 +71,7 @@ impl TryFrom<ClientFragment> for ClientSettings {
     type Error = ConfigError;
 
     fn try_from(fragment: ClientFragment) -> Result<Self, ConfigError> {
-        // Whoever has named an authority or has a certificate means to be safe.
+        // Any TLS setting makes `https` the default scheme.
         let scheme = match (&fragment.tls, fragment.insecure) {
             (Some(_), None | Some(false)) => "https",
             _ => "http",
@@ -103,7 +96,7 @@ impl TryFrom<ClientFragment> for ClientSettings {
             }
             (Some(username), password) => {
                 let password = match (password, &fragment.password_file) {
-                    (None, Some(file)) => first_line(file)?,
+                    (None, Some(file)) => read_password_file(file)?,
                     (password, _) => password.unwrap_or_default(),
                 };
                 Some(Credentials { username, password })
@@ -114,8 +107,7 @@ impl TryFrom<ClientFragment> for ClientSettings {
     }
 }
 
-/// The first line of a file that holds a password.
-fn first_line(file: &Path) -> Result<String, ConfigError> {
+fn read_password_file(file: &Path) -> Result<String, ConfigError> {
     let text = std::fs::read_to_string(file).map_err(|error| {
         ConfigError::key("client", "password_file", format!("{} cannot be read: {error}", file.display()))
     })?;
@@ -128,7 +120,10 @@ fn endpoint(text: &str, scheme: &str) -> Result<Url, ConfigError> {
         ConfigError::key(
             "client",
             "endpoints",
-            format!("\"{}\" is not an endpoint such as http://{DEFAULT_ENDPOINT}: {why}", presentable(text)),
+            format!(
+                "\"{}\" is not an endpoint such as http://{DEFAULT_ENDPOINT}: {why}",
+                redact_userinfo(text)
+            ),
         )
     };
     let full = if text.contains("://") { text.to_string() } else { format!("{scheme}://{text}") };

@@ -1,46 +1,40 @@
-//! `[dns]`.
+//! The `[dns]` section.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::several::several;
-use super::{ConfigError, Section, Span};
+use super::lists::string_list;
+use super::{ConfigError, ConfigSection, HumanDuration};
 
-/// What one source says of the DNS server.
+/// Unvalidated `[dns]` settings; see [`DnsSettings`] for their meaning.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DnsFragment {
-    /// Where it listens.
-    #[serde(default, deserialize_with = "several")]
+    #[serde(default, deserialize_with = "string_list")]
     pub listen: Option<Vec<String>>,
-    /// Below which name services and machines are found.
     pub domain: Option<String>,
-    /// How long others may remember an answer.
-    pub ttl: Option<Span>,
-    /// How old its copy may be while the store is away.
-    pub stale: Option<Span>,
-    /// Where Prometheus is told of heartbeats.
+    pub ttl: Option<HumanDuration>,
+    pub stale: Option<HumanDuration>,
     pub metrics: Option<String>,
 }
 
-impl Section for DnsFragment {
+impl ConfigSection for DnsFragment {
     const NAME: &'static str = "dns";
 }
 
-/// Checked settings of the DNS server.
+/// Validated `[dns]` settings.
 #[derive(Clone, Debug)]
 pub struct DnsSettings {
-    /// Where it listens.
     pub listen: Vec<SocketAddr>,
-    /// Below which name services and machines are found.
+    /// Domain under which services and machines are published.
     pub domain: String,
-    /// How many seconds others may remember an answer.
+    /// TTL of DNS records, in seconds.
     pub ttl: u32,
-    /// How old its copy may be while the store is away.
+    /// Maximum age of the data served while the store is unavailable.
     pub stale: Duration,
-    /// Where Prometheus is told of heartbeats; nowhere unless somebody says so.
+    /// Listen address for Prometheus metrics about heartbeats; `None` disables them.
     pub metrics: Option<SocketAddr>,
 }
 

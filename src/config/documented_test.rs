@@ -1,4 +1,4 @@
-//! The page of settings says what the code does: every key, and what counts while nobody sets it.
+//! Checks that the settings reference lists every key with its actual default.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use super::*;
 
 const PAGE: &str = include_str!("../../contrib/doc/settings.md");
 
-/// Learns the names of a struct's fields from its own `Deserialize`, which asks for them.
+/// Deserializer that captures a struct's field names.
 struct Fields<'a>(&'a mut &'static [&'static str]);
 
 impl<'de> Deserializer<'de> for Fields<'_> {
@@ -43,7 +43,7 @@ fn fields<T: DeserializeOwned>() -> BTreeSet<String> {
     fields.iter().map(|name| name.to_string()).collect()
 }
 
-/// The keys of a table on the page, with their defaults where those are values.
+/// Returns the documented keys of `table`, each with its default if that is a literal value.
 fn documented(table: &str) -> BTreeMap<String, Option<String>> {
     let (_, section) =
         PAGE.split_once(&format!("\n## {table}\n")).unwrap_or_else(|| panic!("{table} has no section"));
@@ -57,7 +57,7 @@ fn documented(table: &str) -> BTreeMap<String, Option<String>> {
     rows.map(row).collect()
 }
 
-/// Every key of `T` stands in the table, unless it is a table of its own, and no other.
+/// Asserts that the documented keys are exactly the fields of `T`, apart from the nested `tables`.
 #[track_caller]
 fn complete<T: DeserializeOwned>(table: &str, tables: &[&str]) {
     let keys: BTreeSet<String> = documented(table).into_keys().collect();
@@ -69,7 +69,7 @@ fn complete<T: DeserializeOwned>(table: &str, tables: &[&str]) {
     );
 }
 
-/// Saying what counts anyway changes nothing.
+/// Asserts that setting a key to its documented default changes nothing.
 #[track_caller]
 fn true_defaults<T: DeserializeOwned + Default, S: std::fmt::Debug>(table: &str, settings: impl Fn(T) -> S) {
     let usual = format!("{:?}", settings(T::default()));
@@ -111,13 +111,13 @@ fn the_pages_defaults_are_those_of_the_code() {
     });
     true_defaults("[dns]", |fragment: DnsFragment| DnsSettings::try_from(fragment).unwrap());
     true_defaults("[store.tls]", |fragment: ListenerTlsFragment| {
-        // Without a certificate nothing else counts.
+        // The other TLS settings apply only with a certificate.
         let shown = ListenerTlsFragment {
             cert_file: Some("/c".into()),
             key_file: Some("/k".into()),
             ..Default::default()
         };
-        fragment.over(shown).check(Listener::Clients, "/f".into()).unwrap()
+        fragment.merge_over(shown).check(ListenerKind::Clients, "/f".into()).unwrap()
     });
 }
 

@@ -6,17 +6,17 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use toml::Table;
 
-use super::store::urls::presentable;
+use super::store::urls::redact_userinfo;
 use super::{
-    AgentFragment, ClientFragment, ConfigError, DnsFragment, HeartbeatFragment, RebootdFragment, Section,
-    StoreFragment,
+    AgentFragment, ClientFragment, ConfigError, ConfigSection, DnsFragment, HeartbeatFragment,
+    RebootdFragment, StoreFragment,
 };
 
-/// Every table a file may hold.
+/// The top-level tables allowed in a configuration file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 #[expect(dead_code, reason = "deserialised for its checks alone")]
-struct File {
+struct KnownSections {
     store: Option<IgnoredAny>,
     agent: Option<IgnoredAny>,
     rebootd: Option<IgnoredAny>,
@@ -25,7 +25,7 @@ struct File {
     client: Option<IgnoredAny>,
 }
 
-/// Checks one table of a file by itself; only read so that an error can name the place in the file.
+/// Builds a check that deserializes one section from the file's text, so that errors carry a line number.
 macro_rules! only {
     ($name:ident: $fragment:ty) => {{
         #[derive(Deserialize)]
@@ -37,10 +37,10 @@ macro_rules! only {
     }};
 }
 
-/// A table's name, and what finds fault with it.
-type Check = (&'static str, fn(&str) -> Result<(), toml::de::Error>);
+/// A section's name and its validation function.
+type SectionCheck = (&'static str, fn(&str) -> Result<(), toml::de::Error>);
 
-/// The files that `paths` stand for: a folder means its `*.toml` files in the order of their names.
+/// Replaces each directory in `paths` with its `*.toml` files, sorted by name. Skips missing paths.
 pub(super) fn expand(paths: &[PathBuf]) -> Result<Vec<PathBuf>, ConfigError> {
     let mut files = Vec::new();
     for path in paths {
@@ -60,35 +60,37 @@ pub(super) fn expand(paths: &[PathBuf]) -> Result<Vec<PathBuf>, ConfigError> {
     Ok(files)
 }
 
-/// What a file says, and which of its tables cannot be used, and why.
-pub(super) struct Read {
+/// The valid sections of a file, and an error for each invalid one.
+pub(super) struct ParsedConfigFile {
     pub tables: Table,
-    pub faults: Vec<(&'static str, ConfigError)>,
+    pub errors: Vec<(&'static str, ConfigError)>,
 }
 
-/// Reads and checks one file.
-pub(super) fn read(path: &Path) -> Result<Read, ConfigError> {
+pub(super) fn read(path: &Path) -> Result<ParsedConfigFile, ConfigError> {
     let text = std::fs::read_to_string(path)
         .map_err(|cause| ConfigError::Read { path: path.to_path_buf(), cause })?;
     parse(path, &text)
 }
 
-/// Checks the text of the file at `path`. Whoever does not need a table is not stopped by what is wrong with it.
-pub(super) fn parse(path: &Path, text: &str) -> Result<Read, ConfigError> {
+/// Parses a file's text. Errors within a section are collected, so that they affect only the commands that use the
+/// section.
+pub(super) fn parse(path: &Path, text: &str) -> Result<ParsedConfigFile, ConfigError> {
     let bad = |e: toml::de::Error| {
         let line = e.span().map_or(1, |span| 1 + text[..span.start.min(text.len())].matches('\n').count());
         let shown = text.lines().nth(line - 1).unwrap_or_default().trim();
         let message = match shown.split('=').next().map(str::trim) {
-            // Neither the line nor the parser's words about its value may be told.
+            // Both the line and the parser's message could reveal the password.
             Some("password" | "client.password") => "`password = …`: expected one text in quotes".into(),
-            _ if shown.contains("://") => format!("`{}`: {}", presentable(shown), presentable(e.message())),
+            _ if shown.contains("://") => {
+                format!("`{}`: {}", redact_userinfo(shown), redact_userinfo(e.message()))
+            }
             _ => format!("`{shown}`: {}", e.message()),
         };
         ConfigError::Value { origin: format!("{}:{line}", path.display()), message }
     };
-    toml::from_str::<File>(text).map_err(bad)?;
+    toml::from_str::<KnownSections>(text).map_err(bad)?;
     let mut tables: Table = toml::from_str(text).map_err(bad)?;
-    let checks: [Check; 6] = [
+    let checks: [SectionCheck; 6] = [
         only!(store: StoreFragment),
         only!(agent: AgentFragment),
         only!(rebootd: RebootdFragment),
@@ -96,10 +98,10 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Read, ConfigError> {
         only!(heartbeat: HeartbeatFragment),
         only!(client: ClientFragment),
     ];
-    let fault = |(name, check): &Check| check(text).err().map(|error| (*name, bad(error)));
+    let fault = |(name, check): &SectionCheck| check(text).err().map(|error| (*name, bad(error)));
     let faults: Vec<_> = checks.iter().filter_map(fault).collect();
     for (name, _) in &faults {
         tables.remove(*name);
     }
-    Ok(Read { tables, faults })
+    Ok(ParsedConfigFile { tables, errors: faults })
 }

@@ -1,15 +1,15 @@
-//! Configuration, see [`crate::fuzzing`].
+//! Fuzz target for configuration; see [`crate::fuzzing`].
 
 use std::path::Path;
 
 use toml::Table;
 
 use super::{
-    AgentFragment, AgentSettings, ClientFragment, ClientSettings, Config, HeartbeatFragment,
-    HeartbeatSettings, RebootdFragment, RebootdSettings, Section, StoreFragment, StoreSettings, env, files,
+    AgentFragment, AgentSettings, ClientFragment, ClientSettings, Config, ConfigSection, HeartbeatFragment,
+    HeartbeatSettings, RebootdFragment, RebootdSettings, StoreFragment, StoreSettings, env, files,
 };
 
-/// A file, or lines of variables that begin with `MUSTER_` or `ETCD_`.
+/// Parses `input` as environment variables if it starts with `MUSTER_` or `ETCD_`, otherwise as a file.
 pub fn config(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let merged = if text.starts_with("MUSTER_") || text.starts_with("ETCD_") {
@@ -23,7 +23,7 @@ pub fn config(input: &[u8]) {
     let _ = AgentSettings::try_from(section::<AgentFragment>(&config));
     let _ = RebootdSettings::try_from(section::<RebootdFragment>(&config));
     let _ = HeartbeatSettings::try_from(section::<HeartbeatFragment>(&config));
-    // No file is read here.
+    // The fuzzer must not read files.
     let client = ClientFragment { password_file: None, ..section(&config) };
     let _ = ClientSettings::try_from(client);
 }
@@ -40,6 +40,6 @@ fn of_variables(text: &str) -> Option<Table> {
     Some(merged)
 }
 
-fn section<T: Section>(config: &Config) -> T {
+fn section<T: ConfigSection>(config: &Config) -> T {
     config.section().expect("what was accepted has a meaning")
 }

@@ -1,30 +1,28 @@
-//! `[heartbeat]`.
+//! The `[heartbeat]` section.
 
 use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{ConfigError, Section, Span};
+use super::{ConfigError, ConfigSection, HumanDuration};
 
-/// Whoever is silent for so long is not missed.
-const TTL_MOST: Duration = Duration::from_secs(366 * 86_400);
+const MAX_TTL: Duration = Duration::from_secs(366 * 86_400);
 
-/// What one source says of heartbeats.
+/// Unvalidated `[heartbeat]` settings.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HeartbeatFragment {
-    /// How long a service may be silent.
-    pub ttl: Option<Span>,
+    pub ttl: Option<HumanDuration>,
 }
 
-impl Section for HeartbeatFragment {
+impl ConfigSection for HeartbeatFragment {
     const NAME: &'static str = "heartbeat";
 }
 
-/// Checked settings of heartbeats.
+/// Validated `[heartbeat]` settings.
 #[derive(Clone, Debug)]
 pub struct HeartbeatSettings {
-    /// Seconds that a service may be silent before it counts as lost; at least 1.
+    /// Seconds without a heartbeat after which a service counts as lost; at least 1.
     pub ttl: u64,
 }
 
@@ -33,7 +31,7 @@ impl TryFrom<HeartbeatFragment> for HeartbeatSettings {
 
     fn try_from(fragment: HeartbeatFragment) -> Result<Self, ConfigError> {
         let ttl = fragment.ttl.map_or(Duration::from_secs(10), |span| span.0);
-        if ttl > TTL_MOST {
+        if ttl > MAX_TTL {
             return Err(ConfigError::key("heartbeat", "ttl", "must be a year at most"));
         }
         if ttl.as_secs() == 0 || ttl.subsec_nanos() != 0 {
@@ -52,7 +50,7 @@ mod tests {
     use super::*;
 
     fn ttl(length: Duration) -> Result<u64, ConfigError> {
-        HeartbeatSettings::try_from(HeartbeatFragment { ttl: Some(Span(length)) }).map(|s| s.ttl)
+        HeartbeatSettings::try_from(HeartbeatFragment { ttl: Some(HumanDuration(length)) }).map(|s| s.ttl)
     }
 
     #[test]

@@ -1,26 +1,24 @@
-//! Where a helper listens, as text: a URL, or an address and a port.
+//! The `listen` setting of the agent and rebootd: a URL or `host:port`.
 
 use std::path::PathBuf;
 
 use url::Url;
 
 use super::store::urls::parse_url;
-use super::{ConfigError, Listener, ListenerTls, ListenerTlsFragment, is_open};
+use super::{ConfigError, ListenerKind, ListenerTls, ListenerTlsFragment, is_plaintext_remote};
 
-/// A place to listen, and how TLS is spoken there if it is.
-pub type Place = (Url, Option<ListenerTls>);
+/// A listen URL and its TLS settings.
+pub type ListenAddress = (Url, Option<ListenerTls>);
 
-/// Reads the setting `listen` of the listener's section; nothing is said by an empty one. Without a scheme it is without TLS, and on this
-/// machine alone: nobody opens a door to the network by leaving something out. `usual` is the port that is told where none is named.
-///
-/// # Errors
-/// It is no such place, or needs certificates.
-pub fn listen(
+/// Parses a `listen` setting; an empty value counts as unset. A value without a scheme means plain HTTP and must be a
+/// loopback address, so that an omission cannot expose the listener. `usual` is the port that the error suggests if the
+/// port is missing.
+pub fn parse_listen(
     text: Option<&str>,
     tls: Option<ListenerTlsFragment>,
-    listener: Listener,
+    listener: ListenerKind,
     usual: u16,
-) -> Result<Option<Place>, ConfigError> {
+) -> Result<Option<ListenAddress>, ConfigError> {
     let section = listener.section();
     let bad = |why: String| ConfigError::key(section, "listen", why);
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
@@ -29,7 +27,7 @@ pub fn listen(
     let tls = tls.unwrap_or_default().check(listener, PathBuf::from(format!("/run/muster/{section}-tls")))?;
     match url.scheme() {
         "https" if tls.is_none() => Err(bad(format!("{text} needs {section}.tls.cert_file and key_file"))),
-        "http" if is_open(&url) && !text.contains("://") => {
+        "http" if is_plaintext_remote(&url) && !text.contains("://") => {
             Err(bad(format!("{text} is open to the network: say http:// if it is to be, or https://")))
         }
         "http" | "https" if url.port().is_some() => Ok(Some((url, tls))),

@@ -1,14 +1,17 @@
-//! Settings from files, the environment and flags, in that order of rising weight.
+//! Settings from files, environment variables and flags, in increasing order of precedence.
 //!
-//! Three stages: a *fragment* is what one source says (every field optional), fragments merge key by key, and the
-//! *settings* of a command are built from the merged fragment by checks that run once. Files are read in the order
-//! of [`DEFAULT_PATHS`]; a later file wins over an earlier one, `MUSTER_SECTION_KEY` variables win over files.
+//! A *fragment* holds the unvalidated values of one section, with every field optional. Fragments from all sources are
+//! merged key by key and then validated once into *settings*.
+//!
+//! Files are read in the order of [`DEFAULT_PATHS`]. Later files override earlier ones, and `MUSTER_SECTION_KEY`
+//! variables override files.
 
 mod agent;
 mod client;
 mod dns;
 #[cfg(test)]
 mod documented_test;
+mod duration;
 mod env;
 mod error;
 mod files;
@@ -16,30 +19,29 @@ mod files;
 pub mod fuzz_test;
 mod heartbeat;
 mod listen;
+mod lists;
 mod rebootd;
-mod several;
 mod sources;
-mod span;
 mod store;
 mod tls;
 
 pub use agent::{AgentFragment, AgentSettings};
 pub use client::{ClientFragment, ClientSettings, Credentials};
 pub use dns::{DnsFragment, DnsSettings};
-pub use env::{boolean, own_key, section_of};
+pub use duration::{HumanDuration, MillisDuration};
+pub use env::{key_of_variable, parse_bool, section_from_strings};
 pub use error::ConfigError;
 pub use heartbeat::{HeartbeatFragment, HeartbeatSettings};
-pub use listen::Place;
-pub use rebootd::{RebootdFragment, RebootdSettings, Strategy};
-pub use span::{Millis, Span};
+pub use listen::ListenAddress;
+pub use rebootd::{RebootStrategy, RebootdFragment, RebootdSettings};
 pub use store::urls::{missing_brackets, parse_url};
 pub use store::{
-    AuditScope, AuthorityFiles, AuthorityFragment, Bootstrap, Registry, Srv, StoreFragment, StoreSettings,
-    Surplus,
+    AuditScope, AuthorityFiles, AuthorityFragment, BootstrapMethod, DiscoveryFallback, SrvDiscovery,
+    StoreFragment, StoreSettings, UrlDiscovery,
 };
 pub use tls::{
-    Allowed, CertAuth, ClientTls, ClientTlsFragment, Identity, KeyPairFiles, Listener, ListenerTls,
-    ListenerTlsFragment, MinVersion, is_open,
+    AllowedName, CertificateSource, ClientCertAuth, ClientTls, ClientTlsFragment, KeyPairFiles, ListenerKind,
+    ListenerTls, ListenerTlsFragment, MinTlsVersion, is_plaintext_remote,
 };
 
 use std::collections::BTreeMap;
@@ -48,7 +50,7 @@ use std::path::PathBuf;
 use serde::de::DeserializeOwned;
 use toml::Table;
 
-/// Where configuration is read from, in order: a file, or a folder whose `*.toml` files are read by name.
+/// Configuration paths in reading order. A directory stands for its `*.toml` files, sorted by name.
 pub const DEFAULT_PATHS: [&str; 4] = [
     "/usr/lib/muster/muster.toml.d",
     "/etc/muster/muster.toml",
@@ -57,30 +59,27 @@ pub const DEFAULT_PATHS: [&str; 4] = [
 ];
 
 /// One table of the configuration, such as `[store]`.
-pub trait Section: DeserializeOwned + Default {
-    /// The table's name.
+pub trait ConfigSection: DeserializeOwned + Default {
     const NAME: &'static str;
     /// Variables of other programs that set a key of this table: `(variable, key)`.
     const ALIASES: &'static [(&'static str, &'static str)] = &[];
-    /// Tables inside of this one, whose keys variables name as well (`MUSTER_STORE_PEER_TLS_CERT_FILE`).
+    /// Nested tables whose keys can be set by variables such as `MUSTER_STORE_PEER_TLS_CERT_FILE`.
     const TABLES: &'static [&'static str] = &[];
 }
 
-/// Every source read and merged; sections are taken out of it by type.
+/// Merged configuration from files and the environment.
 #[derive(Debug, Default)]
 pub struct Config {
     merged: Table,
     sources: sources::KeySources,
-    /// What is wrong with sections that cannot be used.
-    faults: BTreeMap<&'static str, ConfigError>,
+    /// First error of each invalid section.
+    errors: BTreeMap<&'static str, ConfigError>,
 }
 
 impl Config {
-    /// Reads what a program reads that has no flag for it: what `MUSTER_CONFIG` names, or the usual files.
-    ///
-    /// # Errors
-    /// See [`Config::load`].
-    pub fn usual() -> Result<Self, ConfigError> {
+    /// Loads the paths in `MUSTER_CONFIG`, or [`DEFAULT_PATHS`] if it is unset. For programs without a configuration
+    /// flag.
+    pub fn load_default() -> Result<Self, ConfigError> {
         let paths: Vec<PathBuf> = match std::env::var("MUSTER_CONFIG") {
             Ok(text) if !text.is_empty() => text.split(':').map(PathBuf::from).collect(),
             _ => DEFAULT_PATHS.iter().map(PathBuf::from).collect(),
@@ -88,12 +87,11 @@ impl Config {
         Self::load(&paths, std::env::vars())
     }
 
-    /// Reads the files at `paths` (those that exist) and then `environment`.
-    ///
-    /// Whoever does not need a section is not stopped by what is wrong with it: [`Config::section`] tells the others.
+    /// Reads the existing files in `paths`, then `environment`. Errors within a section are deferred to
+    /// [`Config::section`].
     ///
     /// # Errors
-    /// A file that cannot be read, or is no TOML, or has a section that there is not.
+    /// A file is unreadable, is not valid TOML, or has an unknown section.
     pub fn load(
         paths: &[PathBuf],
         environment: impl IntoIterator<Item = (String, String)>,
@@ -114,16 +112,16 @@ impl Config {
         Ok(config)
     }
 
-    fn add(&mut self, read: files::Read) {
+    fn add(&mut self, read: files::ParsedConfigFile) {
         merge(&mut self.merged, read.tables);
-        for (section, fault) in read.faults {
-            self.faults.entry(section).or_insert(fault);
+        for (section, fault) in read.errors {
+            self.errors.entry(section).or_insert(fault);
         }
     }
 
-    fn apply<T: Section>(&mut self, environment: &[(String, String)]) {
+    fn apply<T: ConfigSection>(&mut self, environment: &[(String, String)]) {
         if let Err(fault) = env::apply::<T>(&mut self.merged, &mut self.sources, environment) {
-            self.faults.entry(T::NAME).or_insert(fault);
+            self.errors.entry(T::NAME).or_insert(fault);
         }
     }
 
@@ -132,12 +130,12 @@ impl Config {
         self.sources.describe(key)
     }
 
-    /// What all sources together say of one section.
+    /// Returns one merged section.
     ///
     /// # Errors
-    /// An unknown key or a bad value; the message names the source, the key and what was expected.
-    pub fn section<T: Section>(&self) -> Result<T, ConfigError> {
-        if let Some(fault) = self.faults.get(T::NAME) {
+    /// The section has an unknown key or an invalid value. The message names the source and the key.
+    pub fn section<T: ConfigSection>(&self) -> Result<T, ConfigError> {
+        if let Some(fault) = self.errors.get(T::NAME) {
             return Err(ConfigError::Value { origin: format!("[{}]", T::NAME), message: fault.to_string() });
         }
         match self.merged.get(T::NAME) {
@@ -150,7 +148,7 @@ impl Config {
     }
 }
 
-/// Lays `over` above `base`: tables merge key by key, anything else is replaced.
+/// Merges `over` into `base`. Tables merge key by key; other values are replaced.
 fn merge(base: &mut Table, over: Table) {
     for (key, value) in over {
         match (base.get_mut(&key), value) {
@@ -175,8 +173,8 @@ mod tests {
         Config::load(&[folder.path().to_path_buf()], env)
     }
 
-    /// Why a section cannot be used.
-    fn refused<T: Section>(files: &[(&str, &str)], env: &[(&str, &str)]) -> String {
+    /// Returns the error message for an invalid section.
+    fn refused<T: ConfigSection>(files: &[(&str, &str)], env: &[(&str, &str)]) -> String {
         load(files, env).unwrap().section::<T>().map(drop).unwrap_err().to_string()
     }
 

@@ -1,4 +1,4 @@
-//! `[rebootd]`.
+//! The `[rebootd]` section.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,106 +7,80 @@ use jiff::tz::TimeZone;
 use serde::Deserialize;
 use url::Url;
 
-use super::listen::{Place, listen};
-use super::several::{several, words};
-use super::{ConfigError, Listener, ListenerTlsFragment, Section, Span};
-use crate::model::calendar::Calendar;
-use crate::model::reboot::{Group, Method};
-use crate::model::window::Window;
+use super::listen::{ListenAddress, parse_listen};
+use super::lists::{command_words, string_list};
+use super::{ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment};
+use crate::model::calendar::CalendarSpec;
+use crate::model::reboot::{RebootGroup, RebootMethod};
+use crate::model::window::TimeWindow;
 
-/// The files by which Debian and SUSE say that a reboot is due.
-pub const SENTINELS: [&str; 3] = ["/run/reboot-required", "/var/run/reboot-required", "/run/reboot-needed"];
+/// Files that Debian and SUSE create when a reboot is required.
+pub const DEFAULT_SENTINELS: [&str; 3] =
+    ["/run/reboot-required", "/var/run/reboot-required", "/run/reboot-needed"];
 
-/// What one source says of the reboot coordinator.
+/// Unvalidated `[rebootd]` settings; see [`RebootdSettings`] for their meaning.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RebootdFragment {
-    /// Machines of one group share one lock.
     pub group: Option<String>,
-    /// Whether the machine reboots without being asked by a person: `off`, `lock` or `reboot`.
+    /// `off`, `lock` or `reboot`.
     pub strategy: Option<String>,
-    /// Files that ask for a reboot by being there.
-    #[serde(default, deserialize_with = "several")]
+    #[serde(default, deserialize_with = "string_list")]
     pub sentinels: Option<Vec<String>>,
-    /// A command that says whether a reboot is due.
-    #[serde(default, deserialize_with = "words")]
+    #[serde(default, deserialize_with = "command_words")]
     pub trigger_command: Option<Vec<String>>,
-    /// The exit status by which it says yes.
+    /// Exit status of `trigger_command` that requests a reboot.
     pub trigger_status: Option<i32>,
-    /// How often it is asked.
-    pub trigger_interval: Option<Span>,
-    /// When it asks for a reboot whatever else is so: a calendar expression of systemd's.
+    pub trigger_interval: Option<HumanDuration>,
     pub schedule: Option<String>,
-    /// How the machine goes down.
     pub method: Option<String>,
-    /// The command of the method `command`.
-    #[serde(default, deserialize_with = "words")]
+    #[serde(default, deserialize_with = "command_words")]
     pub method_command: Option<Vec<String>>,
-    /// When it may.
     pub windows: Option<Vec<WindowFragment>>,
     /// Dates without reboots: calendar expressions without a time.
-    #[serde(default, deserialize_with = "several")]
+    #[serde(default, deserialize_with = "string_list")]
     pub blackout_dates: Option<Vec<String>>,
-    /// The start of locksmith's only window.
+    /// Start of a single window, for compatibility with locksmith. Requires `window_length`.
     pub window_start: Option<String>,
-    /// How long that is open.
-    pub window_length: Option<Span>,
-    /// A command that has to succeed before the machine may go.
-    #[serde(default, deserialize_with = "words")]
+    pub window_length: Option<HumanDuration>,
+    #[serde(default, deserialize_with = "command_words")]
     pub block_command: Option<Vec<String>>,
-    /// A server of Prometheus, and a query that has to return nothing before the machine may go.
     pub prometheus_url: Option<String>,
-    /// That query.
     pub prometheus_query: Option<String>,
-    /// Whether figures for Prometheus are served beside FleetLock.
     pub metrics: Option<bool>,
-    /// How long people who are logged in are waited for.
-    pub users_wait: Option<Span>,
-    /// Whether what runs here is moved away first.
+    pub users_wait: Option<HumanDuration>,
+    /// Whether units move to other machines before a reboot.
     pub drain: Option<bool>,
-    /// How long that may take.
-    pub drain_timeout: Option<Span>,
-    /// The folder of `pre-reboot.d` and `post-reboot.d`.
+    pub drain_timeout: Option<HumanDuration>,
     pub hooks: Option<PathBuf>,
-    /// A command that has to succeed before the machine counts as well again.
-    #[serde(default, deserialize_with = "words")]
+    #[serde(default, deserialize_with = "command_words")]
     pub health_command: Option<Vec<String>>,
-    /// After so long the roll-out counts as stopped.
-    pub health_timeout: Option<Span>,
-    /// For how long the machine has to be well without a break.
-    pub settle: Option<Span>,
-    /// A command that is told of a roll-out that has stopped.
-    #[serde(default, deserialize_with = "words")]
+    pub health_timeout: Option<HumanDuration>,
+    pub settle: Option<HumanDuration>,
+    #[serde(default, deserialize_with = "command_words")]
     pub notify_command: Option<Vec<String>>,
-    /// What becomes of the slot of a machine that does not come back: `hold` or `release`.
+    /// Policy for the lock slot of a machine that does not return within `lost_after`: `hold` or `release`.
     pub on_lost_holder: Option<String>,
-    /// After how long.
-    pub lost_after: Option<Span>,
-    /// Where FleetLock is served.
+    pub lost_after: Option<HumanDuration>,
     pub listen: Option<String>,
-    /// What the paths there begin with.
     pub listen_secret: Option<String>,
-    /// The certificate for that.
     pub tls: Option<ListenerTlsFragment>,
-    /// How often what cannot be watched is looked at.
-    pub check_interval: Option<Span>,
-    /// Whether the machine stays when the store would lose its quorum.
+    pub check_interval: Option<HumanDuration>,
     pub keep_quorum: Option<bool>,
 }
 
-/// One window.
+/// An unvalidated reboot window.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WindowFragment {
-    /// When it opens: a calendar expression of systemd's.
+    /// A systemd calendar expression.
     pub start: String,
-    /// For how long.
-    pub length: Span,
-    /// Whose clocks count; this machine's unless it is said.
+    pub length: HumanDuration,
+    /// Defaults to the machine's time zone.
     pub time_zone: Option<String>,
 }
 
-impl Section for RebootdFragment {
+impl ConfigSection for RebootdFragment {
     const NAME: &'static str = "rebootd";
     const ALIASES: &'static [(&'static str, &'static str)] = &[
         ("REBOOT_STRATEGY", "strategy"),
@@ -119,68 +93,67 @@ impl Section for RebootdFragment {
     const TABLES: &'static [&'static str] = &["tls"];
 }
 
-/// Whether a machine reboots without being asked by a person.
+/// Policy for automatic reboots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Strategy {
-    /// No.
+pub enum RebootStrategy {
+    /// Reboot only on an operator's request.
     #[default]
     Off,
-    /// When it holds the lock.
+    /// Reboot after acquiring the group's lock.
     Lock,
-    /// At any time, whatever others do.
+    /// Reboot without the lock.
     Reboot,
 }
 
-/// Checked settings of the reboot coordinator.
+/// Validated `[rebootd]` settings.
 #[derive(Clone, Debug)]
 pub struct RebootdSettings {
     /// Machines of one group share one lock.
-    pub group: Group,
-    /// Whether files and commands are obeyed.
-    pub strategy: Strategy,
-    /// The files that ask for a reboot by being there.
+    pub group: RebootGroup,
+    pub strategy: RebootStrategy,
+    /// Files whose existence requests a reboot.
     pub sentinels: Vec<PathBuf>,
-    /// The command that says whether a reboot is due, by which status, and how often it is asked.
+    /// Trigger command, the exit status that requests a reboot, and the interval between runs.
     pub trigger: Option<(Vec<String>, i32, Duration)>,
-    /// When it asks for a reboot whatever else is so.
-    pub schedule: Option<Calendar>,
-    /// How the machine goes down; `None` for the cheapest way that does.
-    pub method: Option<Method>,
-    /// The command of the method `command`.
+    /// Times at which a reboot is requested regardless of other triggers.
+    pub schedule: Option<CalendarSpec>,
+    /// `None` selects the fastest method that is sufficient.
+    pub method: Option<RebootMethod>,
+    /// Command to run for `method = "command"`.
     pub method_command: Vec<String>,
-    /// When it may; always if there are none.
-    pub windows: Vec<Window>,
+    /// Times at which reboots are allowed; empty means always.
+    pub windows: Vec<TimeWindow>,
     /// Dates on which all windows are closed.
-    pub blackout_dates: Vec<Calendar>,
-    /// A command that has to succeed before the machine may go.
+    pub blackout_dates: Vec<CalendarSpec>,
+    /// Command that must succeed before the machine may reboot.
     pub block_command: Option<Vec<String>>,
-    /// A server of Prometheus, and a query that has to return nothing before the machine may go.
+    /// Prometheus server and a query that blocks the reboot while it returns any series.
     pub prometheus: Option<(Url, String)>,
-    /// Whether figures for Prometheus are served beside FleetLock.
+    /// Whether the FleetLock listener also serves Prometheus metrics.
     pub metrics: bool,
-    /// How long people who are logged in are waited for.
+    /// Maximum time to wait for logged-in users.
     pub users_wait: Duration,
-    /// How long what runs here may take to move away; `None` if it stays and stops.
+    /// Timeout for moving units to other machines; `None` disables draining.
     pub drain: Option<Duration>,
-    /// The folder of `pre-reboot.d` and `post-reboot.d`.
+    /// Directory that contains `pre-reboot.d` and `post-reboot.d`.
     pub hooks: PathBuf,
-    /// A command that has to succeed before the machine counts as well again.
+    /// Command that must succeed before the rebooted machine counts as healthy.
     pub health_command: Option<Vec<String>>,
-    /// After so long the roll-out counts as stopped.
+    /// Time after which a machine that is still unhealthy marks the rollout as stalled.
     pub health_timeout: Duration,
-    /// For how long the machine has to be well without a break.
+    /// Time for which the rebooted machine must stay healthy without interruption.
     pub settle: Duration,
-    /// A command that is told of a roll-out that has stopped.
+    /// Command to run when a rollout stalls.
     pub notify_command: Option<Vec<String>>,
-    /// After how long the slot of a machine that does not come back is given to others; `None`: never.
+    /// Time after which the lock slot of a machine that has not returned is released; `None` means never.
     pub lost_after: Option<Duration>,
-    /// Where FleetLock is served, with TLS if that begins with `https`; nowhere if nobody says so.
-    pub listen: Option<Place>,
-    /// What the paths there begin with.
+    /// FleetLock listener; `None` disables it.
+    pub listen: Option<ListenAddress>,
+    /// Secret path prefix of the FleetLock listener.
     pub listen_secret: Option<String>,
-    /// How often what cannot be watched is looked at: files, systemd's state, the store's members.
+    /// Polling interval for files, systemd's state and the store's members.
     pub check_interval: Duration,
-    /// Whether the machine stays when the store would lose its quorum without it.
+    /// Whether a reboot is postponed if the store would lose quorum.
     pub keep_quorum: bool,
 }
 
@@ -189,22 +162,22 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
 
     fn try_from(fragment: RebootdFragment) -> Result<Self, ConfigError> {
         let group = match &fragment.group {
-            None => Group::default(),
-            Some(text) => text.parse().map_err(|e| bad("group", e))?,
+            None => RebootGroup::default(),
+            Some(text) => text.parse().map_err(|e| invalid("group", e))?,
         };
-        let check_interval = span(fragment.check_interval, 1);
+        let check_interval = duration_or(fragment.check_interval, 1);
         if check_interval.is_zero() {
-            return Err(bad("check_interval", "must be longer than nothing"));
+            return Err(invalid("check_interval", "must be longer than nothing"));
         }
-        let trigger = program("trigger_command", fragment.trigger_command.clone())?;
+        let trigger = validate_command("trigger_command", fragment.trigger_command.clone())?;
         let status = fragment.trigger_status.unwrap_or(1);
         if !(0..=255).contains(&status) {
-            return Err(bad("trigger_status", format!("expected 0 to 255, not {status}")));
+            return Err(invalid("trigger_status", format!("expected 0 to 255, not {status}")));
         }
-        let every = span(fragment.trigger_interval, 60 * 60);
-        let method_command = program("method_command", fragment.method_command.clone())?;
+        let every = duration_or(fragment.trigger_interval, 60 * 60);
+        let method_command = validate_command("method_command", fragment.method_command.clone())?;
         Ok(Self {
-            method: method(fragment.method.as_deref(), method_command.is_some())?,
+            method: parse_method(fragment.method.as_deref(), method_command.is_some())?,
             method_command: method_command.unwrap_or_default(),
             strategy: strategy(fragment.strategy.as_deref())?,
             sentinels: sentinels(fragment.sentinels.clone())?,
@@ -212,18 +185,21 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
             trigger: trigger.map(|command| (command, status, every.max(check_interval))),
             windows: windows(&fragment)?,
             blackout_dates: blackout_dates(&fragment.blackout_dates.unwrap_or_default())?,
-            block_command: program("block_command", fragment.block_command)?,
+            block_command: validate_command("block_command", fragment.block_command)?,
             prometheus: prometheus(fragment.prometheus_url, fragment.prometheus_query)?,
             metrics: metrics(fragment.metrics.unwrap_or_default(), fragment.listen.is_some())?,
-            users_wait: span(fragment.users_wait, 0),
-            drain: fragment.drain.unwrap_or(true).then(|| span(fragment.drain_timeout, 5 * 60)),
+            users_wait: duration_or(fragment.users_wait, 0),
+            drain: fragment.drain.unwrap_or(true).then(|| duration_or(fragment.drain_timeout, 5 * 60)),
             hooks: hooks(fragment.hooks)?,
-            health_command: program("health_command", fragment.health_command)?,
-            health_timeout: span(fragment.health_timeout, 10 * 60),
-            settle: span(fragment.settle, 0),
-            notify_command: program("notify_command", fragment.notify_command)?,
-            lost_after: lost(fragment.on_lost_holder.as_deref(), span(fragment.lost_after, 60 * 60))?,
-            listen: listen(fragment.listen.as_deref(), fragment.tls, Listener::FleetLock, 2391)?,
+            health_command: validate_command("health_command", fragment.health_command)?,
+            health_timeout: duration_or(fragment.health_timeout, 10 * 60),
+            settle: duration_or(fragment.settle, 0),
+            notify_command: validate_command("notify_command", fragment.notify_command)?,
+            lost_after: parse_lost_holder(
+                fragment.on_lost_holder.as_deref(),
+                duration_or(fragment.lost_after, 60 * 60),
+            )?,
+            listen: parse_listen(fragment.listen.as_deref(), fragment.tls, ListenerKind::FleetLock, 2391)?,
             listen_secret: secret(fragment.listen_secret)?,
             group,
             check_interval,
@@ -232,11 +208,11 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
     }
 }
 
-fn bad(key: &str, message: impl std::fmt::Display) -> ConfigError {
+fn invalid(key: &str, message: impl std::fmt::Display) -> ConfigError {
     ConfigError::key("rebootd", key, message)
 }
 
-fn span(given: Option<Span>, seconds: u64) -> Duration {
+fn duration_or(given: Option<HumanDuration>, seconds: u64) -> Duration {
     given.map_or(Duration::from_secs(seconds), |span| span.0)
 }
 
@@ -244,80 +220,80 @@ fn hooks(path: Option<PathBuf>) -> Result<PathBuf, ConfigError> {
     let path = path.unwrap_or_else(|| "/etc/muster".into());
     match path.is_absolute() {
         true => Ok(path),
-        false => Err(bad("hooks", format!("expected an absolute path, not {}", path.display()))),
+        false => Err(invalid("hooks", format!("expected an absolute path, not {}", path.display()))),
     }
 }
 
-fn strategy(text: Option<&str>) -> Result<Strategy, ConfigError> {
+fn strategy(text: Option<&str>) -> Result<RebootStrategy, ConfigError> {
     match text {
-        None | Some("off") => Ok(Strategy::Off),
-        // locksmith's word for it
-        Some("lock" | "etcd-lock") => Ok(Strategy::Lock),
-        Some("reboot") => Ok(Strategy::Reboot),
-        Some("best-effort") => Err(bad(
+        None | Some("off") => Ok(RebootStrategy::Off),
+        // `etcd-lock` is locksmith's name.
+        Some("lock" | "etcd-lock") => Ok(RebootStrategy::Lock),
+        Some("reboot") => Ok(RebootStrategy::Reboot),
+        Some("best-effort") => Err(invalid(
             "strategy",
             "best-effort rebooted without the lock whenever the store did not answer: expected off, lock or reboot",
         )),
-        Some(other) => Err(bad("strategy", format!("\"{other}\": expected off, lock or reboot"))),
+        Some(other) => Err(invalid("strategy", format!("\"{other}\": expected off, lock or reboot"))),
     }
 }
 
-fn method(text: Option<&str>, has_command: bool) -> Result<Option<Method>, ConfigError> {
+fn parse_method(text: Option<&str>, has_command: bool) -> Result<Option<RebootMethod>, ConfigError> {
     let method = match text {
-        None => Some(if has_command { Method::Command } else { Method::Reboot }),
+        None => Some(if has_command { RebootMethod::Command } else { RebootMethod::Reboot }),
         Some("auto") => None,
-        Some("reboot") => Some(Method::Reboot),
-        Some("soft-reboot") => Some(Method::SoftReboot),
-        Some("kexec") => Some(Method::Kexec),
-        Some("power-off" | "poweroff") => Some(Method::PowerOff),
-        Some("command") if has_command => Some(Method::Command),
-        Some("command") => return Err(bad("method", "command needs method_command")),
+        Some("reboot") => Some(RebootMethod::Reboot),
+        Some("soft-reboot") => Some(RebootMethod::SoftReboot),
+        Some("kexec") => Some(RebootMethod::Kexec),
+        Some("power-off" | "poweroff") => Some(RebootMethod::PowerOff),
+        Some("command") if has_command => Some(RebootMethod::Command),
+        Some("command") => return Err(invalid("method", "command needs method_command")),
         Some(other) => {
             let known = "auto, reboot, soft-reboot, kexec, power-off or command";
-            return Err(bad("method", format!("\"{other}\": expected {known}")));
+            return Err(invalid("method", format!("\"{other}\": expected {known}")));
         }
     };
     match (method, has_command) {
-        (Some(Method::Command), _) | (_, false) => Ok(method),
-        _ => Err(bad("method_command", "is of use to method = \"command\" alone")),
+        (Some(RebootMethod::Command), _) | (_, false) => Ok(method),
+        _ => Err(invalid("method_command", "is of use to method = \"command\" alone")),
     }
 }
 
-fn schedule(text: Option<&str>) -> Result<Option<Calendar>, ConfigError> {
+fn schedule(text: Option<&str>) -> Result<Option<CalendarSpec>, ConfigError> {
     let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
-    let parse = |text| Calendar::parse(text, zone, |name| TimeZone::get(name).ok());
-    text.map(parse).transpose().map_err(|error| bad("schedule", error))
+    let parse = |text| CalendarSpec::parse(text, zone, |name| TimeZone::get(name).ok());
+    text.map(parse).transpose().map_err(|error| invalid("schedule", error))
 }
 
-fn blackout_dates(texts: &[String]) -> Result<Vec<Calendar>, ConfigError> {
+fn blackout_dates(texts: &[String]) -> Result<Vec<CalendarSpec>, ConfigError> {
     let parse = |text: &String| {
         let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
-        let dates = Calendar::parse(text, zone, |name| TimeZone::get(name).ok()).ok();
+        let dates = CalendarSpec::parse(text, zone, |name| TimeZone::get(name).ok()).ok();
         let expected = "expected dates without a time, such as 2027-01-01 or 12-24..26";
-        let error = || bad("blackout_dates", format!("\"{text}\": {expected}"));
-        dates.filter(Calendar::is_date_only).ok_or_else(error)
+        let error = || invalid("blackout_dates", format!("\"{text}\": {expected}"));
+        dates.filter(CalendarSpec::is_date_only).ok_or_else(error)
     };
     texts.iter().filter(|text| !text.is_empty()).map(parse).collect()
 }
 
 fn sentinels(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, ConfigError> {
-    let all = given.unwrap_or_else(|| SENTINELS.map(Into::into).to_vec());
+    let all = given.unwrap_or_else(|| DEFAULT_SENTINELS.map(Into::into).to_vec());
     let path = |text: String| {
         let path = PathBuf::from(&text);
         if path.is_absolute() {
             Ok(path)
         } else {
-            Err(bad("sentinels", format!("{text} is no absolute path")))
+            Err(invalid("sentinels", format!("{text} is no absolute path")))
         }
     };
     all.into_iter().filter(|text| !text.is_empty()).map(path).collect()
 }
 
-/// A command whose program is named by its whole path: systemd looks for none.
-fn program(key: &str, words: Option<Vec<String>>) -> Result<Option<Vec<String>>, ConfigError> {
+/// Validates a command. The program must be an absolute path, because systemd does not search for it.
+fn validate_command(key: &str, words: Option<Vec<String>>) -> Result<Option<Vec<String>>, ConfigError> {
     match &words {
         Some(words) if !words.first().is_some_and(|program| program.starts_with('/')) => {
-            Err(bad(key, "expected a program by its absolute path, and its arguments"))
+            Err(invalid(key, "expected a program by its absolute path, and its arguments"))
         }
         _ => Ok(words),
     }
@@ -328,15 +304,15 @@ fn prometheus(url: Option<String>, query: Option<String>) -> Result<Option<(Url,
         (None, None) => Ok(None),
         (Some(url), Some(query)) => match Url::parse(&url) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(Some((url, query))),
-            _ => Err(bad("prometheus_url", format!("{url} is no URL with http or https"))),
+            _ => Err(invalid("prometheus_url", format!("{url} is no URL with http or https"))),
         },
-        _ => Err(bad("prometheus_url", "and prometheus_query need each other")),
+        _ => Err(invalid("prometheus_url", "and prometheus_query need each other")),
     }
 }
 
 fn metrics(wanted: bool, listens: bool) -> Result<bool, ConfigError> {
     if wanted && !listens {
-        Err(bad("metrics", "are served where listen says, and that is not set"))
+        Err(invalid("metrics", "are served where listen says, and that is not set"))
     } else {
         Ok(wanted)
     }
@@ -348,38 +324,41 @@ fn secret(text: Option<String>) -> Result<Option<String>, ConfigError> {
     };
     match text {
         Some(text) if !is_good(&text) => {
-            Err(bad("listen_secret", "expected letters, digits, -, _, . and ~ as they stand in a path"))
+            Err(invalid("listen_secret", "expected letters, digits, -, _, . and ~ as they stand in a path"))
         }
         text => Ok(text),
     }
 }
 
-fn lost(text: Option<&str>, after: Duration) -> Result<Option<Duration>, ConfigError> {
+fn parse_lost_holder(text: Option<&str>, after: Duration) -> Result<Option<Duration>, ConfigError> {
     match text {
         None | Some("hold") => Ok(None),
         Some("release") => Ok(Some(after)),
-        Some(other) => Err(bad("on_lost_holder", format!("\"{other}\": expected hold or release"))),
+        Some(other) => Err(invalid("on_lost_holder", format!("\"{other}\": expected hold or release"))),
     }
 }
 
-fn windows(fragment: &RebootdFragment) -> Result<Vec<Window>, ConfigError> {
+fn windows(fragment: &RebootdFragment) -> Result<Vec<TimeWindow>, ConfigError> {
     let only = match (&fragment.window_start, fragment.window_length) {
         (Some(start), Some(length)) => Some(WindowFragment { start: start.clone(), length, time_zone: None }),
         (None, None) => None,
-        _ => return Err(bad("window_start", "and window_length need each other")),
+        _ => return Err(invalid("window_start", "and window_length need each other")),
     };
     let all = fragment.windows.iter().flatten().cloned().chain(only);
     all.map(|window| {
         let zone = match &window.time_zone {
             None => TimeZone::try_system().unwrap_or(TimeZone::UTC),
-            Some(name) => TimeZone::get(name).map_err(|error| bad("windows", error))?,
+            Some(name) => TimeZone::get(name).map_err(|error| invalid("windows", error))?,
         };
-        let start = Calendar::parse(&window.start, zone, |name| TimeZone::get(name).ok());
+        let start = CalendarSpec::parse(&window.start, zone, |name| TimeZone::get(name).ok());
         let length = window.length.0;
         if length.is_zero() || length > Duration::from_secs(7 * 24 * 60 * 60) {
-            return Err(bad("windows", "a length is expected that is more than nothing and at most 7days"));
+            return Err(invalid(
+                "windows",
+                "a length is expected that is more than nothing and at most 7days",
+            ));
         }
-        Ok(Window { start: start.map_err(|error| bad("windows", error))?, length })
+        Ok(TimeWindow { start: start.map_err(|error| invalid("windows", error))?, length })
     })
     .collect()
 }
@@ -394,10 +373,12 @@ mod tests {
 
     #[test]
     fn nothing_reboots_by_itself_unless_somebody_says_so() {
-        assert_eq!(settings("").unwrap().strategy, Strategy::Off);
-        for (text, strategy) in
-            [("lock", Strategy::Lock), ("etcd-lock", Strategy::Lock), ("reboot", Strategy::Reboot)]
-        {
+        assert_eq!(settings("").unwrap().strategy, RebootStrategy::Off);
+        for (text, strategy) in [
+            ("lock", RebootStrategy::Lock),
+            ("etcd-lock", RebootStrategy::Lock),
+            ("reboot", RebootStrategy::Reboot),
+        ] {
             assert_eq!(settings(&format!("strategy = '{text}'")).unwrap().strategy, strategy);
         }
     }

@@ -1,5 +1,4 @@
-//! `[store.tls]`, `[store.peer_tls]` and `[client.tls]`: where certificates lie and what is demanded of others. Says it
-//! only; [`crate::trust`] reads the files.
+//! TLS settings of listeners and clients. This module only validates them; [`crate::trust`] reads the files.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,12 +6,12 @@ use std::time::Duration;
 use serde::Deserialize;
 use url::{Host, Url};
 
-use super::several::several;
-use super::{ConfigError, Span, boolean};
-use crate::model::certificate::MOST_GRACE_SECONDS;
+use super::lists::string_list;
+use super::{ConfigError, HumanDuration, parse_bool};
+use crate::model::certificate::MAX_RENEWAL_GRACE_SECONDS;
 
-/// Whether what goes to this URL can be read by others: it goes over a network, and not over TLS.
-pub fn is_open(url: &Url) -> bool {
+/// Returns whether `url` uses plain HTTP with a host other than loopback.
+pub fn is_plaintext_remote(url: &Url) -> bool {
     let on_this_machine = match url.host() {
         Some(Host::Ipv4(address)) => address.is_loopback(),
         Some(Host::Ipv6(address)) => address.is_loopback(),
@@ -22,54 +21,48 @@ pub fn is_open(url: &Url) -> bool {
     url.scheme() == "http" && !on_this_machine
 }
 
-/// What one source says of TLS on a listener. The names are those of etcd's transport security, with `_` for `-`.
+/// Unvalidated TLS settings of a listener; see [`ListenerTls`]. The names are etcd's flags with `_` for `-`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ListenerTlsFragment {
-    /// The certificate and those between it and its authority, PEM.
+    /// Certificate followed by its intermediates, as PEM.
     pub cert_file: Option<PathBuf>,
-    /// Its key, PEM.
+    /// Private key, as PEM.
     pub key_file: Option<PathBuf>,
-    /// The authorities of those who call, PEM. With it they must show a certificate, as in etcd.
+    /// CAs for client certificates, as PEM. As in etcd, setting this makes client certificates required.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Whether those who call must show a certificate: `true`, `false` or `"optional"`.
-    pub client_cert_auth: Option<CertAuth>,
-    /// Revoked certificates, PEM or DER.
+    /// `true`, `false` or `"optional"`.
+    pub client_cert_auth: Option<ClientCertAuth>,
+    /// Certificate revocation list, as PEM or DER.
     pub crl_file: Option<PathBuf>,
-    /// The common name that callers' certificates must have.
     pub allowed_cn: Option<String>,
-    /// The host name that callers' certificates must be for.
     pub allowed_hostname: Option<String>,
-    /// Take certificates from other addresses than those that stand in them.
+    /// Accept client certificates that do not list the client's address.
     pub skip_client_san_verification: Option<bool>,
-    /// Make a certificate of one's own.
+    /// Generate a self-signed certificate.
     pub auto_tls: Option<bool>,
-    /// Years for which that is valid.
+    /// Validity of the self-signed certificate, in years.
     pub self_signed_cert_validity: Option<u32>,
-    /// Cipher suites by their IANA names; all that are good when absent.
-    #[serde(default, deserialize_with = "several")]
+    #[serde(default, deserialize_with = "string_list")]
     pub cipher_suites: Option<Vec<String>>,
     /// `1.2` or `1.3`.
     pub min_version: Option<String>,
-    /// The name that is looked for in the certificate of who is called, instead of the host in the URL.
     pub server_name: Option<String>,
-    /// How long after its end a certificate may still be shown to have it renewed.
-    pub renewal_grace: Option<Span>,
+    pub renewal_grace: Option<HumanDuration>,
 }
 
-/// Whether callers must show a certificate.
+/// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "RawCertAuth")]
-pub enum CertAuth {
-    /// They must, and are users by its common name.
+pub enum ClientCertAuth {
+    /// Clients must present a certificate.
     Required,
-    /// They may, and are users by its common name then.
+    /// Clients may present a certificate; its common name is then the user name.
     Optional,
-    /// They need not, and are not asked.
+    /// No certificate is requested.
     Off,
 }
 
-/// A switch, or a word.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum RawCertAuth {
@@ -77,7 +70,7 @@ enum RawCertAuth {
     Word(String),
 }
 
-impl TryFrom<RawCertAuth> for CertAuth {
+impl TryFrom<RawCertAuth> for ClientCertAuth {
     type Error = String;
 
     fn try_from(raw: RawCertAuth) -> Result<Self, String> {
@@ -85,7 +78,7 @@ impl TryFrom<RawCertAuth> for CertAuth {
             RawCertAuth::Switch(true) => Ok(Self::Required),
             RawCertAuth::Switch(false) => Ok(Self::Off),
             RawCertAuth::Word(word) if word == "optional" => Ok(Self::Optional),
-            RawCertAuth::Word(word) => match boolean(&word) {
+            RawCertAuth::Word(word) => match parse_bool(&word) {
                 Ok(true) => Ok(Self::Required),
                 Ok(false) => Ok(Self::Off),
                 Err(_) => Err(format!("\"{word}\" must be true, false or \"optional\"")),
@@ -94,7 +87,7 @@ impl TryFrom<RawCertAuth> for CertAuth {
     }
 }
 
-impl std::str::FromStr for CertAuth {
+impl std::str::FromStr for ClientCertAuth {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -102,78 +95,65 @@ impl std::str::FromStr for CertAuth {
     }
 }
 
-/// Where one's own certificate comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Identity {
-    /// From files.
+pub enum CertificateSource {
     Files(KeyPairFiles),
-    /// From this process, which keeps it in a folder.
+    /// Generated by this process and kept on disk.
     SelfSigned {
-        /// Where it lies; made when it is missing.
-        folder: PathBuf,
-        /// Years for which a new one is valid.
+        /// Directory for the certificate and key; created if missing.
+        dir: PathBuf,
+        /// Validity of a newly generated certificate.
         years: u32,
     },
 }
 
-/// A certificate and its key.
+/// PEM files of a certificate and its private key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyPairFiles {
-    /// The certificate, PEM.
     pub cert: PathBuf,
-    /// The key, PEM.
     pub key: PathBuf,
 }
 
-/// Who may call, beside having a good certificate.
+/// Name that a peer's certificate must have, in addition to being valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Allowed {
-    /// Those with this common name.
+pub enum AllowedName {
     CommonName(String),
-    /// Those whose certificate is for this host.
     Hostname(String),
 }
 
-/// The lowest version of TLS that is spoken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum MinVersion {
-    /// TLS 1.2 and 1.3.
+pub enum MinTlsVersion {
     #[default]
     Tls12,
-    /// TLS 1.3 alone.
     Tls13,
 }
 
-/// Checked: how a listener speaks TLS.
+/// Validated TLS settings of a listener.
 #[derive(Clone, Debug)]
 pub struct ListenerTls {
-    /// What it shows.
-    pub identity: Identity,
-    /// The authorities of callers; the system's when certificates are demanded and this is absent.
+    pub identity: CertificateSource,
+    /// CAs for client certificates; defaults to the system's trust store.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Whether callers must show a certificate.
-    pub auth: CertAuth,
-    /// Whether a certificate's common name is a user. Not where only etcd's rule for `trusted_ca_file` demands one.
-    pub names_users: bool,
-    /// Revoked certificates.
+    pub auth: ClientCertAuth,
+    /// Whether a client certificate's common name is the user name. False if certificates are required only because
+    /// `trusted_ca_file` is set.
+    pub common_name_is_user: bool,
     pub crl_file: Option<PathBuf>,
-    /// Who may call beside that.
-    pub allowed: Option<Allowed>,
-    /// Whether certificates are taken from other addresses than those in them.
+    pub allowed: Option<AllowedName>,
+    /// Accept client certificates that do not list the client's address.
     pub skip_address_check: bool,
-    /// Names of cipher suites; all good ones when empty.
+    /// IANA names; empty allows all supported suites.
     pub cipher_suites: Vec<String>,
-    /// The lowest version.
-    pub min_version: MinVersion,
-    /// For calls to others of the same kind: the name looked for in their certificates.
+    pub min_version: MinTlsVersion,
+    /// Name expected in a peer's certificate on outgoing connections, instead of the URL's host.
     pub server_name: Option<String>,
-    /// How long after its end a certificate is taken for its renewal.
+    /// Time after expiry during which a certificate is still accepted for its own renewal.
     pub renewal_grace: Duration,
 }
 
-/// Whose section it is, for the words of errors and for etcd's words.
+/// Identifies a listener and its TLS table, for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Listener {
+pub enum ListenerKind {
     /// `[store.tls]`.
     Clients,
     /// `[store.peer_tls]`.
@@ -184,8 +164,8 @@ pub enum Listener {
     Agent,
 }
 
-impl Listener {
-    /// The section that its table is in.
+impl ListenerKind {
+    /// Returns the configuration section that contains the listener's TLS table.
     pub fn section(self) -> &'static str {
         match self {
             Self::Clients | Self::Peers => "store",
@@ -194,7 +174,7 @@ impl Listener {
         }
     }
 
-    /// The table's name there.
+    /// Returns the name of the TLS table within its section.
     pub fn table(self) -> &'static str {
         match self {
             Self::Clients | Self::FleetLock | Self::Agent => "tls",
@@ -204,8 +184,8 @@ impl Listener {
 }
 
 impl ListenerTlsFragment {
-    /// This laid over `base`: what is absent here is as there.
-    pub fn over(self, base: Self) -> Self {
+    /// Fills unset fields from `base`.
+    pub fn merge_over(self, base: Self) -> Self {
         Self {
             cert_file: self.cert_file.or(base.cert_file),
             key_file: self.key_file.or(base.key_file),
@@ -226,29 +206,28 @@ impl ListenerTlsFragment {
         }
     }
 
-    /// Whether there is a certificate to show, or will be one.
+    /// Returns whether a certificate is configured or will be generated.
     pub fn has_identity(&self) -> bool {
         self.cert_file.is_some() || self.key_file.is_some() || self.auto_tls == Some(true)
     }
 
-    /// The checked settings; `None` without a certificate. One that the process makes itself lies in `folder`.
-    ///
-    /// # Errors
-    /// Settings that contradict each other or lack something.
-    pub fn check(self, listener: Listener, folder: PathBuf) -> Result<Option<ListenerTls>, ConfigError> {
+    /// Validates the settings. Returns `None` if no certificate is configured. `folder` is the directory for a
+    /// self-signed certificate.
+    pub fn check(self, listener: ListenerKind, folder: PathBuf) -> Result<Option<ListenerTls>, ConfigError> {
         let table = listener.table();
         let bad = |key: &str, message: &str| {
             Err(ConfigError::key(listener.section(), &format!("{table}.{key}"), message))
         };
         let identity = match (self.cert_file, self.key_file, self.auto_tls.unwrap_or_default()) {
-            (Some(cert), Some(key), _) => Identity::Files(KeyPairFiles { cert, key }),
+            (Some(cert), Some(key), _) => CertificateSource::Files(KeyPairFiles { cert, key }),
             (Some(_), None, _) => return bad("key_file", "is missing: the key that belongs to cert_file"),
             (None, Some(_), _) => {
                 return bad("cert_file", "is missing: the certificate that belongs to key_file");
             }
-            (None, None, true) => {
-                Identity::SelfSigned { folder, years: self.self_signed_cert_validity.unwrap_or(1) }
-            }
+            (None, None, true) => CertificateSource::SelfSigned {
+                dir: folder,
+                years: self.self_signed_cert_validity.unwrap_or(1),
+            },
             (None, None, false) => return Ok(None),
         };
         if self.self_signed_cert_validity == Some(0) {
@@ -258,24 +237,25 @@ impl ListenerTlsFragment {
             (Some(_), Some(_)) => {
                 return bad("allowed_cn", "and allowed_hostname exclude each other: give one of them");
             }
-            (Some(name), None) => Some(Allowed::CommonName(name)),
-            (None, Some(name)) => Some(Allowed::Hostname(name)),
+            (Some(name), None) => Some(AllowedName::CommonName(name)),
+            (None, Some(name)) => Some(AllowedName::Hostname(name)),
             (None, None) => None,
         };
         let min_version = match self.min_version.as_deref() {
-            None => MinVersion::default(),
-            Some("1.2" | "TLS1.2") => MinVersion::Tls12,
-            Some("1.3" | "TLS1.3") => MinVersion::Tls13,
+            None => MinTlsVersion::default(),
+            Some("1.2" | "TLS1.2") => MinTlsVersion::Tls12,
+            Some("1.3" | "TLS1.3") => MinTlsVersion::Tls13,
             Some(_) => return bad("min_version", "must be \"1.2\" or \"1.3\""),
         };
         let renewal_grace = self.renewal_grace.map_or(Duration::ZERO, |span| span.0);
-        if renewal_grace > Duration::from_secs(MOST_GRACE_SECONDS) {
+        if renewal_grace > Duration::from_secs(MAX_RENEWAL_GRACE_SECONDS) {
             return bad(
                 "renewal_grace",
                 "must be at most 60 days: whoever is barred is forgotten 60 days after the certificate has ended",
             );
         }
-        let names_users = matches!(self.client_cert_auth, Some(CertAuth::Required | CertAuth::Optional));
+        let names_users =
+            matches!(self.client_cert_auth, Some(ClientCertAuth::Required | ClientCertAuth::Optional));
         if !renewal_grace.is_zero() && !names_users {
             return bad(
                 "renewal_grace",
@@ -283,12 +263,12 @@ impl ListenerTlsFragment {
             );
         }
         let auth = match self.client_cert_auth {
-            Some(CertAuth::Off) | None if self.trusted_ca_file.is_some() => CertAuth::Required,
-            auth => auth.unwrap_or(CertAuth::Off),
+            Some(ClientCertAuth::Off) | None if self.trusted_ca_file.is_some() => ClientCertAuth::Required,
+            auth => auth.unwrap_or(ClientCertAuth::Off),
         };
         Ok(Some(ListenerTls {
             identity,
-            names_users,
+            common_name_is_user: names_users,
             trusted_ca_file: self.trusted_ca_file,
             auth,
             crl_file: self.crl_file,
@@ -302,51 +282,44 @@ impl ListenerTlsFragment {
     }
 }
 
-/// What one source says of TLS towards the store.
+/// Unvalidated `[client.tls]` settings; see [`ClientTls`]. All files are PEM.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientTlsFragment {
-    /// The authorities of the store's certificates, PEM; the system's when absent.
     pub trusted_ca_file: Option<PathBuf>,
-    /// The certificate that is shown, PEM.
     pub cert_file: Option<PathBuf>,
-    /// Its key, PEM.
     pub key_file: Option<PathBuf>,
-    /// The name that is looked for in the store's certificate, instead of the host in the URL.
     pub server_name: Option<String>,
-    /// What agent, rebootd and heartbeats show instead of `cert_file`.
+    /// Certificate that the agent, rebootd and heartbeat senders use instead of `cert_file`.
     pub machine_cert_file: Option<PathBuf>,
-    /// Its key.
     pub machine_key_file: Option<PathBuf>,
 }
 
-/// Checked: how the store is called over TLS.
+/// Validated TLS settings of a client.
 #[derive(Clone, Debug, Default)]
 pub struct ClientTls {
-    /// Its authorities; the system's when absent.
+    /// CAs for the server's certificate; defaults to the system's trust store.
     pub trusted_ca_file: Option<PathBuf>,
-    /// What is shown, if anything.
+    /// Client certificate and key.
     pub identity: Option<KeyPairFiles>,
-    /// The name that is looked for in its certificate, instead of the host in the URL.
+    /// Name expected in the server's certificate, instead of the URL's host.
     pub server_name: Option<String>,
-    /// Whoever answers is taken for whom was called: among etcd's members with certificates of their own making.
+    /// Accept any server certificate, as etcd does between members with self-signed certificates.
     pub skip_verification: bool,
-    /// The lowest version.
-    pub min_version: MinVersion,
-    /// Names of cipher suites; all good ones when empty.
+    pub min_version: MinTlsVersion,
+    /// IANA names; empty allows all supported suites.
     pub cipher_suites: Vec<String>,
-    /// Revoked certificates.
     pub crl_file: Option<PathBuf>,
-    /// Whose certificates are taken alone.
-    pub allowed: Option<Allowed>,
+    /// Additional name that the server's certificate must have.
+    pub allowed: Option<AllowedName>,
 }
 
 impl ListenerTls {
-    /// How a member calls others that are set up like itself.
-    pub fn of_caller(&self) -> ClientTls {
+    /// Derives the settings for connecting to peers that are configured like this listener.
+    pub fn client_tls(&self) -> ClientTls {
         let (identity, skip_verification) = match &self.identity {
-            Identity::Files(files) => (Some(files.clone()), false),
-            Identity::SelfSigned { .. } => (None, true),
+            CertificateSource::Files(files) => (Some(files.clone()), false),
+            CertificateSource::SelfSigned { .. } => (None, true),
         };
         ClientTls {
             trusted_ca_file: self.trusted_ca_file.clone(),
@@ -377,7 +350,7 @@ impl TryFrom<ClientTlsFragment> for ClientTls {
                 Err(ConfigError::key("client", &format!("tls.{of}cert_file"), message))
             }
         };
-        // Both are checked whoever asks, so that a mistake shows at once.
+        // Validate the machine certificate settings even if they are unused, so that mistakes show early.
         pair(f.machine_cert_file, f.machine_key_file, "machine_")?;
         let identity = pair(f.cert_file, f.key_file, "")?;
         Ok(Self {
@@ -390,8 +363,8 @@ impl TryFrom<ClientTlsFragment> for ClientTls {
 }
 
 impl ClientTlsFragment {
-    /// As agent, rebootd and heartbeats show themselves.
-    pub fn of_machine(self) -> Self {
+    /// Selects the machine certificate, if one is configured. Used by the agent, rebootd and heartbeat senders.
+    pub fn with_machine_certificate(self) -> Self {
         match (&self.machine_cert_file, &self.machine_key_file) {
             (None, None) => self,
             _ => Self {
@@ -409,7 +382,7 @@ mod tests {
 
     fn check(toml: &str) -> Result<Option<ListenerTls>, String> {
         let fragment: ListenerTlsFragment = toml::from_str(toml).map_err(|e| e.to_string())?;
-        fragment.check(Listener::Clients, "/own".into()).map_err(|e| e.to_string())
+        fragment.check(ListenerKind::Clients, "/own".into()).map_err(|e| e.to_string())
     }
 
     const PAIR: &str = "cert_file = \"/c\"\nkey_file = \"/k\"\n";
@@ -426,7 +399,7 @@ mod tests {
             ("http://[::1]:2379", false),
             ("http://localhost:2379", false),
         ] {
-            assert_eq!(is_open(&url.parse().unwrap()), open, "{url}");
+            assert_eq!(is_plaintext_remote(&url.parse().unwrap()), open, "{url}");
         }
     }
 
@@ -434,20 +407,20 @@ mod tests {
     fn without_a_certificate_there_is_no_tls() {
         assert!(check("trusted_ca_file = \"/ca\"").unwrap().is_none());
         let own = check("auto_tls = true").unwrap().unwrap();
-        assert_eq!(own.identity, Identity::SelfSigned { folder: "/own".into(), years: 1 });
-        assert!(own.of_caller().skip_verification);
+        assert_eq!(own.identity, CertificateSource::SelfSigned { dir: "/own".into(), years: 1 });
+        assert!(own.client_tls().skip_verification);
     }
 
     #[test]
     fn authorities_alone_demand_certificates_and_name_no_users_as_in_etcd() {
         let tls = check(&format!("{PAIR}trusted_ca_file = \"/ca\"")).unwrap().unwrap();
-        assert_eq!((tls.auth, tls.names_users), (CertAuth::Required, false));
+        assert_eq!((tls.auth, tls.common_name_is_user), (ClientCertAuth::Required, false));
         let tls =
             check(&format!("{PAIR}trusted_ca_file = \"/ca\"\nclient_cert_auth = true")).unwrap().unwrap();
-        assert_eq!((tls.auth, tls.names_users), (CertAuth::Required, true));
+        assert_eq!((tls.auth, tls.common_name_is_user), (ClientCertAuth::Required, true));
         let tls = check(&format!("{PAIR}client_cert_auth = \"optional\"")).unwrap().unwrap();
-        assert_eq!((tls.auth, tls.names_users), (CertAuth::Optional, true));
-        assert_eq!(check(PAIR).unwrap().unwrap().auth, CertAuth::Off);
+        assert_eq!((tls.auth, tls.common_name_is_user), (ClientCertAuth::Optional, true));
+        assert_eq!(check(PAIR).unwrap().unwrap().auth, ClientCertAuth::Off);
     }
 
     #[test]
@@ -472,7 +445,7 @@ mod tests {
         let fragment: ClientTlsFragment = toml::from_str(text).unwrap();
         let shown = |f: ClientTlsFragment| ClientTls::try_from(f).unwrap().identity.unwrap().cert;
         assert_eq!(shown(fragment.clone()), PathBuf::from("/r"));
-        assert_eq!(shown(fragment.clone().of_machine()), PathBuf::from("/m"));
+        assert_eq!(shown(fragment.clone().with_machine_certificate()), PathBuf::from("/m"));
         let half = ClientTlsFragment { machine_key_file: None, ..fragment };
         assert!(ClientTls::try_from(half).unwrap_err().to_string().contains("tls.machine_key_file"));
     }

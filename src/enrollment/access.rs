@@ -1,25 +1,24 @@
-//! How this machine asks the store, by the certificates that it has.
+//! Store client settings that use this machine's certificates.
 
 use std::time::Duration;
 
 use url::Url;
 
-use super::{File, Folder};
+use super::{EnrollmentDir, EnrollmentFile};
 use crate::config::{ClientSettings, ClientTls, KeyPairFiles};
-use crate::trust::authority::STORE_NAME;
+use crate::trust::authority::STORE_DNS_NAME;
 
-/// Time limit of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Folder {
-    /// How the store at `endpoints` is asked, whose authority is trusted, by whom the certificate `shown` is for.
-    pub fn access(&self, endpoints: Vec<Url>, shown: Option<File>) -> ClientSettings {
+impl EnrollmentDir {
+    /// Returns settings that trust the cluster's CA and present the certificate `shown`, if given.
+    pub fn client_settings(&self, endpoints: Vec<Url>, shown: Option<EnrollmentFile>) -> ClientSettings {
         let identity =
             shown.map(|shown| KeyPairFiles { cert: self.path(shown), key: self.path(shown.key()) });
         let tls = ClientTls {
-            trusted_ca_file: Some(self.path(File::Authority)),
+            trusted_ca_file: Some(self.path(EnrollmentFile::Authority)),
             identity,
-            server_name: Some(STORE_NAME.into()),
+            server_name: Some(STORE_DNS_NAME.into()),
             ..ClientTls::default()
         };
         ClientSettings {
@@ -32,9 +31,9 @@ impl Folder {
     }
 }
 
-/// How endpoints are asked whose certificates cannot be judged yet: nothing that they say is to be believed, and nothing
-/// secret to be told.
-pub fn unverified(endpoints: Vec<Url>) -> ClientSettings {
+/// Returns settings that skip server verification, for use before the CA is known. Do not trust the responses or send
+/// secrets.
+pub fn unverified_settings(endpoints: Vec<Url>) -> ClientSettings {
     let tls = ClientTls { skip_verification: true, ..ClientTls::default() };
     ClientSettings { endpoints, request_timeout: REQUEST_TIMEOUT, credentials: None, on_behalf_of: None, tls }
 }

@@ -1,21 +1,27 @@
-//! This machine's place in its cluster, as it lies below `/etc/muster`: certificates, keys and the configuration that
-//! `muster init` and `muster join` write. Files are replaced as a whole, and nothing that somebody else has written is.
+//! A machine's cluster identity under `/etc/muster`: certificates, keys and the configuration that `muster init` and
+//! `muster join` write.
+//!
+//! This module also renews the certificates and rotates the CA. Files are replaced atomically, and files written by an
+//! operator are never overwritten.
 
 mod access;
 mod config;
 mod error;
-mod folder;
-mod follow;
+mod files;
 mod members;
 mod renewal;
 mod rotation;
 mod sealed;
+mod sync;
 
-pub use access::unverified;
-pub use config::{DATA, Founding, Joining, Role, Settings, expect_own, is_closed};
+pub use access::unverified_settings;
+pub use config::{
+    FirstMemberConfig, GeneratedConfig, JoiningMemberConfig, MachineRole, STORE_DATA_DIR,
+    is_store_local_only, require_generated,
+};
 pub use error::EnrollmentError;
-pub use folder::{File, Folder, USER};
-pub use follow::{collect_keys, keep_current, names};
-pub use members::keep_up;
-pub use renewal::{Due, Held, renew, sign_here};
-pub use rotation::{Bearer, Change, Rotation, Scene};
+pub use files::{DAEMON_USER, EnrollmentDir, EnrollmentFile};
+pub use members::update_endpoints;
+pub use renewal::{LocalCertificate, RenewalReason, renew, sign_locally};
+pub use rotation::{CaRotation, CertificateHolder, RotationProgress, RotationStatus};
+pub use sync::{fetch_ca_keys, fingerprint_strings, sync_certificates};

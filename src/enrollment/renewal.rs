@@ -1,121 +1,118 @@
-//! Certificates are renewed at half of their life, and when the machine's addresses have changed. A member of the store can
-//! sign its own, so that a cluster whose certificates have all ended is brought back from there.
+//! Certificate renewal, at half of the lifetime or after an address or CA change.
+//!
+//! A store member can sign its own certificates, which lets a cluster recover after all of them have expired.
 
 use std::net::IpAddr;
 
 use jiff::Timestamp;
 use url::Url;
 
-use super::{EnrollmentError, File, Folder};
+use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 use crate::client::Client;
-use crate::ids::Admission;
+use crate::ids::AdmissionId;
 use crate::model::certificate::RenewRequest;
 use crate::trust::Certificate;
-use crate::trust::authority::{Authority, Key, SigningRequest, Subject, draw_admission, signer};
+use crate::trust::authority::{
+    CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest, issuer_fingerprint,
+    new_admission_id,
+};
 use crate::trust::fingerprint::Fingerprint;
 
-/// The certificates that a machine may have.
-const CERTIFICATES: [File; 3] = [File::Machine, File::Store, File::Root];
+const CERTIFICATES: [EnrollmentFile; 3] =
+    [EnrollmentFile::Machine, EnrollmentFile::Store, EnrollmentFile::Root];
 
-/// What a person can do where a certificate has ended and is not renewed.
-const ENDED: &str = ". It has expired: compare the clocks; on a member of the store run muster cert recover, on any other machine \
+/// Appended to the error when an expired certificate cannot be renewed.
+const EXPIRED_ADVICE: &str = ". It has expired: compare the clocks; on a member of the store run muster cert recover, on any other machine \
                      muster leave --force, and muster join with a new token";
 
-/// A certificate of this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
-    /// Where it lies.
-    pub file: File,
-    /// What it says.
+pub struct LocalCertificate {
+    pub file: EnrollmentFile,
     pub certificate: Certificate,
-    /// Which of the authorities that are trusted here has signed it.
+    /// The issuing CA; `None` if it is not among the locally trusted CAs.
     pub signed_by: Option<Fingerprint>,
-    /// Whether another authority signs now.
-    pub is_of_before: bool,
+    /// Whether the issuer differs from the current signing CA.
+    pub has_old_signer: bool,
 }
 
-/// Why a certificate is to be renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Due {
-    /// Half of its life is over.
+pub enum RenewalReason {
+    /// Half of the lifetime has passed.
     Half,
-    /// It is not valid yet: the clock of whoever has signed it was wrong.
+    /// The certificate is not valid yet, because the signer's clock was wrong.
     Early,
-    /// The machine is reached elsewhere.
+    /// The machine has an address that the certificate lacks.
     Moved,
-    /// The cluster's authority changes.
+    /// The signing CA has changed.
     Authority,
 }
 
-impl Held {
-    /// All certificates that this machine has.
-    ///
-    /// # Errors
-    /// One cannot be read.
-    pub fn all(folder: &Folder) -> Result<Vec<Self>, EnrollmentError> {
-        let authorities = folder.read(File::Authority)?.unwrap_or_default();
+impl LocalCertificate {
+    /// Loads all certificates of this machine.
+    pub fn all(folder: &EnrollmentDir) -> Result<Vec<Self>, EnrollmentError> {
+        let authorities = folder.read(EnrollmentFile::Authority)?.unwrap_or_default();
         let signs = Fingerprint::first(&authorities);
         let mut all = Vec::new();
         for file in CERTIFICATES {
             if let Some(text) = folder.read(file)? {
                 let certificate = Certificate::read_pem(&text)?;
-                let signed_by = signer(&text, &authorities);
-                all.push(Self { file, certificate, signed_by, is_of_before: signed_by != signs });
+                let signed_by = issuer_fingerprint(&text, &authorities);
+                all.push(Self { file, certificate, signed_by, has_old_signer: signed_by != signs });
             }
         }
         Ok(all)
     }
 
-    /// Whether it is to be renewed `now` on a machine that is reached at `addresses`.
-    pub fn due(&self, now: Timestamp, addresses: &[IpAddr]) -> Option<Due> {
+    /// Returns why the certificate needs renewal, if it does. `addresses` are the machine's current addresses.
+    pub fn renewal_reason(&self, now: Timestamp, addresses: &[IpAddr]) -> Option<RenewalReason> {
         let Certificate { not_before, not_after, .. } = self.certificate;
         if now.as_second() >= not_before + (not_after - not_before) / 2 {
-            return Some(Due::Half);
+            return Some(RenewalReason::Half);
         }
         if now.as_second() < not_before {
-            return Some(Due::Early);
+            return Some(RenewalReason::Early);
         }
-        if self.is_of_before {
-            return Some(Due::Authority);
+        if self.has_old_signer {
+            return Some(RenewalReason::Authority);
         }
         let missing = |address: &IpAddr| !self.certificate.addresses.contains(address);
-        (self.file == File::Store && addresses.iter().any(missing)).then_some(Due::Moved)
+        (self.file == EnrollmentFile::Store && addresses.iter().any(missing)).then_some(RenewalReason::Moved)
     }
 }
 
-/// Renews a certificate of this machine through the store, which is shown the old one; or by the authority's key, where that
-/// lies here and the store does not answer. The store gives it for a new key, so that a copy of the old one is of no use for long.
-///
-/// # Errors
-/// The store does not answer or refuses, or a file cannot be read or written.
+/// Renews a certificate through the store, authenticating with the old one. The new certificate has a new key, which
+/// limits the use of a stolen key. If the store is unavailable and this machine has the CA key, it signs the certificate
+/// locally.
 pub async fn renew(
-    folder: &Folder,
-    held: &Held,
+    folder: &EnrollmentDir,
+    held: &LocalCertificate,
     endpoints: &[Url],
     hostname: &str,
     addresses: &[IpAddr],
     now: Timestamp,
 ) -> Result<(), EnrollmentError> {
     let _alone = folder.lock_certificates().await?;
-    // Somebody else may just have done it.
-    if !Held::all(folder)?.iter().any(|now| now.certificate == held.certificate) {
+    // Another process may have renewed it while this one waited for the lock.
+    if !LocalCertificate::all(folder)?.iter().any(|now| now.certificate == held.certificate) {
         return Ok(());
     }
     let next = next_key(folder, held)?;
     let path = folder.path(held.file);
-    let advice = if held.certificate.has_ended(now.as_second()) { ENDED } else { "" };
+    let advice = if held.certificate.is_expired(now.as_second()) { EXPIRED_ADVICE } else { "" };
     let refused = |cause| EnrollmentError::Renewal { path: path.clone(), advice, cause: Box::new(cause) };
-    let client = Client::new(&folder.access(endpoints.to_vec(), Some(held.file))).map_err(refused)?;
+    let client =
+        Client::new(&folder.client_settings(endpoints.to_vec(), Some(held.file))).map_err(refused)?;
     let asked = RenewRequest { request: request(&next, held, addresses)?, hostname: hostname.into() };
     match client.renew(&asked).await {
         Ok(answer) => {
-            if folder.read(File::Authority)?.as_deref() != Some(&answer.authority) {
-                folder.write(File::Authority, &answer.authority)?;
+            if folder.read(EnrollmentFile::Authority)?.as_deref() != Some(&answer.authority) {
+                folder.write(EnrollmentFile::Authority, &answer.authority)?;
             }
             folder.write(held.file, &answer.certificate)?;
             folder.write(held.file.key(), &next.pem())
         }
-        // Perhaps because the certificates of all its members have ended. The store knows the old key, and no other until it is asked.
+        // The certificates of all members may have expired. Keep the old key, because it is the only one that the store
+        // knows.
         Err(cause) if cause.is_unavailable() => match folder.authority()? {
             Some(authority) => {
                 folder.write(held.file, &sign(folder, &authority, held, hostname, addresses, now)?)
@@ -126,38 +123,36 @@ pub async fn renew(
     }
 }
 
-/// The key for the next certificate. It lies behind that of this one in their file until the next one is there, so that the two files fit at any time.
-fn next_key(folder: &Folder, held: &Held) -> Result<Key, EnrollmentError> {
+/// Returns the key for the next certificate. It is saved after the current key in the same file, so that the key file
+/// matches the certificate at every step.
+fn next_key(folder: &EnrollmentDir, held: &LocalCertificate) -> Result<PrivateKey, EnrollmentError> {
     let mut keys = keys(folder, held)?;
-    // One that was prepared before may have been asked for already.
-    let next = if keys.len() > 1 { keys.remove(1) } else { Key::generate()? };
+    // Reuse a key from an earlier attempt, because the store may already have signed it.
+    let next = if keys.len() > 1 { keys.remove(1) } else { PrivateKey::generate()? };
     folder.write(held.file.key(), &format!("{}{}", keys[0].pem(), next.pem()))?;
     Ok(next)
 }
 
-/// The keys that lie beside a certificate, its own first; at least one.
-fn keys(folder: &Folder, held: &Held) -> Result<Vec<Key>, EnrollmentError> {
+/// Loads the keys in a certificate's key file, the matching key first. Never empty.
+fn keys(folder: &EnrollmentDir, held: &LocalCertificate) -> Result<Vec<PrivateKey>, EnrollmentError> {
     let file = held.file.key();
-    let mut keys = Key::read_all(&folder.read(file)?.unwrap_or_default())?;
-    let own = keys.iter().position(|key| key.id() == held.certificate.key);
+    let mut keys = PrivateKey::read_all(&folder.read(file)?.unwrap_or_default())?;
+    let own = keys.iter().position(|key| key.id() == held.certificate.key_id);
     if let Some(place @ 1..) = own {
-        // Those before it were replaced.
+        // Earlier keys belong to replaced certificates.
         keys.drain(..place);
     }
     if keys.is_empty() {
-        keys.push(folder.key(file)?);
+        keys.push(folder.load_or_create_key(file)?);
     }
     Ok(keys)
 }
 
-/// Renews a certificate of this member of the store by the authority's key that lies here, without asking the store.
-///
-/// # Errors
-/// The key is not here, or a file cannot be read or written.
-pub async fn sign_here(
-    folder: &Folder,
-    authority: &Authority,
-    held: &Held,
+/// Renews a certificate with the local CA key, without contacting the store.
+pub async fn sign_locally(
+    folder: &EnrollmentDir,
+    authority: &CertificateAuthority,
+    held: &LocalCertificate,
     hostname: &str,
     addresses: &[IpAddr],
     now: Timestamp,
@@ -166,29 +161,33 @@ pub async fn sign_here(
     folder.write(held.file, &sign(folder, authority, held, hostname, addresses, now)?)
 }
 
-/// Asks for the same certificate again; only that of a node is for `addresses`.
-fn request(key: &Key, held: &Held, addresses: &[IpAddr]) -> Result<String, EnrollmentError> {
-    Ok(key.request(if held.file == File::Store { addresses } else { &[] })?)
+/// Builds the signing request for a renewal. Only a store certificate includes `addresses`.
+fn request(
+    key: &PrivateKey,
+    held: &LocalCertificate,
+    addresses: &[IpAddr],
+) -> Result<String, EnrollmentError> {
+    Ok(key.signing_request(if held.file == EnrollmentFile::Store { addresses } else { &[] })?)
 }
 
 fn sign(
-    folder: &Folder,
-    authority: &Authority,
-    held: &Held,
+    folder: &EnrollmentDir,
+    authority: &CertificateAuthority,
+    held: &LocalCertificate,
     hostname: &str,
     addresses: &[IpAddr],
     now: Timestamp,
 ) -> Result<String, EnrollmentError> {
     let request = SigningRequest::read(&request(&keys(folder, held)?[0], held, addresses)?)?;
-    let (name, unit) = (&held.certificate.common_name, &held.certificate.unit);
-    let admission: Option<Admission> = unit.as_ref().and_then(|unit| unit.parse().ok());
-    // One that somebody else has signed has no admission, and gets one.
+    let (name, unit) = (&held.certificate.common_name, &held.certificate.organizational_unit);
+    let admission: Option<AdmissionId> = unit.as_ref().and_then(|unit| unit.parse().ok());
+    // A certificate from an external CA has no admission id, so generate one.
     let admission = match admission {
         Some(admission) => admission,
-        None => draw_admission()?,
+        None => new_admission_id()?,
     };
     let name = name.as_deref().unwrap_or_default();
-    let subject = Subject::named(name, hostname.into(), request.addresses().to_vec())?;
+    let subject = CertificateSubject::from_common_name(name, hostname.into(), request.addresses().to_vec())?;
     Ok(authority.sign(&request, &subject, &admission, now)?)
 }
 
@@ -197,7 +196,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::trust::authority::LIFETIME;
+    use crate::trust::authority::CERTIFICATE_LIFETIME;
 
     fn at(text: &str) -> Timestamp {
         text.parse().unwrap()
@@ -206,31 +205,35 @@ mod tests {
     #[tokio::test]
     async fn a_member_of_the_store_renews_its_own_certificate_also_when_it_has_ended() {
         let place = tempfile::tempdir().unwrap();
-        let (folder, begin) = (Folder::at(place.path()), at("2026-12-17T12:00:00Z"));
-        let authority = Authority::create(begin).unwrap();
-        folder.write(File::Authority, authority.pem()).unwrap();
-        folder.write(File::AuthorityKey, &authority.key_pem()).unwrap();
+        let (folder, begin) = (EnrollmentDir::at(place.path()), at("2026-12-17T12:00:00Z"));
+        let authority = CertificateAuthority::create(begin).unwrap();
+        folder.write(EnrollmentFile::Authority, authority.pem()).unwrap();
+        folder.write(EnrollmentFile::AuthorityKey, &authority.key_pem()).unwrap();
         let id = "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap();
         let one: IpAddr = "10.0.0.1".parse().unwrap();
-        let request = folder.key(File::StoreKey).unwrap().request(&[one]).unwrap();
-        let subject = Subject::Store { id, hostname: "m1".into(), addresses: vec![one] };
-        let (request, admission) = (SigningRequest::read(&request).unwrap(), Admission::new(7));
+        let request =
+            folder.load_or_create_key(EnrollmentFile::StoreKey).unwrap().signing_request(&[one]).unwrap();
+        let subject = CertificateSubject::Store { id, hostname: "m1".into(), addresses: vec![one] };
+        let (request, admission) = (SigningRequest::read(&request).unwrap(), AdmissionId::new(7));
         let signed = authority.sign(&request, &subject, &admission, begin).unwrap();
-        folder.write(File::Store, &signed).unwrap();
+        folder.write(EnrollmentFile::Store, &signed).unwrap();
 
-        let held = || Held::all(&folder).unwrap().remove(0);
+        let held = || LocalCertificate::all(&folder).unwrap().remove(0);
         let two: IpAddr = "10.0.0.2".parse().unwrap();
-        assert_eq!(held().due(begin, &[one]), None);
-        assert_eq!(held().due(begin, &[one, two]), Some(Due::Moved));
-        assert_eq!(held().due(begin + LIFETIME / 2, &[one]), Some(Due::Half));
-        assert_eq!(held().due(begin - LIFETIME, &[one]), Some(Due::Early));
+        assert_eq!(held().renewal_reason(begin, &[one]), None);
+        assert_eq!(held().renewal_reason(begin, &[one, two]), Some(RenewalReason::Moved));
+        assert_eq!(
+            held().renewal_reason(begin + CERTIFICATE_LIFETIME / 2, &[one]),
+            Some(RenewalReason::Half)
+        );
+        assert_eq!(held().renewal_reason(begin - CERTIFICATE_LIFETIME, &[one]), Some(RenewalReason::Early));
 
-        let late = begin + LIFETIME + Duration::from_secs(90 * 24 * 60 * 60);
+        let late = begin + CERTIFICATE_LIFETIME + Duration::from_secs(90 * 24 * 60 * 60);
         let nobody = [Url::parse("https://127.0.0.1:1").unwrap()];
         renew(&folder, &held(), &nobody, "m1", &[two], late).await.unwrap();
         let renewed = held();
-        assert_eq!(renewed.due(late, &[two]), None);
-        assert_eq!(renewed.certificate.unit.as_deref(), Some("0000000000000007"));
+        assert_eq!(renewed.renewal_reason(late, &[two]), None);
+        assert_eq!(renewed.certificate.organizational_unit.as_deref(), Some("0000000000000007"));
         assert!(!renewed.certificate.addresses.contains(&one));
     }
 }

@@ -1,6 +1,7 @@
-//! The authority's key on members of the store; while the authority changes there are two. Where systemd has a key of its own to
-//! seal with, in a TPM or on the host, they lie sealed (systemd-creds(1)) and are handed to the store's node while it runs;
-//! else they are a file of that node's user.
+//! Storage of the CA key on store members; there are two keys during a rotation.
+//!
+//! If systemd has a TPM or host key, the CA keys are sealed with systemd-creds(1) and unsealed for the store node while
+//! it runs. Otherwise they are a plain file owned by the node's user.
 
 use std::fs::{File as Open, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -8,25 +9,25 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::{EnrollmentError, File, Folder};
-use crate::trust::authority::{Authority, Key};
+use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
+use crate::trust::authority::{CertificateAuthority, PrivateKey};
 
-/// What the credential is called in its seal.
-const NAME: &str = "--name=muster-authority.key";
+const CREDENTIAL_NAME_ARG: &str = "--name=muster-authority.key";
 
-/// Not bound to any state of the firmware: an update of that must not cost the key.
-const ANY_FIRMWARE: &str = "--tpm2-pcrs=";
+/// Binds the seal to no TPM PCRs, so that the key survives firmware updates.
+const NO_PCRS_ARG: &str = "--tpm2-pcrs=";
 
-/// Where the store's node looks for what lies sealed: systemd makes the folder when it starts the node, and removes it after.
-const HANDED_OVER: &str = "/run/muster-store/authority.key";
+/// Path at which the store node reads the unsealed keys. systemd keeps the directory only while the node runs.
+const RUNTIME_KEY_PATH: &str = "/run/muster-store/authority.key";
 
-impl Folder {
-    /// The authority's keys; none when they are not here, or not for who asks: the agent is root without rights.
+impl EnrollmentDir {
+    /// Loads the CA keys. The result is empty if there are none or the caller may not read them, like the agent, which
+    /// is root without capabilities.
     ///
     /// # Errors
-    /// They are here and cannot be read, or not be unsealed on this machine.
-    pub fn authority_keys(&self) -> Result<Vec<Key>, EnrollmentError> {
-        let text = match self.read(File::AuthorityKey) {
+    /// The keys are invalid or cannot be unsealed on this machine.
+    pub fn authority_keys(&self) -> Result<Vec<PrivateKey>, EnrollmentError> {
+        let text = match self.read(EnrollmentFile::AuthorityKey) {
             Ok(Some(text)) => Some(text),
             Ok(None) => self.unsealed()?,
             Err(EnrollmentError::Read { cause, .. }) if cause.kind() == ErrorKind::PermissionDenied => {
@@ -34,71 +35,67 @@ impl Folder {
             }
             Err(error) => return Err(error),
         };
-        Ok(Key::read_all(&text.unwrap_or_default())?)
+        Ok(PrivateKey::read_all(&text.unwrap_or_default())?)
     }
 
-    /// The authority that signs, if its key is here.
+    /// Loads the signing CA, or returns `None` if this machine has no CA keys.
     ///
     /// # Errors
-    /// As [`Folder::authority_keys`]; or there are keys, and none is that of the authority that signs.
-    pub fn authority(&self) -> Result<Option<Authority>, EnrollmentError> {
+    /// The keys cannot be loaded, or none of them belongs to the signing CA.
+    pub fn authority(&self) -> Result<Option<CertificateAuthority>, EnrollmentError> {
         let keys = self.authority_keys()?;
-        match self.read(File::Authority)? {
-            Some(certificates) if !keys.is_empty() => Ok(Some(Authority::read(&certificates, &keys)?)),
+        match self.read(EnrollmentFile::Authority)? {
+            Some(certificates) if !keys.is_empty() => {
+                Ok(Some(CertificateAuthority::read(&certificates, &keys)?))
+            }
             _ => Ok(None),
         }
     }
 
-    /// Keeps these keys of the authority here and no others, sealed if that can be, and hands them to the store's node if that
-    /// runs. Those that were here stay until the new ones are safe.
-    ///
-    /// # Errors
-    /// They cannot be written.
-    pub fn keep_authority_keys<'a>(
+    /// Replaces the saved CA keys, sealing them if possible, and passes them to the store node if it is running. The old
+    /// keys remain until the new ones are durable.
+    pub fn save_authority_keys<'a>(
         &self,
-        keys: impl IntoIterator<Item = &'a Key>,
+        keys: impl IntoIterator<Item = &'a PrivateKey>,
     ) -> Result<(), EnrollmentError> {
-        let text: String = keys.into_iter().map(Key::pem).collect();
+        let text: String = keys.into_iter().map(PrivateKey::pem).collect();
         if self.is_system() && self.seal(&text).is_ok() {
-            self.remove(File::AuthorityKey)?;
+            self.remove(EnrollmentFile::AuthorityKey)?;
         } else {
-            self.write(File::AuthorityKey, &text)?;
-            self.remove(File::SealedKey)?;
+            self.write(EnrollmentFile::AuthorityKey, &text)?;
+            self.remove(EnrollmentFile::SealedKey)?;
         }
-        self.hand_over(&text)
+        self.write_runtime_keys(&text)
     }
 
-    /// Hands the keys that lie sealed to the store's node, which starts or runs. False: none lie sealed here.
-    ///
-    /// # Errors
-    /// They cannot be unsealed on this machine, or not be written.
-    pub fn hand_over_authority_keys(&self) -> Result<bool, EnrollmentError> {
+    /// Unseals the CA keys for the starting or running store node. Returns false if there are no sealed keys.
+    pub fn unseal_keys_for_store(&self) -> Result<bool, EnrollmentError> {
         let Some(text) = self.unsealed()? else { return Ok(false) };
-        self.hand_over(&text).map(|()| true)
+        self.write_runtime_keys(&text).map(|()| true)
     }
 
-    fn hand_over(&self, text: &str) -> Result<(), EnrollmentError> {
-        let place = Path::new(HANDED_OVER);
+    fn write_runtime_keys(&self, text: &str) -> Result<(), EnrollmentError> {
+        let place = Path::new(RUNTIME_KEY_PATH);
         let runs = place.parent().is_some_and(Path::exists);
         if self.is_system() && runs { self.write_for_store(place, text) } else { Ok(()) }
     }
 
     fn unsealed(&self) -> Result<Option<String>, EnrollmentError> {
-        let sealed = self.path(File::SealedKey);
+        let sealed = self.path(EnrollmentFile::SealedKey);
         if !sealed.exists() {
             return Ok(None);
         }
-        let opened = creds(&["decrypt", NAME], &sealed, Path::new("-"), "");
+        let opened = creds(&["decrypt", CREDENTIAL_NAME_ARG], &sealed, Path::new("-"), "");
         opened.map(Some).map_err(|cause| EnrollmentError::Seal { path: sealed, cause })
     }
 
-    /// Seals the keys, and makes sure that they can be had again before they take the place of others.
+    /// Seals `keys` and verifies that they unseal before replacing the old file.
     fn seal(&self, keys: &str) -> io::Result<()> {
-        let sealed = self.path(File::SealedKey);
+        let sealed = self.path(EnrollmentFile::SealedKey);
         let (folder, new) = (sealed.parent().ok_or(ErrorKind::InvalidInput)?, sealed.with_extension("new"));
         std::fs::create_dir_all(folder)?;
-        creds(&["encrypt", NAME, ANY_FIRMWARE], Path::new("-"), &new, keys)?;
-        if creds(&["decrypt", NAME], &new, Path::new("-"), "")? != keys {
+        creds(&["encrypt", CREDENTIAL_NAME_ARG, NO_PCRS_ARG], Path::new("-"), &new, keys)?;
+        if creds(&["decrypt", CREDENTIAL_NAME_ARG], &new, Path::new("-"), "")? != keys {
             return Err(io::Error::other("they are others when they are unsealed"));
         }
         let sealed_now = Open::open(&new)?;
@@ -109,14 +106,14 @@ impl Folder {
     }
 }
 
-/// Runs `systemd-creds` on a file, `-` being `input` or what is returned.
+/// Runs `systemd-creds`. The path `-` stands for `input` as the source and for the returned string as the destination.
 fn creds(words: &[&str], from: &Path, to: &Path, input: &str) -> io::Result<String> {
     let mut command = Command::new("systemd-creds");
     command.args(words).arg(from).arg(to);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     if let Some(mut pipe) = child.stdin.take() {
-        // Smaller than any pipe.
+        // The input fits in the pipe buffer, so this cannot deadlock.
         pipe.write_all(input.as_bytes())?;
     }
     let output = child.wait_with_output()?;

@@ -1,6 +1,6 @@
-//! Reads the fields of a struct or a variant that may have been written by an earlier version, and so end early.
+//! Decodes structs and variants whose trailing fields may be missing because an older version wrote them.
 //!
-//! postcard itself cannot: it goes by the fields that the reader expects, and reads on into whatever comes next.
+//! postcard alone cannot do this: it always reads every field that the type declares.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -9,78 +9,65 @@ use serde::de::value::U32Deserializer;
 use serde::de::{DeserializeSeed, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// Why bytes are not what was expected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unreadable {
-    /// A later version has added this kind.
+pub enum DecodeError {
+    /// The enum variant was added by a newer version.
     #[error("kind {kind} is not known")]
-    UnknownKind {
-        /// The kind.
-        kind: u32,
-    },
-    /// A later version has added fields.
+    UnknownKind { kind: u32 },
+    /// A newer version appended fields.
     #[error("it has {bytes} bytes of fields that are not known")]
     UnknownFields {
-        /// How many bytes are left over.
+        /// Number of unread trailing bytes.
         bytes: usize,
     },
-    /// It is nothing of any version.
+    /// The bytes are invalid in every version.
     #[error("{0}")]
     Malformed(String),
 }
 
-impl serde::de::Error for Unreadable {
+impl serde::de::Error for DecodeError {
     fn custom<T: fmt::Display>(what: T) -> Self {
         Self::Malformed(what.to_string())
     }
 }
 
-impl From<postcard::Error> for Unreadable {
+impl From<postcard::Error> for DecodeError {
     fn from(error: postcard::Error) -> Self {
         Self::Malformed(error.to_string())
     }
 }
 
-/// The fields of `value`, behind its kind if it is an enum.
-///
-/// # Errors
-/// It cannot be encoded.
+/// Encodes `value` with postcard: the variant index if it is an enum, then the fields.
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> postcard::Result<Vec<u8>> {
     postcard::to_allocvec(value)
 }
 
-/// Reads all of `bytes`. Fields at the end that are missing are as `#[serde(default)]` says.
-///
-/// # Errors
-/// See [`Unreadable`].
-pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, Unreadable> {
+/// Decodes all of `bytes`. Missing trailing fields take their `#[serde(default)]` value.
+pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
     decode_with(bytes, |fields| T::deserialize(fields))
 }
 
-/// As [`decode`], for types that are read by `read`.
-///
-/// # Errors
-/// See [`Unreadable`].
+/// Like [`decode`], with `read` in place of the type's `Deserialize` implementation.
 pub fn decode_with<'de, T>(
     bytes: &'de [u8],
-    read: impl FnOnce(Fields<'_, 'de>) -> Result<T, Unreadable>,
-) -> Result<T, Unreadable> {
+    read: impl FnOnce(FieldDeserializer<'_, 'de>) -> Result<T, DecodeError>,
+) -> Result<T, DecodeError> {
     let mut rest = bytes;
-    let value = read(Fields { rest: &mut rest })?;
+    let value = read(FieldDeserializer { rest: &mut rest })?;
     match rest.len() {
         0 => Ok(value),
-        bytes => Err(Unreadable::UnknownFields { bytes }),
+        bytes => Err(DecodeError::UnknownFields { bytes }),
     }
 }
 
-/// The fields of the outermost struct or variant; what is in them is postcard's business.
-pub struct Fields<'a, 'de> {
+/// Deserializer for the outermost struct or variant. Delegates each field's value to postcard.
+pub struct FieldDeserializer<'a, 'de> {
     rest: &'a mut &'de [u8],
 }
 
-impl<'de> Fields<'_, 'de> {
-    /// Has postcard read one value.
-    fn take<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, Unreadable> {
+impl<'de> FieldDeserializer<'_, 'de> {
+    /// Decodes one value with postcard.
+    fn take<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, DecodeError> {
         let mut postcard = postcard::Deserializer::from_bytes(self.rest);
         let value = seed.deserialize(&mut postcard)?;
         *self.rest = postcard.finalize()?;
@@ -88,19 +75,19 @@ impl<'de> Fields<'_, 'de> {
     }
 }
 
-/// So many of them.
-struct Sequence<'a, 'de> {
-    fields: Fields<'a, 'de>,
+/// Yields up to `left` fields and stops early at the end of the input.
+struct FieldSequence<'a, 'de> {
+    fields: FieldDeserializer<'a, 'de>,
     left: usize,
 }
 
-impl<'de> SeqAccess<'de> for Sequence<'_, 'de> {
-    type Error = Unreadable;
+impl<'de> SeqAccess<'de> for FieldSequence<'_, 'de> {
+    type Error = DecodeError;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
         &mut self,
         seed: T,
-    ) -> Result<Option<T::Value>, Unreadable> {
+    ) -> Result<Option<T::Value>, DecodeError> {
         if self.left == 0 || self.fields.rest.is_empty() {
             return Ok(None);
         }
@@ -109,58 +96,58 @@ impl<'de> SeqAccess<'de> for Sequence<'_, 'de> {
     }
 }
 
-/// A kind, and its fields behind it.
-struct Kinds<'a, 'de> {
-    fields: Fields<'a, 'de>,
+/// Reads a variant index, which must be below `known`, then the variant's fields.
+struct VariantDeserializer<'a, 'de> {
+    fields: FieldDeserializer<'a, 'de>,
     known: usize,
 }
 
-impl<'a, 'de> EnumAccess<'de> for Kinds<'a, 'de> {
-    type Error = Unreadable;
-    type Variant = Fields<'a, 'de>;
+impl<'a, 'de> EnumAccess<'de> for VariantDeserializer<'a, 'de> {
+    type Error = DecodeError;
+    type Variant = FieldDeserializer<'a, 'de>;
 
     fn variant_seed<T: DeserializeSeed<'de>>(
         mut self,
         seed: T,
-    ) -> Result<(T::Value, Self::Variant), Unreadable> {
+    ) -> Result<(T::Value, Self::Variant), DecodeError> {
         let kind: u32 = self.fields.take(PhantomData)?;
         if kind as usize >= self.known {
-            return Err(Unreadable::UnknownKind { kind });
+            return Err(DecodeError::UnknownKind { kind });
         }
-        let kind: U32Deserializer<Unreadable> = kind.into_deserializer();
+        let kind: U32Deserializer<DecodeError> = kind.into_deserializer();
         Ok((seed.deserialize(kind)?, self.fields))
     }
 }
 
-impl<'de> VariantAccess<'de> for Fields<'_, 'de> {
-    type Error = Unreadable;
+impl<'de> VariantAccess<'de> for FieldDeserializer<'_, 'de> {
+    type Error = DecodeError;
 
-    fn unit_variant(self) -> Result<(), Unreadable> {
+    fn unit_variant(self) -> Result<(), DecodeError> {
         Ok(())
     }
 
-    /// The struct or enum in a variant is the outermost one as well.
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Unreadable> {
+    /// Treats the content of a newtype variant as outermost, so it may also lack trailing fields.
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, DecodeError> {
         seed.deserialize(self)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Unreadable> {
-        visitor.visit_seq(Sequence { fields: self, left: len })
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, DecodeError> {
+        visitor.visit_seq(FieldSequence { fields: self, left: len })
     }
 
     fn struct_variant<V: Visitor<'de>>(
         self,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Unreadable> {
-        visitor.visit_seq(Sequence { fields: self, left: fields.len() })
+    ) -> Result<V::Value, DecodeError> {
+        visitor.visit_seq(FieldSequence { fields: self, left: fields.len() })
     }
 }
 
-/// Values of one field only: postcard reads them as it does anywhere.
+/// Implements the named `Deserializer` methods by delegating to postcard.
 macro_rules! leave_to_postcard {
     ($($name:ident)*) => {
-        $(fn $name<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Unreadable> {
+        $(fn $name<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
             let mut postcard = postcard::Deserializer::from_bytes(self.rest);
             let value = postcard.$name(visitor)?;
             *self.rest = postcard.finalize()?;
@@ -169,8 +156,8 @@ macro_rules! leave_to_postcard {
     };
 }
 
-impl<'de> Deserializer<'de> for Fields<'_, 'de> {
-    type Error = Unreadable;
+impl<'de> Deserializer<'de> for FieldDeserializer<'_, 'de> {
+    type Error = DecodeError;
 
     leave_to_postcard! {
         deserialize_any deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
@@ -184,7 +171,7 @@ impl<'de> Deserializer<'de> for Fields<'_, 'de> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Unreadable> {
+    ) -> Result<V::Value, DecodeError> {
         visitor.visit_unit()
     }
 
@@ -192,12 +179,12 @@ impl<'de> Deserializer<'de> for Fields<'_, 'de> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Unreadable> {
+    ) -> Result<V::Value, DecodeError> {
         visitor.visit_newtype_struct(self)
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Unreadable> {
-        visitor.visit_seq(Sequence { fields: self, left: len })
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, DecodeError> {
+        visitor.visit_seq(FieldSequence { fields: self, left: len })
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -205,8 +192,8 @@ impl<'de> Deserializer<'de> for Fields<'_, 'de> {
         _: &'static str,
         len: usize,
         visitor: V,
-    ) -> Result<V::Value, Unreadable> {
-        visitor.visit_seq(Sequence { fields: self, left: len })
+    ) -> Result<V::Value, DecodeError> {
+        visitor.visit_seq(FieldSequence { fields: self, left: len })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -214,8 +201,8 @@ impl<'de> Deserializer<'de> for Fields<'_, 'de> {
         _: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Unreadable> {
-        visitor.visit_seq(Sequence { fields: self, left: fields.len() })
+    ) -> Result<V::Value, DecodeError> {
+        visitor.visit_seq(FieldSequence { fields: self, left: fields.len() })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -223,8 +210,8 @@ impl<'de> Deserializer<'de> for Fields<'_, 'de> {
         _: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Unreadable> {
-        visitor.visit_enum(Kinds { fields: self, known: variants.len() })
+    ) -> Result<V::Value, DecodeError> {
+        visitor.visit_enum(VariantDeserializer { fields: self, known: variants.len() })
     }
 
     fn is_human_readable(&self) -> bool {
@@ -235,15 +222,15 @@ impl<'de> Deserializer<'de> for Fields<'_, 'de> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::{LOWEST, Version, is_written_before, written_as};
+    use crate::format::{MIN_VERSION, Version, is_encoding_older_than, with_encoding_version};
 
     const NEXT: Version = Version::new(9, 9);
 
     fn before_next<T>(_: &T) -> bool {
-        is_written_before(NEXT)
+        is_encoding_older_than(NEXT)
     }
 
-    /// As an earlier version has it.
+    /// A type as the older version declares it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     enum Old {
         Put { key: String, seat: OldSeat },
@@ -262,7 +249,7 @@ mod tests {
     }
     crate::format::extendable!(OldSeat);
 
-    /// As the next one has it.
+    /// `Old` as the next version declares it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     enum New {
         Put {
@@ -308,18 +295,19 @@ mod tests {
 
     #[test]
     fn what_is_written_for_an_earlier_version_is_read_by_it() {
-        let bytes = written_as(LOWEST, || encode(&new(Some("more"), 7)).unwrap());
+        let bytes = with_encoding_version(MIN_VERSION, || encode(&new(Some("more"), 7)).unwrap());
         assert_eq!(decode(&bytes), Ok(old()));
-        let bytes = written_as(NEXT, || encode(&new(Some("more"), 7)).unwrap());
+        let bytes = with_encoding_version(NEXT, || encode(&new(Some("more"), 7)).unwrap());
         assert_eq!(decode(&bytes), Ok(new(Some("more"), 7)));
     }
 
     #[test]
     fn what_a_later_version_added_is_refused_as_such() {
-        let bytes = written_as(NEXT, || encode(&New::Get(NewInside { number: 5, more: 1 })).unwrap());
-        assert_eq!(decode::<Old>(&bytes), Err(Unreadable::UnknownFields { bytes: 1 }));
-        assert_eq!(decode::<Old>(&encode(&New::Drop).unwrap()), Err(Unreadable::UnknownKind { kind: 2 }));
-        let bytes = written_as(NEXT, || encode(&new(None, 7)).unwrap());
+        let bytes =
+            with_encoding_version(NEXT, || encode(&New::Get(NewInside { number: 5, more: 1 })).unwrap());
+        assert_eq!(decode::<Old>(&bytes), Err(DecodeError::UnknownFields { bytes: 1 }));
+        assert_eq!(decode::<Old>(&encode(&New::Drop).unwrap()), Err(DecodeError::UnknownKind { kind: 2 }));
+        let bytes = with_encoding_version(NEXT, || encode(&new(None, 7)).unwrap());
         assert!(decode::<Old>(&bytes).is_err(), "inside of it");
     }
 
@@ -328,7 +316,7 @@ mod tests {
         let bytes = encode(&old()).unwrap();
         for length in 0..bytes.len() {
             let short = decode::<New>(&bytes[..length]);
-            assert!(matches!(short, Err(Unreadable::Malformed(_))), "{length} bytes: {short:?}");
+            assert!(matches!(short, Err(DecodeError::Malformed(_))), "{length} bytes: {short:?}");
         }
     }
 
@@ -336,6 +324,6 @@ mod tests {
     fn plain_values_are_read_whole() {
         assert_eq!(decode(&encode(&77u64).unwrap()), Ok(77u64));
         assert_eq!(decode(&encode(&Some(vec![1u8, 2])).unwrap()), Ok(Some(vec![1u8, 2])));
-        assert_eq!(decode::<bool>(&[1, 1]), Err(Unreadable::UnknownFields { bytes: 1 }));
+        assert_eq!(decode::<bool>(&[1, 1]), Err(DecodeError::UnknownFields { bytes: 1 }));
     }
 }

@@ -1,14 +1,14 @@
-//! Structs inside of others that may grow: written as bytes of a length.
+//! Length-prefixed encoding for nested types that may gain fields.
 
 use std::fmt;
 
 use serde::de::Visitor;
 use serde::{Deserializer, Serialize, Serializer};
 
-use super::fields::{Fields, Unreadable, decode_with};
+use super::fields::{DecodeError, FieldDeserializer, decode_with};
 
-/// Lets a struct or an enum grow wherever it stands. It must be derived with `#[serde(remote = "Self")]`, which gives
-/// it the two functions that this builds on, and have `#[serde(default)]` on what is added to it.
+/// Implements `Serialize` and `Deserialize` with a length prefix, so the type can gain fields even when nested. Derive
+/// the type with `#[serde(remote = "Self")]`, and mark added fields `#[serde(default)]`.
 macro_rules! extendable {
     ($type:ty) => {
         impl serde::Serialize for $type {
@@ -33,27 +33,24 @@ macro_rules! extendable {
 
 pub(crate) use extendable;
 
-/// Writes `value` with its length.
-///
-/// # Errors
-/// It cannot be encoded.
+/// Serializes `value` with a length prefix.
 pub fn write_nested<S: Serializer>(value: &impl Serialize, serializer: S) -> Result<S::Ok, S::Error> {
     let bytes = postcard::to_allocvec(value).map_err(serde::ser::Error::custom)?;
     serializer.serialize_bytes(&bytes)
 }
 
-/// Reads what [`write_nested`] has written; `read` takes the fields.
+/// Reads the output of [`write_nested`], decoding the fields with `read`.
 ///
 /// # Errors
-/// It is not there as a whole, or has fields that `read` does not know.
+/// The value is truncated or has unknown fields.
 pub fn read_nested<'de, T, D, R>(deserializer: D, read: R) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
-    R: FnOnce(Fields<'_, 'de>) -> Result<T, Unreadable>,
+    R: FnOnce(FieldDeserializer<'_, 'de>) -> Result<T, DecodeError>,
 {
     struct Nested<R>(R);
 
-    impl<'de, T, R: FnOnce(Fields<'_, 'de>) -> Result<T, Unreadable>> Visitor<'de> for Nested<R> {
+    impl<'de, T, R: FnOnce(FieldDeserializer<'_, 'de>) -> Result<T, DecodeError>> Visitor<'de> for Nested<R> {
         type Value = T;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,14 +1,13 @@
-//! Records one after another: each is a length in bytes (32 bits, little endian), then a kind and its fields.
+//! Record framing: a byte length (32 bits, little endian), then a kind and its fields.
 
 use serde::Serialize;
 
-/// Bytes of the length.
 const LENGTH_BYTES: usize = 4;
 
-/// Adds a record to `out`.
+/// Appends `value` to `out` as a record.
 ///
 /// # Errors
-/// It cannot be encoded, or takes 4 GiB or more.
+/// The value cannot be encoded, or takes 4 GiB or more.
 pub fn push<T: Serialize + ?Sized>(mut out: Vec<u8>, value: &T) -> postcard::Result<Vec<u8>> {
     let start = out.len();
     out.extend_from_slice(&[0; LENGTH_BYTES]);
@@ -19,7 +18,7 @@ pub fn push<T: Serialize + ?Sized>(mut out: Vec<u8>, value: &T) -> postcard::Res
     Ok(out)
 }
 
-/// Splits off the first record, without its length; `None` when it is not there as a whole.
+/// Returns the first record's body and the remaining bytes; `None` if the record is incomplete.
 pub fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)

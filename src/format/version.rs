@@ -1,37 +1,35 @@
-//! Versions of what is written, and the one that is being written.
+//! Data versions, and the thread-local version that encoding targets.
 
 use std::cell::Cell;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A series of releases, such as `0.1`, that write and read the same.
+/// A release series, such as `0.1`, whose releases share all data formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version(u16);
 
-/// The lowest version that this build reads and speaks: that of the release before it, or its own if it is the first.
-pub const LOWEST: Version = Version::new(0, 1);
+/// Oldest version that this build supports: the previous release series, if there is one.
+pub const MIN_VERSION: Version = Version::new(0, 1);
 
-/// The version of this build.
-pub const CURRENT: Version = Version::new(0, 1);
+pub const CURRENT_VERSION: Version = Version::new(0, 1);
 
 impl Version {
-    /// The version of the releases `major.minor.*`.
     pub const fn new(major: u8, minor: u8) -> Self {
         Self((major as u16) << 8 | minor as u16)
     }
 
-    /// As a number that sorts as versions do.
+    /// Returns the version as an integer with the same ordering.
     pub const fn number(self) -> u16 {
         self.0
     }
 
-    /// The version with this [`number`](Self::number).
+    /// Inverse of [`number`](Self::number).
     pub const fn from_number(number: u16) -> Self {
         Self(number)
     }
 
-    /// Reads `major.minor`.
+    /// Parses `major.minor`.
     pub fn parse(text: &str) -> Option<Self> {
         let (major, minor) = text.split_once('.')?;
         let number =
@@ -47,12 +45,12 @@ impl fmt::Display for Version {
 }
 
 thread_local! {
-    /// The version that this thread writes for. Unless it is told, the one that all can read.
-    static WRITTEN: Cell<Version> = const { Cell::new(LOWEST) };
+    /// Version that this thread encodes for. Defaults to the oldest supported version.
+    static WRITTEN: Cell<Version> = const { Cell::new(MIN_VERSION) };
 }
 
-/// Does `work`, in which everything is encoded as `version` has it.
-pub fn written_as<T>(version: Version, work: impl FnOnce() -> T) -> T {
+/// Runs `work` with this thread's encoding version set to `version`.
+pub fn with_encoding_version<T>(version: Version, work: impl FnOnce() -> T) -> T {
     struct Back(Version);
     impl Drop for Back {
         fn drop(&mut self) {
@@ -63,15 +61,15 @@ pub fn written_as<T>(version: Version, work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Whether what is encoded just now is for readers who do not know `version`: fields that it has added are left out.
-pub fn is_written_before(version: Version) -> bool {
+/// Whether this thread encodes for readers older than `version`, so that fields added in `version` must be omitted.
+pub fn is_encoding_older_than(version: Version) -> bool {
     WRITTEN.get() < version
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::highest;
+    use crate::format::max_supported_version;
 
     #[test]
     fn versions_read_as_they_are_shown_and_sort_as_numbers_do() {
@@ -89,19 +87,22 @@ mod tests {
     #[test]
     fn this_build_is_of_the_series_that_its_release_says() {
         let release = env!("CARGO_PKG_VERSION");
-        assert!(release.starts_with(&format!("{CURRENT}.")), "{CURRENT} is not the series of {release}");
-        assert!(LOWEST <= CURRENT && CURRENT <= highest());
+        assert!(
+            release.starts_with(&format!("{CURRENT_VERSION}.")),
+            "{CURRENT_VERSION} is not the series of {release}"
+        );
+        assert!(MIN_VERSION <= CURRENT_VERSION && CURRENT_VERSION <= max_supported_version());
     }
 
     #[test]
     fn what_is_written_goes_back_to_the_lowest_version_afterwards() {
         let next = Version::new(9, 9);
-        assert!(is_written_before(next));
-        written_as(next, || {
-            assert!(!is_written_before(next));
-            written_as(LOWEST, || assert!(is_written_before(next)));
-            assert!(!is_written_before(next));
+        assert!(is_encoding_older_than(next));
+        with_encoding_version(next, || {
+            assert!(!is_encoding_older_than(next));
+            with_encoding_version(MIN_VERSION, || assert!(is_encoding_older_than(next)));
+            assert!(!is_encoding_older_than(next));
         });
-        assert!(is_written_before(next));
+        assert!(is_encoding_older_than(next));
     }
 }

@@ -1,28 +1,24 @@
-//! What can go wrong with heartbeats.
+//! The error type of heartbeat operations.
 
 use crate::client::ClientError;
 
-/// Why a heartbeat could not be sent, ended or listed.
 #[derive(Debug, thiserror::Error)]
 pub enum HeartbeatError {
-    /// The store did not do its part.
     #[error("cannot {doing}: {cause}")]
     Store {
-        /// What was tried, such as `send the heartbeat`.
+        /// The failed operation, such as `send the heartbeat`.
         doing: &'static str,
-        /// What the client said.
         cause: Box<ClientError>,
     },
-    /// The key came and went between the requests of one beat, again and again: its TTL is too short for the store.
+    /// The key repeatedly appeared and disappeared between the requests of one beat.
     #[error("the heartbeat's key vanished {0} times while it was being written; its TTL may be too short")]
-    Unsteady(u32),
-    /// The value could not be written as JSON.
+    KeyVanished(u32),
     #[error("cannot write the heartbeat's value: {0}")]
     Value(#[from] serde_json::Error),
 }
 
 impl HeartbeatError {
-    /// For `map_err` on requests to the store: `doing` is what was tried.
+    /// Returns a `map_err` closure for the store operation `doing`.
     pub(super) fn store(doing: &'static str) -> impl FnOnce(ClientError) -> Self {
         move |cause| Self::Store { doing, cause: Box::new(cause) }
     }

@@ -1,4 +1,4 @@
-//! Who beats now.
+//! Lists the live heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,73 +6,66 @@ use std::net::IpAddr;
 use serde::Serialize;
 
 use super::HeartbeatError;
-use crate::client::{Client, GetOptions, Node};
+use crate::client::{Client, GetOptions, KeyNode};
 use crate::ids::MachineId;
-use crate::model::beat::{Beat, BeatName, parse_heartbeat};
+use crate::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, parse_heartbeat_key};
 use crate::model::machine::MachineInfo;
 use crate::model::{self, HEARTBEATS, MACHINES, MachineKey};
 
-/// One heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Line {
+pub struct HeartbeatStatus {
     /// The service's name.
-    pub name: BeatName,
-    /// The machine it runs on.
+    pub name: HeartbeatName,
+    /// The machine on which the service runs.
     pub machine: MachineId,
-    /// The machine's host name, while its agent runs.
+    /// The machine's host name, if the machine is registered.
     pub hostname: Option<String>,
-    /// Where it is reached: its own address, else its machine's first.
+    /// The service's own address, or else its machine's first address.
     pub address: Option<String>,
-    /// `alive`, or `late` when less than a third of its TTL is left.
+    /// `alive`, or `late` if at most a third of the TTL is left.
     pub state: &'static str,
-    /// Seconds until it is lost, rounded up; `None` for a key that somebody wrote without a TTL.
+    /// Seconds until the heartbeat expires, rounded up; `None` if unknown or without a TTL.
     pub left: Option<u64>,
-    /// What it says of itself; `None` when the value is not understood.
-    pub beat: Option<Beat>,
+    /// The stored record; `None` if it cannot be parsed.
+    pub beat: Option<HeartbeatRecord>,
 }
 
-impl Line {
-    /// The service that it is a part of: the one that it names, else its name, without what tells one instance of a template from
-    /// another.
+impl HeartbeatStatus {
+    /// Returns the declared service name, or else the heartbeat name without its instance part.
     pub fn service(&self) -> &str {
         let named = self.beat.as_ref().and_then(|beat| beat.place.service.as_deref());
         named.unwrap_or_else(|| self.name.service())
     }
 
-    /// Its port, if it says one.
     pub fn port(&self) -> Option<u16> {
         self.beat.as_ref().and_then(|beat| beat.place.port)
     }
 
-    /// The machine for people and for names: by its host name, else by its id.
+    /// Returns the machine's host name, or its id if that is unknown.
     pub fn host(&self) -> &str {
         self.hostname.as_deref().unwrap_or(self.machine.as_str())
     }
 
-    /// Whether it is found under that name: see [`BeatName::is_called`].
-    pub fn is_called(&self, name: &str) -> bool {
+    /// Returns whether `name` matches the declared service or the heartbeat name (see [`HeartbeatName::is_called`]).
+    pub fn matches_name(&self, name: &str) -> bool {
         let service = self.beat.as_ref().and_then(|beat| beat.place.service.as_deref());
-        self.name.is_called(name) || service == Some(name)
+        self.name.matches_service(name) || service == Some(name)
     }
 }
 
-/// All heartbeats at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct Listing {
-    /// In the order of their names.
-    pub lines: Vec<Line>,
-    /// Their keys.
+pub struct HeartbeatList {
+    /// Sorted by name and machine.
+    pub heartbeats: Vec<HeartbeatStatus>,
+    /// Store keys of the heartbeats.
     pub keys: BTreeSet<String>,
-    /// The store's index of the older of the two readings that this was made from: what was changed since may be in it or not.
+    /// Index of the earlier of the two store reads. Later changes may or may not be included.
     pub index: u64,
 }
 
-/// All heartbeats, or those that are called so.
-///
-/// # Errors
-/// `Store`.
-pub async fn list(client: &Client, name: Option<&str>) -> Result<Listing, HeartbeatError> {
-    // A beat that moves from one kind of key to the other in between is in both.
+/// Returns the heartbeats that match `name`, or all for `None`.
+pub async fn list(client: &Client, name: Option<&str>) -> Result<HeartbeatList, HeartbeatError> {
+    // A heartbeat that moves between the directories during these reads may appear twice.
     let (own, own_index) = read(client, HEARTBEATS).await?;
     let (machines, index) = read(client, MACHINES).await?;
     let mut found = BTreeMap::new();
@@ -81,36 +74,38 @@ pub async fn list(client: &Client, name: Option<&str>) -> Result<Listing, Heartb
         collect(node, node, &mut found, &mut infos);
     }
     let index = own_index.min(index);
-    Ok(Listing { index, ..assemble(found, &infos, name) })
+    Ok(HeartbeatList { index, ..build_list(found, &infos, name) })
 }
 
-/// Puts together what was found by key, and what is known of machines: all heartbeats, or those that are called `name`.
-pub(super) fn assemble(
-    found: BTreeMap<String, Line>,
+/// Adds host names and addresses to the heartbeats, filters them by `name` and sorts them.
+pub(super) fn build_list(
+    found: BTreeMap<String, HeartbeatStatus>,
     infos: &BTreeMap<MachineId, MachineInfo>,
     name: Option<&str>,
-) -> Listing {
-    let mut listing = Listing::default();
-    // Those that live with their machine come first: what the agent says of its units counts.
+) -> HeartbeatList {
+    let mut listing = HeartbeatList::default();
+    // Reverse order puts keys in machine directories first, so that the agent's record wins over a duplicate.
     for (key, mut line) in found.into_iter().rev() {
         if let Some(info) = infos.get(&line.machine) {
             line.hostname = Some(info.hostname.clone());
             let first = info.addresses.first().filter(|text| is_address(text));
             line.address = line.address.or(first.cloned());
         }
-        if name.is_none_or(|name| line.is_called(name)) {
-            listing.lines.push(line);
+        if name.is_none_or(|name| line.matches_name(name)) {
+            listing.heartbeats.push(line);
             listing.keys.insert(key);
         }
     }
-    listing.lines.sort_by(|a, b| (&a.name, &a.machine).cmp(&(&b.name, &b.machine)));
-    // Who beats in both ways is one.
-    listing.lines.dedup_by(|later, first| (&later.name, &later.machine) == (&first.name, &first.machine));
+    listing.heartbeats.sort_by(|a, b| (&a.name, &a.machine).cmp(&(&b.name, &b.machine)));
+    // A heartbeat with a key in both directories is listed once.
+    listing
+        .heartbeats
+        .dedup_by(|later, first| (&later.name, &later.machine) == (&first.name, &first.machine));
     listing
 }
 
-/// A folder if it exists, and the store's index.
-async fn read(client: &Client, folder: &str) -> Result<(Option<Node>, u64), HeartbeatError> {
+/// Returns the directory, if it exists, and the store's index.
+async fn read(client: &Client, folder: &str) -> Result<(Option<KeyNode>, u64), HeartbeatError> {
     let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
     match client.get(folder, &options).await {
         Ok(answer) => Ok((Some(answer.node), answer.index)),
@@ -119,37 +114,43 @@ async fn read(client: &Client, folder: &str) -> Result<(Option<Node>, u64), Hear
     }
 }
 
-/// `mortal`: the nearest node from `node` upwards that expires, if there is one.
+/// Collects heartbeats and machine infos under `node`. `mortal` is the nearest ancestor with a TTL, or the root.
 fn collect(
-    node: &Node,
-    mortal: &Node,
-    found: &mut BTreeMap<String, Line>,
+    node: &KeyNode,
+    mortal: &KeyNode,
+    found: &mut BTreeMap<String, HeartbeatStatus>,
     infos: &mut BTreeMap<MachineId, MachineInfo>,
 ) {
     let mortal = if node.expiration.is_some() { node } else { mortal };
     if node.dir {
         node.nodes.iter().for_each(|node| collect(node, mortal, found, infos));
-    } else if let Some((name, machine)) = parse_heartbeat(&node.key) {
-        // A key whose time has come but that is not gone yet has an expiration and no TTL.
+    } else if let Some((name, machine)) = parse_heartbeat_key(&node.key) {
+        // A key that has expired but is not deleted yet has an expiration and no TTL.
         let left = mortal.expiration.as_ref().map(|_| mortal.ttl.unwrap_or(0).try_into().unwrap_or(0));
-        found.insert(node.key.clone(), line(name, machine, node.value.as_deref(), left));
-    } else if let Some((id, MachineKey::Info)) = model::machine_key(&node.key)
+        found.insert(node.key.clone(), parse_status(name, machine, node.value.as_deref(), left));
+    } else if let Some((id, MachineKey::Info)) = model::parse_machine_key(&node.key)
         && let Some(info) = node.value.as_deref().and_then(|value| serde_json::from_str(value).ok())
     {
         infos.insert(id, info);
     }
 }
 
-/// One heartbeat by its value, with so many seconds left.
-pub(super) fn line(name: BeatName, machine: MachineId, value: Option<&str>, left: Option<u64>) -> Line {
-    let beat: Option<Beat> = value.and_then(|value| serde_json::from_str(value).ok());
+/// Builds a status from a stored value and the remaining TTL in seconds.
+pub(super) fn parse_status(
+    name: HeartbeatName,
+    machine: MachineId,
+    value: Option<&str>,
+    left: Option<u64>,
+) -> HeartbeatStatus {
+    let beat: Option<HeartbeatRecord> = value.and_then(|value| serde_json::from_str(value).ok());
     let is_late = matches!((left, &beat), (Some(left), Some(beat)) if 3 * left <= beat.ttl);
     let address = beat.as_ref().and_then(|beat| beat.place.address.clone()).filter(|text| is_address(text));
     let state = if is_late { "late" } else { "alive" };
-    Line { name, machine, hostname: None, address, state, left, beat }
+    HeartbeatStatus { name, machine, hostname: None, address, state, left, beat }
 }
 
-/// Whether a text is an address or a host's name. Whoever beats writes it, and others put it into their files and shells.
+/// Returns whether `text` is an IP address or host name. The text is untrusted and ends up in configuration files and
+/// shells.
 fn is_address(text: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
@@ -161,24 +162,24 @@ fn is_address(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn node(ttl: Option<i64>, value: &str) -> Node {
-        Node {
+    fn node(ttl: Option<i64>, value: &str) -> KeyNode {
+        KeyNode {
             key: "/muster/heartbeats/web/m1".into(),
             value: Some(value.into()),
             expiration: Some("2026-01-31T12:00:00Z".into()),
             ttl,
-            ..Node::default()
+            ..KeyNode::default()
         }
     }
 
-    fn one(folder: Node) -> Line {
+    fn one(folder: KeyNode) -> HeartbeatStatus {
         let (mut found, mut infos) = (BTreeMap::new(), BTreeMap::new());
         collect(&folder, &folder, &mut found, &mut infos);
         found.into_values().next().unwrap()
     }
 
-    fn below(node: Node) -> Node {
-        Node { dir: true, nodes: vec![node], ..Node::default() }
+    fn below(node: KeyNode) -> KeyNode {
+        KeyNode { dir: true, nodes: vec![node], ..KeyNode::default() }
     }
 
     const BEAT: &str = r#"{"since":"2026-01-31T12:00:00Z","ttl":6,"source":"unit","pid":7}"#;
@@ -193,8 +194,9 @@ mod tests {
 
     #[test]
     fn one_that_lives_with_its_machine_has_the_time_of_that() {
-        let beat = Node { expiration: None, ..node(None, BEAT) };
-        let machine = Node { ttl: Some(4), expiration: Some("2026-01-31T12:00:00Z".into()), ..below(beat) };
+        let beat = KeyNode { expiration: None, ..node(None, BEAT) };
+        let machine =
+            KeyNode { ttl: Some(4), expiration: Some("2026-01-31T12:00:00Z".into()), ..below(beat) };
         assert_eq!(one(below(machine)).left, Some(4));
     }
 

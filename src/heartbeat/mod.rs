@@ -1,20 +1,23 @@
-//! Heartbeats: a key with a TTL that somebody keeps alive as long as a service is well.
+//! Heartbeats: keys with a TTL that are refreshed while a service is healthy.
 //!
-//! What watchers can rely on: a key that *expires* was not kept alive any longer: its service hangs, has failed, or its
-//! machine is gone. A key that is *deleted* belonged to a service that ended on purpose. A beat only refreshes the TTL,
-//! so no watcher is woken by it; a key that is created again after it expired is back.
+//! Watchers can rely on these rules:
+//!
+//! - An expired key means that the service hung or failed, or that its machine is gone.
+//! - A deleted key means that the service stopped on purpose.
+//! - A key created again after expiry means that the service is back.
+//! - A beat only refreshes the TTL and wakes no watcher.
 
-pub mod copy;
-pub mod discovery;
 pub mod dns;
 mod error;
+pub mod export;
 pub mod list;
 pub mod metrics;
+pub mod mirror;
 pub mod probe;
-pub mod pulse;
 pub mod render;
+pub mod sender;
+pub mod statistics;
 pub mod supervise;
-pub mod tally;
 pub mod tracker;
 pub mod watch;
 

@@ -1,4 +1,4 @@
-//! Looks again and again whether a service is well, beside systemd's word.
+//! Periodic health checks: systemd watchdog, TCP, HTTP or a command.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -11,120 +11,114 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::probe;
 use crate::ids::UnitName;
-use crate::model::beating::Check;
-use crate::systemd::transient::{self, Outcome};
-use crate::systemd::{Bus, Systemd, plain};
+use crate::model::heartbeat_options::HealthCheck;
+use crate::systemd::transient::{self, TransientOutcome};
+use crate::systemd::{Bus, Systemd, systemctl};
 
-/// How long one look may take at most.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many looks in a row have to say the same before it counts.
+/// Numbers of consecutive check results needed to change a service's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Thresholds {
-    /// For a service to be well.
+pub struct HealthThresholds {
+    /// Successes needed to become healthy.
     pub rise: u32,
-    /// For it not to be.
+    /// Failures needed to become unhealthy.
     pub fall: u32,
 }
 
-impl Default for Thresholds {
+impl Default for HealthThresholds {
     fn default() -> Self {
         Self { rise: 1, fall: 1 }
     }
 }
 
-/// How a service has done in its last checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Streak {
-    /// What counts; `None` before the first look.
-    well: Option<bool>,
-    /// How many looks in a row have said otherwise.
-    against: u32,
+pub struct CheckHistory {
+    /// Current health; `None` before the first check.
+    is_healthy: Option<bool>,
+    /// Number of consecutive results that contradict the current health.
+    contrary_results: u32,
 }
 
-impl Streak {
-    /// Takes in a look. Says what counts now.
-    pub fn saw(&mut self, well: bool, thresholds: Thresholds) -> bool {
-        let counts = *self.well.get_or_insert(well);
+impl CheckHistory {
+    /// Records a check result. Returns whether the service now counts as healthy.
+    pub fn observe(&mut self, well: bool, thresholds: HealthThresholds) -> bool {
+        let counts = *self.is_healthy.get_or_insert(well);
         if well == counts {
-            self.against = 0;
+            self.contrary_results = 0;
             return counts;
         }
-        self.against += 1;
-        if self.against >= if well { thresholds.rise } else { thresholds.fall } {
-            *self = Self { well: Some(well), against: 0 };
+        self.contrary_results += 1;
+        if self.contrary_results >= if well { thresholds.rise } else { thresholds.fall } {
+            *self = Self { is_healthy: Some(well), contrary_results: 0 };
         }
-        self.well == Some(true)
+        self.is_healthy == Some(true)
     }
 }
 
-/// Who looks, and with what.
+/// The health checks of one service.
 #[derive(Clone)]
-pub struct Prober {
-    /// Asked for the watchdog of the unit.
+pub struct HealthChecker {
+    /// Manager and unit for the watchdog check.
     pub systemd: Option<(Systemd, UnitName)>,
-    /// Commands run as units of their own; without it as children of this process.
+    /// If set, commands run as transient units instead of child processes.
     pub bus: Option<Bus>,
-    /// What has to be well: all of it.
-    pub checks: Vec<Check>,
-    /// How often it is looked.
-    pub every: Duration,
-    /// When it counts.
-    pub thresholds: Thresholds,
+    /// All checks must pass.
+    pub checks: Vec<HealthCheck>,
+    pub interval: Duration,
+    pub thresholds: HealthThresholds,
 }
 
-/// What the looks have come to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct State {
-    is_well: bool,
-    /// When the last look began that found it well.
-    seen: Option<Instant>,
+struct HealthCheckState {
+    is_healthy: bool,
+    /// Start time of the last successful check.
+    last_success: Option<Instant>,
 }
 
-/// A service that is looked after, until this is dropped.
-pub struct Health {
-    state: watch::Receiver<State>,
-    _looking: AbortOnDropHandle<()>,
+/// Runs a service's health checks in the background until dropped.
+pub struct HealthMonitor {
+    state: watch::Receiver<HealthCheckState>,
+    _task: AbortOnDropHandle<()>,
 }
 
-impl Health {
-    /// Begins to look.
-    pub fn watch_over(prober: Prober) -> Self {
-        let (sender, state) = watch::channel(State::default());
+impl HealthMonitor {
+    pub fn spawn(prober: HealthChecker) -> Self {
+        let (sender, state) = watch::channel(HealthCheckState::default());
         let looking = tokio::spawn(async move {
-            let mut streak = Streak::default();
+            let mut streak = CheckHistory::default();
             let mut is_first = true;
-            let mut ticks = tokio::time::interval(prober.every);
+            let mut ticks = tokio::time::interval(prober.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 let began = ticks.tick().await;
-                let outcome = prober.look().await;
-                let is_well = streak.saw(outcome.is_ok(), prober.thresholds);
+                let outcome = prober.check_all().await;
+                let is_well = streak.observe(outcome.is_ok(), prober.thresholds);
                 let changed = sender.send_if_modified(|state| {
                     if outcome.is_ok() {
-                        state.seen = Some(began);
+                        state.last_success = Some(began);
                     }
-                    std::mem::replace(&mut state.is_well, is_well) != is_well
+                    std::mem::replace(&mut state.is_healthy, is_well) != is_well
                 });
                 if let (true, Err(why)) = (std::mem::take(&mut is_first) || changed, outcome) {
-                    tracing::warn!("not well: {why}");
+                    tracing::warn!(reason = %why, "health check failed; the service is unhealthy");
                 }
             }
         });
-        Self { state, _looking: AbortOnDropHandle::new(looking) }
+        Self { state, _task: AbortOnDropHandle::new(looking) }
     }
 
-    /// Whether it is well; not before that has been seen.
-    pub fn is_well(&self) -> bool {
-        self.state.borrow().is_well
+    /// Returns false until the checks have passed.
+    pub fn is_healthy(&self) -> bool {
+        self.state.borrow().is_healthy
     }
 
-    /// For how long nobody has found it well.
-    pub fn silent_for(&self) -> Duration {
-        self.state.borrow().seen.map_or(Duration::ZERO, |seen| seen.elapsed())
+    /// Returns the time since the last successful check, or zero if there was none.
+    pub fn unhealthy_for(&self) -> Duration {
+        self.state.borrow().last_success.map_or(Duration::ZERO, |seen| seen.elapsed())
     }
 
-    /// Waits until that may have changed; may be dropped at any time.
+    /// Waits for a change of health. Cancel-safe.
     pub async fn changed(&mut self) {
         if self.state.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -132,17 +126,17 @@ impl Health {
     }
 }
 
-impl Prober {
-    /// Looks at everything at once.
+impl HealthChecker {
+    /// Runs all checks concurrently.
     ///
     /// # Errors
-    /// What is not well, for people.
-    pub async fn look(&self) -> Result<(), String> {
-        // A third of the TTL: who hangs is known to do so before that is over.
-        let patience = self.every.min(PATIENCE);
+    /// A description of the first failed check.
+    pub async fn check_all(&self) -> Result<(), String> {
+        // The interval is a third of the TTL, so a hang is detected before the heartbeat expires.
+        let patience = self.interval.min(CHECK_TIMEOUT);
         let looks = self.checks.iter().map(|check| async move {
             // An uncaught panic would end the probing task and freeze its last result.
-            let look = AssertUnwindSafe(self.one(check)).catch_unwind();
+            let look = AssertUnwindSafe(self.run_check(check)).catch_unwind();
             let look = look.map(|result| result.unwrap_or_else(|_| Err("the check panicked".into())));
             let look = timeout(patience, look).await;
             look.unwrap_or_else(|_| Err(format!("no answer in {patience:?}")))
@@ -151,15 +145,15 @@ impl Prober {
         join_all(looks).await.into_iter().collect()
     }
 
-    async fn one(&self, check: &Check) -> Result<(), String> {
+    async fn run_check(&self, check: &HealthCheck) -> Result<(), String> {
         match check {
-            Check::Watchdog => self.watchdog().await,
-            Check::Tcp(host, port) => {
+            HealthCheck::Watchdog => self.watchdog().await,
+            HealthCheck::Tcp(host, port) => {
                 let stream = tokio::net::TcpStream::connect((host.as_str(), *port)).await;
                 stream.map(drop).map_err(|error| error.to_string())
             }
-            Check::Http(url) => probe::get(url.clone()).await,
-            Check::Command(words) => self.command(words).await,
+            HealthCheck::Http(url) => probe::get(url.clone()).await,
+            HealthCheck::Command(words) => self.command(words).await,
         }
     }
 
@@ -169,7 +163,7 @@ impl Prober {
         if told.watchdog_limit_us == 0 {
             return Err(format!("{unit} has no WatchdogSec="));
         }
-        let silent = plain::now_us().saturating_sub(told.watchdog_us);
+        let silent = systemctl::monotonic_us().saturating_sub(told.watchdog_us);
         if told.watchdog_us > 0 && silent <= told.watchdog_limit_us {
             return Ok(());
         }
@@ -184,16 +178,16 @@ impl Prober {
             let status = status.map_err(|error| error.to_string())?;
             return if status.success() { Ok(()) } else { Err(format!("ended with {status}")) };
         };
-        let command = transient::Command {
+        let command = transient::TransientCommand {
             purpose: "check",
-            words: words.to_vec(),
+            argv: words.to_vec(),
             environment: Default::default(),
             user: None,
-            folder: None,
-            limit: self.every.min(PATIENCE),
+            working_dir: None,
+            timeout: self.interval.min(CHECK_TIMEOUT),
         };
         match transient::run(bus, &command).await {
-            Ok(Outcome::Exited(0)) => Ok(()),
+            Ok(TransientOutcome::Exited(0)) => Ok(()),
             Ok(ended) => Err(format!("it {ended}")),
             Err(error) => Err(error.to_string()),
         }
@@ -206,24 +200,24 @@ mod tests {
 
     #[test]
     fn it_takes_so_many_looks_to_change_ones_mind() {
-        let thresholds = Thresholds { rise: 2, fall: 3 };
-        let mut streak = Streak::default();
+        let thresholds = HealthThresholds { rise: 2, fall: 3 };
+        let mut streak = CheckHistory::default();
         let looks = [true, false, false, true, false, false, false, true, false, true, true];
-        let seen = looks.map(|well| streak.saw(well, thresholds));
+        let seen = looks.map(|well| streak.observe(well, thresholds));
         assert_eq!(seen, [true, true, true, true, true, true, false, false, false, false, true]);
     }
 
     #[tokio::test]
     async fn a_check_that_panics_counts_as_failed() {
-        let fake = crate::systemd::fake::Fake::default();
+        let fake = crate::systemd::fake::FakeSystemd::default();
         fake.panic_once("self_report");
-        let prober = Prober {
+        let prober = HealthChecker {
             systemd: Some((Systemd::new(fake), "a.service".parse().unwrap())),
             bus: None,
-            checks: vec![Check::Watchdog],
-            every: PATIENCE,
-            thresholds: Thresholds::default(),
+            checks: vec![HealthCheck::Watchdog],
+            interval: CHECK_TIMEOUT,
+            thresholds: HealthThresholds::default(),
         };
-        assert!(prober.look().await.unwrap_err().contains("panicked"));
+        assert!(prober.check_all().await.unwrap_err().contains("panicked"));
     }
 }

@@ -1,4 +1,4 @@
-//! Files made from templates and from who beats: configurations of load balancers and the like.
+//! Renders templates, such as load balancer configurations, from the live heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,11 +8,11 @@ use minijinja::value::{Enumerator, Object, Serde};
 use minijinja::{Environment, UndefinedBehavior, Value, context};
 use serde::Serialize;
 
-use super::list::Line;
+use super::list::HeartbeatStatus;
 
-/// One place where a service is reached, as a template sees it.
+/// A service instance as exposed to templates.
 #[derive(Serialize)]
-struct Instance<'a> {
+struct ServiceInstance<'a> {
     name: String,
     service: String,
     machine: String,
@@ -25,10 +25,10 @@ struct Instance<'a> {
 
 /// The instances of each service.
 #[derive(Debug)]
-struct Services(BTreeMap<String, Vec<Value>>);
+struct ServiceInstances(BTreeMap<String, Vec<Value>>);
 
-impl Object for Services {
-    /// A service that nobody has is an empty list.
+impl Object for ServiceInstances {
+    /// Returns an empty list for an unknown service.
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
         Some(Value::from(self.0.get(key.as_str()?).cloned().unwrap_or_default()))
     }
@@ -43,57 +43,51 @@ fn environment() -> Result<Environment<'static>, String> {
         SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).keep_trailing_newline(true).build();
     let mut environment = Environment::new();
     environment.set_syntax(syntax.map_err(|error| error.to_string())?);
-    // What is mistyped is an error.
+    // Make misspelled variables an error.
     environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
     Ok(environment)
 }
 
-/// Reads a template without filling it in.
-///
-/// # Errors
-/// It is none; where and why, for people.
+/// Checks a template's syntax without rendering it.
 pub fn check(template: &str) -> Result<(), String> {
     environment()?.template_from_str(template).map(drop).map_err(|error| format!("{error:#}"))
 }
 
-/// Fills a template in: `services.web` are the instances of the service `web`, and `instances` those of all. Those whose address is not
-/// known are left out.
-///
-/// # Errors
-/// The template is wrong; where and why, for people.
-pub fn render(template: &str, lines: &[Line]) -> Result<String, String> {
+/// Renders a template. `services.web` lists the instances of the service `web`, and `instances` lists all. Instances
+/// without an address are omitted.
+pub fn render(template: &str, lines: &[HeartbeatStatus]) -> Result<String, String> {
     let environment = environment()?;
     let mut services: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     let mut instances = Vec::new();
-    for instance in lines.iter().filter_map(Instance::new) {
+    for instance in lines.iter().filter_map(ServiceInstance::new) {
         let service = instance.service.clone();
         let value = Value::from(Serde(instance));
         services.entry(service).or_default().push(value.clone());
         instances.push(value);
     }
-    let context = context! { services => Value::from_object(Services(services)), instances };
+    let context = context! { services => Value::from_object(ServiceInstances(services)), instances };
     environment.render_str(template, context).map_err(|error| format!("{error:#}"))
 }
 
-impl<'a> Instance<'a> {
-    fn new(line: &'a Line) -> Option<Self> {
+impl<'a> ServiceInstance<'a> {
+    fn new(line: &'a HeartbeatStatus) -> Option<Self> {
         let place = line.beat.as_ref().map(|beat| &beat.place);
         let status = place.and_then(|place| place.status.as_deref()).unwrap_or_default();
         Some(Self {
-            name: word(line.name.as_str()),
-            service: word(line.service()),
-            machine: word(line.host()),
+            name: sanitize(line.name.as_str()),
+            service: sanitize(line.service()),
+            machine: sanitize(line.host()),
             id: line.machine.as_str(),
             address: line.address.as_deref()?,
             port: line.port(),
-            tags: place.iter().flat_map(|place| &place.tags).map(|tag| word(tag)).collect(),
+            tags: place.iter().flat_map(|place| &place.tags).map(|tag| sanitize(tag)).collect(),
             status: status.replace(char::is_control, " "),
         })
     }
 }
 
-/// A text as one word that means nothing else in the languages of configurations: whoever beats has written it.
-fn word(text: &str) -> String {
+/// Replaces the characters in untrusted text that could have a meaning in a configuration file.
+fn sanitize(text: &str) -> String {
     text.replace(|c: char| !c.is_alphanumeric() && !"-_.:@+=/,".contains(c), "_")
 }
 
@@ -101,8 +95,8 @@ fn word(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn lines() -> Vec<Line> {
-        let line = |machine: &str| Line {
+    fn lines() -> Vec<HeartbeatStatus> {
+        let line = |machine: &str| HeartbeatStatus {
             name: "web@1.service".parse().unwrap(),
             machine: machine.parse().unwrap(),
             hostname: None,
@@ -145,7 +139,7 @@ mod tests {
             render("a\n{% for it in services.web %}{{ it.adress }}{% endfor %}", &lines()).unwrap_err();
         assert!(error.contains("undefined") && error.contains(":2"), "{error}");
         assert!(render("{% for %}", &lines()).is_err() && check("{% for %}").is_err());
-        // What needs somebody who beats is found out when somebody does.
+        // Errors that depend on the instances only show during rendering.
         assert_eq!(check("{{ services.web[0].address }}"), Ok(()));
     }
 }

@@ -1,115 +1,117 @@
-//! Beats for somebody who does not beat: a systemd unit, or a command.
+//! Sends heartbeats on behalf of a systemd unit or a command.
 
 use std::time::Duration;
 
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
-use super::probe::Health;
-use super::pulse::{Beaten, Pulse};
-use super::tally::Tally;
+use super::probe::HealthMonitor;
+use super::sender::{HeartbeatOutcome, HeartbeatSender};
+use super::statistics::HeartbeatStatistics;
 use crate::ids::UnitName;
 use crate::systemd::{BusError, Systemd, UnitChange, UnitStatus};
 
-/// How long the last request may take when somebody waits for the process to end. A first beat takes two requests.
-pub const FAREWELL: Duration = Duration::from_secs(4);
+/// Time allowed for the last store requests before the process exits. A first beat takes two requests.
+pub const FINAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What a unit's state says of its heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// It is well.
-    Beat,
-    /// It ended on purpose.
-    Stop,
-    /// It is neither: whether it is lost shows when its time has run out.
-    Wait,
+pub enum UnitHealth {
+    /// Refresh the heartbeat.
+    Healthy,
+    /// The unit stopped on purpose: delete the heartbeat.
+    Stopped,
+    /// The unit is failing or in transition: the heartbeat expires unless it recovers.
+    Unhealthy,
 }
 
-/// Judges a unit by systemd's active state (systemd(1)). A unit that has failed did not end on purpose.
-pub fn verdict(active: &str) -> Verdict {
+/// Classifies a systemd active state (systemd(1)). A failed unit does not count as stopped.
+pub fn unit_health(active: &str) -> UnitHealth {
     match active {
-        "active" | "reloading" | "refreshing" => Verdict::Beat,
-        "inactive" => Verdict::Stop,
-        _ => Verdict::Wait,
+        "active" | "reloading" | "refreshing" => UnitHealth::Healthy,
+        "inactive" => UnitHealth::Stopped,
+        _ => UnitHealth::Unhealthy,
     }
 }
 
-/// Beats and reports to the log what changes.
+/// Sends heartbeats and logs outages and recoveries.
 #[derive(Debug)]
-pub struct Beater {
-    pulse: Pulse,
-    in_trouble: bool,
-    has_begun: bool,
-    /// It was found not to be well since its last beat.
-    is_fading: bool,
+pub struct HeartbeatReporter {
+    sender: HeartbeatSender,
+    is_failing: bool,
+    has_started: bool,
+    /// The TTL has been shortened since the last beat.
+    is_ttl_shortened: bool,
 }
 
-impl Beater {
-    /// Beats by `pulse`.
-    pub fn new(pulse: Pulse) -> Self {
-        Self { pulse, in_trouble: false, has_begun: false, is_fading: false }
+impl HeartbeatReporter {
+    pub fn new(pulse: HeartbeatSender) -> Self {
+        Self { sender: pulse, is_failing: false, has_started: false, is_ttl_shortened: false }
     }
 
-    /// Whether the store has heard of any beat.
-    pub fn has_begun(&self) -> bool {
-        self.has_begun
+    /// Returns whether any beat has reached the store.
+    pub fn has_started(&self) -> bool {
+        self.has_started
     }
 
-    /// One beat. A store that does not answer is worth one line for each outage: the next beat tries again.
+    /// Sends one beat. Failures are logged once per outage.
     pub async fn beat(&mut self) {
-        self.is_fading = false;
-        match self.pulse.beat().await {
+        self.is_ttl_shortened = false;
+        match self.sender.beat().await {
             Ok(beaten) => {
-                self.has_begun = true;
-                if std::mem::take(&mut self.in_trouble) {
+                self.has_started = true;
+                if std::mem::take(&mut self.is_failing) {
                     tracing::info!("the heartbeat reaches the store again");
                 }
-                if beaten == Beaten::Began {
-                    tracing::info!("the heartbeat begins");
+                if beaten == HeartbeatOutcome::Created {
+                    tracing::info!("created the heartbeat key");
                 }
             }
-            Err(error) => self.complain(&error.to_string()),
+            Err(error) => self.log_failure(&error.to_string()),
         }
     }
 
-    /// Says once that it was not well for so long already: its time began then.
-    pub async fn fade(&mut self, silent: Duration) {
-        if self.has_begun && !self.is_fading {
-            match self.pulse.fade(silent).await {
-                Ok(()) => self.is_fading = true,
-                Err(error) => self.complain(&error.to_string()),
+    /// Shortens the TTL by `silent`, the time for which the service has been unhealthy. Acts at most once between beats.
+    pub async fn shorten_ttl(&mut self, silent: Duration) {
+        if self.has_started && !self.is_ttl_shortened {
+            match self.sender.shorten_ttl(silent).await {
+                Ok(()) => self.is_ttl_shortened = true,
+                Err(error) => self.log_failure(&error.to_string()),
             }
         }
     }
 
-    /// Ends the heartbeat; returns whether the store knows.
+    /// Deletes the heartbeat. Returns whether that succeeded.
     pub async fn stop(&mut self) -> bool {
-        match self.pulse.stop().await {
+        match self.sender.stop().await {
             Ok(()) => true,
             Err(error) => {
-                self.complain(&error.to_string());
+                self.log_failure(&error.to_string());
                 false
             }
         }
     }
 
-    /// How often to beat.
     pub fn interval(&self) -> Duration {
-        self.pulse.interval()
+        self.sender.interval()
     }
 
-    fn complain(&mut self, trouble: &str) {
-        if !std::mem::replace(&mut self.in_trouble, true) {
-            tracing::warn!("{trouble}; trying again at every beat");
+    fn log_failure(&mut self, trouble: &str) {
+        if !std::mem::replace(&mut self.is_failing, true) {
+            tracing::warn!(error = %trouble, "heartbeat request failed; retrying at every beat");
         }
     }
 }
 
-/// Beats while systemd calls `unit` active and its checks find it well, until it is dropped; see [`verdict`]. Looks at the unit before
-/// every beat and whenever systemd says that it changed.
-pub async fn unit(beater: &mut Beater, systemd: &Systemd, unit: &UnitName, mut health: Option<Health>) {
+/// Sends heartbeats while `unit` is active and passes its checks, until the future is dropped. Reads the unit's state
+/// before each beat and after each change.
+pub async fn supervise_unit(
+    beater: &mut HeartbeatReporter,
+    systemd: &Systemd,
+    unit: &UnitName,
+    mut health: Option<HealthMonitor>,
+) {
     let mut changes = systemd.changes();
-    let (mut tally, epoch) = (Tally::default(), Instant::now());
+    let (mut tally, epoch) = (HeartbeatStatistics::default(), Instant::now());
     let ttl = 3 * beater.interval();
     let mut last = None;
     let mut ended = false;
@@ -117,33 +119,35 @@ pub async fn unit(beater: &mut Beater, systemd: &Systemd, unit: &UnitName, mut h
         let status = status(systemd, unit).await;
         let process = status.as_ref().ok().and_then(|status| status.main_pid);
         if status.is_ok() {
-            beater.pulse.set_process(process);
+            beater.sender.set_pid(process);
         }
         let now = status.map(|status| status.active);
         if last.as_ref() != Some(&now) {
             match &now {
-                Ok(active) => tracing::info!("{unit} is {active}"),
-                Err(error) => tracing::warn!("{error}"),
+                Ok(active) => tracing::info!(%unit, state = %active, "supervised unit changed state"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read the supervised unit's state; its heartbeat may expire")
+                }
             }
         }
-        // When systemd does not answer, nobody knows: the heartbeat may run out.
-        let is_well = health.as_ref().is_none_or(Health::is_well);
-        let judged = match now.as_deref().map_or(Verdict::Wait, verdict) {
-            Verdict::Beat if !is_well => Verdict::Wait,
+        // If systemd does not respond, the heartbeat is left to expire.
+        let is_well = health.as_ref().is_none_or(HealthMonitor::is_healthy);
+        let judged = match now.as_deref().map_or(UnitHealth::Unhealthy, unit_health) {
+            UnitHealth::Healthy if !is_well => UnitHealth::Unhealthy,
             judged => judged,
         };
         let time = epoch.elapsed();
-        tally.saw(judged == Verdict::Beat, process, ttl, time);
-        let says = if tally.is_due(time) { says(systemd, unit).await } else { None };
-        let (counts, says) = tally.tell(says, time);
-        beater.pulse.tell(counts, says);
+        tally.observe(judged == UnitHealth::Healthy, process, ttl, time);
+        let says = if tally.is_due(time) { status_text(systemd, unit).await } else { None };
+        let (counts, says) = tally.values_to_publish(says, time);
+        beater.sender.set_status(counts, says);
         match judged {
-            Verdict::Beat => beater.beat().await,
-            Verdict::Stop if !ended => ended = beater.stop().await,
-            Verdict::Wait if !is_well => beater.fade(silent_for(&health)).await,
-            Verdict::Stop | Verdict::Wait => {}
+            UnitHealth::Healthy => beater.beat().await,
+            UnitHealth::Stopped if !ended => ended = beater.stop().await,
+            UnitHealth::Unhealthy if !is_well => beater.shorten_ttl(unhealthy_for(&health)).await,
+            UnitHealth::Stopped | UnitHealth::Unhealthy => {}
         }
-        ended &= judged == Verdict::Stop;
+        ended &= judged == UnitHealth::Stopped;
         last = Some(now);
         let next = tokio::time::sleep_until(epoch + time + beater.interval());
         tokio::pin!(next);
@@ -161,13 +165,13 @@ pub async fn unit(beater: &mut Beater, systemd: &Systemd, unit: &UnitName, mut h
     }
 }
 
-/// For how long no check has found it well.
-pub fn silent_for(health: &Option<Health>) -> Duration {
-    health.as_ref().map_or(Duration::ZERO, Health::silent_for)
+/// Returns the time since the last successful check, or zero without checks.
+pub fn unhealthy_for(health: &Option<HealthMonitor>) -> Duration {
+    health.as_ref().map_or(Duration::ZERO, HealthMonitor::unhealthy_for)
 }
 
-/// What a service says of its state, if it does.
-pub async fn says(systemd: &Systemd, unit: &UnitName) -> Option<String> {
+/// Returns a service's `STATUS=` text, if it has one.
+pub async fn status_text(systemd: &Systemd, unit: &UnitName) -> Option<String> {
     if unit.suffix() != "service" {
         return None;
     }
@@ -175,15 +179,14 @@ pub async fn says(systemd: &Systemd, unit: &UnitName) -> Option<String> {
     Some(report.status).filter(|says| !says.is_empty())
 }
 
-/// Returns when the checks may say something else; never without any.
-pub async fn changed(health: &mut Option<Health>) {
+/// Waits for a change of health. Never resolves without checks.
+pub async fn changed(health: &mut Option<HealthMonitor>) {
     match health {
         Some(health) => health.changed().await,
         None => std::future::pending().await,
     }
 }
 
-/// What systemd says of the unit, or why nothing is known.
 async fn status(systemd: &Systemd, unit: &UnitName) -> Result<UnitStatus, String> {
     let told = systemd.status(std::slice::from_ref(unit)).await;
     let text = |error: BusError| format!("{unit}: {error}");
@@ -197,11 +200,11 @@ mod tests {
 
     #[test]
     fn only_a_unit_that_ended_on_purpose_stops_its_heartbeat() {
-        assert_eq!(verdict("active"), Verdict::Beat);
-        assert_eq!(verdict("reloading"), Verdict::Beat);
-        assert_eq!(verdict("inactive"), Verdict::Stop);
+        assert_eq!(unit_health("active"), UnitHealth::Healthy);
+        assert_eq!(unit_health("reloading"), UnitHealth::Healthy);
+        assert_eq!(unit_health("inactive"), UnitHealth::Stopped);
         for between in ["failed", "activating", "deactivating", "maintenance"] {
-            assert_eq!(verdict(between), Verdict::Wait, "{between}");
+            assert_eq!(unit_health(between), UnitHealth::Unhealthy, "{between}");
         }
     }
 }

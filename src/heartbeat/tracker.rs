@@ -1,4 +1,4 @@
-//! Who beats, as far as a watcher knows, and what each event of the store means. Decides and never acts.
+//! Turns store events into lost, back and stopped events of heartbeats. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,78 +6,72 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::ids::MachineId;
-use crate::model::beat::{BeatName, parse_heartbeat};
+use crate::model::heartbeat_record::{HeartbeatName, parse_heartbeat_key};
 
-/// So many that were lost are remembered at most: names that nobody will ever use again may be among them.
-const LOST: usize = 100_000;
+/// Bounds the set of lost heartbeats, some of which never return.
+const MAX_LOST_TRACKED: usize = 100_000;
 
 /// One service on one machine.
-pub type Who = (BeatName, MachineId);
+pub type HeartbeatId = (HeartbeatName, MachineId);
 
-/// What happened to a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum What {
-    /// It was not kept alive any longer.
+pub enum HeartbeatEvent {
+    /// The key expired.
     Lost,
-    /// It beats again after it was lost.
+    /// The key was created again after it had expired.
     Back,
-    /// It ended on purpose.
+    /// The key was deleted on purpose.
     Stopped,
 }
 
-/// Something that a watcher should hear of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct BeatChange {
-    /// The name under which it beats.
-    pub name: BeatName,
-    /// On which machine.
+pub struct HeartbeatChange {
+    pub name: HeartbeatName,
     pub machine: MachineId,
-    /// What happened to it.
-    pub event: What,
+    pub event: HeartbeatEvent,
 }
 
-/// What is known of all heartbeats that are watched.
 #[derive(Debug, Default)]
-pub struct Tracker {
-    /// The keys that are alive. A service on a machine may have two: one of its own, and one with its machine.
-    alive: BTreeMap<String, Who>,
-    /// How many it has.
-    keys: BTreeMap<Who, usize>,
-    /// Those that were lost and have not come back.
-    lost: BTreeSet<Who>,
+pub struct HeartbeatTracker {
+    /// Live keys. A heartbeat may have two: one in the heartbeats directory and one in its machine's directory.
+    alive: BTreeMap<String, HeartbeatId>,
+    /// Number of live keys per heartbeat.
+    keys: BTreeMap<HeartbeatId, usize>,
+    /// Heartbeats that were lost and have not come back.
+    lost: BTreeSet<HeartbeatId>,
 }
 
-impl Tracker {
-    /// Takes in an event of the store on `key`: `action` as the API names it. A directory's end is the end of all
-    /// below it.
-    pub fn saw(&mut self, action: &str, key: &str) -> Vec<BeatChange> {
+impl HeartbeatTracker {
+    /// Applies a store event, where `action` is its name in the v2 API. Removing a directory ends all heartbeats in it.
+    pub fn handle_event(&mut self, action: &str, key: &str) -> Vec<HeartbeatChange> {
         match action {
-            "expire" => self.ended(key, What::Lost),
-            "delete" | "compareAndDelete" => self.ended(key, What::Stopped),
-            _ => self.beats(key).into_iter().collect(),
+            "expire" => self.mark_ended(key, HeartbeatEvent::Lost),
+            "delete" | "compareAndDelete" => self.mark_ended(key, HeartbeatEvent::Stopped),
+            _ => self.mark_alive(key).into_iter().collect(),
         }
     }
 
-    /// Takes in the keys of all that beat now, when events may have been missed. What is missing from them counts as lost:
-    /// nobody can tell any longer whether it ended on purpose.
-    pub fn relist(&mut self, alive: &BTreeSet<String>) -> Vec<BeatChange> {
+    /// Resynchronizes with the live keys after missed events. Missing keys count as lost, because a deletion can no
+    /// longer be told from an expiry.
+    pub fn relist(&mut self, alive: &BTreeSet<String>) -> Vec<HeartbeatChange> {
         let gone: Vec<String> = self.alive.keys().filter(|key| !alive.contains(*key)).cloned().collect();
-        let mut changes: Vec<BeatChange> = gone.iter().flat_map(|key| self.ended(key, What::Lost)).collect();
-        changes.extend(alive.iter().filter_map(|key| self.beats(key)));
+        let mut changes: Vec<HeartbeatChange> =
+            gone.iter().flat_map(|key| self.mark_ended(key, HeartbeatEvent::Lost)).collect();
+        changes.extend(alive.iter().filter_map(|key| self.mark_alive(key)));
         changes
     }
 
-    fn beats(&mut self, key: &str) -> Option<BeatChange> {
-        let who = parse_heartbeat(key)?;
+    fn mark_alive(&mut self, key: &str) -> Option<HeartbeatChange> {
+        let who = parse_heartbeat_key(key)?;
         if self.alive.insert(key.into(), who.clone()).is_none() {
             *self.keys.entry(who.clone()).or_default() += 1;
         }
-        self.lost.remove(&who).then(|| change(who, What::Back))
+        self.lost.remove(&who).then(|| change(who, HeartbeatEvent::Back))
     }
 
-    fn ended(&mut self, key: &str, what: What) -> Vec<BeatChange> {
-        // What is below a directory lies between it with a slash and it with the next character.
+    fn mark_ended(&mut self, key: &str, what: HeartbeatEvent) -> Vec<HeartbeatChange> {
+        // `0` follows `/` in ASCII, so this range is the directory's contents.
         let below = self.alive.range(format!("{key}/")..format!("{key}0")).map(|(key, _)| key.clone());
         let gone: Vec<String> =
             self.alive.get_key_value(key).map(|(key, _)| key.clone()).into_iter().chain(below).collect();
@@ -89,8 +83,8 @@ impl Tracker {
                 continue;
             }
             self.keys.remove(&who);
-            if what == What::Lost {
-                if self.lost.len() == LOST {
+            if what == HeartbeatEvent::Lost {
+                if self.lost.len() == MAX_LOST_TRACKED {
                     self.lost.pop_first();
                 }
                 self.lost.insert(who.clone());
@@ -101,11 +95,11 @@ impl Tracker {
     }
 }
 
-fn change((name, machine): Who, event: What) -> BeatChange {
-    BeatChange { name, machine, event }
+fn change((name, machine): HeartbeatId, event: HeartbeatEvent) -> HeartbeatChange {
+    HeartbeatChange { name, machine, event }
 }
 
-impl fmt::Display for What {
+impl fmt::Display for HeartbeatEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Lost => "lost",
@@ -125,47 +119,47 @@ mod tests {
         all.iter().map(|key| format!("/muster/heartbeats/{key}")).collect()
     }
 
-    fn told(changes: Vec<BeatChange>) -> Vec<String> {
+    fn told(changes: Vec<HeartbeatChange>) -> Vec<String> {
         changes.iter().map(|c| format!("{} {} {}", c.name, c.machine, c.event)).collect()
     }
 
     #[test]
     fn a_key_that_expires_is_lost_and_a_new_one_is_back() {
-        let mut tracker = Tracker::default();
-        assert!(tracker.saw("create", KEY).is_empty());
-        assert_eq!(told(tracker.saw("expire", KEY)), ["web m1 lost"]);
-        assert_eq!(told(tracker.saw("create", KEY)), ["web m1 back"]);
-        assert!(tracker.saw("update", KEY).is_empty());
+        let mut tracker = HeartbeatTracker::default();
+        assert!(tracker.handle_event("create", KEY).is_empty());
+        assert_eq!(told(tracker.handle_event("expire", KEY)), ["web m1 lost"]);
+        assert_eq!(told(tracker.handle_event("create", KEY)), ["web m1 back"]);
+        assert!(tracker.handle_event("update", KEY).is_empty());
     }
 
     #[test]
     fn a_key_that_is_deleted_has_stopped_and_a_new_one_is_just_new() {
-        let mut tracker = Tracker::default();
-        tracker.saw("create", KEY);
-        assert_eq!(told(tracker.saw("delete", KEY)), ["web m1 stopped"]);
-        assert!(tracker.saw("create", KEY).is_empty());
+        let mut tracker = HeartbeatTracker::default();
+        tracker.handle_event("create", KEY);
+        assert_eq!(told(tracker.handle_event("delete", KEY)), ["web m1 stopped"]);
+        assert!(tracker.handle_event("create", KEY).is_empty());
     }
 
     #[test]
     fn what_was_lost_is_back_also_after_its_folder_was_tidied_up() {
-        let mut tracker = Tracker::default();
-        tracker.saw("create", KEY);
-        tracker.saw("expire", KEY);
-        assert!(tracker.saw("delete", "/muster/heartbeats/web").is_empty());
-        assert_eq!(told(tracker.saw("create", KEY)), ["web m1 back"]);
+        let mut tracker = HeartbeatTracker::default();
+        tracker.handle_event("create", KEY);
+        tracker.handle_event("expire", KEY);
+        assert!(tracker.handle_event("delete", "/muster/heartbeats/web").is_empty());
+        assert_eq!(told(tracker.handle_event("create", KEY)), ["web m1 back"]);
     }
 
     #[test]
     fn the_end_of_a_directory_is_the_end_of_all_below_it() {
-        let mut tracker = Tracker::default();
+        let mut tracker = HeartbeatTracker::default();
         tracker.relist(&keys(&["web/m1", "web/m2", "web2/m1"]));
-        let changes = told(tracker.saw("delete", "/muster/heartbeats/web"));
+        let changes = told(tracker.handle_event("delete", "/muster/heartbeats/web"));
         assert_eq!(changes, ["web m1 stopped", "web m2 stopped"]);
     }
 
     #[test]
     fn a_list_tells_what_was_missed() {
-        let mut tracker = Tracker::default();
+        let mut tracker = HeartbeatTracker::default();
         assert!(tracker.relist(&keys(&["a/m", "b/m"])).is_empty());
         assert_eq!(told(tracker.relist(&keys(&["b/m", "c/m"]))), ["a m lost"]);
         assert_eq!(told(tracker.relist(&keys(&["a/m", "c/m"]))), ["b m lost", "a m back"]);
@@ -173,26 +167,26 @@ mod tests {
 
     #[test]
     fn a_machine_that_is_gone_takes_its_heartbeats_with_it() {
-        let mut tracker = Tracker::default();
-        tracker.saw("set", "/muster/machines/m1/beats/web");
-        tracker.saw("set", "/muster/machines/m10/beats/web");
-        assert_eq!(told(tracker.saw("expire", "/muster/machines/m1")), ["web m1 lost"]);
-        assert_eq!(told(tracker.saw("set", "/muster/machines/m1/beats/web")), ["web m1 back"]);
+        let mut tracker = HeartbeatTracker::default();
+        tracker.handle_event("set", "/muster/machines/m1/beats/web");
+        tracker.handle_event("set", "/muster/machines/m10/beats/web");
+        assert_eq!(told(tracker.handle_event("expire", "/muster/machines/m1")), ["web m1 lost"]);
+        assert_eq!(told(tracker.handle_event("set", "/muster/machines/m1/beats/web")), ["web m1 back"]);
     }
 
     #[test]
     fn who_beats_twice_is_lost_with_the_last() {
-        let mut tracker = Tracker::default();
-        tracker.saw("create", KEY);
-        tracker.saw("set", "/muster/machines/m1/beats/web");
-        assert!(tracker.saw("expire", KEY).is_empty());
-        assert_eq!(told(tracker.saw("delete", "/muster/machines/m1/beats/web")), ["web m1 stopped"]);
+        let mut tracker = HeartbeatTracker::default();
+        tracker.handle_event("create", KEY);
+        tracker.handle_event("set", "/muster/machines/m1/beats/web");
+        assert!(tracker.handle_event("expire", KEY).is_empty());
+        assert_eq!(told(tracker.handle_event("delete", "/muster/machines/m1/beats/web")), ["web m1 stopped"]);
     }
 
     #[test]
     fn keys_that_are_no_heartbeats_are_passed_over() {
-        let mut tracker = Tracker::default();
-        assert!(tracker.saw("set", "/muster/heartbeats/web").is_empty());
-        assert!(tracker.saw("expire", KEY).is_empty());
+        let mut tracker = HeartbeatTracker::default();
+        assert!(tracker.handle_event("set", "/muster/heartbeats/web").is_empty());
+        assert!(tracker.handle_event("expire", KEY).is_empty());
     }
 }

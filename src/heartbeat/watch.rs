@@ -1,31 +1,30 @@
-//! Tells who is lost, back or stopped, for as long as somebody listens.
+//! Watches the store for heartbeats that are lost, back or stopped.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use super::list;
-use super::tracker::{BeatChange, Tracker};
-use crate::client::{Client, ClientError, Node};
-use crate::model::beat::{Beat, BeatName, Place, parse_heartbeat};
+use super::tracker::{HeartbeatChange, HeartbeatTracker};
+use crate::client::{Client, ClientError, KeyNode};
+use crate::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, ServiceInfo, parse_heartbeat_key};
 use crate::model::{HEARTBEATS, MACHINES};
 
-/// The pause before the store is asked again after it did not answer.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Calls `tell` for every change of the heartbeats that are called `name`, or of all, one after the other, in order. Goes on over
-/// outages of the store: what was missed is found out afterwards. Calls `trouble` once for each outage.
+/// Calls `tell` in order for each change of the heartbeats that match `name`, or of all for `None`. Reports a store
+/// outage to `trouble` and catches up afterwards.
 ///
 /// # Errors
-/// Ends only with the first error of `tell`.
+/// Returns only when `tell` fails.
 pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
     client: &Client,
     name: Option<&str>,
-    mut tell: impl FnMut(BeatChange) -> Told,
+    mut tell: impl FnMut(HeartbeatChange) -> Told,
     mut trouble: impl FnMut(String),
 ) -> Result<Infallible, E> {
-    let mut services = Services::default();
-    let mut tracker = Tracker::default();
+    let mut services = ServiceNames::default();
+    let mut tracker = HeartbeatTracker::default();
     let mut silent = false;
     loop {
         let listing = match list::list(client, None).await {
@@ -34,20 +33,24 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
                 if !std::mem::replace(&mut silent, true) {
                     trouble(error.to_string());
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         };
         silent = false;
-        services.0.extend(listing.lines.iter().map(|line| (line.name.clone(), line.service().to_string())));
-        for change in tracker.relist(&listing.keys).into_iter().filter(|change| services.is(change, name)) {
+        services
+            .0
+            .extend(listing.heartbeats.iter().map(|line| (line.name.clone(), line.service().to_string())));
+        for change in
+            tracker.relist(&listing.keys).into_iter().filter(|change| services.matches(change, name))
+        {
             tell(change).await?;
         }
         let mut own = client.watch(HEARTBEATS, true, Some(listing.index));
         let mut machines = client.watch(MACHINES, true, Some(listing.index));
         let mut heard = false;
         loop {
-            // Neither loses an event when the other is first.
+            // Both watches are cancel-safe.
             let event = tokio::select! {
                 event = own.next() => event,
                 event = machines.next() => event,
@@ -55,23 +58,23 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
             match event {
                 Ok(event) => {
                     heard = true;
-                    services.hear(&event.node);
-                    let changes = tracker.saw(&event.action, &event.node.key).into_iter();
-                    for change in changes.filter(|change| services.is(change, name)) {
+                    services.record(&event.node);
+                    let changes = tracker.handle_event(&event.action, &event.node.key).into_iter();
+                    for change in changes.filter(|change| services.matches(change, name)) {
                         tell(change).await?;
                     }
                 }
-                // Events were missed: the list tells what became of them.
-                Err(ClientError::Cleared { .. }) => {
-                    // A history that is too short for any watch must not be asked for without pause.
+                // Events were missed, so list the heartbeats again.
+                Err(ClientError::HistoryCleared { .. }) => {
+                    // Avoid a busy loop if the event history is too short for any watch.
                     if !heard {
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                     break;
                 }
                 Err(error) => {
                     trouble(error.to_string());
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     break;
                 }
             }
@@ -79,23 +82,24 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
     }
 }
 
-/// The names that services give themselves, which are in their values alone, by those under which they beat.
+/// Maps heartbeat names to the service names declared in their values.
 #[derive(Debug, Default)]
-struct Services(BTreeMap<BeatName, String>);
+struct ServiceNames(BTreeMap<HeartbeatName, String>);
 
-impl Services {
-    fn hear(&mut self, node: &Node) {
-        if let Some((name, _)) = parse_heartbeat(&node.key)
+impl ServiceNames {
+    fn record(&mut self, node: &KeyNode) {
+        if let Some((name, _)) = parse_heartbeat_key(&node.key)
             && let Some(value) = &node.value
-            && let Ok(Beat { place: Place { service: Some(service), .. }, .. }) = serde_json::from_str(value)
+            && let Ok(HeartbeatRecord { place: ServiceInfo { service: Some(service), .. }, .. }) =
+                serde_json::from_str(value)
         {
             self.0.insert(name, service);
         }
     }
 
-    /// Whether a change is about what is called `wanted`; anything is if that is `None`.
-    fn is(&self, change: &BeatChange, wanted: Option<&str>) -> bool {
+    /// Returns whether a change concerns the heartbeat or service `wanted`. `None` matches all.
+    fn matches(&self, change: &HeartbeatChange, wanted: Option<&str>) -> bool {
         let service = self.0.get(&change.name).map(String::as_str);
-        wanted.is_none_or(|wanted| change.name.is_called(wanted) || service == Some(wanted))
+        wanted.is_none_or(|wanted| change.name.matches_service(wanted) || service == Some(wanted))
     }
 }

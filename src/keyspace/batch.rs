@@ -1,89 +1,71 @@
-//! The commands of one entry of the log in binary form: the version that must be known to read them (16 bits, little
-//! endian), then a record for each (see [`crate::format`]).
+//! Encoding of the commands in one Raft log entry: the version needed to read them (16 bits, little endian), then one
+//! record per command (see [`crate::format`]).
 
 use super::Command;
-use crate::format::{Unreadable, Version, highest, record, written_as};
+use crate::format::{DecodeError, Version, max_supported_version, record, with_encoding_version};
 
-/// Bytes of the version.
 const VERSION_BYTES: usize = 2;
 
-/// About what the fields of a small command take, in bytes.
-const SMALL_BYTES: usize = 64;
+/// Estimate used to preallocate the output buffer.
+const TYPICAL_COMMAND_BYTES: usize = 64;
 
-/// Why commands cannot be written or read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// The cluster has not reached the version that a command came with.
+    /// A command is newer than the cluster version.
     #[error("it needs version {needed} of the cluster, which is at {cluster}: upgrade all members")]
-    TooEarly {
-        /// The version that a command needs.
-        needed: Version,
-        /// The cluster's version.
-        cluster: Version,
-    },
-    /// A later version wrote them.
+    ClusterVersionTooLow { needed: Version, cluster: Version },
+    /// A newer version of Muster wrote the batch.
     #[error("it needs Muster {needed} or later, and this one does {can}")]
     TooNew {
-        /// The version that they need.
         needed: Version,
-        /// What this process can do.
+        /// Highest version that this process supports.
         can: Version,
     },
-    /// They are not what any version writes.
     #[error("its commands cannot be read: {0}")]
     Damaged(String),
 }
 
-impl From<Unreadable> for BatchError {
-    fn from(error: Unreadable) -> Self {
+impl From<DecodeError> for BatchError {
+    fn from(error: DecodeError) -> Self {
         Self::Damaged(error.to_string())
     }
 }
 
-/// Encodes commands for a cluster at this version.
+/// Encodes commands for a cluster at version `cluster`.
 ///
 /// # Errors
-/// `TooEarly`, or `Damaged` when they are too large to be encoded.
+/// `ClusterVersionTooLow`, or `Damaged` if a command is too large to encode.
 pub fn encode(commands: &[Command], cluster: Version) -> Result<Vec<u8>, BatchError> {
-    let needed = commands.iter().map(Command::since).max().unwrap_or(cluster);
+    let needed = commands.iter().map(Command::min_version).max().unwrap_or(cluster);
     if needed > cluster {
-        return Err(BatchError::TooEarly { needed, cluster });
+        return Err(BatchError::ClusterVersionTooLow { needed, cluster });
     }
-    // Who cannot do a version must not even know that it is reached: it stops before.
+    // Mark the batch with the raised version, so that a member that is too old stops before applying it.
     let raised = commands.iter().filter_map(|command| match command {
         Command::RaiseVersion { version } => Some(*version),
         _ => None,
     });
     let version = raised.max().unwrap_or(cluster).max(cluster);
-    let room = commands.len() * SMALL_BYTES;
+    let room = commands.len() * TYPICAL_COMMAND_BYTES;
     let mut bytes = Vec::with_capacity(VERSION_BYTES + room);
     bytes.extend_from_slice(&version.number().to_le_bytes());
-    written_as(cluster, || {
+    with_encoding_version(cluster, || {
         commands.iter().try_fold(bytes, record::push).map_err(|error| BatchError::Damaged(error.to_string()))
     })
 }
 
-/// The version that these commands need to be read.
-///
-/// # Errors
-/// `Damaged`.
+/// Returns the version needed to decode the batch.
 pub fn version(bytes: &[u8]) -> Result<Version, BatchError> {
     Ok(split(bytes)?.0)
 }
 
-/// Makes sure that this process knows the version of these commands.
-///
-/// # Errors
-/// `TooNew`, `Damaged`.
+/// Returns the batch's version, or `TooNew` if this process does not support it.
 pub fn check(bytes: &[u8]) -> Result<Version, BatchError> {
-    let (needed, can) = (version(bytes)?, highest());
+    let (needed, can) = (version(bytes)?, max_supported_version());
     if needed > can { Err(BatchError::TooNew { needed, can }) } else { Ok(needed) }
 }
 
-/// Reads all commands, or none.
-///
-/// # Errors
-/// `TooNew`, `Damaged`.
+/// Decodes a batch. Fails as a whole if any command cannot be decoded.
 pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, BatchError> {
     let version = check(bytes)?;
     let mut rest = split(bytes)?.1;
@@ -93,8 +75,8 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, BatchError> {
         let (record, after) =
             record::split(rest).ok_or_else(|| BatchError::Damaged("a command is cut off".into()))?;
         let command: Command = crate::format::decode(record)?;
-        if command.since() > version {
-            let since = command.since();
+        if command.min_version() > version {
+            let since = command.min_version();
             return Err(BatchError::Damaged(format!("version {version} has no such command, {since} has")));
         }
         commands.push(command);
@@ -113,14 +95,14 @@ fn split(bytes: &[u8]) -> Result<(Version, &[u8]), BatchError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::CURRENT;
-    use crate::keyspace::{Content, Key};
+    use crate::format::CURRENT_VERSION;
+    use crate::keyspace::{Key, WriteContent};
 
     const LATER: Version = Version::new(9, 9);
 
     fn commands() -> Vec<Command> {
         let key = |text: &str| Key::parse(text.as_bytes()).unwrap();
-        let content = Content { value: "one".into(), ..Content::default() };
+        let content = WriteContent { value: "one".into(), ..WriteContent::default() };
         vec![
             Command::Set { key: key("/a"), dir: false, content },
             Command::Expire,
@@ -131,8 +113,8 @@ mod tests {
     #[test]
     fn commands_come_back_in_order() {
         for commands in [commands(), Vec::new()] {
-            let bytes = encode(&commands, CURRENT).unwrap();
-            assert_eq!(version(&bytes), Ok(CURRENT));
+            let bytes = encode(&commands, CURRENT_VERSION).unwrap();
+            assert_eq!(version(&bytes), Ok(CURRENT_VERSION));
             assert_eq!(decode(&bytes), Ok(commands));
         }
     }
@@ -141,7 +123,7 @@ mod tests {
     fn a_batch_of_a_later_version_is_refused_with_that_version_whatever_it_holds() {
         let mut bytes = LATER.number().to_le_bytes().to_vec();
         bytes.extend_from_slice(b"\xff\xff\xff");
-        let refused = BatchError::TooNew { needed: LATER, can: highest() };
+        let refused = BatchError::TooNew { needed: LATER, can: max_supported_version() };
         assert_eq!(decode(&bytes), Err(refused.clone()));
         assert!(refused.to_string().contains("needs Muster 9.9"), "{refused}");
     }
@@ -151,25 +133,25 @@ mod tests {
     fn a_command_of_the_next_version_is_written_and_read_in_that_version_only() {
         use crate::format::NEXT;
         let remark = [Command::Remark { id: 1, text: "x".into() }];
-        let early = BatchError::TooEarly { needed: NEXT, cluster: CURRENT };
-        assert_eq!(encode(&remark, CURRENT), Err(early));
+        let early = BatchError::ClusterVersionTooLow { needed: NEXT, cluster: CURRENT_VERSION };
+        assert_eq!(encode(&remark, CURRENT_VERSION), Err(early));
         let bytes = encode(&remark, NEXT).unwrap();
         assert!(matches!(decode(&bytes), Err(BatchError::TooNew { .. })));
-        let smuggled = [&CURRENT.number().to_le_bytes()[..], &bytes[2..]].concat();
+        let smuggled = [&CURRENT_VERSION.number().to_le_bytes()[..], &bytes[2..]].concat();
         assert!(matches!(decode(&smuggled), Err(BatchError::Damaged(_))));
     }
 
     #[test]
     fn what_raises_the_version_needs_it() {
         let raise = [Command::RaiseVersion { version: LATER }];
-        let bytes = encode(&raise, CURRENT).unwrap();
+        let bytes = encode(&raise, CURRENT_VERSION).unwrap();
         assert_eq!(version(&bytes), Ok(LATER));
         assert!(matches!(decode(&bytes), Err(BatchError::TooNew { .. })));
     }
 
     #[test]
     fn unknown_kinds_and_fields_and_cut_batches_give_no_command_at_all() {
-        let whole = encode(&commands(), CURRENT).unwrap();
+        let whole = encode(&commands(), CURRENT_VERSION).unwrap();
         for length in 0..whole.len() {
             let decoded = decode(&whole[..length]);
             let known = decoded.as_ref().map_or(0, Vec::len);

@@ -1,195 +1,161 @@
-//! What the log can say: the replicated commands. Their binary form is the log's schema (see [`crate::format`] and
-//! [`super::batch`]).
+//! The replicated commands. Their encoding is the Raft log's schema (see [`crate::format`] and [`super::batch`]).
 //!
-//! A new command goes to the end of the enum and says in [`Command::since`] which version brings it; a new field goes
-//! to the end of its command. Structs inside of commands stay as they are: what they lack becomes a field of the
-//! command. What has users and roles or a restore in it grows as those enums do.
+//! Append a new command at the end of the enum and give its version in [`Command::min_version`]. Append a new field at
+//! the end of its command. Never change a struct nested in a command; add a field to the command instead. The auth and
+//! restore enums grow by the same rules.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::auth::AuthCommand;
-use super::{Blob, Key, Restore, Ttl};
-use crate::format::{LOWEST, Version};
+use super::{Blob, Key, RestoreStep, Ttl};
+use crate::format::{MIN_VERSION, Version};
 
-/// Conditions on the node as it is; all that are given must hold. Stays as it is.
+/// Preconditions on a node; all that are set must hold. The encoding must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Compare {
+pub struct CompareCondition {
     /// The value the node must have.
     pub value: Option<Blob>,
     /// The modified index the node must have.
     pub index: Option<u64>,
 }
 
-/// What a write does about a value and a lifetime. Stays as it is.
+/// Value and TTL of a write. The encoding must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Content {
+pub struct WriteContent {
     /// The new value; ignored when `refresh` is set.
     pub value: Blob,
-    /// The new lifetime; `None` makes the key permanent.
+    /// The new TTL; `None` makes the key permanent.
     pub ttl: Option<Ttl>,
-    /// Keep the value and tell no watcher.
+    /// Keeps the current value and notifies no watcher.
     pub refresh: bool,
 }
 
-/// One change of the keyspace. The names are those of etcd's v2 store.
+/// A replicated change of the keyspace. Key operations are named as in etcd's v2 store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Write a file or make a directory, whatever was there.
+    /// Writes a file or creates a directory, replacing any existing file.
     Set {
-        /// The key that is written.
         key: Key,
-        /// Make a directory.
         dir: bool,
-        /// Value and lifetime.
-        content: Content,
+        content: WriteContent,
     },
-    /// Make a file or directory that must not exist.
+    /// Creates a file or directory that must not exist yet.
     Create {
-        /// The key that is written.
         key: Key,
-        /// Make a directory.
         dir: bool,
-        /// Value and lifetime.
-        content: Content,
+        content: WriteContent,
     },
-    /// Make a file or directory below `dir_key` whose name is the index of the change, so that names come in order.
+    /// Creates a child of `dir_key` named after the new store index, so that names sort in creation order.
     CreateInOrder {
-        /// Below what.
         dir_key: Key,
-        /// Make a directory.
         dir: bool,
-        /// Value and lifetime.
-        content: Content,
+        content: WriteContent,
     },
-    /// Change a node that must exist.
+    /// Updates a node that must exist.
     Update {
-        /// The key of the node.
         key: Key,
-        /// Value and lifetime.
-        content: Content,
+        content: WriteContent,
     },
-    /// Change a file if it is as expected.
+    /// Updates a file if `compare` holds.
     CompareAndSwap {
-        /// The key of the node.
         key: Key,
-        /// What it must be.
-        compare: Compare,
-        /// Value and lifetime.
-        content: Content,
+        compare: CompareCondition,
+        content: WriteContent,
     },
-    /// Remove a node.
     Delete {
-        /// The key of the node.
         key: Key,
-        /// It may be an empty directory.
+        /// Allows deleting an empty directory.
         dir: bool,
-        /// It may be a directory with all that is below.
+        /// Allows deleting a directory with its descendants.
         recursive: bool,
     },
-    /// Remove a file if it is as expected.
+    /// Deletes a file if `compare` holds.
     CompareAndDelete {
-        /// The key of the node.
         key: Key,
-        /// What it must be.
-        compare: Compare,
+        compare: CompareCondition,
     },
-    /// Remove what is due at the entry's stamp, up to some thousands of keys. Every command does that first, up to some
-    /// hundreds; this one does nothing else.
+    /// Removes up to several thousand keys that have expired at the entry's timestamp. Every other command first removes
+    /// up to several hundred.
     Expire,
-    /// A member says its name and where clients reach it.
+    /// Publishes a member's name, client URLs and version.
     Publish {
-        /// The member.
         id: u64,
-        /// The name of the member.
         name: String,
-        /// Its client URLs.
         client_urls: Vec<String>,
-        /// The highest version that it can do.
+        /// Highest version that the member supports.
         version: Version,
-        /// A remark, in the next version.
+        /// Field of the simulated next version, for upgrade tests.
         #[cfg(debug_assertions)]
         #[serde(default, skip_serializing_if = "crate::format::is_before_next")]
         remark: Option<String>,
     },
-    /// Change users, roles or whether they matter.
     Auth(Box<AuthCommand>),
-    /// A new member; raises the index by 1.
+    /// Adds a member. Consumes one store index.
     AddMember {
-        /// Its id, never used before.
+        /// Must never have been used in this cluster.
         id: u64,
-        /// Where other members will reach it.
         peer_urls: Vec<String>,
-        /// It shall never vote.
+        /// Whether the member is a read replica, which does not vote.
         replica: bool,
     },
-    /// A member has other addresses; raises the index by 1.
+    /// Changes a member's peer URLs. Consumes one store index.
     UpdateMember {
-        /// The id of the member.
         id: u64,
-        /// Where other members reach it.
         peer_urls: Vec<String>,
     },
-    /// A member leaves for good; raises the index by 2, as etcd writes two records for it.
+    /// Removes a member permanently. Consumes two store indexes, because etcd writes two records.
     RemoveMember {
-        /// The id of the member.
         id: u64,
-        /// The version of the roster that the decision rests on.
+        /// If set, the member list must still have this version.
         seen: Option<u64>,
     },
-    /// A read replica shall vote; raises the index by 1.
+    /// Promotes a read replica to a voter. Consumes one store index.
     PromoteMember {
-        /// The id of the member.
         id: u64,
     },
-    /// Disaster recovery: all members but one are gone for good. Raises the index by 2 for each of them.
+    /// Removes all members except `id`, for disaster recovery. Consumes two store indexes per removed member.
     KeepOnlyMember {
-        /// The one that is left.
         id: u64,
-        /// Where it is reached.
         peer_urls: Vec<String>,
     },
-    /// A step of replacing everything by a backup.
-    Restore(Restore),
-    /// The cluster was founded, or founded anew from what one member had; comes first after that. Takes no index.
+    Restore(RestoreStep),
+    /// Records a bootstrap, including a forced one from a single member's data. First command after the bootstrap;
+    /// consumes no store index.
     Found {
-        /// The number drawn at this founding, never 0.
+        /// Random bootstrap id, never 0.
         incarnation: u64,
-        /// Who took part, and by which data folder.
+        /// Data directory id of each member that took part, by member id.
         folders: BTreeMap<u64, u64>,
     },
-    /// A member starts: it says which data folder it has, and which run of it this is. Takes no index.
+    /// Binds a starting member to its data directory and records its start epoch. Consumes no store index.
     Introduce {
-        /// The member.
         id: u64,
-        /// The number of its data folder, never 0.
+        /// Data directory id, never 0.
         folder: u64,
-        /// Its run, higher at each start of the same folder.
+        /// Start epoch; grows with each start on the same data directory.
         run: u64,
     },
-    /// The cluster reaches a version that all its members can do. Takes no index.
+    /// Raises the cluster version to one that all members support. Consumes no store index.
     RaiseVersion {
-        /// The version.
         version: Version,
     },
-    /// A member remarks something: a command of the next version, which stays the last one here.
+    /// Command of the simulated next version, for upgrade tests. Must remain the last variant.
     #[cfg(debug_assertions)]
     Remark {
-        /// The member.
         id: u64,
-        /// What it says.
         text: String,
     },
 }
 
 impl Command {
-    /// The version that the command came with: it is not proposed before the cluster has reached it.
-    pub fn since(&self) -> Version {
+    /// Returns the cluster version that is required to propose this command.
+    pub fn min_version(&self) -> Version {
         match self {
             #[cfg(debug_assertions)]
             Self::Remark { .. } => crate::format::NEXT,
-            _ => LOWEST,
+            _ => MIN_VERSION,
         }
     }
 }

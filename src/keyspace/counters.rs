@@ -1,51 +1,44 @@
-//! How many operations succeeded and failed, as etcd's store counts them.
+//! Counts of successful and failed operations, compatible with etcd's store statistics.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Applied, Command, KeyError};
+use super::{AppliedCommand, Command, KeyError};
 
-/// One kind of operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally {
-    /// Operations that were done.
+pub struct OperationCount {
     pub success: u64,
-    /// Operations that were refused.
     pub fail: u64,
 }
 
-impl Tally {
-    /// Counts one.
+impl OperationCount {
     pub fn count(&mut self, success: bool) {
         self.success += u64::from(success);
         self.fail += u64::from(!success);
     }
 }
 
-/// What was applied from the log, each node counting for itself and all alike.
+/// Counts of the operations applied from the log. They are identical on all members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counters {
-    /// Reads that go through the log in etcd: of users and roles before they are changed.
-    pub gets: Tally,
-    /// Writes whatever was there.
-    pub sets: Tally,
-    /// Removals without conditions.
-    pub deletes: Tally,
-    /// Changes of what must be there.
-    pub updates: Tally,
-    /// Writes of what must not be there, in order or not.
-    pub creates: Tally,
-    /// Changes on conditions.
-    pub swaps: Tally,
-    /// Removals on conditions.
-    pub conditional_deletes: Tally,
-    /// What ran out.
+pub struct OperationCounters {
+    /// Internal reads that etcd makes before it changes users, roles or members.
+    pub gets: OperationCount,
+    pub sets: OperationCount,
+    /// Unconditional deletes.
+    pub deletes: OperationCount,
+    pub updates: OperationCount,
+    /// Creates, including in-order keys.
+    pub creates: OperationCount,
+    /// Compare-and-swap operations.
+    pub swaps: OperationCount,
+    pub conditional_deletes: OperationCount,
+    /// Number of expired keys.
     pub expired: u64,
 }
 
-impl Counters {
-    /// Counts a command on keys by what came of it, with etcd's oddities: some refusals count as successes, because the
-    /// error does not reach the place where it counts (etcd `store/store.go`).
-    pub(super) fn note(&mut self, command: &Command, result: &Result<Applied, KeyError>) {
+impl OperationCounters {
+    /// Counts a command by its result. Some failures count as successes, because in etcd their error does not reach the
+    /// counting code (etcd `store/store.go`).
+    pub(super) fn count_command(&mut self, command: &Command, result: &Result<AppliedCommand, KeyError>) {
         let error = result.as_ref().err();
         match command {
             Command::Set { .. } => self.sets.count(error.is_none()),
@@ -70,13 +63,14 @@ impl Counters {
                     matches!(error, Some(KeyError::NotFound { .. } | KeyError::NotDirectory { .. }));
                 self.conditional_deletes.count(!missing);
             }
-            // What is refused does not reach etcd's store.
+            // Rejected membership changes never reach etcd's store.
             Command::UpdateMember { .. } => self.updates.success += u64::from(error.is_none()),
             Command::RemoveMember { .. } => {
                 self.deletes.success += u64::from(error.is_none());
                 self.creates.success += u64::from(error.is_none());
             }
-            // These count where they are carried out, a new member when it says its name; the last six etcd has not.
+            // The first three are counted where they are applied, and a new member when it publishes. The last six do
+            // not exist in etcd.
             Command::Expire
             | Command::Publish { .. }
             | Command::Auth(_)
@@ -92,9 +86,9 @@ impl Counters {
         }
     }
 
-    /// Before it changes its members etcd reads them from its store, and those that were removed, of which it finds none
-    /// before the first (etcd `membership/cluster.go`, `membersFromStore`).
-    pub(super) fn note_roster_lookup(&mut self, command: &Command, any_removed: bool) {
+    /// Counts etcd's two reads before a membership change: current members and removed members. The second fails if no
+    /// member was ever removed (etcd `membership/cluster.go`, `membersFromStore`).
+    pub(super) fn count_member_lookup(&mut self, command: &Command, any_removed: bool) {
         if let Command::AddMember { .. } | Command::UpdateMember { .. } | Command::RemoveMember { .. } =
             command
         {
@@ -103,9 +97,9 @@ impl Counters {
         }
     }
 
-    /// A member has said its name: one write, and before the first of each member one more that makes it known; before
-    /// the first of all the cluster's version is set.
-    pub(super) fn note_member(&mut self, new: bool, first: bool) {
+    /// Counts a member's publish as one set. Adds a create for a `new` member, and a set of the cluster version for the
+    /// cluster's `first` publish.
+    pub(super) fn count_publish(&mut self, new: bool, first: bool) {
         self.sets.success += 1 + u64::from(first);
         self.creates.success += u64::from(new);
     }

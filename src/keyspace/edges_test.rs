@@ -1,30 +1,31 @@
-//! What random commands seldom meet: words of refusals, depth, odd bytes, and what takes no index.
+//! Edge cases that random commands rarely hit: error texts, deep keys, unusual bytes, and commands that consume no
+//! index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::clock::NANOS;
-use crate::format::LOWEST;
+use crate::clock::NANOS_PER_SECOND;
+use crate::format::MIN_VERSION;
 
 fn key(path: &str) -> Key {
     Key::parse(path.as_bytes()).unwrap()
 }
 
 fn at(seconds: i64) -> Stamp {
-    Stamp { clock: seconds * NANOS, wall: (1_790_000_000 + seconds) * NANOS }
+    Stamp { clock: seconds * NANOS_PER_SECOND, wall: (1_790_000_000 + seconds) * NANOS_PER_SECOND }
 }
 
 fn set(path: &str, value: &str) -> Command {
-    let content = Content { value: value.into(), ..Content::default() };
+    let content = WriteContent { value: value.into(), ..WriteContent::default() };
     Command::Set { key: key(path), dir: false, content }
 }
 
-fn apply(keyspace: &mut Keyspace, command: &Command) -> Result<Applied, Refusal> {
+fn apply(keyspace: &mut Keyspace, command: &Command) -> Result<AppliedCommand, CommandError> {
     keyspace.apply(command, at(1), &mut Vec::new())
 }
 
 fn get(keyspace: &Keyspace, path: &str, recursive: bool) -> serde_json::Value {
-    let json = keyspace.listing(&key(path), recursive, 0).unwrap().next_piece(usize::MAX);
+    let json = keyspace.listing(&key(path), recursive, 0).unwrap().next_chunk(usize::MAX);
     serde_json::from_slice(&json).unwrap()
 }
 
@@ -34,7 +35,7 @@ fn every_refusal_has_etcds_number_and_says_what_it_is_about() {
     let mut keyspace = Keyspace::new(10);
     apply(&mut keyspace, &set("/other", "")).unwrap();
     apply(&mut keyspace, &set("/k", "b")).unwrap();
-    let compare = Compare { value: Some("a".into()), index: Some(1) };
+    let compare = CompareCondition { value: Some("a".into()), index: Some(1) };
     let failed =
         apply(&mut keyspace, &Command::CompareAndDelete { key: key("/k"), compare }).unwrap_err().error;
     for (error, number, cause, words) in [
@@ -54,12 +55,12 @@ fn every_refusal_has_etcds_number_and_says_what_it_is_about() {
     ] {
         assert_eq!(of(error), (number, cause.to_string(), words.to_string()));
     }
-    // What no request for a key meets has one number, and its words are the cause.
+    // Member and restore errors share one code, and their message is the cause.
     for error in [
-        KeyError::Member(MemberError::Stale),
+        KeyError::Member(MemberError::ListChanged),
         KeyError::Member(MemberError::LastVoter),
-        KeyError::Restore(RestoreError::Gone),
-        KeyError::Restore(RestoreError::Order { expected: 3 }),
+        KeyError::Restore(RestoreError::Abandoned),
+        KeyError::Restore(RestoreError::OutOfOrder { expected: 3 }),
         KeyError::Restore(RestoreError::TooLarge),
     ] {
         let (number, cause, words) = of(error);
@@ -72,13 +73,13 @@ fn every_refusal_has_etcds_number_and_says_what_it_is_about() {
 #[test]
 fn actions_have_etcds_names_and_only_three_remove() {
     let all = [
-        (Action::Set, "set", false),
-        (Action::Create, "create", false),
-        (Action::Update, "update", false),
-        (Action::CompareAndSwap, "compareAndSwap", false),
-        (Action::Delete, "delete", true),
-        (Action::CompareAndDelete, "compareAndDelete", true),
-        (Action::Expire, "expire", true),
+        (EventAction::Set, "set", false),
+        (EventAction::Create, "create", false),
+        (EventAction::Update, "update", false),
+        (EventAction::CompareAndSwap, "compareAndSwap", false),
+        (EventAction::Delete, "delete", true),
+        (EventAction::CompareAndDelete, "compareAndDelete", true),
+        (EventAction::Expire, "expire", true),
     ];
     for (action, name, removes) in all {
         assert_eq!((action.as_str(), action.removes()), (name, removes));
@@ -91,9 +92,9 @@ fn a_path_of_two_thousand_directories_costs_no_stack() {
     let mut keyspace = Keyspace::new(10);
     let deep = "/x".repeat(2_000);
     apply(&mut keyspace, &set(&deep, "v")).unwrap();
-    assert_eq!((keyspace.len(), keyspace.extent().directories), (2_000, 1_999));
+    assert_eq!((keyspace.len(), keyspace.size().directories), (2_000, 1_999));
     let listing =
-        String::from_utf8(keyspace.listing(&key("/"), true, 0).unwrap().next_piece(usize::MAX)).unwrap();
+        String::from_utf8(keyspace.listing(&key("/"), true, 0).unwrap().next_chunk(usize::MAX)).unwrap();
     assert_eq!(listing.matches("\"nodes\":[").count(), 2_000);
     assert_eq!(listing.matches('{').count(), listing.matches('}').count());
     assert!(listing.contains(&format!("{{\"key\":\"{deep}\",\"value\":\"v\"")));
@@ -101,7 +102,7 @@ fn a_path_of_two_thousand_directories_costs_no_stack() {
     let mut changes = Vec::new();
     keyspace.apply(&removal, at(1), &mut changes).unwrap();
     assert_eq!(changes[0].removed.len(), 1_999);
-    assert!(keyspace.is_empty() && keyspace.extent() == Extent::default());
+    assert!(keyspace.is_empty() && keyspace.size() == TreeSize::default());
 }
 
 #[test]
@@ -110,7 +111,8 @@ fn keys_of_any_bytes_are_listed_as_json() {
     for path in ["/a \"b\"", "/<tag>&", "/tab\t", "/\u{2028}", "/é"] {
         apply(&mut keyspace, &set(path, path)).unwrap();
     }
-    let broken = Command::Set { key: Key::parse(b"/\xff").unwrap(), dir: false, content: Content::default() };
+    let broken =
+        Command::Set { key: Key::parse(b"/\xff").unwrap(), dir: false, content: WriteContent::default() };
     keyspace.apply(&broken, at(1), &mut Vec::new()).unwrap();
     let listed = get(&keyspace, "/", false);
     let keys: Vec<&str> = listed["node"]["nodes"]
@@ -129,7 +131,7 @@ fn keys_of_any_bytes_are_listed_as_json() {
 fn an_empty_directory_and_an_empty_value_are_told_apart() {
     let mut keyspace = Keyspace::new(10);
     apply(&mut keyspace, &set("/f", "")).unwrap();
-    let directory = Command::Create { key: key("/d"), dir: true, content: Content::default() };
+    let directory = Command::Create { key: key("/d"), dir: true, content: WriteContent::default() };
     apply(&mut keyspace, &directory).unwrap();
     let (file, directory) = (get(&keyspace, "/f", false), get(&keyspace, "/d", false));
     assert_eq!((file["node"]["value"].as_str(), file["node"].get("dir")), (Some(""), None));
@@ -140,10 +142,10 @@ fn an_empty_directory_and_an_empty_value_are_told_apart() {
 #[test]
 fn what_is_no_change_of_a_key_makes_no_event() {
     let mut keyspace = Keyspace::new(10);
-    keyspace.seed_roster([(1, vec!["http://a:2380".to_string()])]);
+    keyspace.seed_member_list([(1, vec!["http://a:2380".to_string()])]);
     let publish = |id: u64, name: &str| {
         let (name, client_urls) = (name.into(), Vec::new());
-        Command::Publish { id, name, client_urls, version: LOWEST, remark: None }
+        Command::Publish { id, name, client_urls, version: MIN_VERSION, remark: None }
     };
     let folders = BTreeMap::from([(1, 11)]);
     for (command, steps) in [
@@ -162,7 +164,7 @@ fn what_is_no_change_of_a_key_makes_no_event() {
         assert!(applied.event.is_none() && changes.is_empty(), "{command:?}");
     }
     assert!(keyspace.is_empty() && keyspace.history().is_empty());
-    // A member that was removed says its name in vain.
+    // A publish by a removed member is ignored.
     let late = publish(2, "m2");
     let before = keyspace.index();
     assert_eq!(apply(&mut keyspace, &late).unwrap().index, before);
@@ -172,23 +174,23 @@ fn what_is_no_change_of_a_key_makes_no_event() {
 #[test]
 fn a_roster_is_seeded_once() {
     let mut keyspace = Keyspace::new(10);
-    keyspace.seed_roster([(1, vec!["http://a:2380".to_string()])]);
-    keyspace.seed_roster([(2, vec!["http://b:2380".to_string()])]);
-    assert_eq!(keyspace.roster().members().keys().collect::<Vec<_>>(), [&1]);
+    keyspace.seed_member_list([(1, vec!["http://a:2380".to_string()])]);
+    keyspace.seed_member_list([(2, vec!["http://b:2380".to_string()])]);
+    assert_eq!(keyspace.member_list().members().keys().collect::<Vec<_>>(), [&1]);
     assert_eq!(keyspace.index(), 0);
 }
 
 #[test]
 fn an_older_stamp_does_not_turn_the_clock_back() {
     let mut keyspace = Keyspace::new(10);
-    let content = Content { ttl: Some(Ttl::from_secs(10)), ..Content::default() };
+    let content = WriteContent { ttl: Some(Ttl::from_secs(10)), ..WriteContent::default() };
     let mortal = Command::Set { key: key("/a"), dir: false, content };
     keyspace.apply(&mortal, at(100), &mut Vec::new()).unwrap();
-    // A leader that was cut off proposes by an older reading.
+    // A partitioned leader proposes with an older timestamp.
     keyspace.apply(&set("/b", ""), at(5), &mut Vec::new()).unwrap();
-    assert_eq!(keyspace.now().clock, 100 * NANOS);
+    assert_eq!(keyspace.now().clock, 100 * NANOS_PER_SECOND);
     assert_eq!(keyspace.now().wall, at(5).wall, "what is shown is the newest leader's");
-    assert_eq!(keyspace.next_expiry(), Some(110 * NANOS));
+    assert_eq!(keyspace.next_expiry(), Some(110 * NANOS_PER_SECOND));
     let mut changes = Vec::new();
     keyspace.apply(&Command::Expire, at(109), &mut changes).unwrap();
     assert!(changes.is_empty());
@@ -199,22 +201,24 @@ fn an_older_stamp_does_not_turn_the_clock_back() {
 #[test]
 fn a_reader_whose_clock_is_ahead_sees_less_of_a_lifetime_and_never_more() {
     let mut keyspace = Keyspace::new(10);
-    let content = Content { ttl: Some(Ttl::from_secs(10)), ..Content::default() };
+    let content = WriteContent { ttl: Some(Ttl::from_secs(10)), ..WriteContent::default() };
     let mortal = Command::Set { key: key("/a"), dir: false, content };
     keyspace.apply(&mortal, at(100), &mut Vec::new()).unwrap();
     let left = |seconds: i64| {
-        let json = keyspace.listing(&key("/a"), false, seconds * NANOS).unwrap().next_piece(usize::MAX);
+        let json =
+            keyspace.listing(&key("/a"), false, seconds * NANOS_PER_SECOND).unwrap().next_chunk(usize::MAX);
         serde_json::from_slice::<serde_json::Value>(&json).unwrap()["node"]["ttl"].as_i64()
     };
     assert_eq!([left(0), left(100), left(104), left(109)], [Some(10), Some(10), Some(6), Some(1)]);
-    // Due and not expired yet: a ttl of 0 is not shown.
+    // The key is due but not yet removed; a TTL of 0 is omitted.
     assert_eq!(left(110), None);
 }
 
 #[test]
 fn names_in_order_stay_in_order_when_other_keys_come_between() {
     let mut keyspace = Keyspace::new(10);
-    let post = Command::CreateInOrder { dir_key: key("/queue"), dir: false, content: Content::default() };
+    let post =
+        Command::CreateInOrder { dir_key: key("/queue"), dir: false, content: WriteContent::default() };
     let mut names = Vec::new();
     for n in 0..30 {
         let event = apply(&mut keyspace, &post).unwrap().event.unwrap();

@@ -1,64 +1,44 @@
-//! Why the keyspace refuses a command, with etcd's numbers for it.
+//! Keyspace errors and their etcd error codes.
 
-use super::{Key, MemberError, Mismatch, RestoreError};
+use super::{CompareMismatch, Key, MemberError, RestoreError};
 
-/// A refusal. A refused command has changed nothing and taken no index.
+/// Reason for rejecting a command. A rejected command changes nothing and consumes no index.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// There is no such key; `missing` is the shortest prefix that does not exist.
     #[error("key not found: {missing:?}")]
     NotFound {
-        /// The shortest missing prefix.
+        /// Shortest prefix of the key that does not exist.
         missing: Key,
     },
-    /// The node is not what the caller expected.
     #[error("compare failed: {:?}", .0.key())]
-    CompareFailed(Box<Mismatch>),
-    /// The node is a directory.
+    CompareFailed(Box<CompareMismatch>),
     #[error("not a file: {key:?}")]
-    NotFile {
-        /// The directory.
-        key: Key,
-    },
-    /// A file stands where a directory is needed.
+    NotFile { key: Key },
+    /// An ancestor of the key is a file.
     #[error("not a directory: {file:?}")]
-    NotDirectory {
-        /// The file in the way.
-        file: Key,
-    },
-    /// The key exists already.
+    NotDirectory { file: Key },
     #[error("key already exists: {key:?}")]
-    Exists {
-        /// The key.
-        key: Key,
-    },
-    /// The root cannot be written.
+    Exists { key: Key },
     #[error("root is read only")]
     RootReadOnly,
     /// The directory has children, hidden ones included.
     #[error("directory not empty: {key:?}")]
-    DirectoryNotEmpty {
-        /// The directory.
-        key: Key,
-    },
-    /// The events asked for are no longer kept.
+    DirectoryNotEmpty { key: Key },
     #[error("events since {asked} have been cleared, the oldest kept is {oldest}")]
     HistoryCleared {
-        /// The oldest event that is kept.
+        /// Oldest index in the history.
         oldest: u64,
-        /// The event asked for.
+        /// Requested index.
         asked: u64,
     },
-    /// A change of members is refused.
     #[error(transparent)]
     Member(#[from] MemberError),
-    /// A step of a restore was not taken.
     #[error(transparent)]
     Restore(#[from] RestoreError),
 }
 
 impl KeyError {
-    /// etcd's error number (etcd `error/error.go`).
+    /// Returns etcd's error code (etcd `error/error.go`).
     pub fn code(&self) -> u16 {
         match self {
             Self::NotFound { .. } => 100,
@@ -69,15 +49,15 @@ impl KeyError {
             Self::RootReadOnly => 107,
             Self::DirectoryNotEmpty { .. } => 108,
             Self::HistoryCleared { .. } => 401,
-            // Members have words of their own and no number.
+            // etcd's members API has messages but no error codes.
             Self::Member(_) => 300,
-            // No request for a key meets this one.
+            // Key requests never produce this error.
             Self::Restore(_) => 300,
         }
     }
 
-    /// The `cause` member of etcd's answer: mostly a key, as bytes. That of a failed comparison has whole values in it,
-    /// and is made here and not before: most of those who compare want nothing but to know that it failed.
+    /// Returns the `cause` field of etcd's error response, usually a key. Built on demand, because for a failed
+    /// comparison it holds whole values that most callers do not need.
     pub fn cause(&self) -> Vec<u8> {
         match self {
             Self::NotFound { missing: key }
@@ -85,7 +65,7 @@ impl KeyError {
             | Self::NotDirectory { file: key }
             | Self::Exists { key }
             | Self::DirectoryNotEmpty { key } => key.as_bytes().to_vec(),
-            Self::CompareFailed(mismatch) => mismatch.words(),
+            Self::CompareFailed(mismatch) => mismatch.cause(),
             Self::RootReadOnly => b"/".to_vec(),
             Self::Member(error) => error.to_string().into_bytes(),
             Self::HistoryCleared { oldest, asked } => {
@@ -96,11 +76,9 @@ impl KeyError {
     }
 }
 
-/// A refusal together with the store's index at that moment, which etcd's answer carries.
+/// A [`KeyError`] with the store index at which it occurred, as etcd's error response needs it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    /// Why the command is refused.
+pub struct CommandError {
     pub error: KeyError,
-    /// The store's index.
     pub index: u64,
 }

@@ -1,32 +1,24 @@
-//! Changes as watchers and callers are told of them.
+//! Events that describe key changes to writers and watchers.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Key, View};
+use super::{Key, NodeView};
 
-/// What was done; the names on the wire are etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Action {
-    /// Written whatever was there.
+pub enum EventAction {
     Set,
-    /// Made where nothing was.
     Create,
-    /// Changed where something was.
     Update,
-    /// Changed because it was as expected.
     CompareAndSwap,
-    /// Removed because somebody asked for it.
     Delete,
-    /// Removed because it was as expected.
     CompareAndDelete,
-    /// Run out.
     Expire,
 }
 
-impl Action {
-    /// The `action` member of etcd's answers.
+impl EventAction {
+    /// Returns the `action` field of etcd's responses.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Set => "set",
@@ -39,33 +31,37 @@ impl Action {
         }
     }
 
-    /// Whether the node is gone afterwards.
+    /// Whether the action removes the node.
     pub fn removes(self) -> bool {
         matches!(self, Self::Delete | Self::CompareAndDelete | Self::Expire)
     }
 }
 
-/// About what a change takes in memory beside its keys and values, in bytes.
-const EVENT_BYTES: u64 = 400;
+/// Approximate memory use of an event, excluding keys and values.
+const EVENT_OVERHEAD_BYTES: u64 = 400;
 
-/// One change.
+/// One change of a key.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
-    /// What was done.
-    pub action: Action,
-    /// The store's index that the change took.
+pub struct KeyspaceEvent {
+    pub action: EventAction,
+    /// Store index of the change.
     pub index: u64,
-    /// The node afterwards.
-    pub node: View,
-    /// The node before, where there was one.
-    pub prev: Option<View>,
-    /// A refresh: no watcher is told, though it took an index.
+    /// The node after the change.
+    pub node: NodeView,
+    /// The node before the change, if it existed.
+    pub prev: Option<NodeView>,
+    /// Set for a TTL refresh, which consumes an index but notifies no watcher.
     pub silent: bool,
 }
 
-impl Event {
-    /// A change at `index`.
-    pub fn new(action: Action, index: u64, node: View, prev: Option<View>, silent: bool) -> Self {
+impl KeyspaceEvent {
+    pub fn new(
+        action: EventAction,
+        index: u64,
+        node: NodeView,
+        prev: Option<NodeView>,
+        silent: bool,
+    ) -> Self {
         debug_assert!(
             prev.as_ref().is_none_or(|prev| prev.node.key == node.node.key),
             "{action:?} of {node:?} has {prev:?} before it"
@@ -74,31 +70,27 @@ impl Event {
         Self { action, index, node, prev, silent }
     }
 
-    /// Where the change was.
     pub fn key(&self) -> &Key {
         &self.node.node.key
     }
 
-    /// About what it takes in memory, in bytes.
-    pub fn weight(&self) -> u64 {
-        let view = |view: &View| (view.node.key.as_bytes().len() + view.node.value().len()) as u64;
-        EVENT_BYTES + view(&self.node) + self.prev.as_ref().map_or(0, view)
+    pub fn approx_bytes(&self) -> u64 {
+        let view = |view: &NodeView| (view.node.key.as_bytes().len() + view.node.value().len()) as u64;
+        EVENT_OVERHEAD_BYTES + view(&self.node) + self.prev.as_ref().map_or(0, view)
     }
 }
 
-/// A change and the nodes that went with it.
+/// An event and the descendant keys that it removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
-    /// The change.
-    pub event: Arc<Event>,
-    /// For the removal of a directory: every node that was below it.
+pub struct AppliedChange {
+    pub event: Arc<KeyspaceEvent>,
+    /// Descendants of a removed directory; empty for other events.
     pub removed: Vec<Key>,
 }
 
-impl Change {
-    /// About what it takes in memory, in bytes.
-    pub fn weight(&self) -> u64 {
+impl AppliedChange {
+    pub fn approx_bytes(&self) -> u64 {
         let key = |key: &Key| (key.as_bytes().len() + size_of::<Key>()) as u64;
-        self.event.weight() + self.removed.iter().map(key).sum::<u64>()
+        self.event.approx_bytes() + self.removed.iter().map(key).sum::<u64>()
     }
 }

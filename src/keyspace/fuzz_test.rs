@@ -1,33 +1,38 @@
-//! Commands and backups, see [`crate::fuzzing`].
+//! Fuzz targets for commands and backups; see [`crate::fuzzing`].
 
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
 
-use super::backup::frame::Head;
-use super::backup::{BackupError, Info, RESTORED_LIMIT, Reader, Summary, Writer};
-use super::{Change, Command, Key, Keyspace, Past, Record, batch};
-use crate::clock::{NANOS, Stamp};
-use crate::format::{self, CURRENT, LOWEST};
+use super::backup::frame::FrameHeader;
+use super::backup::{
+    BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, RESTORED_INDEX_LIMIT,
+};
+use super::{AppliedChange, Command, HistoryState, Key, Keyspace, KeyspaceRecord, batch};
+use crate::clock::{NANOS_PER_SECOND, Stamp};
+use crate::format::{self, CURRENT_VERSION, MIN_VERSION};
 use crate::fuzzing::pieces;
 
-/// Changes that are remembered: few, so that some are forgotten.
+/// History length, short enough that events get dropped.
 const REMEMBERED: u64 = 5;
 
 /// A wall clock reading in 2026, in nanoseconds.
-const WALL: i64 = 1_790_000_000 * NANOS;
+const WALL: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
-/// The commands of one entry of the log; or pieces of a byte for the time that passes, and a command. Half of them are
-/// applied by a second keyspace as well, which was made from a snapshot of the first: members must never differ.
+/// Fuzzes commands. The input is an encoded batch, or parts that each hold a byte of elapsed time and a command. A
+/// second keyspace, loaded from a snapshot, also applies half of the commands and must not diverge.
 pub fn command(input: &[u8]) {
     if let Ok(commands) = batch::decode(input) {
-        let written = batch::encode(&commands, CURRENT).expect("commands can be written");
+        let written = batch::encode(&commands, CURRENT_VERSION).expect("commands can be written");
         assert_eq!(batch::decode(&written).expect("and read"), commands);
     }
     let steps: Vec<(i64, Command)> = pieces(input)
         .filter_map(|piece| {
             let (time, command) = piece.split_first()?;
-            Some((i64::from(*time).pow(2) * NANOS / 4, of_this_version(format::decode(command).ok()?)))
+            Some((
+                i64::from(*time).pow(2) * NANOS_PER_SECOND / 4,
+                of_this_version(format::decode(command).ok()?),
+            ))
         })
         .collect();
     let (mut first, mut second) = (Keyspace::new(REMEMBERED), None);
@@ -51,7 +56,7 @@ pub fn command(input: &[u8]) {
     check_listing(&first);
 }
 
-/// Without the field that only the next version has, for tests: no cluster of this version is sent any.
+/// Clears the test field of the simulated next version, which a current cluster never receives.
 fn of_this_version(mut command: Command) -> Command {
     #[cfg(debug_assertions)]
     if let Command::Publish { remark, .. } = &mut command {
@@ -60,40 +65,40 @@ fn of_this_version(mut command: Command) -> Command {
     command
 }
 
-/// Through a snapshot.
+/// Copies the keyspace by encoding and decoding a snapshot.
 fn copy(keyspace: &Keyspace) -> Keyspace {
     let mut copy = Keyspace::new(REMEMBERED);
-    for record in keyspace.freeze().records() {
+    for record in keyspace.snapshot().records() {
         let bytes = format::encode(&record).expect("a record can be written");
         copy.restore(format::decode(&bytes).expect("and read")).expect("and taken in");
     }
     copy
 }
 
-/// All but changes that are still there and do not count any more.
-fn records(keyspace: &Keyspace) -> Vec<Record> {
+/// Returns the snapshot records, without events that are too old to be watched.
+fn records(keyspace: &Keyspace) -> Vec<KeyspaceRecord> {
     let oldest = keyspace.history().oldest(keyspace.index());
-    let counts = |record: Record| match record {
-        Record::Event(event) if event.index < oldest => None,
-        Record::Past(past) => Some(Record::Past(Past { cleared: 0, ..past }))
-            .filter(|past| *past != Record::Past(Past::default())),
+    let counts = |record: KeyspaceRecord| match record {
+        KeyspaceRecord::Event(event) if event.index < oldest => None,
+        KeyspaceRecord::Past(past) => Some(KeyspaceRecord::Past(HistoryState { cleared: 0, ..past }))
+            .filter(|past| *past != KeyspaceRecord::Past(HistoryState::default())),
         record => Some(record),
     };
-    keyspace.freeze().records().filter_map(counts).collect()
+    keyspace.snapshot().records().filter_map(counts).collect()
 }
 
-fn check_json(change: &Change) {
+fn check_json(change: &AppliedChange) {
     let line = change.event.encoded();
     assert!(serde_json::from_slice::<IgnoredAny>(&line).is_ok(), "{}", String::from_utf8_lossy(&line));
 }
 
-/// The same in small pieces as in a large one.
+/// Asserts that a listing does not depend on the chunk size.
 fn check_listing(keyspace: &Keyspace) {
     let list = |bytes: usize| {
         let mut listing = keyspace.listing(&Key::root(), true, 0).expect("the root is there");
         let mut all = Vec::new();
         while !listing.is_finished() {
-            all.extend(listing.next_piece(bytes));
+            all.extend(listing.next_chunk(bytes));
         }
         all
     };
@@ -102,22 +107,23 @@ fn check_listing(keyspace: &Keyspace) {
     assert!(serde_json::from_slice::<IgnoredAny>(&whole).is_ok(), "{}", String::from_utf8_lossy(&whole));
 }
 
-/// A whole backup; or pieces that are made one, with every checksum: where it is from, then its records.
+/// Fuzzes backups. The input is a backup file, or parts (the info, then records) that are framed with valid checksums.
 pub fn backup(input: &[u8]) {
     let made = if input.starts_with(b"muster") { input.to_vec() } else { made_of(pieces(input)) };
     let read = read(&made, made.len().max(1));
     assert_eq!(self::read(&made, 5).ok(), read.as_ref().ok().cloned(), "it matters how it comes");
     let Ok((summary, chunks)) = read else { return };
-    let found =
-        Keyspace::found(REMEMBERED, summary.needs, |take| chunks.iter().try_for_each(|chunk| take(chunk)));
-    if summary.index >= RESTORED_LIMIT {
+    let found = Keyspace::from_backup(REMEMBERED, summary.required_version, |take| {
+        chunks.iter().try_for_each(|chunk| take(chunk))
+    });
+    if summary.index >= RESTORED_INDEX_LIMIT {
         return assert!(found.is_err(), "its next backup could not be read");
     }
     let mut keyspace = found.expect("a backup that was checked is a keyspace");
     let (again, _) = read_whole(&written(&keyspace, &summary));
     assert_eq!(again.counts, summary.counts);
-    // The time that it begins to count from.
-    let now = Stamp { clock: 3 * NANOS, wall: WALL };
+    // Restored TTLs start at this time.
+    let now = Stamp { clock: 3 * NANOS_PER_SECOND, wall: WALL };
     let mut changes = Vec::new();
     keyspace.apply(&Command::Expire, now, &mut changes).expect("time always passes");
     changes.iter().for_each(check_json);
@@ -126,15 +132,15 @@ pub fn backup(input: &[u8]) {
 }
 
 fn made_of<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    let mut file = format::FirstLine { what: "backup", form: 2, version: LOWEST }.to_bytes();
+    let mut file = format::FileHeader { kind: "backup", form: 2, version: MIN_VERSION }.to_bytes();
     let mut frame = |bytes: &[u8]| {
-        file.extend(Head::of(bytes).expect("it is short"));
+        file.extend(FrameHeader::encode(bytes).expect("it is short"));
         file.extend(bytes);
     };
     frame(pieces.next().unwrap_or_default());
     let (mut records, mut count) = (Vec::new(), 0_u64);
     for piece in pieces {
-        // One without a record ends a frame.
+        // An empty part closes the frame.
         if piece.is_empty() && !records.is_empty() {
             frame(&std::mem::take(&mut records));
             continue;
@@ -153,13 +159,13 @@ fn made_of<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     file
 }
 
-type Read = (Summary, Vec<Bytes>);
+type Read = (BackupSummary, Vec<Bytes>);
 
 fn read(bytes: &[u8], step: usize) -> Result<Read, BackupError> {
-    let (mut reader, mut chunks) = (Reader::default(), Vec::new());
+    let (mut reader, mut chunks) = (BackupReader::default(), Vec::new());
     for part in bytes.chunks(step) {
         reader.push(part);
-        while let Some(chunk) = reader.chunk()? {
+        while let Some(chunk) = reader.next_chunk()? {
             chunks.push(chunk);
         }
     }
@@ -170,11 +176,11 @@ fn read_whole(bytes: &[u8]) -> Read {
     read(bytes, bytes.len()).expect("what was written can be read")
 }
 
-fn written(keyspace: &Keyspace, summary: &Summary) -> Vec<u8> {
-    let info = Info { cluster: 1, member: 2, wall: WALL, version: summary.info.version.clone() };
-    let (mut writer, begin) = Writer::begin(&info, CURRENT).expect("a short version");
+fn written(keyspace: &Keyspace, summary: &BackupSummary) -> Vec<u8> {
+    let info = BackupInfo { cluster: 1, member: 2, wall: WALL, version: summary.info.version.clone() };
+    let (mut writer, begin) = BackupEncoder::begin(&info, CURRENT_VERSION).expect("a short version");
     let mut file = begin.to_vec();
-    for record in keyspace.freeze_keys().backup(keyspace.now().clock) {
+    for record in keyspace.snapshot_keys().backup(keyspace.now().clock) {
         file.extend(writer.push(&record).expect("a short record").unwrap_or_default());
     }
     file.extend(writer.end().expect("short records"));

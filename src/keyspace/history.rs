@@ -1,64 +1,62 @@
-//! The most recent changes, so that a watch can start in the past.
+//! History of recent events, so that a watch can start at a past index.
 
 use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
 
-use super::{Event, KeyError, Kind};
+use super::{KeyError, KeyspaceEvent, NodeKind};
 
-/// How much a history keeps; whichever limit is reached first counts.
+/// Limits on the event history. Exceeding either one drops the oldest events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Memory {
-    /// The changes of this many indexes.
+pub struct HistoryLimits {
+    /// Number of most recent store indexes whose events are kept.
     pub events: u64,
-    /// About this many bytes; the newest change is kept however large it is.
+    /// Approximate size limit. The newest event is kept regardless of its size.
     pub bytes: u64,
 }
 
-/// So many indexes, however large their changes are.
-impl From<u64> for Memory {
+/// Limits the number of indexes but not the size.
+impl From<u64> for HistoryLimits {
     fn from(events: u64) -> Self {
         Self { events, bytes: u64::MAX }
     }
 }
 
-/// Changes that are kept together: a copy of a history shares them, and costs one step for each such chunk.
+/// Events per chunk. Clones of a history share chunks, so cloning costs one step per chunk.
 const CHUNK_EVENTS: usize = 256;
 
-/// Changes one after another.
-pub(super) type Chunks = VecDeque<Arc<VecDeque<Arc<Event>>>>;
+pub(super) type EventChunks = VecDeque<Arc<VecDeque<Arc<KeyspaceEvent>>>>;
 
-/// The last so many indexes' worth of changes. A copy is cheap, and stays as it is.
+/// The most recent events. A clone is cheap and unaffected by later changes.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// None is empty.
-    chunks: Chunks,
-    /// How many changes are in them.
+    /// Invariant: no chunk is empty.
+    chunks: EventChunks,
+    /// Total number of events.
     count: usize,
-    memory: Memory,
-    /// What the events take, in bytes.
+    limits: HistoryLimits,
+    /// Approximate total size of the events.
     bytes: u64,
-    /// The newest index whose change was dropped or cleared.
+    /// Highest index whose event was dropped or cleared.
     dropped: u64,
 }
 
 impl History {
-    /// An empty history that keeps as much as `memory` says.
-    pub fn new(memory: Memory) -> Self {
-        Self { chunks: VecDeque::new(), count: 0, memory, bytes: 0, dropped: 0 }
+    pub fn new(memory: HistoryLimits) -> Self {
+        Self { chunks: VecDeque::new(), count: 0, limits: memory, bytes: 0, dropped: 0 }
     }
 
-    /// The index of the newest change that is kept, 0 for none.
+    /// Returns the index of the newest event, or 0 if there is none.
     pub fn newest(&self) -> u64 {
         self.chunks.back().and_then(|chunk| chunk.back()).map_or(0, |event| event.index)
     }
 
-    /// Takes in the newest change and drops what is too old by now.
-    pub fn push(&mut self, event: Arc<Event>) {
+    /// Appends an event and drops the oldest ones that exceed the limits.
+    pub fn push(&mut self, event: Arc<KeyspaceEvent>) {
         let last = self.newest();
         assert!(event.index > last, "history went from index {last} to {}", event.index);
         let oldest = self.oldest(event.index);
-        self.bytes += event.weight();
+        self.bytes += event.approx_bytes();
         self.count += 1;
         match self.chunks.back_mut().filter(|chunk| chunk.len() < CHUNK_EVENTS) {
             Some(chunk) => Arc::make_mut(chunk).push_back(event),
@@ -66,20 +64,20 @@ impl History {
         }
         while self.count > 1
             && let Some(front) = self.chunks.front().and_then(|chunk| chunk.front())
-            && (front.index < oldest || self.bytes > self.memory.bytes)
+            && (front.index < oldest || self.bytes > self.limits.bytes)
         {
-            self.bytes -= front.weight();
+            self.bytes -= front.approx_bytes();
             self.dropped = front.index;
             self.pop();
         }
     }
 
-    /// Drops the oldest changes until the others take at most about so many bytes.
+    /// Drops the oldest events until the rest fit in about `bytes`.
     pub(super) fn shorten(&mut self, bytes: u64) {
         while self.bytes > bytes
             && let Some(front) = self.chunks.front().and_then(|chunk| chunk.front())
         {
-            self.bytes -= front.weight();
+            self.bytes -= front.approx_bytes();
             self.dropped = front.index;
             self.pop();
         }
@@ -94,62 +92,62 @@ impl History {
         }
     }
 
-    /// Forgets everything up to and including `index`, as if it had never been kept, and gives what there was.
-    pub(super) fn clear(&mut self, index: u64) -> Chunks {
+    /// Removes and returns all events, and marks all indexes up to and including `index` as cleared.
+    pub(super) fn clear(&mut self, index: u64) -> EventChunks {
         self.count = 0;
         self.bytes = 0;
         self.dropped = self.dropped.max(index);
         mem::take(&mut self.chunks)
     }
 
-    /// A copy for [`scan`](Self::scan) from `since` on; it may have some earlier changes, and costs less than a whole one.
+    /// Returns a partial clone for [`Self::next_event`], with at least the events from index `since` on. Cheaper than a
+    /// full clone.
     pub fn since(&self, since: u64) -> Self {
         let chunks = self.chunks.range(self.chunk_of(since)..).cloned().collect();
-        let &Self { count, memory, bytes, dropped, .. } = self;
-        Self { chunks, count, memory, bytes, dropped }
+        let &Self { count, limits: memory, bytes, dropped, .. } = self;
+        Self { chunks, count, limits: memory, bytes, dropped }
     }
 
-    /// The place of the first chunk that has a change at or after `since`.
+    /// Returns the position of the first chunk with an event at or after `since`.
     fn chunk_of(&self, since: u64) -> usize {
         self.chunks.partition_point(|chunk| chunk.back().is_some_and(|event| event.index < since))
     }
 
-    /// The newest index whose change is known to have been dropped; 0 when none was.
+    /// Returns the highest index whose event was dropped, or 0 if none was.
     pub fn dropped(&self) -> u64 {
         self.dropped
     }
 
-    /// How many changes are kept.
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether nothing is kept.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// About how many bytes the kept changes take. A value that two of them share counts twice.
+    /// Returns the approximate size of all events. A value shared by two events counts twice.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The oldest index that is kept when the store's index is `index`.
+    /// Returns the oldest index that can be watched, given the current store `index`.
     pub fn oldest(&self, index: u64) -> u64 {
-        (index + 1).saturating_sub(self.memory.events.max(1)).max(self.dropped + 1)
+        (index + 1).saturating_sub(self.limits.events.max(1)).max(self.dropped + 1)
     }
 
-    /// The first change at or after `since` that a watcher of `path` is to hear; `None` when it has not happened yet.
+    /// Returns the first event at or after `since` that matches a watch on `path`, if any. `index` is the current store
+    /// index.
     ///
     /// # Errors
-    /// `HistoryCleared` when changes since then are no longer kept; `index` is the store's.
-    pub fn scan(
+    /// `HistoryCleared` if the history does not reach back to `since`.
+    pub fn next_event(
         &self,
         path: &[u8],
         recursive: bool,
         since: u64,
         index: u64,
-    ) -> Result<Option<Arc<Event>>, KeyError> {
+    ) -> Result<Option<Arc<KeyspaceEvent>>, KeyError> {
         let oldest = self.oldest(index);
         if since < oldest {
             return Err(KeyError::HistoryCleared { oldest, asked: since });
@@ -158,18 +156,18 @@ impl History {
             let start = chunk.partition_point(|event| event.index < since);
             chunk.range(start..)
         });
-        Ok(later.find(|event| concerns(event, path, recursive)).cloned())
+        Ok(later.find(|event| matches_watch(event, path, recursive)).cloned())
     }
 
-    /// The changes that are kept, oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Event>> {
+    /// Returns the events, oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<KeyspaceEvent>> {
         self.chunks.iter().flat_map(|chunk| chunk.iter())
     }
 }
 
-/// Whether a watcher of `path` is to hear of `event`, as far as the event alone tells: at the path itself, below it
-/// when recursive and not hidden from there, or the removal of a directory above it.
-fn concerns(event: &Event, path: &[u8], recursive: bool) -> bool {
+/// Whether `event` triggers a watch on `path`: it changes `path`, removes an ancestor, or, if `recursive`, changes a
+/// descendant that is not hidden. Refreshes never match.
+fn matches_watch(event: &KeyspaceEvent, path: &[u8], recursive: bool) -> bool {
     if event.silent {
         return false;
     }
@@ -180,7 +178,7 @@ fn concerns(event: &Event, path: &[u8], recursive: bool) -> bool {
     if recursive && key.is_below(path) {
         return !key.is_hidden_from(path);
     }
-    event.node.node.kind == Kind::GoneDir && lies_below(path, key.as_bytes())
+    event.node.node.kind == NodeKind::GoneDir && lies_below(path, key.as_bytes())
 }
 
 fn lies_below(path: &[u8], dir: &[u8]) -> bool {

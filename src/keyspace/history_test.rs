@@ -1,42 +1,49 @@
-//! The history beside a list that forgets nothing.
+//! Property tests that compare the history with an unbounded list.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::keyspace::{Action, Key, Node, View};
+use crate::keyspace::{EventAction, Key, NodeView, TreeNode};
 
-fn event(index: u64, path: &str, action: Action, dir: bool, value: usize, silent: bool) -> Arc<Event> {
+fn event(
+    index: u64,
+    path: &str,
+    action: EventAction,
+    dir: bool,
+    value: usize,
+    silent: bool,
+) -> Arc<KeyspaceEvent> {
     let kind = match (action.removes(), dir) {
-        (true, true) => Kind::GoneDir,
-        (true, false) => Kind::GoneFile,
-        (false, true) => Kind::Dir,
-        (false, false) => Kind::File(vec![b'x'; value].into()),
+        (true, true) => NodeKind::GoneDir,
+        (true, false) => NodeKind::GoneFile,
+        (false, true) => NodeKind::Dir,
+        (false, false) => NodeKind::File(vec![b'x'; value].into()),
     };
     let key = Key::parse(path.as_bytes()).expect("a key");
     let node =
-        |kind| Arc::new(Node { key: key.clone(), kind, created: index, modified: index, deadline: None });
-    let before = if dir { Kind::Dir } else { Kind::File("before".into()) };
-    let prev = action.removes().then(|| View { node: node(before), ttl: 0 });
-    Arc::new(Event::new(action, index, View { node: node(kind), ttl: 0 }, prev, silent))
+        |kind| Arc::new(TreeNode { key: key.clone(), kind, created: index, modified: index, deadline: None });
+    let before = if dir { NodeKind::Dir } else { NodeKind::File("before".into()) };
+    let prev = action.removes().then(|| NodeView { node: node(before), ttl: 0 });
+    Arc::new(KeyspaceEvent::new(action, index, NodeView { node: node(kind), ttl: 0 }, prev, silent))
 }
 
-/// How far the next change is from the last, and what it is.
-type Step = (u64, &'static str, Action, bool, usize, bool);
+/// Index gap to the previous event, followed by the event's attributes.
+type Step = (u64, &'static str, EventAction, bool, usize, bool);
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let path = prop::sample::select(vec!["/a", "/a/b", "/a/_b", "/a/_b/c", "/ab", "/b"]);
     let action = prop::sample::select(vec![
-        Action::Set,
-        Action::Create,
-        Action::Update,
-        Action::Delete,
-        Action::Expire,
+        EventAction::Set,
+        EventAction::Create,
+        EventAction::Update,
+        EventAction::Delete,
+        EventAction::Expire,
     ]);
     vec((1u64..4, path, action, any::<bool>(), 0usize..2000, prop::bool::weighted(0.2)), 0..40)
 }
 
-fn history(memory: Memory, steps: &[Step]) -> (History, Vec<Arc<Event>>, u64) {
+fn history(memory: HistoryLimits, steps: &[Step]) -> (History, Vec<Arc<KeyspaceEvent>>, u64) {
     let (mut history, mut list, mut index) = (History::new(memory), Vec::new(), 0);
     for (gap, path, action, dir, value, silent) in steps {
         index += gap;
@@ -50,16 +57,16 @@ fn history(memory: Memory, steps: &[Step]) -> (History, Vec<Arc<Event>>, u64) {
 proptest! {
     #[test]
     fn the_newest_changes_are_kept_and_only_those(steps in steps(), events in 1u64..30, kilobytes in 1u64..30) {
-        let memory = Memory { events, bytes: kilobytes << 10 };
+        let memory = HistoryLimits { events, bytes: kilobytes << 10 };
         let (history, list, index) = history(memory, &steps);
         let kept: Vec<_> = history.iter().cloned().collect();
         prop_assert!(list.ends_with(&kept));
         prop_assert_eq!(history.is_empty(), list.is_empty(), "the newest is always kept");
         prop_assert_eq!(history.len(), kept.len());
-        // Not too much, and no less than there is room for.
-        let weight = |events: &[Arc<Event>]| events.iter().map(|event| event.weight()).sum::<u64>();
+        // The history keeps as many events as fit in its limits, and no more.
+        let weight = |events: &[Arc<KeyspaceEvent>]| events.iter().map(|event| event.approx_bytes()).sum::<u64>();
         prop_assert_eq!(history.bytes(), weight(&kept));
-        let fits = |events: &[Arc<Event>]| {
+        let fits = |events: &[Arc<KeyspaceEvent>]| {
             weight(events) <= memory.bytes && events.first().is_none_or(|first| first.index + memory.events > index)
         };
         prop_assert!(kept.len() <= 1 || fits(&kept));
@@ -75,9 +82,9 @@ proptest! {
         recursive in any::<bool>(),
         since in 0u64..80,
     ) {
-        let (history, list, index) = history(Memory { events: 20, bytes: u64::MAX }, &steps);
+        let (history, list, index) = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
         let oldest = history.oldest(index);
-        let found = history.scan(path.as_bytes(), recursive, since, index);
+        let found = history.next_event(path.as_bytes(), recursive, since, index);
         if since < oldest {
             prop_assert_eq!(found, Err(KeyError::HistoryCleared { oldest, asked: since }));
             return Ok(());
@@ -88,7 +95,7 @@ proptest! {
             let at = parts(std::str::from_utf8(event.key().as_bytes()).expect("text"));
             let below = at.len() > wanted.len() && at.starts_with(&wanted);
             let hidden = below && at[wanted.len()..].iter().any(|part| part.starts_with('_'));
-            let above = wanted.starts_with(&at) && event.node.node.kind == Kind::GoneDir;
+            let above = wanted.starts_with(&at) && event.node.node.kind == NodeKind::GoneDir;
             at == wanted || above || recursive && below && !hidden
         });
         prop_assert_eq!(found, Ok(expected.cloned()));
@@ -96,14 +103,14 @@ proptest! {
 
     #[test]
     fn what_was_cleared_stays_cleared(steps in steps(), at in 0u64..60) {
-        let (mut history, _, index) = history(Memory { events: 20, bytes: u64::MAX }, &steps);
+        let (mut history, _, index) = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
         history.clear(at);
         prop_assert!(history.is_empty() && history.bytes() == 0);
         prop_assert!(history.oldest(index.max(at)) > at);
-        prop_assert!(history.scan(b"/a", true, at, index.max(at)).is_err());
+        prop_assert!(history.next_event(b"/a", true, at, index.max(at)).is_err());
         let next = index.max(at) + 1;
-        history.push(event(next, "/a", Action::Set, false, 1, false));
-        let found = history.scan(b"/a", false, next, next).expect("kept").expect("told");
+        history.push(event(next, "/a", EventAction::Set, false, 1, false));
+        let found = history.next_event(b"/a", false, next, next).expect("kept").expect("told");
         prop_assert_eq!(found.index, next);
     }
 }
@@ -111,7 +118,7 @@ proptest! {
 #[test]
 #[should_panic(expected = "history went from index 5 to 5")]
 fn two_changes_at_one_index_are_a_fault_of_the_replica() {
-    let mut history = History::new(Memory::from(10));
-    history.push(event(5, "/a", Action::Set, false, 1, false));
-    history.push(event(5, "/a", Action::Set, false, 1, false));
+    let mut history = History::new(HistoryLimits::from(10));
+    history.push(event(5, "/a", EventAction::Set, false, 1, false));
+    history.push(event(5, "/a", EventAction::Set, false, 1, false));
 }

@@ -1,19 +1,18 @@
-//! etcd's JSON, byte for byte: the order and omission of members, and the escapes of Go's encoder.
+//! Writes JSON byte for byte as etcd does, with the same field order, omitted fields and escapes.
 
 use std::io::Write;
 
-use super::{Blob, Event, Kind, Node, View};
+use super::{Blob, KeyspaceEvent, NodeKind, NodeView, TreeNode};
 
-/// Where JSON is written to.
-pub(super) trait Sink {
-    /// What is written as it is goes behind this.
+pub(super) trait JsonSink {
+    /// Returns the buffer for text that needs no escaping.
     fn text(&mut self) -> &mut Vec<u8>;
 
-    /// Writes a string of any bytes.
+    /// Writes arbitrary bytes as a JSON string.
     fn value(&mut self, value: &Blob);
 }
 
-impl Sink for Vec<u8> {
+impl JsonSink for Vec<u8> {
     fn text(&mut self) -> &mut Vec<u8> {
         self
     }
@@ -23,64 +22,64 @@ impl Sink for Vec<u8> {
     }
 }
 
-impl Event {
-    /// The answer to the caller and the line for watchers: JSON and a line feed. Made anew at each call: kept with the
-    /// event, it would take more memory than the event as long as history remembers it.
+impl KeyspaceEvent {
+    /// Returns the event as a line of JSON, for writers and watchers. Not cached, because the JSON would use more memory
+    /// in the history than the event itself.
     pub fn encoded(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(256 + self.value_bytes());
         event(&mut out, self);
         out
     }
 
-    /// How many bytes the values have that it shows.
+    /// Returns the combined size of the new and the previous value.
     pub fn value_bytes(&self) -> usize {
         self.node.node.value().len() + self.prev.as_ref().map_or(0, |prev| prev.node.value().len())
     }
 }
 
-/// `{"action":…,"node":…,"prevNode":…}` and a line feed.
-pub(super) fn event(out: &mut impl Sink, event: &Event) {
+/// Writes `{"action":…,"node":…,"prevNode":…}` and a newline.
+pub(super) fn event(out: &mut impl JsonSink, event: &KeyspaceEvent) {
     out.text().extend_from_slice(b"{\"action\":\"");
     out.text().extend_from_slice(event.action.as_str().as_bytes());
     out.text().extend_from_slice(b"\",\"node\":{");
-    members(out, &event.node);
+    node_fields(out, &event.node);
     out.text().push(b'}');
     if let Some(prev) = &event.prev {
         out.text().extend_from_slice(b",\"prevNode\":{");
-        members(out, prev);
+        node_fields(out, prev);
         out.text().push(b'}');
     }
     out.text().extend_from_slice(b"}\n");
 }
 
-/// A node's members in etcd's order.
-fn members(out: &mut impl Sink, view: &View) {
-    head(out, &view.node, view.ttl);
-    tail(out.text(), &view.node);
+/// Writes a node's JSON fields in etcd's order.
+fn node_fields(out: &mut impl JsonSink, view: &NodeView) {
+    leading_fields(out, &view.node, view.ttl);
+    index_fields(out.text(), &view.node);
 }
 
-/// The members before `nodes`; `ttl` is what is left of the lifetime, in seconds.
-pub(super) fn head(out: &mut impl Sink, node: &Node, ttl: i64) {
+/// Writes the fields that precede `nodes`. `ttl` is the remaining TTL in seconds.
+pub(super) fn leading_fields(out: &mut impl JsonSink, node: &TreeNode, ttl: i64) {
     key(out.text(), node);
     match &node.kind {
-        Kind::File(value) => {
+        NodeKind::File(value) => {
             out.text().extend_from_slice(b",\"value\":");
             out.value(value);
         }
-        Kind::Dir | Kind::GoneDir => out.text().extend_from_slice(b",\"dir\":true"),
-        Kind::GoneFile => {}
+        NodeKind::Dir | NodeKind::GoneDir => out.text().extend_from_slice(b",\"dir\":true"),
+        NodeKind::GoneFile => {}
     }
-    lifetime(out.text(), node, ttl);
+    ttl_fields(out.text(), node, ttl);
 }
 
-/// The first member.
-pub(super) fn key(out: &mut Vec<u8>, node: &Node) {
+/// Writes the `key` field, which comes first.
+pub(super) fn key(out: &mut Vec<u8>, node: &TreeNode) {
     out.extend_from_slice(b"\"key\":");
     string(out, node.key.as_bytes());
 }
 
-/// The members about a lifetime, if the node has one.
-pub(super) fn lifetime(out: &mut Vec<u8>, node: &Node, ttl: i64) {
+/// Writes the `expiration` and `ttl` fields if the node has a TTL.
+pub(super) fn ttl_fields(out: &mut Vec<u8>, node: &TreeNode, ttl: i64) {
     if let Some(deadline) = &node.deadline {
         out.extend_from_slice(b",\"expiration\":\"");
         out.extend_from_slice(timestamp(deadline.wall).as_bytes());
@@ -91,12 +90,12 @@ pub(super) fn lifetime(out: &mut Vec<u8>, node: &Node, ttl: i64) {
     }
 }
 
-/// The members behind `nodes`.
-pub(super) fn tail(out: &mut Vec<u8>, node: &Node) {
+/// Writes `modifiedIndex` and `createdIndex`, which follow `nodes`.
+pub(super) fn index_fields(out: &mut Vec<u8>, node: &TreeNode) {
     let _ = write!(out, ",\"modifiedIndex\":{},\"createdIndex\":{}", node.modified, node.created);
 }
 
-/// RFC 3339 in UTC with up to nine fraction digits, trailing zeros trimmed.
+/// Formats nanoseconds since 1970 as RFC 3339 in UTC, without trailing zeros in the fraction.
 pub fn timestamp(nanos: i64) -> String {
     match jiff::Timestamp::from_nanosecond(nanos.into()) {
         Ok(time) => time.to_string(),
@@ -104,15 +103,15 @@ pub fn timestamp(nanos: i64) -> String {
     }
 }
 
-/// A JSON string of any bytes with the escapes of Go's `encoding/json`: `<`, `>`, `&`, U+2028 and U+2029 as `\u…`,
-/// control characters as `\n`, `\r`, `\t` or `\u00XX`, and each byte of invalid UTF-8 as `\ufffd`.
+/// Writes arbitrary bytes as a JSON string, escaped like Go's `encoding/json`: `<`, `>`, `&`, U+2028, U+2029 and control
+/// characters are escaped, and each byte of invalid UTF-8 becomes an escaped U+FFFD.
 pub fn string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
     escaped(out, bytes);
     out.push(b'"');
 }
 
-/// What stands between the quotes of [`string`]. Parts that were cut at a [`boundary`] give what the whole gives.
+/// Like [`string`], without the quotes. Input may be split at a [`floor_char_boundary`] without changing the output.
 pub(super) fn escaped(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.iter().all(|byte| is_plain(*byte)) {
         out.extend_from_slice(bytes);
@@ -126,15 +125,15 @@ pub(super) fn escaped(out: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
-/// The last place up to `at`, and at most three bytes before it, that is inside of no character.
-pub(super) fn boundary(bytes: &[u8], at: usize) -> usize {
+/// Returns the last offset at or before `at` that does not split a UTF-8 character. Steps back at most three bytes.
+pub(super) fn floor_char_boundary(bytes: &[u8], at: usize) -> usize {
     let continues = |place: usize| bytes.get(place).is_some_and(|byte| (0x80..0xc0).contains(byte));
-    // Where four bytes continue a character, the last of them belongs to none: it has three at most.
+    // A character has at most three continuation bytes, so splitting before a fourth is safe.
     let at = at.min(bytes.len());
     (at.saturating_sub(3)..=at).rev().find(|place| !continues(*place)).unwrap_or(at)
 }
 
-/// Whether a byte stands for itself, whatever is beside it.
+/// Whether `byte` is ASCII that needs no escaping.
 fn is_plain(byte: u8) -> bool {
     matches!(byte, 0x20..0x80) && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
 }

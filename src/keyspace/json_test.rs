@@ -1,4 +1,4 @@
-//! etcd's JSON beside a reader and a writer of JSON that somebody else wrote.
+//! Compares the etcd JSON encoder with an independent JSON library.
 
 use proptest::prelude::*;
 
@@ -64,7 +64,7 @@ fn escapes_are_gos() {
     ] {
         assert_eq!(written(text.as_bytes()), json, "{text:?}");
     }
-    // The beginning of a character that does not go on, and one that is too long.
+    // A truncated UTF-8 sequence and an overlong one.
     assert_eq!(written(b"\xe2\x80"), r#""\ufffd\ufffd""#);
     assert_eq!(written(b"a\xc0\xafb"), r#""a\ufffd\ufffdb""#);
 }

@@ -1,74 +1,70 @@
-//! The answer to a get, as it was at one moment, rendered piece by piece: what has not been asked for yet costs a
-//! frozen tree, which shares what has not changed with the one in use, and a place in it.
+//! Renders the response to a get in chunks. Between chunks it holds only a cursor and a snapshot of the tree, which
+//! shares unchanged nodes with the live one.
 
 use std::mem;
 use std::sync::Arc;
 
 use super::json;
-use super::{Node, Tree};
+use super::{KeyTree, TreeNode};
 
-/// Nodes that one piece looks at, however little of them is shown: hidden ones are passed over.
-const PIECE_NODES: usize = 4096;
+/// Limit on the nodes visited per chunk, including hidden ones that produce no output.
+const MAX_NODES_PER_CHUNK: usize = 4096;
 
-/// Bytes of a value that are written at a time. Escapes make up to six of each.
-const VALUE_BYTES: usize = 16 << 10;
+/// Bytes of a value that are written per step. Escaping can expand them sixfold.
+const VALUE_STEP_BYTES: usize = 16 << 10;
 
-/// Bytes that a piece has room for from the start; more comes as it grows.
-const MOST_AHEAD_BYTES: usize = 128 << 10;
+const MAX_PREALLOCATED_BYTES: usize = 128 << 10;
 
-/// The members of a listing that are still to be rendered.
+/// Incremental JSON renderer for the response to a get.
 #[derive(Debug)]
-pub struct Listing {
-    /// Everything, or nothing for a file.
-    tree: Tree,
-    walk: Walk,
+pub struct ListingRenderer {
+    /// Snapshot of the whole tree; empty if a file was requested.
+    tree: KeyTree,
+    walk: RenderState,
 }
 
-/// What is written next.
+/// Part of the response to write next.
 #[derive(Debug)]
-enum Stage {
-    /// The beginning.
+enum RenderStage {
     Begin,
-    /// A file's value, from this byte on.
-    Value(Arc<Node>, usize),
-    /// What comes behind `Walk::place`.
+    /// A file's value, from this byte offset.
+    Value(Arc<TreeNode>, usize),
+    /// The nodes after the cursor.
     Nodes,
-    /// Nothing.
     End,
 }
 
-/// How far the rendering has come.
 #[derive(Debug)]
-struct Walk {
-    /// What was asked for; `None` is the root.
-    asked: Option<Arc<Node>>,
+struct RenderState {
+    /// The requested node; `None` for the root.
+    requested: Option<Arc<TreeNode>>,
     recursive: bool,
-    /// What the cluster clock reads.
+    /// Cluster clock time used to compute remaining TTLs.
     clock: i64,
-    stage: Stage,
-    /// The node behind which to go on, and whether everything below it is done with as well; `None` before the first.
-    place: Option<(Arc<Node>, bool)>,
-    /// The directories between the one asked for and the place, outermost first.
-    open: Vec<Arc<Node>>,
-    /// Nothing is written yet of what the innermost open directory holds.
+    stage: RenderStage,
+    /// Last visited node, and whether to skip its descendants; `None` before the first node.
+    cursor: Option<(Arc<TreeNode>, bool)>,
+    /// Directories between the requested one and the cursor, outermost first.
+    open: Vec<Arc<TreeNode>>,
+    /// True until a child of the innermost open directory has been written.
     first: bool,
-    /// Something is written of what the directory asked for holds.
+    /// Whether the `nodes` array of the requested directory has been opened.
     opened: bool,
 }
 
-impl Listing {
-    /// A file, or a directory with its children or, when `recursive`, everything below; `asked` is `None` for the root.
-    /// Hidden nodes are left out. Lifetimes are those left when the cluster clock reads `clock`.
-    pub(super) fn new(tree: &Tree, asked: Option<Arc<Node>>, recursive: bool, clock: i64) -> Self {
+impl ListingRenderer {
+    /// Creates a renderer for the node `asked` (`None` for the root) and its children, or all descendants if
+    /// `recursive`. Omits hidden nodes and computes TTLs at cluster time `clock`.
+    pub(super) fn new(tree: &KeyTree, asked: Option<Arc<TreeNode>>, recursive: bool, clock: i64) -> Self {
         let is_file = asked.as_ref().is_some_and(|node| !node.is_dir());
-        let tree = if is_file { Tree::default() } else { tree.clone() };
+        let tree = if is_file { KeyTree::default() } else { tree.clone() };
         let place = asked.clone().map(|node| (node, false));
-        let walk = Walk {
-            asked,
+        let walk = RenderState {
+            requested: asked,
             recursive,
             clock,
-            stage: Stage::Begin,
-            place,
+            stage: RenderStage::Begin,
+            cursor: place,
             open: Vec::new(),
             first: true,
             opened: false,
@@ -76,99 +72,97 @@ impl Listing {
         Self { tree, walk }
     }
 
-    /// Whether everything has been rendered.
     pub fn is_finished(&self) -> bool {
-        matches!(self.walk.stage, Stage::End)
+        matches!(self.walk.stage, RenderStage::End)
     }
 
-    /// The next piece of the JSON: about `bytes`, up to some 100 KiB more; less when many nodes are not shown, and then
-    /// even nothing. Takes no longer than that needs, whatever there is.
-    pub fn next_piece(&mut self, bytes: usize) -> Vec<u8> {
+    /// Renders about `bytes` of JSON, exceeding that by up to roughly 100 KiB. The work per call is bounded, so a run of
+    /// hidden nodes can yield a short or empty chunk.
+    pub fn next_chunk(&mut self, bytes: usize) -> Vec<u8> {
         let Self { tree, walk } = self;
-        let mut out = Vec::with_capacity(walk.room().min(bytes).min(MOST_AHEAD_BYTES));
-        let mut left = PIECE_NODES;
+        let mut out = Vec::with_capacity(walk.capacity_hint().min(bytes).min(MAX_PREALLOCATED_BYTES));
+        let mut left = MAX_NODES_PER_CHUNK;
         while out.len() < bytes && left > 0 {
-            match mem::replace(&mut walk.stage, Stage::End) {
-                Stage::Begin => walk.begin(&mut out, bytes),
-                Stage::Value(node, from) => walk.value(node, from, &mut out, bytes),
-                Stage::Nodes => walk.nodes(tree, &mut out, bytes, &mut left),
-                Stage::End => break,
+            match mem::replace(&mut walk.stage, RenderStage::End) {
+                RenderStage::Begin => walk.begin(&mut out, bytes),
+                RenderStage::Value(node, from) => walk.value(node, from, &mut out, bytes),
+                RenderStage::Nodes => walk.nodes(tree, &mut out, bytes, &mut left),
+                RenderStage::End => break,
             }
         }
         out
     }
 }
 
-impl Walk {
-    /// The bytes that the next piece takes at least, about.
-    fn room(&self) -> usize {
+impl RenderState {
+    /// Returns the expected size of the next chunk, or `usize::MAX` if unknown.
+    fn capacity_hint(&self) -> usize {
         match &self.stage {
-            Stage::Begin => 256 + self.asked.as_ref().map_or(0, |node| node.value().len()),
-            Stage::Value(..) | Stage::Nodes => usize::MAX,
-            Stage::End => 0,
+            RenderStage::Begin => 256 + self.requested.as_ref().map_or(0, |node| node.value().len()),
+            RenderStage::Value(..) | RenderStage::Nodes => usize::MAX,
+            RenderStage::End => 0,
         }
     }
 
     fn begin(&mut self, out: &mut Vec<u8>, limit: usize) {
         out.extend_from_slice(b"{\"action\":\"get\",\"node\":{");
-        self.stage = match self.asked.clone() {
+        self.stage = match self.requested.clone() {
             None => {
                 out.extend_from_slice(b"\"dir\":true");
-                Stage::Nodes
+                RenderStage::Nodes
             }
             Some(node) if node.is_dir() => {
-                json::head(out, &node, node.seconds_left(self.clock));
-                Stage::Nodes
+                json::leading_fields(out, &node, node.seconds_left(self.clock));
+                RenderStage::Nodes
             }
             Some(node) => return self.file(node, out, limit),
         };
     }
 
-    /// A file up to the end of its node, or up to its value if that is a long one.
-    fn file(&mut self, node: Arc<Node>, out: &mut Vec<u8>, limit: usize) {
+    /// Writes a file node. Stops before a long value, which is then written in steps.
+    fn file(&mut self, node: Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
         if node.value().len() <= value_bytes(limit) {
-            json::head(out, &node, node.seconds_left(self.clock));
+            json::leading_fields(out, &node, node.seconds_left(self.clock));
             return self.end_file(&node, out);
         }
         json::key(out, &node);
         out.extend_from_slice(b",\"value\":\"");
-        self.stage = Stage::Value(node, 0);
+        self.stage = RenderStage::Value(node, 0);
     }
 
-    fn value(&mut self, node: Arc<Node>, from: usize, out: &mut Vec<u8>, limit: usize) {
+    fn value(&mut self, node: Arc<TreeNode>, from: usize, out: &mut Vec<u8>, limit: usize) {
         let value = node.value();
-        let to = json::boundary(value, from + value_bytes(limit));
+        let to = json::floor_char_boundary(value, from + value_bytes(limit));
         json::escaped(out, &value[from..to]);
         if to < value.len() {
-            self.stage = Stage::Value(node, to);
+            self.stage = RenderStage::Value(node, to);
             return;
         }
         out.push(b'"');
-        json::lifetime(out, &node, node.seconds_left(self.clock));
+        json::ttl_fields(out, &node, node.seconds_left(self.clock));
         self.end_file(&node, out);
     }
 
-    fn end_file(&mut self, node: &Node, out: &mut Vec<u8>) {
-        json::tail(out, node);
+    fn end_file(&mut self, node: &TreeNode, out: &mut Vec<u8>) {
+        json::index_fields(out, node);
         out.push(b'}');
-        self.stage = Stage::Nodes;
-        if self.asked.as_ref().is_some_and(|asked| !asked.is_dir()) {
+        self.stage = RenderStage::Nodes;
+        if self.requested.as_ref().is_some_and(|asked| !asked.is_dir()) {
             out.extend_from_slice(b"}\n");
-            self.stage = Stage::End;
+            self.stage = RenderStage::End;
         }
     }
 
-    /// Writes nodes until there are enough bytes, or a long value comes. Walks without recursion, so depth costs no
-    /// stack.
-    fn nodes(&mut self, tree: &Tree, out: &mut Vec<u8>, limit: usize, left: &mut usize) {
-        self.stage = Stage::Nodes;
-        let asked = self.asked.clone();
+    /// Writes nodes until the chunk is full or a long value follows. Iterative, so deep trees cannot overflow the stack.
+    fn nodes(&mut self, tree: &KeyTree, out: &mut Vec<u8>, limit: usize, left: &mut usize) {
+        self.stage = RenderStage::Nodes;
+        let asked = self.requested.clone();
         let dir = asked.as_ref().map_or(&b""[..], |node| node.key.as_bytes());
-        let start = self.place.take();
+        let start = self.cursor.take();
         let mut place = start.as_ref().map(|(node, behind)| (node, *behind));
         let path = start.as_ref().map_or(dir, |(node, _)| node.key.as_bytes());
         let mut following = tree.following(path, start.as_ref().is_some_and(|(_, behind)| *behind));
-        while out.len() < limit && *left > 0 && matches!(self.stage, Stage::Nodes) {
+        while out.len() < limit && *left > 0 && matches!(self.stage, RenderStage::Nodes) {
             let Some(node) = following.next().filter(|node| node.key.is_below(dir)) else {
                 self.end(out);
                 return;
@@ -180,7 +174,7 @@ impl Walk {
             }
             let hidden = node.key.is_hidden_from(parent(path));
             if !hidden {
-                self.show(node, out, limit);
+                self.write_child(node, out, limit);
             }
             let behind = node.is_dir() && (hidden || !self.recursive);
             place = Some((node, behind));
@@ -188,34 +182,34 @@ impl Walk {
                 following = tree.following(path, true);
             }
         }
-        self.place = place.map(|(node, behind)| (node.clone(), behind));
+        self.cursor = place.map(|(node, behind)| (node.clone(), behind));
     }
 
-    /// Writes one node of a directory. One that is to be gone into stays open.
-    fn show(&mut self, node: &Arc<Node>, out: &mut Vec<u8>, limit: usize) {
+    /// Writes one child node. In a recursive listing a directory stays open for its children.
+    fn write_child(&mut self, node: &Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
         out.extend_from_slice(if self.first { b",\"nodes\":[{" } else { b",{" });
         self.first = false;
         self.opened |= self.open.is_empty();
         if !node.is_dir() {
             return self.file(node.clone(), out, limit);
         }
-        json::head(out, node, node.seconds_left(self.clock));
+        json::leading_fields(out, node, node.seconds_left(self.clock));
         if self.recursive {
             self.open.push(node.clone());
             self.first = true;
         } else {
-            json::tail(out, node);
+            json::index_fields(out, node);
             out.push(b'}');
         }
     }
 
-    /// Ends the innermost open directory; the next node is then not the first of its list.
+    /// Closes the JSON object of the innermost open directory.
     fn close(&mut self, out: &mut Vec<u8>) {
         if !mem::take(&mut self.first) {
             out.push(b']');
         }
         if let Some(node) = self.open.pop() {
-            json::tail(out, &node);
+            json::index_fields(out, &node);
         }
         out.push(b'}');
     }
@@ -227,17 +221,18 @@ impl Walk {
         if self.opened {
             out.push(b']');
         }
-        if let Some(asked) = &self.asked {
-            json::tail(out, asked);
+        if let Some(asked) = &self.requested {
+            json::index_fields(out, asked);
         }
         out.extend_from_slice(b"}}\n");
-        self.stage = Stage::End;
+        self.stage = RenderStage::End;
     }
 }
 
-/// How much of a value is written at a time into a piece of `limit` bytes. A character has up to four.
+/// Returns the value bytes to write per step for chunks of `limit` bytes. At least four, so that any UTF-8 character
+/// fits.
 fn value_bytes(limit: usize) -> usize {
-    limit.clamp(4, VALUE_BYTES)
+    limit.clamp(4, VALUE_STEP_BYTES)
 }
 
 fn parent(path: &[u8]) -> &[u8] {

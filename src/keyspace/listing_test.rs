@@ -1,15 +1,15 @@
-//! Rendering in pieces beside a naive rendering of the whole.
+//! Compares chunked listings with a naive renderer.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::clock::{NANOS, Stamp};
-use crate::keyspace::{Command, Content, Key, Keyspace, Record, Ttl};
+use crate::clock::{NANOS_PER_SECOND, Stamp};
+use crate::keyspace::{Command, Key, Keyspace, KeyspaceRecord, Ttl, WriteContent};
 
 /// A wall clock reading in 2026.
-const WALL: i64 = 1_790_000_000 * NANOS;
+const WALL: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
-const CLOCK: i64 = 3 * NANOS / 2;
+const CLOCK: i64 = 3 * NANOS_PER_SECOND / 2;
 
 fn key(text: &str) -> Key {
     Key::parse(text.as_bytes()).unwrap()
@@ -18,40 +18,40 @@ fn key(text: &str) -> Key {
 fn keyspace(writes: impl IntoIterator<Item = (String, Vec<u8>, bool, Option<u64>)>) -> Keyspace {
     let mut keyspace = Keyspace::new(10);
     for (path, value, dir, ttl) in writes {
-        let content = Content { value: value.into(), ttl: ttl.map(Ttl::from_secs), refresh: false };
+        let content = WriteContent { value: value.into(), ttl: ttl.map(Ttl::from_secs), refresh: false };
         let command = Command::Set { key: key(&path), dir, content };
-        // One that finds a file where it needs a directory is refused, which does no harm here.
+        // Commands whose parent is a file fail, which is harmless here.
         let _ = keyspace.apply(&command, Stamp { clock: 0, wall: WALL }, &mut Vec::new());
     }
     keyspace
 }
 
-/// As the definition says it: a node, and in a directory those right below it.
-fn naive(nodes: &[Arc<Node>], asked: &Key, recursive: bool) -> Vec<u8> {
+/// Reference renderer that writes the whole listing at once.
+fn naive(nodes: &[Arc<TreeNode>], asked: &Key, recursive: bool) -> Vec<u8> {
     let mut out = b"{\"action\":\"get\",\"node\":{".to_vec();
     if asked.is_root() {
         out.extend_from_slice(b"\"dir\":true");
         children(&mut out, nodes, b"", recursive);
     } else {
         let node = nodes.iter().find(|node| node.key == *asked).unwrap();
-        json::head(&mut out, node, node.seconds_left(CLOCK));
+        json::leading_fields(&mut out, node, node.seconds_left(CLOCK));
         children(&mut out, nodes, asked.as_bytes(), recursive);
-        json::tail(&mut out, node);
+        json::index_fields(&mut out, node);
     }
     out.extend_from_slice(b"}}\n");
     out
 }
 
-fn children(out: &mut Vec<u8>, nodes: &[Arc<Node>], dir: &[u8], recursive: bool) {
-    let right_below = |node: &&Arc<Node>| parent(node.key.as_bytes()) == dir && !node.key.is_root();
+fn children(out: &mut Vec<u8>, nodes: &[Arc<TreeNode>], dir: &[u8], recursive: bool) {
+    let right_below = |node: &&Arc<TreeNode>| parent(node.key.as_bytes()) == dir && !node.key.is_root();
     let shown = nodes.iter().filter(right_below).filter(|node| !node.key.is_hidden_from(dir));
     for (place, node) in shown.enumerate() {
         out.extend_from_slice(if place == 0 { b",\"nodes\":[{" } else { b",{" });
-        json::head(out, node, node.seconds_left(CLOCK));
+        json::leading_fields(out, node, node.seconds_left(CLOCK));
         if recursive {
             children(out, nodes, node.key.as_bytes(), true);
         }
-        json::tail(out, node);
+        json::index_fields(out, node);
         out.push(b'}');
     }
     if nodes.iter().filter(right_below).any(|node| !node.key.is_hidden_from(dir)) {
@@ -59,24 +59,27 @@ fn children(out: &mut Vec<u8>, nodes: &[Arc<Node>], dir: &[u8], recursive: bool)
     }
 }
 
-fn in_pieces(mut listing: Listing, bytes: usize) -> Vec<u8> {
+fn in_pieces(mut listing: ListingRenderer, bytes: usize) -> Vec<u8> {
     let mut out = Vec::new();
     while !listing.is_finished() {
-        let piece = listing.next_piece(bytes);
-        let slack = 6 * VALUE_BYTES.min(bytes.max(4)) + 1000;
+        let piece = listing.next_chunk(bytes);
+        let slack = 6 * VALUE_STEP_BYTES.min(bytes.max(4)) + 1000;
         assert!(piece.len() <= bytes.saturating_add(slack), "{} bytes instead of {bytes}", piece.len());
         out.extend(piece);
     }
-    assert!(listing.next_piece(bytes).is_empty());
+    assert!(listing.next_chunk(bytes).is_empty());
     out
 }
 
-fn nodes(keyspace: &Keyspace) -> Vec<Arc<Node>> {
-    let records = keyspace.freeze().records().collect::<Vec<_>>();
-    records.into_iter().filter_map(|r| if let Record::Node(node) = r { Some(node) } else { None }).collect()
+fn nodes(keyspace: &Keyspace) -> Vec<Arc<TreeNode>> {
+    let records = keyspace.snapshot().records().collect::<Vec<_>>();
+    records
+        .into_iter()
+        .filter_map(|r| if let KeyspaceRecord::Node(node) = r { Some(node) } else { None })
+        .collect()
 }
 
-/// Few names, so that directories fill up, and bytes that sort beside the slash.
+/// Generates paths from few names, so that directories fill up. Includes bytes that sort near the slash.
 fn path() -> impl Strategy<Value = String> {
     let name =
         prop_oneof![Just("a"), Just("b"), Just("a!"), Just("_h"), Just("ä"), Just("x_"), Just("\u{1}")];
@@ -132,10 +135,10 @@ fn a_long_value_comes_in_pieces_of_every_cut() {
 
 #[test]
 fn a_piece_looks_at_so_many_nodes_even_if_it_shows_none() {
-    let hidden = (0..2 * PIECE_NODES).map(|n| (format!("/d/_{n}"), vec![], false, None));
+    let hidden = (0..2 * MAX_NODES_PER_CHUNK).map(|n| (format!("/d/_{n}"), vec![], false, None));
     let keyspace = keyspace(hidden.chain([("/d/shown".into(), b"x".to_vec(), false, None)]));
     let mut listing = keyspace.listing(&key("/d"), true, CLOCK).unwrap();
-    let pieces = std::iter::from_fn(|| (!listing.is_finished()).then(|| listing.next_piece(1 << 20)));
+    let pieces = std::iter::from_fn(|| (!listing.is_finished()).then(|| listing.next_chunk(1 << 20)));
     let pieces: Vec<Vec<u8>> = pieces.collect();
     assert_eq!(pieces.len(), 3);
     assert!(pieces[1].is_empty());
@@ -147,7 +150,7 @@ fn what_is_applied_later_does_not_change_it() {
     let mut keyspace = keyspace((0..500).map(|n| (format!("/d/{n}"), vec![b'x'; 50], false, None)));
     let before = naive(&nodes(&keyspace), &key("/d"), true);
     let mut listing = keyspace.listing(&key("/d"), true, CLOCK).unwrap();
-    let begun = listing.next_piece(1000);
+    let begun = listing.next_chunk(1000);
     let rm = Command::Delete { key: key("/d"), dir: true, recursive: true };
     keyspace.apply(&rm, Stamp { clock: 0, wall: WALL }, &mut Vec::new()).unwrap();
     assert!([begun, in_pieces(listing, 1000)].concat() == before);
@@ -159,11 +162,11 @@ fn what_it_keeps_alone_is_free_when_it_is_dropped_and_was_counted() {
     let nodes: Vec<_> = nodes(&keyspace).iter().map(Arc::downgrade).collect();
     let before = keyspace.overwritten();
     let mut listing = keyspace.listing(&key("/d"), true, CLOCK).unwrap();
-    keyspace.keep(keyspace.index());
-    listing.next_piece(1000);
+    keyspace.track_listing(keyspace.index());
+    listing.next_chunk(1000);
     let rm = Command::Delete { key: key("/d"), dir: true, recursive: true };
     keyspace.apply(&rm, Stamp { clock: 0, wall: WALL }, &mut Vec::new()).unwrap();
-    drop(keyspace.take_outdated());
+    drop(keyspace.take_deferred_drops());
     let kept =
         || nodes.iter().filter_map(std::sync::Weak::upgrade).map(|node| node.value().len()).sum::<usize>();
     assert_eq!(kept(), 500 * 5000);
@@ -172,7 +175,7 @@ fn what_it_keeps_alone_is_free_when_it_is_dropped_and_was_counted() {
     let rewrite = Command::Set {
         key: key("/new"),
         dir: false,
-        content: Content { value: vec![b'x'; 9000].into(), ..Content::default() },
+        content: WriteContent { value: vec![b'x'; 9000].into(), ..WriteContent::default() },
     };
     for _ in 0..10 {
         keyspace.apply(&rewrite, Stamp { clock: 0, wall: WALL }, &mut Vec::new()).unwrap();

@@ -1,43 +1,47 @@
-//! Every change to a key against every kind of node that may be there: which of them etcd makes, and with which error it
-//! refuses the others (etcd `store/store.go`, `error/error.go`). What is refused changes nothing.
+//! Tests every key operation on every kind of node against etcd's result (etcd `store/store.go`, `error/error.go`).
+//! Rejected operations must change nothing.
 
 use super::*;
-use crate::clock::NANOS;
+use crate::clock::NANOS_PER_SECOND;
 
 fn key(path: &str) -> Key {
     Key::parse(path.as_bytes()).unwrap()
 }
 
-fn content(value: &str) -> Content {
-    Content { value: value.into(), ..Content::default() }
+fn content(value: &str) -> WriteContent {
+    WriteContent { value: value.into(), ..WriteContent::default() }
 }
 
-fn apply(keyspace: &mut Keyspace, command: &Command) -> Result<Applied, Refusal> {
-    keyspace.apply(command, Stamp { clock: NANOS, wall: 1_790_000_000 * NANOS }, &mut Vec::new())
+fn apply(keyspace: &mut Keyspace, command: &Command) -> Result<AppliedCommand, CommandError> {
+    keyspace.apply(
+        command,
+        Stamp { clock: NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND },
+        &mut Vec::new(),
+    )
 }
 
 fn listing(keyspace: &Keyspace) -> String {
-    let json = keyspace.listing(&key("/"), true, 0).unwrap().next_piece(usize::MAX);
+    let json = keyspace.listing(&key("/"), true, 0).unwrap().next_chunk(usize::MAX);
     String::from_utf8(json).unwrap()
 }
 
-fn value(text: &str) -> Compare {
-    Compare { value: Some(text.into()), ..Compare::default() }
+fn value(text: &str) -> CompareCondition {
+    CompareCondition { value: Some(text.into()), ..CompareCondition::default() }
 }
 
-/// A file, a hidden one, a directory with nothing in it, and one with two keys.
+/// Returns a keyspace with a file, a hidden file, an empty directory and a directory with two keys.
 fn filled() -> Keyspace {
     let mut keyspace = Keyspace::new(100);
     for path in ["/file", "/_hidden", "/full/a", "/full/b/c"] {
         let command = Command::Set { key: key(path), dir: false, content: content("v") };
         apply(&mut keyspace, &command).unwrap();
     }
-    let command = Command::Create { key: key("/empty"), dir: true, content: Content::default() };
+    let command = Command::Create { key: key("/empty"), dir: true, content: WriteContent::default() };
     apply(&mut keyspace, &command).unwrap();
     keyspace
 }
 
-/// Makes the change that `command` gives for each path: it is made (0), or refused with this code.
+/// Applies `command` to each path and asserts the error code; 0 means success.
 fn check(what: &str, command: impl Fn(Key) -> Command, expected: &[(&str, u16)]) {
     for (path, code) in expected {
         let mut keyspace = filled();
@@ -80,7 +84,7 @@ fn a_value_is_set_where_no_directory_is() {
 fn a_directory_is_set_where_none_is() {
     check(
         "set a directory",
-        |key| Command::Set { key, dir: true, content: Content::default() },
+        |key| Command::Set { key, dir: true, content: WriteContent::default() },
         &[
             ("/file", 0),
             ("/_hidden", 0),
@@ -120,7 +124,7 @@ fn a_value_is_created_where_nothing_is() {
 fn a_directory_is_created_where_nothing_is() {
     check(
         "create a directory",
-        |key| Command::Create { key, dir: true, content: Content::default() },
+        |key| Command::Create { key, dir: true, content: WriteContent::default() },
         &[
             ("/file", 105),
             ("/_hidden", 105),
@@ -291,7 +295,7 @@ fn a_value_is_removed_where_it_is_as_expected() {
             ("/gone", 100),
             ("/gone/deep", 100),
             ("/file/x", 104),
-            // It is a directory before it is the root.
+            // The directory check precedes the root check.
             ("/", 102),
         ],
     );

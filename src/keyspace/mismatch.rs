@@ -1,61 +1,61 @@
-//! A condition on a file that did not hold.
+//! Details of a failed compare-and-swap or compare-and-delete.
 
 use std::sync::Arc;
 
-use super::{Blob, Compare, Key, Node};
+use super::{Blob, CompareCondition, Key, TreeNode};
 
-/// What was given and what is. It shares the values with the command and the node: to be refused costs no copy of them.
+/// Expected and actual state of a file. Shares the values with the command and the node, so a failed comparison copies
+/// none.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mismatch {
-    /// The value given, where it is another.
+pub struct CompareMismatch {
+    /// Expected value, if it differs from the node's.
     value: Option<Blob>,
-    /// The index given, where it is another.
+    /// Expected index, if it differs from the node's.
     index: Option<u64>,
-    node: Arc<Node>,
+    node: Arc<TreeNode>,
 }
 
-/// A part of the words.
+/// A segment of the `cause` text of a failed comparison.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Part<'a> {
-    /// Brackets, numbers and what stands between.
+pub enum CausePart<'a> {
+    /// Punctuation and indexes.
     Text(String),
-    /// A value.
     Value(&'a Blob),
 }
 
-impl Mismatch {
-    /// What of the condition does not hold for a file; `None` when all of it does.
-    pub(super) fn of(compare: &Compare, node: &Arc<Node>) -> Option<Self> {
+impl CompareMismatch {
+    /// Compares a file with the conditions. Returns `None` if they all hold.
+    pub(super) fn of(compare: &CompareCondition, node: &Arc<TreeNode>) -> Option<Self> {
         let value = compare.value.as_ref().filter(|value| Some(*value) != node.blob()).cloned();
         let index = compare.index.filter(|index| *index != node.modified);
         (value.is_some() || index.is_some()).then(|| Self { value, index, node: node.clone() })
     }
 
-    /// Where the file is.
     pub fn key(&self) -> &Key {
         &self.node.key
     }
 
-    /// The words of etcd: value first, then index. Values are any bytes.
-    pub fn parts(&self) -> impl Iterator<Item = Part<'_>> {
-        let text = |text: &str| Part::Text(text.into());
+    /// Returns the segments of etcd's `cause` text: the value mismatch, then the index mismatch. Values are arbitrary
+    /// bytes.
+    pub fn parts(&self) -> impl Iterator<Item = CausePart<'_>> {
+        let text = |text: &str| CausePart::Text(text.into());
         let values = self.value.iter().flat_map(move |given| {
-            let is = self.node.blob().map(Part::Value);
-            let begin = [text("["), Part::Value(given), text(" != ")];
+            let is = self.node.blob().map(CausePart::Value);
+            let begin = [text("["), CausePart::Value(given), text(" != ")];
             begin.into_iter().chain(is).chain([text("]")])
         });
         let between = if self.value.is_some() { " " } else { "" };
         let indexes = self.index.map(|given| format!("{between}[{given} != {}]", self.node.modified));
-        values.chain(indexes.map(Part::Text))
+        values.chain(indexes.map(CausePart::Text))
     }
 
-    /// All of them.
-    pub fn words(&self) -> Vec<u8> {
+    /// Returns etcd's complete `cause` text.
+    pub fn cause(&self) -> Vec<u8> {
         let mut words = Vec::new();
         for part in self.parts() {
             match part {
-                Part::Text(text) => words.extend_from_slice(text.as_bytes()),
-                Part::Value(value) => words.extend_from_slice(value),
+                CausePart::Text(text) => words.extend_from_slice(text.as_bytes()),
+                CausePart::Value(value) => words.extend_from_slice(value),
             }
         }
         words

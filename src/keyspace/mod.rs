@@ -1,7 +1,10 @@
-//! The replicated state machine: a tree of keys as etcd's v2 store has it.
+//! The replicated state machine: a tree of keys with the semantics of etcd's v2 store.
 //!
-//! Pure and deterministic: the same commands with the same stamps give the same state, events and errors on every
-//! node. No clock, no randomness, no I/O and no hash order in here.
+//! [`Keyspace::apply`] applies a committed [`Command`]. Besides the keys, the state holds the event history, the member
+//! list, and users and roles. Snapshots and backups are sequences of [`KeyspaceRecord`]s.
+//!
+//! The same commands with the same timestamps must yield the same state, events and errors on every member. Results must
+//! not depend on local clocks, randomness, I/O or hash order.
 
 pub mod auth;
 pub mod backup;
@@ -10,242 +13,247 @@ mod command;
 mod counters;
 mod error;
 mod event;
-mod frozen;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 mod history;
 mod json;
+mod lazy_json;
 mod listing;
 mod members;
 mod mismatch;
 mod ops;
-mod outline;
 mod overwritten;
 mod record;
+mod snapshot;
 mod tree;
 
-pub use backup::{Check, Counts, Misplaced, Restore, RestoreError, Restored, Staged};
-pub use command::{Command, Compare, Content};
-pub use counters::{Counters, Tally};
-pub use error::{KeyError, Refusal};
-pub use event::{Action, Change, Event};
-pub use frozen::Frozen;
-pub use history::{History, Memory};
+pub use backup::{
+    BackupValidator, CompletedRestore, InvalidRecordError, KeyCounts, RestoreError, RestoreStep,
+    StagingHeader,
+};
+pub use command::{Command, CompareCondition, WriteContent};
+pub use counters::{OperationCount, OperationCounters};
+pub use error::{CommandError, KeyError};
+pub use event::{AppliedChange, EventAction, KeyspaceEvent};
+pub use history::{History, HistoryLimits};
 pub use json::{string as json_string, timestamp};
-pub use listing::Listing;
-pub use members::{Attributes, MemberError, Members, PEER_URLS_BYTES, Roster, Seat};
-pub use mismatch::Mismatch;
-pub use outline::Outline;
-pub use record::{Past, Record};
-pub use tree::{Blob, Deadline, Extent, Key, Kind, Node, Tree, Ttl, View};
+pub use lazy_json::LazyJson;
+pub use listing::ListingRenderer;
+pub use members::{
+    MAX_PEER_URLS_BYTES, MemberAttributeMap, MemberAttributes, MemberEntry, MemberError, MemberList,
+};
+pub use mismatch::CompareMismatch;
+pub use record::{HistoryState, KeyspaceRecord};
+pub use snapshot::KeyspaceSnapshot;
+pub use tree::{Blob, Deadline, Key, KeyTree, NodeKind, NodeView, TreeNode, TreeSize, Ttl};
 
 use std::sync::Arc;
 
 use crate::clock::Stamp;
-use crate::format::{LOWEST, Version};
-use auth::{Auth, AuthCommand, AuthError, Reply};
-use backup::{Outdated, Staging};
-use overwritten::Overwritten;
+use crate::format::{MIN_VERSION, Version};
+use auth::{AuthChange, AuthCommand, AuthError, AuthState};
+use backup::{DeferredDrops, StagedRestore};
+use overwritten::OverwrittenBytes;
 use tree::Deadlines;
 
-/// Up to so many nodes a debug build compares tree and deadlines after every command.
-const CHECKED_NODES: usize = 1000;
+/// Largest tree for which debug builds check the deadline index after every command.
+const MAX_DEBUG_CHECK_NODES: usize = 1000;
 
-/// Keys that run out at a time before [`Command::Expire`], which is proposed again as long as there are more: one entry of
-/// the log takes no longer than that needs, however many keys were given the same lifetime.
-const EXPIRED_AT_ONCE: usize = 8192;
+/// Limit on the keys that one [`Command::Expire`] removes, which bounds the time to apply a log entry. The leader
+/// proposes it again while more keys are due.
+const MAX_EXPIRED_PER_SWEEP: usize = 8192;
 
-/// The same before any other command, of which an entry may have hundreds.
-const EXPIRED_BESIDE: usize = 512;
+/// Limit on the keys that expire before an ordinary command. It is low because a log entry can hold hundreds of
+/// commands.
+const MAX_EXPIRED_PER_COMMAND: usize = 512;
 
-/// Digits of the name of a key that is made in order.
+/// Number of digits in the name of an in-order key.
 pub const IN_ORDER_DIGITS: usize = 20;
 
-/// The tree, its history and what belongs to them.
+/// The replicated state: keys, event history, members, users and roles.
 #[derive(Debug)]
 pub struct Keyspace {
-    tree: Tree,
+    tree: KeyTree,
     deadlines: Deadlines,
     history: History,
-    members: Members,
-    auth: Arc<Auth>,
-    counters: Counters,
-    roster: Roster,
+    members: MemberAttributeMap,
+    auth: Arc<AuthState>,
+    counters: OperationCounters,
+    member_list: MemberList,
     index: u64,
     now: Stamp,
-    staging: Option<Staging>,
-    restored: Option<Restored>,
-    /// What the cluster clock read when the lifetimes were written down; the next entry sets them going again.
-    base: Option<i64>,
+    staging: Option<StagedRestore>,
+    restored: Option<CompletedRestore>,
+    /// Cluster clock of the backup that this keyspace was built from. The next applied entry restarts the TTLs and
+    /// clears this field.
+    ttl_base: Option<i64>,
     version: Version,
-    /// What was replaced, until somebody takes it.
-    outdated: Outdated,
-    overwritten: Overwritten,
+    deferred_drops: DeferredDrops,
+    overwritten: OverwrittenBytes,
 }
 
-/// What a command that was not refused did.
+/// Result of a successful command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Applied {
-    /// The change, for commands that make one.
-    pub event: Option<Arc<Event>>,
-    /// The store's index afterwards.
+pub struct AppliedCommand {
+    /// The event, if the command changed a key.
+    pub event: Option<Arc<KeyspaceEvent>>,
+    /// Store index after the command.
     pub index: u64,
-    /// What came of a change of users and roles.
-    pub auth: Option<Box<Result<Reply, AuthError>>>,
+    /// The result, if the command was an auth command.
+    pub auth: Option<Box<Result<AuthChange, AuthError>>>,
 }
 
 impl Keyspace {
-    /// An empty keyspace that remembers as many changes as `history` says; a number is one of indexes.
-    pub fn new(history: impl Into<Memory>) -> Self {
+    /// Creates an empty keyspace. `history` is a [`HistoryLimits`] or a number of indexes to keep.
+    pub fn new(history: impl Into<HistoryLimits>) -> Self {
         Self {
-            tree: Tree::default(),
+            tree: KeyTree::default(),
             deadlines: Deadlines::default(),
             history: History::new(history.into()),
-            members: Members::default(),
+            members: MemberAttributeMap::default(),
             auth: Arc::default(),
-            counters: Counters::default(),
-            roster: Roster::default(),
+            counters: OperationCounters::default(),
+            member_list: MemberList::default(),
             index: 0,
             now: Stamp::default(),
             staging: None,
             restored: None,
-            base: None,
-            version: LOWEST,
-            outdated: Outdated::default(),
-            overwritten: Overwritten::default(),
+            ttl_base: None,
+            version: MIN_VERSION,
+            deferred_drops: DeferredDrops::default(),
+            overwritten: OverwrittenBytes::default(),
         }
     }
 
-    /// The index of the last change.
+    /// Returns the store index, which is the index of the last change.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// The newest stamp seen.
+    /// Returns the timestamp of the last applied command.
     pub fn now(&self) -> Stamp {
         self.now
     }
 
-    /// The cluster's version: all members can do it, and nothing newer is written.
+    /// Returns the cluster version. All members support it, and no newer format is written.
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// The version that the cluster may be raised to: the lowest that all members have said they can do, if it is
-    /// higher than the one that is reached. A member that was never started has said nothing.
+    /// Returns the highest version that all members support, if it exceeds the cluster version. `None` while any member
+    /// has not published its version.
     pub fn next_version(&self) -> Option<Version> {
-        let members = self.roster.members().keys();
+        let members = self.member_list.members().keys();
         let can = members.map(|id| self.members.get(*id).map(|attributes| attributes.version));
         let lowest = can.min().flatten()?;
         (lowest > self.version).then_some(lowest)
     }
 
     /// Names and client URLs of the members.
-    pub fn members(&self) -> &Members {
+    pub fn members(&self) -> &MemberAttributeMap {
         &self.members
     }
 
-    /// Users, roles and whether they matter. Another `Arc` after each change.
-    pub fn auth(&self) -> &Arc<Auth> {
+    /// Returns the users and roles. Each change replaces the `Arc`.
+    pub fn auth(&self) -> &Arc<AuthState> {
         &self.auth
     }
 
-    /// How many operations were applied.
-    pub fn counters(&self) -> &Counters {
+    pub fn counters(&self) -> &OperationCounters {
         &self.counters
     }
 
-    /// Who belongs to the cluster.
-    pub fn roster(&self) -> &Roster {
-        &self.roster
+    pub fn member_list(&self) -> &MemberList {
+        &self.member_list
     }
 
-    /// Takes over the members of raft's membership when no list of members is known yet.
-    pub fn seed_roster(&mut self, members: impl IntoIterator<Item = (u64, Vec<String>)>) {
-        if self.roster.members().is_empty() {
-            self.roster.seed(members);
+    /// Initializes the member list from the Raft configuration, if the list is empty.
+    pub fn seed_member_list(&mut self, members: impl IntoIterator<Item = (u64, Vec<String>)>) {
+        if self.member_list.members().is_empty() {
+            self.member_list.seed(members);
         }
     }
 
-    /// The recent changes.
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// When the next key runs out or something staged is given up, in nanoseconds on the cluster clock.
+    /// Returns the next time at which a key or a staged restore expires, in nanoseconds on the cluster clock.
     pub fn next_expiry(&self) -> Option<i64> {
-        let staging = self.staging.as_ref().map(Staging::limit);
+        let staging = self.staging.as_ref().map(StagedRestore::deadline);
         self.deadlines.soonest().into_iter().chain(staging).min()
     }
 
-    /// How many files and directories there are.
+    /// Returns the number of files and directories, excluding the root.
     pub fn len(&self) -> usize {
         self.tree.len()
     }
 
-    /// How many of them are directories, and how many bytes the keys and values take.
-    pub fn extent(&self) -> Extent {
-        self.tree.extent()
+    pub fn size(&self) -> TreeSize {
+        self.tree.size()
     }
 
-    /// About how many bytes were replaced or removed that somebody may have who [keeps](Self::keep) a listing. By how much
-    /// this has grown since one was made is at most what that one and all later ones have in memory alone, together.
+    /// Returns a running total of overwritten bytes that [tracked listings](Self::track_listing) may still pin. Its
+    /// growth since a listing began bounds the memory pinned by that listing and all later ones.
     pub fn overwritten(&self) -> u64 {
         self.overwritten.bytes()
     }
 
-    /// Somebody keeps a listing of everything as it was at `index`.
-    pub fn keep(&self, index: u64) {
-        self.overwritten.copied(index);
+    /// Records that a listing holds a snapshot of the tree at `index`.
+    pub fn track_listing(&self, index: u64) {
+        self.overwritten.track_snapshot(index);
     }
 
-    /// How many keys have a lifetime.
-    pub fn mortal(&self) -> usize {
+    pub fn keys_with_ttl(&self) -> usize {
         self.deadlines.count()
     }
 
-    /// Whether there is nothing but the root.
+    /// Whether only the root exists.
     pub fn is_empty(&self) -> bool {
         self.tree.is_empty()
     }
 
-    /// What was replaced as a whole since this was asked last, if anything was: to drop it takes long, and is best done
-    /// elsewhere.
-    pub fn take_outdated(&mut self) -> Option<Outdated> {
-        Some(std::mem::take(&mut self.outdated)).filter(|outdated| !outdated.is_empty())
+    /// Takes the data that is slow to free, if any, so that the caller can drop it on another thread.
+    pub fn take_deferred_drops(&mut self) -> Option<DeferredDrops> {
+        Some(std::mem::take(&mut self.deferred_drops)).filter(|outdated| !outdated.is_empty())
     }
 
-    /// Applies one committed command at the leader's stamp. What was due by then runs out first, but no more than some
-    /// hundreds of keys at a time. Every change, the expiries included, is added to `changes` in order.
+    /// Applies a committed command at the leader's timestamp `at`, after expiring a bounded number of due keys. Appends
+    /// all events, including expiries, to `changes` in order.
     ///
     /// # Errors
-    /// The command's refusal. What ran out before it has run out all the same.
+    /// The command was rejected. The preceding expiries still take effect.
     pub fn apply(
         &mut self,
         command: &Command,
         at: Stamp,
-        changes: &mut Vec<Change>,
-    ) -> Result<Applied, Refusal> {
+        changes: &mut Vec<AppliedChange>,
+    ) -> Result<AppliedCommand, CommandError> {
         let before = self.index;
         self.now = Stamp { clock: at.clock.max(self.now.clock), wall: at.wall };
-        self.settle();
-        let most = if matches!(command, Command::Expire) { EXPIRED_AT_ONCE } else { EXPIRED_BESIDE };
+        self.advance_restore_timers();
+        let most =
+            if matches!(command, Command::Expire) { MAX_EXPIRED_PER_SWEEP } else { MAX_EXPIRED_PER_COMMAND };
         self.expire(most, changes);
         let (told, reached) = (changes.len(), self.index);
         let result = self.run(command, changes);
         debug_assert!(result.is_ok() || changes.len() == told, "{command:?} is refused and told of");
         debug_assert!(result.is_ok() || self.index == reached, "{command:?} is refused and takes an index");
-        self.counters.note(command, &result);
+        self.counters.count_command(command, &result);
         debug_assert!(
-            self.tree.len() > CHECKED_NODES
+            self.tree.len() > MAX_DEBUG_CHECK_NODES
                 || self.deadlines.count() == self.tree.iter().filter(|n| n.deadline.is_some()).count(),
             "deadlines and tree disagree after {command:?}"
         );
         assert!(self.index >= before, "the index went from {before} to {} by {command:?}", self.index);
-        result.map_err(|error| Refusal { error, index: self.index })
+        result.map_err(|error| CommandError { error, index: self.index })
     }
 
-    fn run(&mut self, command: &Command, changes: &mut Vec<Change>) -> Result<Applied, KeyError> {
+    fn run(
+        &mut self,
+        command: &Command,
+        changes: &mut Vec<AppliedChange>,
+    ) -> Result<AppliedCommand, KeyError> {
         let change = match command {
             Command::Expire => return Ok(self.applied(None)),
             Command::Publish { .. }
@@ -283,7 +291,7 @@ impl Keyspace {
             Command::CompareAndDelete { key, compare } => self.compare_and_delete(key, compare)?,
             Command::Auth(command) => {
                 let result = self.change_auth(command);
-                return Ok(Applied { auth: Some(Box::new(result)), ..self.applied(None) });
+                return Ok(AppliedCommand { auth: Some(Box::new(result)), ..self.applied(None) });
             }
         };
         let event = change.event.clone();
@@ -291,34 +299,34 @@ impl Keyspace {
         Ok(self.applied(Some(event)))
     }
 
-    /// Raises the version, but to none that a member cannot do: one may have gone back since it was proposed.
+    /// Raises the cluster version if all members still support it; one may have been downgraded since the proposal.
     fn raise_version(&mut self, version: Version) {
         if self.next_version().is_some_and(|next| version <= next) {
             self.version = self.version.max(version);
         }
     }
 
-    fn applied(&self, event: Option<Arc<Event>>) -> Applied {
-        Applied { event, index: self.index, auth: None }
+    fn applied(&self, event: Option<Arc<KeyspaceEvent>>) -> AppliedCommand {
+        AppliedCommand { event, index: self.index, auth: None }
     }
 
-    /// Changes users or roles. A refusal may have taken indexes all the same, when it was the first command of all.
-    fn change_auth(&mut self, command: &AuthCommand) -> Result<Reply, AuthError> {
+    /// Applies an auth command. The first one can consume indexes even if it is rejected.
+    fn change_auth(&mut self, command: &AuthCommand) -> Result<AuthChange, AuthError> {
         let before = self.auth.clone();
         let outcome = Arc::make_mut(&mut self.auth).apply(command, &mut self.counters);
-        if outcome.steps == 0 {
+        if outcome.consumed_indexes == 0 {
             self.auth = before;
         }
-        self.index += outcome.steps;
+        self.index += outcome.consumed_indexes;
         outcome.result
     }
 
-    /// Carries out a command about members; by how much it raises the index, as in etcd, which keeps its members in
-    /// the same store.
+    /// Applies a membership command and returns the number of store indexes it consumes. The numbers match etcd, which
+    /// stores members as keys.
     fn change_members(&mut self, command: &Command) -> Result<u64, KeyError> {
-        self.counters.note_roster_lookup(command, self.roster.has_removed());
+        self.counters.count_member_lookup(command, self.member_list.has_removed());
         match command {
-            Command::Publish { id, .. } if self.roster.is_removed(*id) => return Ok(0),
+            Command::Publish { id, .. } if self.member_list.is_removed(*id) => return Ok(0),
             Command::Publish {
                 id,
                 name,
@@ -327,9 +335,9 @@ impl Keyspace {
                 #[cfg(debug_assertions)]
                 remark,
             } => {
-                self.counters.note_member(self.members.get(*id).is_none(), self.members.is_empty());
+                self.counters.count_publish(self.members.get(*id).is_none(), self.members.is_empty());
                 let (name, client_urls) = (name.clone(), client_urls.clone());
-                let attributes = Attributes {
+                let attributes = MemberAttributes {
                     name,
                     client_urls,
                     version: *version,
@@ -338,25 +346,27 @@ impl Keyspace {
                 };
                 self.members.publish(*id, attributes);
             }
-            Command::AddMember { id, peer_urls, replica } => self.roster.add(*id, peer_urls, *replica)?,
-            Command::UpdateMember { id, peer_urls } => self.roster.update(*id, peer_urls)?,
-            Command::PromoteMember { id } => self.roster.promote(*id)?,
+            Command::AddMember { id, peer_urls, replica } => {
+                self.member_list.add(*id, peer_urls, *replica)?
+            }
+            Command::UpdateMember { id, peer_urls } => self.member_list.update(*id, peer_urls)?,
+            Command::PromoteMember { id } => self.member_list.promote(*id)?,
             Command::RemoveMember { id, seen } => {
-                self.roster.remove(*id, *seen)?;
-                self.members.forget(*id);
+                self.member_list.remove(*id, *seen)?;
+                self.members.remove(*id);
                 return Ok(2);
             }
             Command::KeepOnlyMember { id, peer_urls } => {
-                let gone = self.roster.keep_only(*id, peer_urls);
-                gone.iter().for_each(|id| self.members.forget(*id));
+                let gone = self.member_list.keep_only(*id, peer_urls);
+                gone.iter().for_each(|id| self.members.remove(*id));
                 return Ok(2 * gone.len() as u64);
             }
             Command::Found { incarnation, folders } => {
-                self.roster.found(*incarnation, folders);
+                self.member_list.record_bootstrap(*incarnation, folders);
                 return Ok(0);
             }
             Command::Introduce { id, folder, run } => {
-                self.roster.introduce(*id, *folder, *run)?;
+                self.member_list.bind_data_dir(*id, *folder, *run)?;
                 return Ok(0);
             }
             _ => return Ok(0),
@@ -364,44 +374,44 @@ impl Keyspace {
         Ok(1)
     }
 
-    /// Lets what is due run out, the earliest first and each at an index of its own.
-    fn expire(&mut self, most: usize, changes: &mut Vec<Change>) {
+    /// Expires up to `most` due keys, earliest first, each at its own index.
+    fn expire(&mut self, most: usize, changes: &mut Vec<AppliedChange>) {
         for _ in 0..most {
             let Some(key) = self.deadlines.due(self.now.clock).cloned() else { return };
-            let change = self.remove(&key, Action::Expire);
+            let change = self.remove(&key, EventAction::Expire);
             self.counters.expired += 1;
             self.record(change, changes);
         }
     }
 
-    fn record(&mut self, change: Change, changes: &mut Vec<Change>) {
+    fn record(&mut self, change: AppliedChange, changes: &mut Vec<AppliedChange>) {
         assert_eq!(change.event.index, self.index + 1, "a change must take the next index");
         self.index = change.event.index;
         self.history.push(change.event.clone());
         changes.push(change);
     }
 
-    /// The answer to a get of `key` when the cluster clock reads `clock`, as everything is now: what is applied later
-    /// does not change it, and rendering it needs nothing of the keyspace.
+    /// Returns a renderer for a get of `key` at cluster time `clock`. It holds its own snapshot, so it needs no lock and
+    /// ignores later writes.
     ///
     /// # Errors
-    /// `NotFound` or `NotDirectory`, with the store's index.
-    pub fn listing(&self, key: &Key, recursive: bool, clock: i64) -> Result<Listing, Refusal> {
+    /// `NotFound` or `NotDirectory`.
+    pub fn listing(&self, key: &Key, recursive: bool, clock: i64) -> Result<ListingRenderer, CommandError> {
         let node = if key.is_root() { None } else { Some(self.find(key)?.clone()) };
-        Ok(Listing::new(&self.tree, node, recursive, clock.max(self.now.clock)))
+        Ok(ListingRenderer::new(&self.tree, node, recursive, clock.max(self.now.clock)))
     }
 
-    /// What lies below a directory, in order; nothing when there is none.
-    pub fn below<'a>(&'a self, directory: &'a [u8]) -> impl Iterator<Item = &'a Arc<Node>> {
+    /// Returns a directory's descendants in tree order; empty if it does not exist.
+    pub fn below<'a>(&'a self, directory: &'a [u8]) -> impl Iterator<Item = &'a Arc<TreeNode>> {
         self.tree.below(directory)
     }
 
-    /// The node at `key`, which must not be the root.
+    /// Returns the node at `key`, which must not be the root.
     ///
     /// # Errors
-    /// `NotFound` or `NotDirectory`, with the store's index.
-    pub fn find(&self, key: &Key) -> Result<&Arc<Node>, Refusal> {
-        self.tree.find(key).map_err(|error| Refusal { error, index: self.index })
+    /// `NotFound` or `NotDirectory`.
+    pub fn find(&self, key: &Key) -> Result<&Arc<TreeNode>, CommandError> {
+        self.tree.find(key).map_err(|error| CommandError { error, index: self.index })
     }
 }
 

@@ -1,6 +1,5 @@
-//! The keyspace beside a naive model of it, under random commands: a map of nodes and a list of changes, without an order of
-//! its own for anything, without indexes and without sharing. It is written from the rules of etcd's v2 store, not from
-//! the code beside which it is held.
+//! Property tests that compare the keyspace with a reference model: a plain map of nodes and a list of events. The model
+//! follows the rules of etcd's v2 store and is not derived from the code under test.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +7,19 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::clock::NANOS;
+use crate::clock::NANOS_PER_SECOND;
 
 /// A wall clock reading in 2026, in nanoseconds.
-const WALL: i64 = 1_790_000_000 * NANOS;
+const WALL: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
-/// How many changes the keyspace remembers: few, so that some are forgotten.
-const REMEMBERED: u64 = 12;
+/// Short enough that events get dropped.
+const HISTORY_EVENTS: u64 = 12;
 
-/// A path by its components; the root has none. In a map of these a directory stands before what is below it.
+/// Path components; empty for the root. A directory sorts before its descendants.
 type Path = Vec<&'static str>;
 
-/// What is at a path.
 #[derive(Clone, Debug, PartialEq)]
-struct Item {
+struct ModelNode {
     /// `None` for a directory.
     value: Option<String>,
     created: u64,
@@ -30,60 +28,55 @@ struct Item {
     deadline: Option<i64>,
 }
 
-/// A change as callers and watchers are told of it.
 #[derive(Clone, Debug, PartialEq)]
-struct Told {
+struct ModelEvent {
     action: &'static str,
     index: u64,
     path: Path,
-    /// The node afterwards; one that was removed has no value.
-    node: Item,
-    /// What the node had left, in whole seconds.
+    /// The node after the change; a removed node has no value.
+    node: ModelNode,
+    /// Remaining TTL in whole seconds.
     ttl: i64,
-    prev: Option<(Item, i64)>,
+    prev: Option<(ModelNode, i64)>,
     removes_directory: bool,
     silent: bool,
-    /// What went along with a directory.
+    /// Descendants of a removed directory.
     removed: Vec<Path>,
 }
 
-/// A refusal: etcd's number and what it is about.
-type No = (u16, String);
+/// etcd's error code and cause.
+type ModelError = (u16, String);
 
-/// One random request.
 #[derive(Clone, Debug)]
-enum Ask {
-    Set { path: Path, dir: bool, with: With },
-    Create { path: Path, dir: bool, with: With },
-    InOrder { path: Path, dir: bool, with: With },
-    Update { path: Path, with: With },
-    Swap { path: Path, like: Like, with: With },
+enum KeyOp {
+    Set { path: Path, dir: bool, with: ModelContent },
+    Create { path: Path, dir: bool, with: ModelContent },
+    InOrder { path: Path, dir: bool, with: ModelContent },
+    Update { path: Path, with: ModelContent },
+    Swap { path: Path, like: ModelCondition, with: ModelContent },
     Delete { path: Path, dir: bool, recursive: bool },
-    CompareAndDelete { path: Path, like: Like },
+    CompareAndDelete { path: Path, like: ModelCondition },
     Expire,
 }
 
-/// What a write brings.
 #[derive(Clone, Debug)]
-struct With {
+struct ModelContent {
     value: &'static str,
     /// In seconds.
     ttl: Option<u64>,
     refresh: bool,
 }
 
-/// What a node must be like.
 #[derive(Clone, Debug)]
-struct Like {
+struct ModelCondition {
     value: Option<&'static str>,
     index: Option<u64>,
 }
 
-/// The naive model.
 #[derive(Debug, Default)]
-struct Naive {
-    items: BTreeMap<Path, Item>,
-    told: Vec<Told>,
+struct KeyspaceModel {
+    items: BTreeMap<Path, ModelNode>,
+    events: Vec<ModelEvent>,
     index: u64,
     /// The cluster clock, in nanoseconds.
     now: i64,
@@ -97,9 +90,9 @@ fn shown(path: &[&str]) -> String {
     if path.is_empty() { "/".into() } else { written(path) }
 }
 
-impl Naive {
-    /// What is at a path, or why there is nothing.
-    fn find(&self, path: &Path) -> Result<Item, No> {
+impl KeyspaceModel {
+    /// Returns the node at `path`, or etcd's error.
+    fn find(&self, path: &Path) -> Result<ModelNode, ModelError> {
         for length in 1..=path.len() {
             match self.items.get(&path[..length]) {
                 None => return Err((100, written(&path[..length]))),
@@ -112,38 +105,56 @@ impl Naive {
         Ok(self.items[path].clone())
     }
 
-    fn left(&self, item: &Item) -> i64 {
-        item.deadline.map_or(0, |deadline| (deadline - self.now + NANOS - 1).div_euclid(NANOS))
+    fn left(&self, item: &ModelNode) -> i64 {
+        item.deadline
+            .map_or(0, |deadline| (deadline - self.now + NANOS_PER_SECOND - 1).div_euclid(NANOS_PER_SECOND))
     }
 
-    fn deadline(&self, with: &With) -> Option<i64> {
-        with.ttl.map(|seconds| self.now + seconds.cast_signed() * NANOS)
+    fn deadline(&self, with: &ModelContent) -> Option<i64> {
+        with.ttl.map(|seconds| self.now + seconds.cast_signed() * NANOS_PER_SECOND)
     }
 
-    fn change(&mut self, action: &'static str, path: &Path, node: Item, prev: Option<Item>, silent: bool) {
+    fn change(
+        &mut self,
+        action: &'static str,
+        path: &Path,
+        node: ModelNode,
+        prev: Option<ModelNode>,
+        silent: bool,
+    ) {
         self.index += 1;
         let prev = prev.map(|prev| (prev.clone(), self.left(&prev)));
         let ttl = self.left(&node);
         let (path, removes_directory, removed) = (path.clone(), false, Vec::new());
         let index = self.index;
-        self.told.push(Told { action, index, path, node, ttl, prev, removes_directory, silent, removed });
+        self.events.push(ModelEvent {
+            action,
+            index,
+            path,
+            node,
+            ttl,
+            prev,
+            removes_directory,
+            silent,
+            removed,
+        });
     }
 
-    /// Puts a file or directory in, with the directories above it.
-    fn put(&mut self, path: &Path, item: Item) {
+    /// Inserts a node and its missing ancestors.
+    fn put(&mut self, path: &Path, item: ModelNode) {
         for length in 1..path.len() {
             let (created, modified) = (self.index + 1, self.index + 1);
-            let directory = Item { value: None, created, modified, deadline: None };
+            let directory = ModelNode { value: None, created, modified, deadline: None };
             self.items.entry(path[..length].to_vec()).or_insert(directory);
         }
         self.items.insert(path.clone(), item);
     }
 
     /// A new node at the next index.
-    fn fresh(&self, dir: bool, value: &str, with: &With) -> Item {
+    fn fresh(&self, dir: bool, value: &str, with: &ModelContent) -> ModelNode {
         let (created, modified) = (self.index + 1, self.index + 1);
         let value = (!dir).then(|| value.to_string());
-        Item { value, created, modified, deadline: self.deadline(with) }
+        ModelNode { value, created, modified, deadline: self.deadline(with) }
     }
 
     fn remove(&mut self, action: &'static str, path: &Path) {
@@ -152,15 +163,15 @@ impl Naive {
         for below in &removed {
             self.items.remove(below);
         }
-        let node = Item { value: None, created: old.created, modified: self.index + 1, deadline: None };
+        let node = ModelNode { value: None, created: old.created, modified: self.index + 1, deadline: None };
         let removes_directory = old.value.is_none();
         self.change(action, path, node, Some(old), false);
-        let told = self.told.last_mut().expect("it was just told");
+        let told = self.events.last_mut().expect("it was just told");
         (told.removes_directory, told.removed) = (removes_directory, removed);
     }
 
-    /// Moves the clock and lets run out what is due: the earliest first, of those of one time the first in the tree.
-    fn pass(&mut self, nanos: i64) {
+    /// Advances the clock and expires due keys, by deadline and then in tree order.
+    fn advance_clock(&mut self, nanos: i64) {
         self.now += nanos;
         loop {
             let due = self.items.iter().filter_map(|(path, item)| Some((item.deadline?, path.clone())));
@@ -169,7 +180,7 @@ impl Naive {
         }
     }
 
-    fn set(&mut self, path: &Path, dir: bool, with: &With) -> Result<(), No> {
+    fn set(&mut self, path: &Path, dir: bool, with: &ModelContent) -> Result<(), ModelError> {
         let old = match self.find(path) {
             Ok(item) => Some(item),
             Err((100, _)) if !with.refresh => None,
@@ -185,7 +196,7 @@ impl Naive {
         Ok(())
     }
 
-    fn create(&mut self, path: &Path, dir: bool, with: &With) -> Result<(), No> {
+    fn create(&mut self, path: &Path, dir: bool, with: &ModelContent) -> Result<(), ModelError> {
         match self.find(path) {
             Ok(_) => return Err((105, written(path))),
             Err((100, _)) => {}
@@ -197,16 +208,16 @@ impl Naive {
         Ok(())
     }
 
-    /// A file gets a value and a lifetime, and keeps the index it was created at.
-    fn rewrite(&mut self, action: &'static str, path: &Path, old: Item, with: &With) {
+    /// Replaces a file's value and TTL but keeps its created index.
+    fn rewrite(&mut self, action: &'static str, path: &Path, old: ModelNode, with: &ModelContent) {
         let value = if with.refresh { old.value.clone() } else { Some(with.value.to_string()) };
         let modified = self.index + 1;
-        let item = Item { value, created: old.created, modified, deadline: self.deadline(with) };
+        let item = ModelNode { value, created: old.created, modified, deadline: self.deadline(with) };
         self.items.insert(path.clone(), item.clone());
         self.change(action, path, item, Some(old), with.refresh);
     }
 
-    fn update(&mut self, path: &Path, with: &With) -> Result<(), No> {
+    fn update(&mut self, path: &Path, with: &ModelContent) -> Result<(), ModelError> {
         let old = self.find(path)?;
         if old.value.is_some() {
             self.rewrite("update", path, old, with);
@@ -215,15 +226,15 @@ impl Naive {
         if !with.value.is_empty() {
             return Err((102, written(path)));
         }
-        // Told with a new index, which the directory itself does not get.
-        let item = Item { deadline: self.deadline(with), ..old.clone() };
+        // The event shows a new modified index, but the stored directory keeps its old one.
+        let item = ModelNode { deadline: self.deadline(with), ..old.clone() };
         self.items.insert(path.clone(), item.clone());
-        let node = Item { modified: self.index + 1, ..item };
+        let node = ModelNode { modified: self.index + 1, ..item };
         self.change("update", path, node, Some(old), with.refresh);
         Ok(())
     }
 
-    fn compare(&self, path: &Path, like: &Like) -> Result<Item, No> {
+    fn compare(&self, path: &Path, like: &ModelCondition) -> Result<ModelNode, ModelError> {
         let old = self.find(path)?;
         let Some(value) = old.value.clone() else { return Err((102, written(path))) };
         let mut wrong = Vec::new();
@@ -236,7 +247,7 @@ impl Naive {
         if wrong.is_empty() { Ok(old) } else { Err((101, wrong.join(" "))) }
     }
 
-    fn delete(&mut self, path: &Path, dir: bool, recursive: bool) -> Result<(), No> {
+    fn delete(&mut self, path: &Path, dir: bool, recursive: bool) -> Result<(), ModelError> {
         let is_directory = self.find(path)?.value.is_none();
         if is_directory && !(dir || recursive) {
             return Err((102, written(path)));
@@ -249,38 +260,38 @@ impl Naive {
         Ok(())
     }
 
-    fn take(&mut self, ask: &Ask) -> Result<(), No> {
+    fn take(&mut self, ask: &KeyOp) -> Result<(), ModelError> {
         let at_root = |path: &Path| if path.is_empty() { Err((107, "/".to_string())) } else { Ok(()) };
         match ask {
-            Ask::Set { path, dir, with } => at_root(path).and_then(|()| self.set(path, *dir, with)),
-            Ask::Create { path, dir, with } => at_root(path).and_then(|()| self.create(path, *dir, with)),
-            Ask::InOrder { path, dir, with } => {
+            KeyOp::Set { path, dir, with } => at_root(path).and_then(|()| self.set(path, *dir, with)),
+            KeyOp::Create { path, dir, with } => at_root(path).and_then(|()| self.create(path, *dir, with)),
+            KeyOp::InOrder { path, dir, with } => {
                 let name: &'static str = Box::leak(format!("{:020}", self.index + 1).into_boxed_str());
                 self.create(&path.iter().copied().chain([name]).collect(), *dir, with)
             }
-            Ask::Update { path, with } => at_root(path).and_then(|()| self.update(path, with)),
-            Ask::Swap { path, like, with } => {
+            KeyOp::Update { path, with } => at_root(path).and_then(|()| self.update(path, with)),
+            KeyOp::Swap { path, like, with } => {
                 at_root(path)?;
                 let old = self.compare(path, like)?;
                 self.rewrite("compareAndSwap", path, old, with);
                 Ok(())
             }
-            Ask::Delete { path, dir, recursive } => {
+            KeyOp::Delete { path, dir, recursive } => {
                 at_root(path).and_then(|()| self.delete(path, *dir, *recursive))
             }
-            Ask::CompareAndDelete { path, .. } if path.is_empty() => Err((102, String::new())),
-            Ask::CompareAndDelete { path, like } => {
+            KeyOp::CompareAndDelete { path, .. } if path.is_empty() => Err((102, String::new())),
+            KeyOp::CompareAndDelete { path, like } => {
                 self.compare(path, like)?;
                 self.remove("compareAndDelete", path);
                 Ok(())
             }
-            Ask::Expire => Ok(()),
+            KeyOp::Expire => Ok(()),
         }
     }
 
-    // ---- what readers see
+    // ---- reads
 
-    fn members(&self, path: &Path, item: &Item, ttl: i64, children: &str) -> String {
+    fn members(&self, path: &Path, item: &ModelNode, ttl: i64, children: &str) -> String {
         let mut text = format!("\"key\":\"{}\"", written(path));
         match &item.value {
             Some(value) => text += &format!(",\"value\":\"{value}\""),
@@ -293,7 +304,7 @@ impl Naive {
         text + children + &format!(",\"modifiedIndex\":{},\"createdIndex\":{}", item.modified, item.created)
     }
 
-    /// The children of a directory that are not hidden, `depth` levels of them.
+    /// Renders the visible descendants of a directory, down to `depth` levels.
     fn children(&self, path: &Path, depth: usize) -> String {
         let is_child = |other: &Path| {
             other.len() == path.len() + 1 && other.starts_with(path) && !other[path.len()].starts_with('_')
@@ -307,7 +318,7 @@ impl Naive {
         if children.is_empty() { String::new() } else { format!(",\"nodes\":[{}]", children.join(",")) }
     }
 
-    fn listing(&self, path: &Path, recursive: bool) -> Result<String, No> {
+    fn listing(&self, path: &Path, recursive: bool) -> Result<String, ModelError> {
         let depth = if recursive { usize::MAX } else { 1 };
         let node = if path.is_empty() {
             format!("\"dir\":true{}", self.children(path, depth))
@@ -319,23 +330,23 @@ impl Naive {
         Ok(format!("{{\"action\":\"get\",\"node\":{{{node}}}}}\n"))
     }
 
-    /// The first change since `since` that a watcher of `path` hears of.
-    fn scan(&self, path: &Path, recursive: bool, since: u64) -> Result<Option<&Told>, No> {
-        let oldest = (self.index + 1).saturating_sub(REMEMBERED);
+    /// Returns the first event at or after `since` that matches a watch on `path`.
+    fn scan(&self, path: &Path, recursive: bool, since: u64) -> Result<Option<&ModelEvent>, ModelError> {
+        let oldest = (self.index + 1).saturating_sub(HISTORY_EVENTS);
         if since < oldest.max(1) {
             return Err((401, format!("the requested history has been cleared [{}/{since}]", oldest.max(1))));
         }
-        let hears = |told: &&Told| {
+        let hears = |told: &&ModelEvent| {
             let hidden = || told.path[path.len()..].iter().any(|part| part.starts_with('_'));
             let below = recursive && told.path.starts_with(path) && told.path.len() > path.len();
             let above = told.removes_directory && path.starts_with(&told.path);
             !told.silent && (told.path == *path || above || below && !hidden())
         };
-        Ok(self.told.iter().filter(|told| told.index >= since).find(hears))
+        Ok(self.events.iter().filter(|told| told.index >= since).find(hears))
     }
 
-    fn told_as_json(&self, told: &Told) -> String {
-        // What was removed is shown without a value, and a removed file not even as what it was.
+    fn event_json(&self, told: &ModelEvent) -> String {
+        // A removed node has no value, and only a directory shows its kind.
         let node = if told.action.contains("elete") || told.action == "expire" {
             let dir = if told.removes_directory { ",\"dir\":true" } else { "" };
             let (modified, created) = (told.node.modified, told.node.created);
@@ -350,112 +361,120 @@ impl Naive {
     }
 }
 
-// ---- the keyspace, asked the same
+// ---- the same requests on the real keyspace
 
 fn key(path: &[&str]) -> Key {
     Key::parse(written(path).as_bytes()).expect("a path of names is a key")
 }
 
-fn content(with: &With) -> Content {
-    Content { value: with.value.into(), ttl: with.ttl.map(Ttl::from_secs), refresh: with.refresh }
+fn content(with: &ModelContent) -> WriteContent {
+    WriteContent { value: with.value.into(), ttl: with.ttl.map(Ttl::from_secs), refresh: with.refresh }
 }
 
-fn compare(like: &Like) -> Compare {
-    Compare { value: like.value.map(Into::into), index: like.index }
+fn compare(like: &ModelCondition) -> CompareCondition {
+    CompareCondition { value: like.value.map(Into::into), index: like.index }
 }
 
-fn command(ask: &Ask) -> Command {
+fn command(ask: &KeyOp) -> Command {
     match ask {
-        Ask::Set { path, dir, with } => Command::Set { key: key(path), dir: *dir, content: content(with) },
-        Ask::Create { path, dir, with } => {
+        KeyOp::Set { path, dir, with } => Command::Set { key: key(path), dir: *dir, content: content(with) },
+        KeyOp::Create { path, dir, with } => {
             Command::Create { key: key(path), dir: *dir, content: content(with) }
         }
-        Ask::InOrder { path, dir, with } => {
+        KeyOp::InOrder { path, dir, with } => {
             Command::CreateInOrder { dir_key: key(path), dir: *dir, content: content(with) }
         }
-        Ask::Update { path, with } => Command::Update { key: key(path), content: content(with) },
-        Ask::Swap { path, like, with } => {
+        KeyOp::Update { path, with } => Command::Update { key: key(path), content: content(with) },
+        KeyOp::Swap { path, like, with } => {
             Command::CompareAndSwap { key: key(path), compare: compare(like), content: content(with) }
         }
-        Ask::Delete { path, dir, recursive } => {
+        KeyOp::Delete { path, dir, recursive } => {
             Command::Delete { key: key(path), dir: *dir || *recursive, recursive: *recursive }
         }
-        Ask::CompareAndDelete { path, like } => {
+        KeyOp::CompareAndDelete { path, like } => {
             Command::CompareAndDelete { key: key(path), compare: compare(like) }
         }
-        Ask::Expire => Command::Expire,
+        KeyOp::Expire => Command::Expire,
     }
 }
 
-fn listing(keyspace: &Keyspace, path: &Path, recursive: bool, clock: i64) -> Result<String, No> {
+fn listing(keyspace: &Keyspace, path: &Path, recursive: bool, clock: i64) -> Result<String, ModelError> {
     let listing = keyspace.listing(&key(path), recursive, clock);
-    let json = listing.map(|mut listing| listing.next_piece(usize::MAX));
+    let json = listing.map(|mut listing| listing.next_chunk(usize::MAX));
     json.map(|json| String::from_utf8(json).expect("JSON")).map_err(|refusal| no(&refusal.error))
 }
 
-fn no(error: &KeyError) -> No {
+fn no(error: &KeyError) -> ModelError {
     (error.code(), String::from_utf8(error.cause()).expect("the words are text"))
 }
 
-fn words(event: &Event) -> String {
+fn words(event: &KeyspaceEvent) -> String {
     String::from_utf8(event.encoded()).expect("JSON")
 }
 
 // ---- random requests
 
 fn path() -> impl Strategy<Value = Path> {
-    // Names that sort on either side of the slash, one that hides, and few of each so that requests meet.
+    // Few names, so that requests collide. They sort on both sides of the slash, and one is hidden.
     vec(prop::sample::select(vec!["a", "b", "a!", "a0", "_h"]), 0..4)
 }
 
-fn with() -> impl Strategy<Value = With> {
+fn with() -> impl Strategy<Value = ModelContent> {
     let value = prop::sample::select(vec!["", "x", "y"]);
     let ttl = prop_oneof![3 => Just(None), 2 => (0u64..4).prop_map(Some)];
-    (value, ttl, prop::bool::weighted(0.2)).prop_map(|(value, ttl, refresh)| With { value, ttl, refresh })
+    (value, ttl, prop::bool::weighted(0.2)).prop_map(|(value, ttl, refresh)| ModelContent {
+        value,
+        ttl,
+        refresh,
+    })
 }
 
-fn like() -> impl Strategy<Value = Like> {
+fn like() -> impl Strategy<Value = ModelCondition> {
     let value = prop::option::of(prop::sample::select(vec!["", "x", "y"]));
-    (value, prop::option::weighted(0.3, 1u64..20)).prop_map(|(value, index)| Like { value, index })
+    (value, prop::option::weighted(0.3, 1u64..20)).prop_map(|(value, index)| ModelCondition { value, index })
 }
 
-fn ask() -> impl Strategy<Value = Ask> {
+fn ask() -> impl Strategy<Value = KeyOp> {
     let flag = any::<bool>;
     prop_oneof![
-        6 => (path(), prop::bool::weighted(0.2), with()).prop_map(|(path, dir, with)| Ask::Set { path, dir, with }),
-        3 => (path(), flag(), with()).prop_map(|(path, dir, with)| Ask::Create { path, dir, with }),
-        2 => (path(), flag(), with()).prop_map(|(path, dir, with)| Ask::InOrder { path, dir, with }),
-        3 => (path(), with()).prop_map(|(path, with)| Ask::Update { path, with }),
-        3 => (path(), like(), with()).prop_map(|(path, like, with)| Ask::Swap { path, like, with }),
-        3 => (path(), flag(), flag()).prop_map(|(path, dir, recursive)| Ask::Delete { path, dir, recursive }),
-        2 => (path(), like()).prop_map(|(path, like)| Ask::CompareAndDelete { path, like }),
-        1 => Just(Ask::Expire),
+        6 => (path(), prop::bool::weighted(0.2), with()).prop_map(|(path, dir, with)| KeyOp::Set { path, dir, with }),
+        3 => (path(), flag(), with()).prop_map(|(path, dir, with)| KeyOp::Create { path, dir, with }),
+        2 => (path(), flag(), with()).prop_map(|(path, dir, with)| KeyOp::InOrder { path, dir, with }),
+        3 => (path(), with()).prop_map(|(path, with)| KeyOp::Update { path, with }),
+        3 => (path(), like(), with()).prop_map(|(path, like, with)| KeyOp::Swap { path, like, with }),
+        3 => (path(), flag(), flag()).prop_map(|(path, dir, recursive)| KeyOp::Delete { path, dir, recursive }),
+        2 => (path(), like()).prop_map(|(path, like)| KeyOp::CompareAndDelete { path, like }),
+        1 => Just(KeyOp::Expire),
     ]
 }
 
-/// A request, how long after the one before it comes (in quarters of a second), and what is looked at afterwards.
-type Step = (Ask, i64, (Path, bool, u64));
+/// A request, the delay before it in quarter seconds, and the read to check afterwards.
+type Step = (KeyOp, i64, (Path, bool, u64));
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let pause = prop_oneof![5 => Just(0i64), 3 => 1i64..6];
     vec((ask(), pause, (path(), any::<bool>(), 0u64..40)), 1..60)
 }
 
-/// Lets both do one step and compares all that either says.
-fn step(naive: &mut Naive, keyspace: &mut Keyspace, (ask, pause, look): &Step) -> Result<(), TestCaseError> {
-    let known = naive.told.len();
-    naive.pass(pause * NANOS / 4);
+/// Applies one step to the model and the keyspace and compares all results.
+fn step(
+    naive: &mut KeyspaceModel,
+    keyspace: &mut Keyspace,
+    (ask, pause, look): &Step,
+) -> Result<(), TestCaseError> {
+    let known = naive.events.len();
+    naive.advance_clock(pause * NANOS_PER_SECOND / 4);
     let expected = naive.take(ask);
     let mut changes = Vec::new();
     let stamp = Stamp { clock: naive.now, wall: WALL + naive.now };
     let result = keyspace.apply(&command(ask), stamp, &mut changes);
 
-    // The answer.
+    // Compare the responses.
     match (&expected, &result) {
         (Ok(()), Ok(applied)) => {
             prop_assert_eq!(applied.index, naive.index);
-            let told = if matches!(ask, Ask::Expire) { None } else { naive.told.last() };
-            let told = told.map(|told| naive.told_as_json(told));
+            let told = if matches!(ask, KeyOp::Expire) { None } else { naive.events.last() };
+            let told = told.map(|told| naive.event_json(told));
             prop_assert_eq!(applied.event.as_deref().map(words), told);
         }
         (Err(expected), Err(refusal)) => {
@@ -464,16 +483,16 @@ fn step(naive: &mut Naive, keyspace: &mut Keyspace, (ask, pause, look): &Step) -
         }
         _ => prop_assert!(false, "{:?}: {:?} instead of {:?}", ask, result, expected),
     }
-    // What watchers hear: what ran out first, and then the change.
-    let told = &naive.told[known..];
+    // Compare the events: expiries first, then the change.
+    let told = &naive.events[known..];
     prop_assert_eq!(changes.len(), told.len());
     for (change, told) in changes.iter().zip(told) {
-        prop_assert_eq!(words(&change.event), naive.told_as_json(told));
+        prop_assert_eq!(words(&change.event), naive.event_json(told));
         prop_assert_eq!((change.event.index, change.event.silent), (told.index, told.silent));
         let removed: Vec<Key> = told.removed.iter().map(|path| key(path)).collect();
         prop_assert_eq!(&change.removed, &removed);
     }
-    // What is there.
+    // Compare the listings.
     let (path, recursive, back) = look;
     let read = |path: &Path, recursive| {
         (listing(keyspace, path, recursive, naive.now), naive.listing(path, recursive))
@@ -486,17 +505,17 @@ fn step(naive: &mut Naive, keyspace: &mut Keyspace, (ask, pause, look): &Step) -
     prop_assert_eq!(keyspace.is_empty(), naive.items.is_empty());
     let directories = naive.items.values().filter(|item| item.value.is_none()).count();
     let bytes =
-        |(path, item): (&Path, &Item)| written(path).len() + item.value.as_ref().map_or(0, String::len);
+        |(path, item): (&Path, &ModelNode)| written(path).len() + item.value.as_ref().map_or(0, String::len);
     let bytes = naive.items.iter().map(bytes).sum::<usize>() as u64;
-    prop_assert_eq!(keyspace.extent(), Extent { directories, bytes });
+    prop_assert_eq!(keyspace.size(), TreeSize { directories, bytes });
     let deadlines: Vec<i64> = naive.items.values().filter_map(|item| item.deadline).collect();
-    prop_assert_eq!(keyspace.mortal(), deadlines.len());
+    prop_assert_eq!(keyspace.keys_with_ttl(), deadlines.len());
     prop_assert_eq!(keyspace.next_expiry(), deadlines.iter().min().copied());
-    // What happened.
+    // Compare the histories.
     let since = (naive.index + 2).saturating_sub(*back);
-    let scanned = keyspace.history().scan(key(path).as_bytes(), *recursive, since, keyspace.index());
+    let scanned = keyspace.history().next_event(key(path).as_bytes(), *recursive, since, keyspace.index());
     let scanned = scanned.map(|event| event.as_deref().map(words)).map_err(|error| no(&error));
-    let expected = naive.scan(path, *recursive, since).map(|told| told.map(|told| naive.told_as_json(told)));
+    let expected = naive.scan(path, *recursive, since).map(|told| told.map(|told| naive.event_json(told)));
     prop_assert_eq!(scanned, expected, "{} since {}", shown(path), since);
     Ok(())
 }
@@ -506,7 +525,7 @@ proptest! {
 
     #[test]
     fn random_commands_do_what_a_map_and_a_list_would(steps in steps()) {
-        let (mut naive, mut keyspace) = (Naive::default(), Keyspace::new(REMEMBERED));
+        let (mut naive, mut keyspace) = (KeyspaceModel::default(), Keyspace::new(HISTORY_EVENTS));
         for one in &steps {
             step(&mut naive, &mut keyspace, one)?;
         }
@@ -514,17 +533,17 @@ proptest! {
 
     #[test]
     fn the_same_commands_with_the_same_stamps_give_the_same_everywhere(steps in steps()) {
-        let mut naive = Naive::default();
-        let mut replicas = [Keyspace::new(REMEMBERED), Keyspace::new(REMEMBERED)];
+        let mut naive = KeyspaceModel::default();
+        let mut replicas = [Keyspace::new(HISTORY_EVENTS), Keyspace::new(HISTORY_EVENTS)];
         for one in &steps {
-            // The second has been restarted from a snapshot after every step.
-            let mut copy = Keyspace::new(REMEMBERED);
-            for record in replicas[1].freeze().records() {
+            // The second replica restarts from a snapshot after every step.
+            let mut copy = Keyspace::new(HISTORY_EVENTS);
+            for record in replicas[1].snapshot().records() {
                 let bytes = postcard::to_allocvec(&record).expect("a record");
                 copy.restore(postcard::from_bytes(&bytes).expect("the record again")).expect("a restored record");
             }
             replicas[1] = copy;
-            naive.pass(one.1 * NANOS / 4);
+            naive.advance_clock(one.1 * NANOS_PER_SECOND / 4);
             let stamp = Stamp { clock: naive.now, wall: WALL + naive.now };
             let (mut one_changes, mut other_changes) = (Vec::new(), Vec::new());
             let first = replicas[0].apply(&command(&one.0), stamp, &mut one_changes);
@@ -532,7 +551,7 @@ proptest! {
             prop_assert_eq!(first, second);
             prop_assert_eq!(one_changes, other_changes);
         }
-        let [first, second] = replicas.map(|replica| replica.freeze().records().collect::<Vec<_>>());
+        let [first, second] = replicas.map(|replica| replica.snapshot().records().collect::<Vec<_>>());
         prop_assert_eq!(first, second);
     }
 }

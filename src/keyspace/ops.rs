@@ -1,12 +1,20 @@
-//! The operations behind the commands, with etcd's rules for what each may do to what.
+//! Key operations with etcd's v2 semantics.
 
 use std::sync::Arc;
 
-use super::command::{Compare, Content};
-use super::{Action, Blob, Change, Deadline, Event, Key, KeyError, Keyspace, Kind, Mismatch, Node, View};
+use super::command::{CompareCondition, WriteContent};
+use super::{
+    AppliedChange, Blob, CompareMismatch, Deadline, EventAction, Key, KeyError, Keyspace, KeyspaceEvent,
+    NodeKind, NodeView, TreeNode,
+};
 
 impl Keyspace {
-    pub(super) fn set(&mut self, key: &Key, dir: bool, content: &Content) -> Result<Change, KeyError> {
+    pub(super) fn set(
+        &mut self,
+        key: &Key,
+        dir: bool,
+        content: &WriteContent,
+    ) -> Result<AppliedChange, KeyError> {
         refuse_root(key)?;
         let old = match self.tree.find(key) {
             Ok(old) => Some(old.clone()),
@@ -17,24 +25,29 @@ impl Keyspace {
             return Err(KeyError::NotFile { key: key.clone() });
         }
         let value = value(old.as_deref(), content);
-        let kind = if dir { Kind::Dir } else { Kind::File(value) };
-        // What is there has its directories.
+        let kind = if dir { NodeKind::Dir } else { NodeKind::File(value) };
+        // The ancestors of an existing node exist already.
         if old.is_none() {
             self.make_parents(key)?;
         }
         let prev = old.map(|old| self.view(&old));
         let index = self.index + 1;
-        let node = self.put(Node {
+        let node = self.put(TreeNode {
             key: key.clone(),
             kind,
             created: index,
             modified: index,
             deadline: self.deadline(content),
         });
-        Ok(self.change(Action::Set, &node, prev, content.refresh))
+        Ok(self.change(EventAction::Set, &node, prev, content.refresh))
     }
 
-    pub(super) fn create(&mut self, key: &Key, dir: bool, content: &Content) -> Result<Change, KeyError> {
+    pub(super) fn create(
+        &mut self,
+        key: &Key,
+        dir: bool,
+        content: &WriteContent,
+    ) -> Result<AppliedChange, KeyError> {
         refuse_root(key)?;
         match self.tree.find(key) {
             Ok(_) => return Err(KeyError::Exists { key: key.clone() }),
@@ -43,53 +56,58 @@ impl Keyspace {
         }
         self.make_parents(key)?;
         let index = self.index + 1;
-        let kind = if dir { Kind::Dir } else { Kind::File(content.value.clone()) };
-        let node = self.put(Node {
+        let kind = if dir { NodeKind::Dir } else { NodeKind::File(content.value.clone()) };
+        let node = self.put(TreeNode {
             key: key.clone(),
             kind,
             created: index,
             modified: index,
             deadline: self.deadline(content),
         });
-        Ok(self.change(Action::Create, &node, None, false))
+        Ok(self.change(EventAction::Create, &node, None, false))
     }
 
-    pub(super) fn update(&mut self, key: &Key, content: &Content) -> Result<Change, KeyError> {
+    pub(super) fn update(&mut self, key: &Key, content: &WriteContent) -> Result<AppliedChange, KeyError> {
         refuse_root(key)?;
         let old = self.tree.find(key)?.clone();
         if old.is_dir() {
             return self.update_dir(&old, content);
         }
         let node = self.rewrite(&old, content);
-        Ok(self.change(Action::Update, &node, Some(self.view(&old)), content.refresh))
+        Ok(self.change(EventAction::Update, &node, Some(self.view(&old)), content.refresh))
     }
 
-    /// A directory only gets a new lifetime. The answer shows a new modified index while the directory keeps its old
-    /// one, as in etcd.
-    fn update_dir(&mut self, old: &Arc<Node>, content: &Content) -> Result<Change, KeyError> {
+    /// Updates a directory's TTL. As in etcd, the event shows a new modified index, but the stored directory keeps its
+    /// old one.
+    fn update_dir(&mut self, old: &Arc<TreeNode>, content: &WriteContent) -> Result<AppliedChange, KeyError> {
         if !content.value.is_empty() {
             return Err(KeyError::NotFile { key: old.key.clone() });
         }
-        let stored = Node { deadline: self.deadline(content), ..Node::clone(old) };
-        let shown = Arc::new(Node { modified: self.index + 1, ..stored.clone() });
+        let stored = TreeNode { deadline: self.deadline(content), ..TreeNode::clone(old) };
+        let shown = Arc::new(TreeNode { modified: self.index + 1, ..stored.clone() });
         self.put(stored);
-        Ok(self.change(Action::Update, &shown, Some(self.view(old)), content.refresh))
+        Ok(self.change(EventAction::Update, &shown, Some(self.view(old)), content.refresh))
     }
 
     pub(super) fn compare_and_swap(
         &mut self,
         key: &Key,
-        compare: &Compare,
-        content: &Content,
-    ) -> Result<Change, KeyError> {
+        compare: &CompareCondition,
+        content: &WriteContent,
+    ) -> Result<AppliedChange, KeyError> {
         refuse_root(key)?;
         let old = self.tree.find(key)?.clone();
         check(&old, compare)?;
         let node = self.rewrite(&old, content);
-        Ok(self.change(Action::CompareAndSwap, &node, Some(self.view(&old)), content.refresh))
+        Ok(self.change(EventAction::CompareAndSwap, &node, Some(self.view(&old)), content.refresh))
     }
 
-    pub(super) fn delete(&mut self, key: &Key, dir: bool, recursive: bool) -> Result<Change, KeyError> {
+    pub(super) fn delete(
+        &mut self,
+        key: &Key,
+        dir: bool,
+        recursive: bool,
+    ) -> Result<AppliedChange, KeyError> {
         refuse_root(key)?;
         let old = self.tree.find(key)?;
         if old.is_dir() && !dir {
@@ -98,50 +116,59 @@ impl Keyspace {
         if old.is_dir() && !recursive && self.tree.has_children(key.as_bytes()) {
             return Err(KeyError::DirectoryNotEmpty { key: key.clone() });
         }
-        Ok(self.remove(key, Action::Delete))
+        Ok(self.remove(key, EventAction::Delete))
     }
 
-    pub(super) fn compare_and_delete(&mut self, key: &Key, compare: &Compare) -> Result<Change, KeyError> {
+    pub(super) fn compare_and_delete(
+        &mut self,
+        key: &Key,
+        compare: &CompareCondition,
+    ) -> Result<AppliedChange, KeyError> {
         if key.is_root() {
             return Err(KeyError::NotFile { key: Key::root() });
         }
         check(self.tree.find(key)?, compare)?;
-        Ok(self.remove(key, Action::CompareAndDelete))
+        Ok(self.remove(key, EventAction::CompareAndDelete))
     }
 
-    /// Takes out the node at `key`, which must exist, with everything below it.
-    pub(super) fn remove(&mut self, key: &Key, action: Action) -> Change {
+    /// Removes the node at `key`, which must exist, and its descendants.
+    pub(super) fn remove(&mut self, key: &Key, action: EventAction) -> AppliedChange {
         let path = key.as_bytes();
-        let below = self.tree.take_below(path);
+        let below = self.tree.remove_descendants(path);
         for node in &below {
-            self.deadlines.forget(node);
-            self.overwritten.note(node, None);
+            self.deadlines.remove(node);
+            self.overwritten.count_node(node, None);
         }
         let removed = below.iter().map(|node| node.key.clone()).collect();
-        self.outdated.nodes(below);
+        self.deferred_drops.nodes(below);
         debug_assert!(!self.tree.has_children(path), "something is left below {key:?}");
         let old = self.tree.remove(path).expect("only existing nodes are removed");
-        self.deadlines.forget(&old);
-        self.overwritten.note(&old, None);
-        let gone = Arc::new(old.gone(self.index + 1));
-        let event =
-            Event::new(action, self.index + 1, View { node: gone, ttl: 0 }, Some(self.view(&old)), false);
-        Change { event: Arc::new(event), removed }
+        self.deadlines.remove(&old);
+        self.overwritten.count_node(&old, None);
+        let gone = Arc::new(old.tombstone(self.index + 1));
+        let event = KeyspaceEvent::new(
+            action,
+            self.index + 1,
+            NodeView { node: gone, ttl: 0 },
+            Some(self.view(&old)),
+            false,
+        );
+        AppliedChange { event: Arc::new(event), removed }
     }
 
-    /// Replaces a file's value and lifetime; it keeps the index it was created at.
-    fn rewrite(&mut self, old: &Arc<Node>, content: &Content) -> Arc<Node> {
+    /// Replaces a file's value and TTL but keeps its created index.
+    fn rewrite(&mut self, old: &Arc<TreeNode>, content: &WriteContent) -> Arc<TreeNode> {
         let value = value(Some(old), content);
-        self.put(Node {
+        self.put(TreeNode {
             key: old.key.clone(),
-            kind: Kind::File(value),
+            kind: NodeKind::File(value),
             created: old.created,
             modified: self.index + 1,
             deadline: self.deadline(content),
         })
     }
 
-    /// Makes the directories above `key` that are missing: permanent, and silently.
+    /// Creates the missing ancestors of `key`, without TTLs or events.
     fn make_parents(&mut self, key: &Key) -> Result<(), KeyError> {
         let index = self.index + 1;
         for above in key.ancestors() {
@@ -150,15 +177,21 @@ impl Keyspace {
                 Some(node) => return Err(KeyError::NotDirectory { file: node.key.clone() }),
                 None => {
                     let key = Key::parse(above).expect("what lies above a key is a key");
-                    self.put(Node { key, kind: Kind::Dir, created: index, modified: index, deadline: None });
+                    self.put(TreeNode {
+                        key,
+                        kind: NodeKind::Dir,
+                        created: index,
+                        modified: index,
+                        deadline: None,
+                    });
                 }
             }
         }
         Ok(())
     }
 
-    /// Puts a node in, in place of the one at the same key.
-    fn put(&mut self, node: Node) -> Arc<Node> {
+    /// Inserts or replaces a node and updates the deadline index.
+    fn put(&mut self, node: TreeNode) -> Arc<TreeNode> {
         assert!(!node.key.is_root(), "the root has no node, and {node:?} was to be one");
         debug_assert!(
             node.created <= node.modified && node.modified <= self.index + 1,
@@ -167,24 +200,30 @@ impl Keyspace {
         );
         let node = Arc::new(node);
         if let Some(old) = self.tree.insert(node.clone()) {
-            self.deadlines.forget(&old);
-            self.overwritten.note(&old, Some(&node));
+            self.deadlines.remove(&old);
+            self.overwritten.count_node(&old, Some(&node));
         }
-        self.deadlines.note(&node);
+        self.deadlines.insert(&node);
         node
     }
 
-    fn deadline(&self, content: &Content) -> Option<Box<Deadline>> {
+    fn deadline(&self, content: &WriteContent) -> Option<Box<Deadline>> {
         Deadline::new(content.ttl, self.now).map(Box::new)
     }
 
-    fn view(&self, node: &Arc<Node>) -> View {
-        View::new(node.clone(), self.now.clock)
+    fn view(&self, node: &Arc<TreeNode>) -> NodeView {
+        NodeView::new(node.clone(), self.now.clock)
     }
 
-    fn change(&self, action: Action, node: &Arc<Node>, prev: Option<View>, silent: bool) -> Change {
-        let event = Event::new(action, self.index + 1, self.view(node), prev, silent);
-        Change { event: Arc::new(event), removed: Vec::new() }
+    fn change(
+        &self,
+        action: EventAction,
+        node: &Arc<TreeNode>,
+        prev: Option<NodeView>,
+        silent: bool,
+    ) -> AppliedChange {
+        let event = KeyspaceEvent::new(action, self.index + 1, self.view(node), prev, silent);
+        AppliedChange { event: Arc::new(event), removed: Vec::new() }
     }
 }
 
@@ -192,17 +231,18 @@ fn refuse_root(key: &Key) -> Result<(), KeyError> {
     if key.is_root() { Err(KeyError::RootReadOnly) } else { Ok(()) }
 }
 
-/// The value that a file gets: with a refresh, the one that it has.
-fn value(old: Option<&Node>, content: &Content) -> Blob {
-    match old.and_then(Node::blob) {
+/// Returns the value to store: the old one for a refresh, otherwise the new one.
+fn value(old: Option<&TreeNode>, content: &WriteContent) -> Blob {
+    match old.and_then(TreeNode::blob) {
         Some(value) if content.refresh => value.clone(),
         _ => content.value.clone(),
     }
 }
 
-fn check(node: &Arc<Node>, compare: &Compare) -> Result<(), KeyError> {
+fn check(node: &Arc<TreeNode>, compare: &CompareCondition) -> Result<(), KeyError> {
     if node.is_dir() {
         return Err(KeyError::NotFile { key: node.key.clone() });
     }
-    Mismatch::of(compare, node).map_or(Ok(()), |mismatch| Err(KeyError::CompareFailed(Box::new(mismatch))))
+    CompareMismatch::of(compare, node)
+        .map_or(Ok(()), |mismatch| Err(KeyError::CompareFailed(Box::new(mismatch))))
 }

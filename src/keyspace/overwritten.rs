@@ -1,78 +1,77 @@
-//! How much is in memory only for those who still read what was. Nothing of the state: members differ in it.
+//! Estimates the memory pinned by readers of old tree snapshots. The estimate is local, not replicated state.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{Node, Tree};
+use super::{KeyTree, TreeNode};
 
-/// About what a node takes in memory beside its key and value, in bytes.
-const NODE_BYTES: u64 = 200;
+/// Approximate memory use of a node, excluding its key and value.
+const NODE_OVERHEAD_BYTES: u64 = 200;
 
-/// Bytes of the nodes that were replaced or removed and that a copy of the tree may have. By how much this has grown since
-/// a copy was made is at most what that copy and all later ones keep in memory alone, together.
+/// Running total of the bytes of replaced or removed nodes that a tree snapshot may still pin. Its growth since a
+/// snapshot bounds the memory pinned by that snapshot and all later ones.
 #[derive(Debug, Default)]
-pub struct Overwritten {
+pub struct OverwrittenBytes {
     bytes: u64,
-    /// The index at which the tree was copied last: newer nodes are in no copy.
+    /// Store index of the latest snapshot; newer nodes are in no snapshot.
     copied_at: AtomicU64,
 }
 
-impl Overwritten {
-    /// How many there are.
+impl OverwrittenBytes {
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Somebody has a copy of the tree as it is at `index`.
-    pub fn copied(&self, index: u64) {
+    /// Records that a reader holds a snapshot of the tree at `index`.
+    pub fn track_snapshot(&self, index: u64) {
         self.copied_at.fetch_max(index, Ordering::Relaxed);
     }
 
-    /// `old` went, and `new` came in its place, which may have the same value.
-    pub fn note(&mut self, old: &Node, new: Option<&Node>) {
+    /// Counts the replaced or removed node `old`. Its value is not counted if `new` shares it.
+    pub fn count_node(&mut self, old: &TreeNode, new: Option<&TreeNode>) {
         if old.modified > *self.copied_at.get_mut() {
             return;
         }
-        let value = new.and_then(Node::blob);
+        let value = new.and_then(TreeNode::blob);
         let goes_on = old.blob().zip(value).is_some_and(|(old, new)| old.is_shared_with(new));
         let value = if goes_on { 0 } else { old.value().len() };
-        self.bytes += NODE_BYTES + (old.key.as_bytes().len() + value) as u64;
+        self.bytes += NODE_OVERHEAD_BYTES + (old.key.as_bytes().len() + value) as u64;
     }
 
-    /// A whole tree went.
-    pub fn note_all(&mut self, tree: &Tree) {
-        self.bytes += tree.extent().bytes + tree.len() as u64 * NODE_BYTES;
+    /// Counts a tree that was replaced as a whole.
+    pub fn count_tree(&mut self, tree: &KeyTree) {
+        self.bytes += tree.size().bytes + tree.len() as u64 * NODE_OVERHEAD_BYTES;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keyspace::{Key, Kind};
+    use crate::keyspace::{Key, NodeKind};
 
-    fn file(value: &Kind, modified: u64) -> Node {
+    fn file(value: &NodeKind, modified: u64) -> TreeNode {
         let key = Key::parse(b"/a").expect("a key");
-        Node { key, kind: value.clone(), created: 1, modified, deadline: None }
+        TreeNode { key, kind: value.clone(), created: 1, modified, deadline: None }
     }
 
     #[test]
     fn what_a_copy_may_have_is_counted_but_for_a_value_that_goes_on() {
-        let [large, other] = [b'x', b'y'].map(|byte| Kind::File(vec![byte; 10_000].into()));
-        let mut overwritten = Overwritten::default();
-        overwritten.note(&file(&large, 3), Some(&file(&other, 4)));
+        let [large, other] = [b'x', b'y'].map(|byte| NodeKind::File(vec![byte; 10_000].into()));
+        let mut overwritten = OverwrittenBytes::default();
+        overwritten.count_node(&file(&large, 3), Some(&file(&other, 4)));
         assert_eq!(overwritten.bytes(), 0, "nobody has a copy");
-        overwritten.copied(5);
-        overwritten.note(&file(&large, 5), Some(&file(&large, 6)));
-        let node = NODE_BYTES + 2;
+        overwritten.track_snapshot(5);
+        overwritten.count_node(&file(&large, 5), Some(&file(&large, 6)));
+        let node = NODE_OVERHEAD_BYTES + 2;
         assert_eq!(overwritten.bytes(), node, "a refresh");
-        overwritten.note(&file(&large, 6), Some(&file(&other, 7)));
+        overwritten.count_node(&file(&large, 6), Some(&file(&other, 7)));
         assert_eq!(overwritten.bytes(), node, "it came after the copy");
-        overwritten.note(&file(&other, 5), Some(&file(&large, 8)));
-        overwritten.copied(4);
-        overwritten.note(&file(&other, 5), None);
+        overwritten.count_node(&file(&other, 5), Some(&file(&large, 8)));
+        overwritten.track_snapshot(4);
+        overwritten.count_node(&file(&other, 5), None);
         assert_eq!(overwritten.bytes(), 3 * node + 20_000);
-        let mut tree = Tree::default();
+        let mut tree = KeyTree::default();
         tree.insert(file(&large, 1).into());
-        overwritten.note_all(&tree);
+        overwritten.count_tree(&tree);
         assert_eq!(overwritten.bytes(), 4 * node + 30_000);
     }
 }

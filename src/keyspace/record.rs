@@ -1,53 +1,50 @@
-//! What snapshots and backups are made of: a keyspace as a sequence of records.
+//! The records that make up snapshots and backups.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::auth::Auth;
-use super::{Blob, Counters, Event, Members, Node, Restored, Roster, Staged};
+use super::auth::AuthState;
+use super::{
+    Blob, CompletedRestore, KeyspaceEvent, MemberAttributeMap, MemberList, OperationCounters, StagingHeader,
+    TreeNode,
+};
 use crate::clock::Stamp;
 use crate::format::Version;
 
-/// What the history does not reach back to, and what earlier restores left behind.
+/// The start of the event history, and state left by earlier restores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Past {
-    /// The last index whose change is no longer in the history; 0 for none.
+pub struct HistoryState {
+    /// Highest index whose event was dropped from the history; 0 if none was.
     pub cleared: u64,
     /// The last restore.
-    pub restored: Option<Restored>,
-    /// What the cluster clock read when the lifetimes were written down, if they do not count yet.
+    pub restored: Option<CompletedRestore>,
+    /// Cluster clock of the restored backup, if its TTLs have not restarted yet.
     pub base: Option<i64>,
 }
 
-/// One piece of a frozen keyspace: a record as [`crate::format`] has them. New kinds go to the end, and so do new fields
-/// of a kind.
+/// One record of a snapshot or backup, encoded as in [`crate::format`]. Append new variants and fields at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Record {
-    /// Index, stamp and members; comes first.
+pub enum KeyspaceRecord {
+    /// Always the first record.
     Head {
-        /// The store's index.
         index: u64,
-        /// The newest stamp.
+        /// Timestamp of the snapshot or backup.
         now: Stamp,
-        /// What the members said of themselves.
-        members: Members,
+        members: MemberAttributeMap,
     },
-    /// A file or directory.
-    Node(Arc<Node>),
-    /// A recent change.
-    Event(Arc<Event>),
-    /// Users, roles and whether they matter; absent when they were never used.
-    Auth(Arc<Auth>),
-    /// How many operations were applied.
-    Counters(Counters),
-    /// Who belongs to the cluster.
-    Roster(Roster),
-    /// What is no longer in the history, and what earlier restores left behind; comes before the changes.
-    Past(Past),
-    /// A restore is under way.
-    Staging(Staged),
-    /// A record of what is staged, encoded: records never nest without end.
+    Node(Arc<TreeNode>),
+    /// An event from the history.
+    Event(Arc<KeyspaceEvent>),
+    /// Users and roles; omitted if auth was never initialized.
+    Auth(Arc<AuthState>),
+    Counters(OperationCounters),
+    Roster(MemberList),
+    /// Must precede the `Event` records.
+    Past(HistoryState),
+    /// Header of a restore in progress.
+    Staging(StagingHeader),
+    /// A record of the restore in progress. Stored encoded, so that decoding cannot recurse without bound.
     Staged(Blob),
     /// The cluster's version.
     Version(Version),

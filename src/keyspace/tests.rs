@@ -1,32 +1,32 @@
 use super::*;
-use crate::clock::NANOS;
-use crate::format::{self, LOWEST};
+use crate::clock::NANOS_PER_SECOND;
+use crate::format::{self, MIN_VERSION};
 
 /// A wall clock reading in 2026.
-const WALL: i64 = 1_790_000_000 * NANOS;
+const WALL: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
 fn key(text: &str) -> Key {
     Key::parse(text.as_bytes()).unwrap()
 }
 
 fn at(secs: i64) -> Stamp {
-    Stamp { clock: secs * NANOS, wall: WALL + secs * NANOS }
+    Stamp { clock: secs * NANOS_PER_SECOND, wall: WALL + secs * NANOS_PER_SECOND }
 }
 
-fn content(value: &str) -> Content {
-    Content { value: value.into(), ..Content::default() }
+fn content(value: &str) -> WriteContent {
+    WriteContent { value: value.into(), ..WriteContent::default() }
 }
 
-fn ttl(value: &str, secs: u64) -> Content {
-    Content { ttl: Some(Ttl::from_secs(secs)), ..content(value) }
+fn ttl(value: &str, secs: u64) -> WriteContent {
+    WriteContent { ttl: Some(Ttl::from_secs(secs)), ..content(value) }
 }
 
-fn set(path: &str, content: Content) -> Command {
+fn set(path: &str, content: WriteContent) -> Command {
     Command::Set { key: key(path), dir: false, content }
 }
 
 fn mkdir(path: &str) -> Command {
-    Command::Create { key: key(path), dir: true, content: Content::default() }
+    Command::Create { key: key(path), dir: true, content: WriteContent::default() }
 }
 
 fn rm(path: &str, dir: bool, recursive: bool) -> Command {
@@ -35,7 +35,7 @@ fn rm(path: &str, dir: bool, recursive: bool) -> Command {
 
 struct Fixture {
     keyspace: Keyspace,
-    changes: Vec<Change>,
+    changes: Vec<AppliedChange>,
     time: i64,
 }
 
@@ -44,7 +44,7 @@ impl Fixture {
         Self { keyspace: Keyspace::new(1000), changes: Vec::new(), time: 0 }
     }
 
-    fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {
+    fn apply(&mut self, command: Command) -> Result<AppliedCommand, CommandError> {
         self.keyspace.apply(&command, at(self.time), &mut self.changes)
     }
 
@@ -59,8 +59,8 @@ impl Fixture {
     }
 
     fn get(&self, path: &str, recursive: bool) -> String {
-        let clock = self.time * NANOS;
-        String::from_utf8(self.keyspace.listing(&key(path), recursive, clock).unwrap().next_piece(usize::MAX))
+        let clock = self.time * NANOS_PER_SECOND;
+        String::from_utf8(self.keyspace.listing(&key(path), recursive, clock).unwrap().next_chunk(usize::MAX))
             .unwrap()
     }
 }
@@ -131,7 +131,7 @@ fn swaps_compare_value_before_index() {
     f.apply(set("/a", content("1"))).unwrap();
     let swap = |value: &str, index| Command::CompareAndSwap {
         key: key("/a"),
-        compare: Compare { value: Some(value.into()), index },
+        compare: CompareCondition { value: Some(value.into()), index },
         content: content("2"),
     };
     assert_eq!(f.code(swap("9", Some(7))), (101, "[9 != 1] [7 != 1]".into()));
@@ -145,7 +145,7 @@ fn swap_on_an_expired_key_is_not_found() {
     let mut f = Fixture::new();
     f.apply(set("/a", ttl("1", 5))).unwrap();
     f.time = 6;
-    let compare = Compare { value: Some("1".into()), index: None };
+    let compare = CompareCondition { value: Some("1".into()), index: None };
     let swap = Command::CompareAndSwap { key: key("/a"), compare, content: content("2") };
     assert_eq!(f.code(swap), (100, "/a".into()));
     assert_eq!(f.keyspace.index(), 2, "the expiry takes an index");
@@ -169,9 +169,9 @@ fn keys_run_out_in_the_order_of_their_deadlines_and_directories_take_all_along()
     assert_eq!(
         told,
         [
-            (Action::Expire, key("/early"), 5),
-            (Action::Expire, key("/late"), 6),
-            (Action::Expire, key("/d"), 7)
+            (EventAction::Expire, key("/early"), 5),
+            (EventAction::Expire, key("/late"), 6),
+            (EventAction::Expire, key("/d"), 7)
         ]
     );
     assert_eq!(f.changes[2].removed, [key("/d/x")]);
@@ -192,10 +192,10 @@ fn ttl_is_shown_rounded_up_and_overflow_follows_etcd() {
 fn a_refresh_keeps_the_value_and_tells_nobody() {
     let mut f = Fixture::new();
     f.apply(set("/a", ttl("v", 5))).unwrap();
-    let refresh = Content { refresh: true, ..ttl("", 9) };
+    let refresh = WriteContent { refresh: true, ..ttl("", 9) };
     let json = f.json(Command::Update { key: key("/a"), content: refresh.clone() });
     assert!(json.contains("\"value\":\"v\"") && json.contains("\"ttl\":9"), "{json}");
-    assert_eq!(f.keyspace.history().scan(b"/a", false, 2, 2), Ok(None));
+    assert_eq!(f.keyspace.history().next_event(b"/a", false, 2, 2), Ok(None));
     assert_eq!(f.code(set("/none", refresh.clone())), (100, "/none".into()));
     f.apply(mkdir("/d")).unwrap();
     assert_eq!(f.code(set("/d", refresh.clone())), (102, "/d".into()));
@@ -222,16 +222,16 @@ fn only_the_removal_of_a_directory_concerns_what_was_below() {
         f.apply(rm(path, true, false)).unwrap();
     }
     let history = f.keyspace.history();
-    assert_eq!(history.scan(b"/f/x", false, 1, 4), Ok(None));
-    assert_eq!(history.scan(b"/d/x", false, 1, 4).unwrap().unwrap().index, 4);
-    assert_eq!(history.scan(b"/dx", false, 1, 4), Ok(None));
+    assert_eq!(history.next_event(b"/f/x", false, 1, 4), Ok(None));
+    assert_eq!(history.next_event(b"/d/x", false, 1, 4).unwrap().unwrap().index, 4);
+    assert_eq!(history.next_event(b"/dx", false, 1, 4), Ok(None));
 }
 
 #[test]
 fn a_failed_compare_gives_the_values_byte_for_byte() {
     let mut f = Fixture::new();
-    f.apply(set("/a", Content { value: b"\xff"[..].into(), ..Content::default() })).unwrap();
-    let compare = Compare { value: Some(b"\xc3"[..].into()), index: Some(9) };
+    f.apply(set("/a", WriteContent { value: b"\xff"[..].into(), ..WriteContent::default() })).unwrap();
+    let compare = CompareCondition { value: Some(b"\xc3"[..].into()), index: Some(9) };
     let swap = Command::CompareAndSwap { key: key("/a"), compare, content: content("") };
     let refusal = f.apply(swap).unwrap_err();
     assert_eq!(refusal.error.cause(), b"[\xc3 != \xff] [9 != 1]");
@@ -245,16 +245,16 @@ fn history_finds_the_first_match_and_says_when_it_is_cleared() {
         f.apply(set(&format!("/d/{n}"), content(""))).unwrap();
     }
     let history = f.keyspace.history();
-    assert_eq!(history.scan(b"/d", true, 3, 5).unwrap().unwrap().index, 3);
-    assert_eq!(history.scan(b"/d/5", false, 3, 5).unwrap().unwrap().index, 5);
-    assert_eq!(history.scan(b"/d", false, 3, 5).unwrap(), None);
-    assert_eq!(history.scan(b"/d", true, 2, 5), Err(KeyError::HistoryCleared { oldest: 3, asked: 2 }));
+    assert_eq!(history.next_event(b"/d", true, 3, 5).unwrap().unwrap().index, 3);
+    assert_eq!(history.next_event(b"/d/5", false, 3, 5).unwrap().unwrap().index, 5);
+    assert_eq!(history.next_event(b"/d", false, 3, 5).unwrap(), None);
+    assert_eq!(history.next_event(b"/d", true, 2, 5), Err(KeyError::HistoryCleared { oldest: 3, asked: 2 }));
 }
 
 #[test]
 fn history_is_bound_in_bytes_as_well_and_a_copy_knows_what_was_dropped() {
     let mut f = Fixture::new();
-    f.keyspace = Keyspace::new(Memory { events: 100, bytes: 10_000 });
+    f.keyspace = Keyspace::new(HistoryLimits { events: 100, bytes: 10_000 });
     for _ in 1..=20 {
         f.apply(set("/big", content(&"x".repeat(1000)))).unwrap();
     }
@@ -263,15 +263,15 @@ fn history_is_bound_in_bytes_as_well_and_a_copy_knows_what_was_dropped() {
     let oldest = 21 - history.len() as u64;
     assert_eq!(history.oldest(20), oldest);
     let cleared = Err(KeyError::HistoryCleared { oldest, asked: oldest - 1 });
-    assert_eq!(history.scan(b"/big", false, oldest - 1, 20), cleared);
-    assert_eq!(history.scan(b"/big", false, oldest, 20).unwrap().unwrap().index, oldest);
+    assert_eq!(history.next_event(b"/big", false, oldest - 1, 20), cleared);
+    assert_eq!(history.next_event(b"/big", false, oldest, 20).unwrap().unwrap().index, oldest);
 
     let mut copy = Keyspace::new(1000);
-    f.keyspace.freeze().records().for_each(|record| copy.restore(record).unwrap());
+    f.keyspace.snapshot().records().for_each(|record| copy.restore(record).unwrap());
     assert_eq!(copy.history().oldest(20), oldest);
 
-    // A snapshot need not remember as much, and who has it knows what it does not remember.
-    let mut frozen = f.keyspace.freeze();
+    // A snapshot can hold a shorter history; its receiver reports the missing events as cleared.
+    let mut frozen = f.keyspace.snapshot();
     frozen.shorten_history(4000);
     let mut copy = Keyspace::new(1000);
     frozen.records().for_each(|record| copy.restore(record).unwrap());
@@ -279,7 +279,7 @@ fn history_is_bound_in_bytes_as_well_and_a_copy_knows_what_was_dropped() {
     assert!(length >= 1 && length < f.keyspace.history().len() as u64 && copy.history().bytes() <= 4000);
     assert_eq!(later, 21 - length);
     let cleared = Err(KeyError::HistoryCleared { oldest: later, asked: later - 1 });
-    assert_eq!(copy.history().scan(b"/big", false, later - 1, 20), cleared);
+    assert_eq!(copy.history().next_event(b"/big", false, later - 1, 20), cleared);
     assert_eq!(copy.find(&key("/big")), f.keyspace.find(&key("/big")));
 
     f.apply(set("/huge", content(&"x".repeat(100_000)))).unwrap();
@@ -291,12 +291,12 @@ fn the_extent_follows_what_comes_and_goes() {
     let mut f = Fixture::new();
     f.apply(set("/d/a", ttl("123", 50))).unwrap();
     f.apply(set("/d/b", content("1"))).unwrap();
-    assert_eq!((f.keyspace.len(), f.keyspace.mortal()), (3, 1));
-    assert_eq!(f.keyspace.extent(), Extent { directories: 1, bytes: 2 + 4 + 3 + 4 + 1 });
+    assert_eq!((f.keyspace.len(), f.keyspace.keys_with_ttl()), (3, 1));
+    assert_eq!(f.keyspace.size(), TreeSize { directories: 1, bytes: 2 + 4 + 3 + 4 + 1 });
     f.apply(set("/d/a", content("1"))).unwrap();
-    assert_eq!(f.keyspace.extent().bytes, 2 + 4 + 1 + 4 + 1);
+    assert_eq!(f.keyspace.size().bytes, 2 + 4 + 1 + 4 + 1);
     f.apply(rm("/d", true, true)).unwrap();
-    assert_eq!(f.keyspace.extent(), Extent::default());
+    assert_eq!(f.keyspace.size(), TreeSize::default());
 }
 
 #[test]
@@ -304,9 +304,9 @@ fn a_frozen_keyspace_stays_as_it_was_and_builds_an_equal_one() {
     let mut f = Fixture::new();
     f.apply(set("/a/b", ttl("1", 50))).unwrap();
     let client_urls = vec!["http://x".into()];
-    f.apply(Command::Publish { id: 7, name: "n".into(), client_urls, version: LOWEST, remark: None })
+    f.apply(Command::Publish { id: 7, name: "n".into(), client_urls, version: MIN_VERSION, remark: None })
         .unwrap();
-    let frozen = f.keyspace.freeze();
+    let frozen = f.keyspace.snapshot();
     f.apply(set("/a/b", content("2"))).unwrap();
     f.apply(set("/c", content("3"))).unwrap();
 
@@ -316,12 +316,12 @@ fn a_frozen_keyspace_stays_as_it_was_and_builds_an_equal_one() {
         restored.restore(format::decode(&bytes).unwrap()).unwrap();
     }
     assert_eq!(restored.index(), 2);
-    assert_eq!(restored.next_expiry(), Some(50 * NANOS));
+    assert_eq!(restored.next_expiry(), Some(50 * NANOS_PER_SECOND));
     assert_eq!(restored.members().get(7).unwrap().name, "n");
     let json =
-        String::from_utf8(restored.listing(&key("/a"), true, 0).unwrap().next_piece(usize::MAX)).unwrap();
+        String::from_utf8(restored.listing(&key("/a"), true, 0).unwrap().next_chunk(usize::MAX)).unwrap();
     assert!(json.contains("\"value\":\"1\"") && !json.contains("/c"), "{json}");
-    assert_eq!(restored.history().scan(b"/a/b", false, 1, 2).unwrap().unwrap().index, 1);
+    assert_eq!(restored.history().next_event(b"/a/b", false, 1, 2).unwrap().unwrap().index, 1);
 }
 
 #[test]
@@ -333,8 +333,12 @@ fn folders_with_nothing_in_them_are_found_whatever_lies_beside_them() {
     let dir = |path: &str, content| Command::Set { key: key(path), dir: true, content };
     f.apply(dir("/h/ends", ttl("", 50))).unwrap();
     let found = |f: &Fixture, path| {
-        let names =
-            f.keyspace.freeze_keys().empty_folders(path).map(|key| format!("{key:?}")).collect::<Vec<_>>();
+        let names = f
+            .keyspace
+            .snapshot_keys()
+            .empty_directories(path)
+            .map(|key| format!("{key:?}"))
+            .collect::<Vec<_>>();
         names.join(" ")
     };
     assert_eq!(found(&f, "/h"), "");
@@ -365,12 +369,12 @@ fn a_copy_of_the_history_stays_as_it_was_and_finds_what_the_whole_finds() {
     for (since, part) in (401..=1001).zip(&parts) {
         for path in [&b"/d/3"[..], b"/d/6", b"/none"] {
             assert_eq!(
-                part.scan(path, false, since, index),
-                whole.scan(path, false, since, index),
+                part.next_event(path, false, since, index),
+                whole.next_event(path, false, since, index),
                 "{since}"
             );
         }
-        assert!(part.scan(b"/d", true, 400, index).is_err());
+        assert!(part.next_event(b"/d", true, 400, index).is_err());
     }
     assert!(f.keyspace.history().iter().map(|event| event.index).eq(1101..=1700));
 }
@@ -378,18 +382,18 @@ fn a_copy_of_the_history_stays_as_it_was_and_finds_what_the_whole_finds() {
 #[test]
 fn what_keeps_or_asks_for_a_large_value_copies_none() {
     let mut f = Fixture::new();
-    let large = Content { value: vec![b'x'; 10 << 20].into(), ..Content::default() };
+    let large = WriteContent { value: vec![b'x'; 10 << 20].into(), ..WriteContent::default() };
     let value = large.value.clone();
     f.apply(set("/a", large)).unwrap();
-    let refresh = Content { ttl: Some(Ttl::from_secs(100)), refresh: true, ..Content::default() };
+    let refresh = WriteContent { ttl: Some(Ttl::from_secs(100)), refresh: true, ..WriteContent::default() };
     let (mut done, mut refused) = (Vec::new(), Vec::new());
     for n in 0..512 {
-        let compare = Compare { value: Some("no".into()), index: Some(u64::MAX - n) };
+        let compare = CompareCondition { value: Some("no".into()), index: Some(u64::MAX - n) };
         let (key, content) = (key("/a"), refresh.clone());
         done.push(match n % 3 {
             0 => f.apply(set("/a", content)),
             1 => f.apply(Command::Update { key, content }),
-            _ => f.apply(Command::CompareAndSwap { key, compare: Compare::default(), content }),
+            _ => f.apply(Command::CompareAndSwap { key, compare: CompareCondition::default(), content }),
         });
         refused.push(f.apply(Command::CompareAndSwap {
             key: self::key("/a"),
@@ -397,7 +401,7 @@ fn what_keeps_or_asks_for_a_large_value_copies_none() {
             content: refresh.clone(),
         }));
     }
-    // As a batch has them all at once.
+    // A batch holds all results at once, so they must share the value.
     for done in done {
         let event = done.unwrap().event.unwrap();
         for view in [&event.node, event.prev.as_ref().unwrap()] {
@@ -407,20 +411,20 @@ fn what_keeps_or_asks_for_a_large_value_copies_none() {
     for refused in refused {
         let KeyError::CompareFailed(mismatch) = refused.unwrap_err().error else { panic!("it compares") };
         let values = mismatch.parts().filter_map(|part| match part {
-            mismatch::Part::Value(value) => Some(value.clone()),
-            mismatch::Part::Text(_) => None,
+            mismatch::CausePart::Value(value) => Some(value.clone()),
+            mismatch::CausePart::Text(_) => None,
         });
         assert!(values.last().unwrap().is_shared_with(&value));
     }
-    // So does a restore, which sets lifetimes going again.
-    f.keyspace.rebase(0);
+    // Restarting TTLs after a restore does not copy the value either.
+    f.keyspace.rebase_ttls(0);
     assert!(f.keyspace.find(&key("/a")).unwrap().blob().unwrap().is_shared_with(&value));
 }
 
 #[test]
 fn many_keys_that_are_due_at_once_run_out_a_bounded_number_at_a_time_and_in_order() {
     let mut f = Fixture::new();
-    let total = EXPIRED_AT_ONCE + EXPIRED_BESIDE + 100;
+    let total = MAX_EXPIRED_PER_SWEEP + MAX_EXPIRED_PER_COMMAND + 100;
     for n in 0..total {
         f.apply(set(&format!("/{n:05}"), ttl("", 5))).unwrap();
     }
@@ -428,13 +432,13 @@ fn many_keys_that_are_due_at_once_run_out_a_bounded_number_at_a_time_and_in_orde
     let mut expired = |command: Command| {
         let before = f.changes.len();
         f.apply(command).unwrap();
-        let expired = f.changes[before..].iter().filter(|change| change.event.action == Action::Expire);
+        let expired = f.changes[before..].iter().filter(|change| change.event.action == EventAction::Expire);
         (expired.map(|change| change.event.key().clone()).collect::<Vec<_>>(), f.keyspace.next_expiry())
     };
     let (beside, left) = expired(set("/a", content("")));
-    assert_eq!((beside.len(), left.is_some()), (EXPIRED_BESIDE, true), "more is due");
+    assert_eq!((beside.len(), left.is_some()), (MAX_EXPIRED_PER_COMMAND, true), "more is due");
     let (first, left) = expired(Command::Expire);
-    assert_eq!((first.len(), left.is_some()), (EXPIRED_AT_ONCE, true));
+    assert_eq!((first.len(), left.is_some()), (MAX_EXPIRED_PER_SWEEP, true));
     let (last, left) = expired(Command::Expire);
     assert_eq!((last.len(), left), (100, None));
     let all = [beside, first, last].concat();

@@ -1,4 +1,5 @@
-//! Budgets: how many of some units or machines may be away at a time, whoever takes them away on purpose.
+//! Disruption budgets: limits on how many units or machines of a set may be unavailable at once. They apply to all
+//! planned disruptions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,92 +7,82 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-use super::Moment;
-use super::options::Patterns;
+use super::RecordTime;
+use super::options::UnitPatterns;
 pub use super::options::is_budget_name as is_name;
 use crate::ids::{MachineId, UnitName};
 
-/// Folder of the budgets.
 pub const BUDGETS: &str = "/muster/budgets";
 
-/// `/muster/budgets/NAME`.
+/// Disruption budget, stored at `/muster/budgets/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Budget {
-    /// Patterns of the units that it counts, beside those that name it by `Budget=`.
+    /// Patterns of the covered units. Units can also opt in with `Budget=`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub units: Vec<String>,
-    /// Metadata of the machines that it counts: all of it.
+    /// Covers the machines that have all of this metadata.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub machines: BTreeMap<String, String>,
-    /// Machines that it counts whatever their metadata.
+    /// Machines that are covered regardless of their metadata.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub only: BTreeSet<MachineId>,
-    /// How many of them may be away.
-    pub max_unavailable: Limit,
-    /// Machines that it has counted: an absent one has no metadata that could be looked at.
+    pub max_unavailable: MaxUnavailable,
+    /// Machines covered so far. They are remembered because an absent machine has no metadata to match.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub known: BTreeSet<MachineId>,
-    /// Who has taken what away, or is about to.
+    /// Slots reserved for current or imminent disruptions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub holders: Vec<Slot>,
+    pub holders: Vec<BudgetSlot>,
 }
 
-/// Something that is away on purpose, or is about to be.
+/// Reservation for one planned disruption.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Slot {
-    /// The unit or the machine.
+pub struct BudgetSlot {
+    /// Unit name or machine id.
     pub what: String,
-    /// Who takes it away.
-    pub by: Cause,
+    pub by: DisruptionCause,
     /// The machine that reboots, or that the unit leaves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<MachineId>,
-    /// Since when.
-    pub since: Moment,
-    /// Why, for people.
+    pub since: RecordTime,
+    /// Human-readable reason.
     pub reason: String,
 }
 
-/// Who takes something away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Cause {
-    /// A machine that reboots.
+pub enum DisruptionCause {
     Reboot,
-    /// The engine, which runs a unit elsewhere.
+    /// The engine moves a unit to another machine.
     Move,
-    /// Somebody who stops or restarts units.
+    /// A user stops or restarts a unit.
     Stop,
-    /// A command that somebody runs on many machines.
+    /// `muster run` executes a command on the machine.
     Run,
 }
 
-/// How many may be away: a number, or a part of all in percent, rounded down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Limit {
-    /// So many.
+pub enum MaxUnavailable {
     Count(u32),
-    /// So many of a hundred; at least one.
+    /// Percentage of the covered units or machines, rounded down but at least one.
     Percent(u8),
 }
 
-/// Why a text is no [`Limit`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{0}\" is no number and no percentage such as 25%")]
-pub struct BadLimit(String);
+pub struct ParseMaxUnavailableError(String);
 
-/// What a budget counts, and what of that is away by itself.
+/// The units or machines that a budget covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Account {
-    /// All of it.
+pub struct BudgetMembers {
     pub members: BTreeSet<String>,
-    /// What does not run, or is absent.
+    /// Members that are not running or are absent, regardless of reserved slots.
     pub down: BTreeSet<String>,
 }
 
-impl Limit {
-    /// How many of `all` that is.
-    pub fn of(self, all: usize) -> usize {
+impl MaxUnavailable {
+    /// Returns the limit as a count, for a budget with `all` members.
+    pub fn resolve(self, all: usize) -> usize {
         match self {
             Self::Count(count) => count as usize,
             Self::Percent(percent) => (all * usize::from(percent) / 100).max(1),
@@ -99,11 +90,11 @@ impl Limit {
     }
 }
 
-impl FromStr for Limit {
-    type Err = BadLimit;
+impl FromStr for MaxUnavailable {
+    type Err = ParseMaxUnavailableError;
 
-    fn from_str(text: &str) -> Result<Self, BadLimit> {
-        let bad = || BadLimit(text.into());
+    fn from_str(text: &str) -> Result<Self, ParseMaxUnavailableError> {
+        let bad = || ParseMaxUnavailableError(text.into());
         match text.strip_suffix('%') {
             Some(percent) => percent
                 .parse()
@@ -116,7 +107,7 @@ impl FromStr for Limit {
     }
 }
 
-impl fmt::Display for Limit {
+impl fmt::Display for MaxUnavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => write!(f, "{count}"),
@@ -125,7 +116,7 @@ impl fmt::Display for Limit {
     }
 }
 
-impl Serialize for Limit {
+impl Serialize for MaxUnavailable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Count(count) => serializer.serialize_u32(*count),
@@ -134,74 +125,74 @@ impl Serialize for Limit {
     }
 }
 
-impl<'de> Deserialize<'de> for Limit {
+impl<'de> Deserialize<'de> for MaxUnavailable {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
-        enum Either {
+        enum NumberOrText {
             Number(u32),
             Text(String),
         }
-        match Either::deserialize(deserializer)? {
-            Either::Number(count) => Ok(Self::Count(count)),
-            Either::Text(text) => text.parse().map_err(D::Error::custom),
+        match NumberOrText::deserialize(deserializer)? {
+            NumberOrText::Number(count) => Ok(Self::Count(count)),
+            NumberOrText::Text(text) => text.parse().map_err(D::Error::custom),
         }
     }
 }
 
 impl Budget {
-    /// Whether it counts a unit by its name.
-    pub fn counts(&self, unit: &UnitName) -> bool {
-        Patterns::new(&self.units).matches(unit)
+    /// Returns whether one of the budget's patterns matches `unit`.
+    pub fn covers_unit(&self, unit: &UnitName) -> bool {
+        UnitPatterns::new(&self.units).matches(unit)
     }
 
-    /// Whether it counts a machine with this metadata.
-    pub fn counts_machine(&self, id: &MachineId, metadata: &BTreeMap<String, String>) -> bool {
+    pub fn covers_machine(&self, id: &MachineId, metadata: &BTreeMap<String, String>) -> bool {
         let has = |(key, value): (&String, &String)| metadata.get(key) == Some(value);
         self.only.contains(id) || !self.machines.is_empty() && self.machines.iter().all(has)
     }
 
-    /// What is away, by itself or because somebody has taken it away.
-    pub fn away(&self, account: &Account) -> BTreeSet<String> {
+    /// Returns the members that are down or have a reserved slot.
+    pub fn unavailable(&self, account: &BudgetMembers) -> BTreeSet<String> {
         let taken = self.holders.iter().map(|slot| &slot.what).filter(|what| account.members.contains(*what));
         account.down.iter().chain(taken).cloned().collect()
     }
 
-    /// Takes slots for all of `slots` that it counts. False: there is nothing to take, or all of it is taken already.
+    /// Reserves those of `slots` that the budget covers. Returns whether any slot was added.
     ///
     /// # Errors
-    /// More would be away than may be; nothing has changed then. For people.
-    pub fn take(&mut self, account: &Account, slots: &[Slot]) -> Result<bool, String> {
-        let counted: Vec<&Slot> = slots.iter().filter(|slot| account.members.contains(&slot.what)).collect();
+    /// A human-readable message if the limit would be exceeded. The budget is then unchanged.
+    pub fn reserve_slots(&mut self, account: &BudgetMembers, slots: &[BudgetSlot]) -> Result<bool, String> {
+        let counted: Vec<&BudgetSlot> =
+            slots.iter().filter(|slot| account.members.contains(&slot.what)).collect();
         if counted.is_empty() {
             return Ok(false);
         }
-        let away = self.away(account);
+        let away = self.unavailable(account);
         let mut then = away.clone();
         then.extend(counted.iter().map(|slot| slot.what.clone()));
-        let most = self.max_unavailable.of(account.members.len());
-        // What is away already may be taken on: nothing more goes.
+        let most = self.max_unavailable.resolve(account.members.len());
+        // Reserving a member that is already unavailable is always allowed.
         if then.len() > most && then != away {
             let names = away.iter().cloned().collect::<Vec<_>>().join(", ");
             let away = if names.is_empty() { "nothing is away yet".into() } else { format!("away: {names}") };
             return Err(format!("at most {most} of {} may be away, {away}", account.members.len()));
         }
-        let is_new =
-            |slot: &&Slot| !self.holders.iter().any(|held| (&held.what, held.by) == (&slot.what, slot.by));
-        let new: Vec<Slot> = counted.into_iter().filter(is_new).cloned().collect();
+        let is_new = |slot: &&BudgetSlot| {
+            !self.holders.iter().any(|held| (&held.what, held.by) == (&slot.what, slot.by))
+        };
+        let new: Vec<BudgetSlot> = counted.into_iter().filter(is_new).cloned().collect();
         let changed = !new.is_empty();
         self.holders.extend(new);
         Ok(changed)
     }
 }
 
-/// Key of a budget.
-pub fn budget(name: &str) -> String {
+pub fn record_key(name: &str) -> String {
     format!("{BUDGETS}/{name}")
 }
 
-/// The name of the budget that a key in [`BUDGETS`] is.
-pub fn budget_key(key: &str) -> Option<&str> {
+/// Returns the budget name in a key below [`BUDGETS`].
+pub fn parse_budget_key(key: &str) -> Option<&str> {
     key.strip_prefix(BUDGETS)?.strip_prefix('/').filter(|name| is_name(name))
 }
 
@@ -209,14 +200,14 @@ pub fn budget_key(key: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    fn slot(what: &str, by: Cause) -> Slot {
-        let since = Moment::new("2026-01-31T12:00:00Z".parse().unwrap());
-        Slot { what: what.into(), by, machine: None, since, reason: "r".into() }
+    fn slot(what: &str, by: DisruptionCause) -> BudgetSlot {
+        let since = RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap());
+        BudgetSlot { what: what.into(), by, machine: None, since, reason: "r".into() }
     }
 
-    fn account(members: &[&str], down: &[&str]) -> Account {
+    fn account(members: &[&str], down: &[&str]) -> BudgetMembers {
         let set = |list: &[&str]| list.iter().map(|text| text.to_string()).collect();
-        Account { members: set(members), down: set(down) }
+        BudgetMembers { members: set(members), down: set(down) }
     }
 
     fn of(limit: &str) -> Budget {
@@ -227,12 +218,15 @@ mod tests {
     fn what_is_down_by_itself_counts() {
         let all = ["a", "b", "c"];
         let mut budget = of("1");
-        assert!(budget.take(&account(&all, &["c"]), &[slot("a", Cause::Move)]).is_err());
+        assert!(budget.reserve_slots(&account(&all, &["c"]), &[slot("a", DisruptionCause::Move)]).is_err());
         assert!(budget.holders.is_empty(), "nothing was taken");
-        // To take away what is away already makes nothing worse.
-        assert_eq!(budget.take(&account(&all, &["c"]), &[slot("c", Cause::Stop)]), Ok(true));
+        // A member that is already down can always be reserved.
         assert_eq!(
-            budget.take(&account(&all, &[]), &[slot("a", Cause::Move)]).unwrap_err(),
+            budget.reserve_slots(&account(&all, &["c"]), &[slot("c", DisruptionCause::Stop)]),
+            Ok(true)
+        );
+        assert_eq!(
+            budget.reserve_slots(&account(&all, &[]), &[slot("a", DisruptionCause::Move)]).unwrap_err(),
             "at most 1 of 3 may be away, away: c"
         );
     }
@@ -241,17 +235,21 @@ mod tests {
     fn all_slots_or_none_and_a_repeat_is_harmless() {
         let all = ["a", "b", "c", "d"];
         let mut budget = of("\"50%\"");
-        let both = [slot("a", Cause::Reboot), slot("b", Cause::Reboot), slot("x", Cause::Reboot)];
-        assert_eq!(budget.take(&account(&all, &[]), &both), Ok(true));
-        assert_eq!((budget.take(&account(&all, &[]), &both), budget.holders.len()), (Ok(false), 2));
+        let both = [
+            slot("a", DisruptionCause::Reboot),
+            slot("b", DisruptionCause::Reboot),
+            slot("x", DisruptionCause::Reboot),
+        ];
+        assert_eq!(budget.reserve_slots(&account(&all, &[]), &both), Ok(true));
+        assert_eq!((budget.reserve_slots(&account(&all, &[]), &both), budget.holders.len()), (Ok(false), 2));
         assert_eq!(
-            budget.take(&account(&all, &[]), &[slot("a", Cause::Move)]),
+            budget.reserve_slots(&account(&all, &[]), &[slot("a", DisruptionCause::Move)]),
             Ok(true),
             "another one has a slot of its own"
         );
-        assert!(budget.take(&account(&all, &[]), &[slot("c", Cause::Move)]).is_err());
+        assert!(budget.reserve_slots(&account(&all, &[]), &[slot("c", DisruptionCause::Move)]).is_err());
         assert_eq!(
-            budget.take(&account(&all, &[]), &[slot("x", Cause::Move)]),
+            budget.reserve_slots(&account(&all, &[]), &[slot("x", DisruptionCause::Move)]),
             Ok(false),
             "it is not counted"
         );
@@ -259,13 +257,19 @@ mod tests {
 
     #[test]
     fn limits_are_numbers_or_percentages() {
-        assert_eq!(("25%".parse::<Limit>().unwrap().of(9), "10%".parse::<Limit>().unwrap().of(3)), (2, 1));
+        assert_eq!(
+            (
+                "25%".parse::<MaxUnavailable>().unwrap().resolve(9),
+                "10%".parse::<MaxUnavailable>().unwrap().resolve(3)
+            ),
+            (2, 1)
+        );
         assert_eq!(
             serde_json::to_string(&of("\"25%\"")).unwrap(),
             r#"{"units":["db@*"],"max_unavailable":"25%"}"#
         );
         for bad in ["", "-1", "0%", "101%", "1.5", "%"] {
-            assert!(bad.parse::<Limit>().is_err(), "{bad}");
+            assert!(bad.parse::<MaxUnavailable>().is_err(), "{bad}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Calendar expressions as systemd's timers have them (systemd.time(7)), in any time zone: `Mon..Fri 22:00`, `Sat *-*-1..7 02:30`,
+//! systemd calendar expressions (systemd.time(7)) in any time zone, such as `Mon..Fri 22:00`, `Sat *-*-1..7 02:30` or
 //! `daily`. Fractions of a second are rounded down.
 //!
-//! A time that clocks leave out when they are put forward is left out here, too; of one that comes twice only the first counts.
+//! A local time that a daylight saving change skips never matches. A repeated local time matches only the first time.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,18 +10,18 @@ use jiff::Timestamp;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::{AmbiguousOffset, TimeZone};
 
-/// systemd's last year.
+/// Latest year that systemd accepts.
 const LAST_YEAR: i16 = 2199;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 
-/// When something is due, again and again.
+/// A parsed calendar expression.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Calendar {
+pub struct CalendarSpec {
     text: Box<str>,
     /// Bit 0 is Monday.
     weekdays: u8,
-    years: Years,
-    /// Bit N is the value N, as in all that follow.
+    years: YearSet,
+    /// Bit N is set if month N matches. Days, hours, minutes and seconds use the same encoding.
     months: u64,
     days: u64,
     /// Days are counted from the end of the month: 1 is the last one.
@@ -29,18 +29,15 @@ pub struct Calendar {
     hours: u64,
     minutes: u64,
     seconds: u64,
-    /// Where clocks show that.
     zone: TimeZone,
 }
 
-/// Why a text is no calendar expression.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{0}\" is no calendar expression of systemd's, such as \"Mon..Fri 22:00\" (systemd.time(7))")]
-pub struct BadCalendar(String);
+pub struct ParseCalendarError(String);
 
-/// The years in which something is due: all of them, or each first, last and step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Years {
+enum YearSet {
     All,
     Some(Vec<Progression>),
 }
@@ -63,7 +60,7 @@ impl Progression {
 
 /// A numeric component of an expression.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Field {
+enum CalendarField {
     Year,
     Month,
     Day,
@@ -73,7 +70,7 @@ enum Field {
     Microsecond,
 }
 
-impl Years {
+impl YearSet {
     fn has(&self, year: i16) -> bool {
         match self {
             Self::All => true,
@@ -82,7 +79,7 @@ impl Years {
     }
 }
 
-const NAMES: [(&str, &str); 13] = [
+const SHORTHANDS: [(&str, &str); 13] = [
     ("minutely", "*-*-* *:*:00"),
     ("hourly", "*-*-* *:00:00"),
     ("daily", "*-*-* 00:00:00"),
@@ -100,16 +97,13 @@ const NAMES: [(&str, &str); 13] = [
 
 const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
-impl Calendar {
-    /// Reads an expression. `here` is the time zone where it names none; `find` looks up one that it names, such as `Europe/Berlin`.
-    ///
-    /// # Errors
-    /// It is none of systemd's.
+impl CalendarSpec {
+    /// Parses an expression. `here` is the default time zone; `find` resolves a zone name such as `Europe/Berlin`.
     pub fn parse(
         text: &str,
         here: TimeZone,
         find: impl Fn(&str) -> Option<TimeZone>,
-    ) -> Result<Self, BadCalendar> {
+    ) -> Result<Self, ParseCalendarError> {
         let parsed = || {
             let mut words: Vec<&str> = text.split_whitespace().collect();
             let last = *words.last()?;
@@ -128,7 +122,10 @@ impl Calendar {
                 return read(text, &words, TimeZone::UTC);
             }
             let known = |word: &str| {
-                NAMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(word)).map(|(_, meaning)| *meaning)
+                SHORTHANDS
+                    .iter()
+                    .find(|(name, _)| name.eq_ignore_ascii_case(word))
+                    .map(|(_, meaning)| *meaning)
             };
             let words = match words.as_slice() {
                 [word] if known(word).is_some() => known(word)?.split(' ').collect(),
@@ -136,10 +133,9 @@ impl Calendar {
             };
             read(text, &words, named.unwrap_or(here))
         };
-        parsed().ok_or_else(|| BadCalendar(text.into()))
+        parsed().ok_or_else(|| ParseCalendarError(text.into()))
     }
 
-    /// Whose clocks count.
     pub fn zone(&self) -> &TimeZone {
         &self.zone
     }
@@ -151,16 +147,16 @@ impl Calendar {
         if has_zone { self.to_string() } else { format!("{self} {zone}") }
     }
 
-    /// The first time after `after` at which it is due; `None` if there is none up to the year 2199.
+    /// Returns the first matching time after `after`, or `None` if there is none through the year 2199.
     pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
         let begin = self.zone.to_datetime(after);
         let mut date = begin.date();
         let mut from = (begin.hour(), begin.minute(), begin.second());
         while date.year() <= LAST_YEAR {
-            if self.is_on(date) {
+            if self.matches_date(date) {
                 let found = self.times(from).find_map(|(hour, minute, second)| {
                     let clock = date.at(hour, minute, second, 0);
-                    self.moment(clock).filter(|at| *at > after)
+                    self.resolve_local_time(clock).filter(|at| *at > after)
                 });
                 if found.is_some() {
                     return found;
@@ -179,12 +175,12 @@ impl Calendar {
 
     /// Returns the start of the next day if the date of `now` matches the expression.
     pub fn end_of_matching_day(&self, now: Timestamp) -> Option<Timestamp> {
-        let today = Some(self.zone.to_datetime(now).date()).filter(|date| self.is_on(*date))?;
+        let today = Some(self.zone.to_datetime(now).date()).filter(|date| self.matches_date(*date))?;
         self.zone.to_timestamp(today.tomorrow().ok()?.at(0, 0, 0, 0)).ok()
     }
 
-    /// When clocks show this; `None` if they leave it out.
-    fn moment(&self, clock: DateTime) -> Option<Timestamp> {
+    /// Converts a local time to a timestamp; `None` if a clock change skips it.
+    fn resolve_local_time(&self, clock: DateTime) -> Option<Timestamp> {
         let offset = match self.zone.to_ambiguous_timestamp(clock).offset() {
             AmbiguousOffset::Unambiguous { offset } => offset,
             AmbiguousOffset::Fold { before, .. } => before,
@@ -193,7 +189,7 @@ impl Calendar {
         offset.to_timestamp(clock).ok()
     }
 
-    fn is_on(&self, date: Date) -> bool {
+    fn matches_date(&self, date: Date) -> bool {
         let day = if self.from_end { date.days_in_month() - date.day() + 1 } else { date.day() };
         let weekday = date.weekday().to_monday_zero_offset();
         has(self.months, date.month())
@@ -202,7 +198,7 @@ impl Calendar {
             && self.years.has(date.year())
     }
 
-    /// The times of a day from `from` on, in order.
+    /// Returns the matching times of day at or after `from`, in order.
     fn times(&self, from: (i8, i8, i8)) -> impl Iterator<Item = (i8, i8, i8)> {
         let hours = values(self.hours).filter(move |hour| *hour >= from.0);
         let all = hours.flat_map(move |hour| {
@@ -213,18 +209,18 @@ impl Calendar {
     }
 }
 
-/// As it was written.
-impl fmt::Display for Calendar {
+/// Prints the original text.
+impl fmt::Display for CalendarSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.text)
     }
 }
 
-/// In universal time, for tests and for those who have no other.
-impl FromStr for Calendar {
-    type Err = BadCalendar;
+/// Parses the expression in UTC; other time zones are not supported.
+impl FromStr for CalendarSpec {
+    type Err = ParseCalendarError;
 
-    fn from_str(text: &str) -> Result<Self, BadCalendar> {
+    fn from_str(text: &str) -> Result<Self, ParseCalendarError> {
         Self::parse(text, TimeZone::UTC, |_| None)
     }
 }
@@ -237,13 +233,13 @@ fn values(set: u64) -> impl Iterator<Item = i8> {
     (0..64).filter(move |value| has(set, *value))
 }
 
-/// A word that could name a time zone: neither a date, a time nor a weekday does.
+/// Returns `word` if it could be a time zone name and not a date, time or weekday.
 fn zone_name(word: &str) -> Option<&str> {
     let is_name = word.starts_with(|first: char| first.is_ascii_alphabetic()) && !word.contains([',', ':']);
     (is_name && weekday(word).is_none() && !word.contains("..")).then_some(word)
 }
 
-fn read(text: &str, words: &[&str], zone: TimeZone) -> Option<Calendar> {
+fn read(text: &str, words: &[&str], zone: TimeZone) -> Option<CalendarSpec> {
     let (mut rest, mut weekdays) = (words, 0b111_1111);
     if let Some((first, behind)) = rest.split_first()
         && first.starts_with(|first: char| first.is_ascii_alphabetic())
@@ -260,17 +256,17 @@ fn read(text: &str, words: &[&str], zone: TimeZone) -> Option<Calendar> {
     };
     let (years, months, days, from_end) = match date {
         Some(date) => read_date(date)?,
-        None => (Years::All, all(1, 12), all(1, 31), false),
+        None => (YearSet::All, all(1, 12), all(1, 31), false),
     };
     let (hours, minutes, seconds) = match time {
         Some(time) => read_time(time)?,
         None => (1, 1, 1),
     };
     let text = text.into();
-    Some(Calendar { text, weekdays, years, months, days, from_end, hours, minutes, seconds, zone })
+    Some(CalendarSpec { text, weekdays, years, months, days, from_end, hours, minutes, seconds, zone })
 }
 
-fn read_date(text: &str) -> Option<(Years, u64, u64, bool)> {
+fn read_date(text: &str) -> Option<(YearSet, u64, u64, bool)> {
     let (before, day, from_end) = match text.split_once('~') {
         Some((before, day)) => (before, day, true),
         None => {
@@ -279,15 +275,16 @@ fn read_date(text: &str) -> Option<(Years, u64, u64, bool)> {
         }
     };
     let (year, month) = before.split_once('-').map_or(("*", before), |(year, month)| (year, month));
-    let years = if year == "*" { Years::All } else { Years::Some(Field::Year.list(year)?) };
-    let days = if from_end { Field::DayFromEnd } else { Field::Day };
-    Some((years, Field::Month.set(month)?, days.set(day)?, from_end))
+    let years = if year == "*" { YearSet::All } else { YearSet::Some(CalendarField::Year.list(year)?) };
+    let days = if from_end { CalendarField::DayFromEnd } else { CalendarField::Day };
+    Some((years, CalendarField::Month.set(month)?, days.set(day)?, from_end))
 }
 
 fn read_time(text: &str) -> Option<(u64, u64, u64)> {
     let mut parts = text.split(':');
-    let (hours, minutes) = (Field::Hour.set(parts.next()?)?, Field::Minute.set(parts.next()?)?);
-    let seconds = parts.next().map_or(Some(1), |seconds| Field::Microsecond.set(seconds))?;
+    let (hours, minutes) =
+        (CalendarField::Hour.set(parts.next()?)?, CalendarField::Minute.set(parts.next()?)?);
+    let seconds = parts.next().map_or(Some(1), |seconds| CalendarField::Microsecond.set(seconds))?;
     parts.next().is_none().then_some((hours, minutes, seconds))
 }
 
@@ -295,7 +292,7 @@ fn all(first: i16, last: i16) -> u64 {
     (first..=last).fold(0, |set, value| set | 1 << value)
 }
 
-impl Field {
+impl CalendarField {
     /// Lowest and highest value.
     fn bounds(self) -> (i64, i64) {
         match self {
@@ -405,7 +402,7 @@ mod tests {
 
     #[test]
     fn expressions_are_systemds() {
-        // What systemd-analyze(1) calendar says of them after 2026-12-20 12:00:00 UTC, a Sunday.
+        // Expected values from `systemd-analyze calendar`, with the base time Sunday 2026-12-20 12:00:00 UTC.
         for (text, next) in [
             ("0/2:00", "2026-12-20T14:00:00Z"),
             ("Mon..Fri 22:00", "2026-12-21T22:00:00Z"),
@@ -427,10 +424,10 @@ mod tests {
             ("quarterly", "2027-01-01T00:00:00Z"),
             ("2028..2030-1-1 4:00", "2028-01-01T04:00:00Z"),
         ] {
-            let calendar: Calendar = text.parse().unwrap();
+            let calendar: CalendarSpec = text.parse().unwrap();
             assert_eq!(calendar.next(at("2026-12-20T12:00:00Z")), Some(at(next)), "{text}");
         }
-        assert_eq!("26-1-1".parse::<Calendar>().unwrap().next(at("2026-12-20T12:00:00Z")), None);
+        assert_eq!("26-1-1".parse::<CalendarSpec>().unwrap().next(at("2026-12-20T12:00:00Z")), None);
     }
 
     #[test]
@@ -453,7 +450,7 @@ mod tests {
             "+1:00",
             "*-13-1",
         ] {
-            assert!(bad.parse::<Calendar>().is_err(), "{bad} was taken");
+            assert!(bad.parse::<CalendarSpec>().is_err(), "{bad} was taken");
         }
     }
 }

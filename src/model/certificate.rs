@@ -1,89 +1,83 @@
-//! Records of certificates that the cluster's own authority has signed, and what machines and the store say to each other
-//! about them.
+//! Records of the built-in CA, and the request and response bodies for joining and renewal.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::Moment;
-use super::rights::{ROOT, machine_behind, machine_name, store_name};
-pub use super::{AUTHORITY, BARRED, CERTIFICATES};
-use crate::ids::{Admission, MachineId};
+use super::RecordTime;
+use super::builtin_roles::{ROOT, machine_user_name, parse_machine_or_store_user, store_user_name};
+pub use super::{AUTHORITY, CERTIFICATES, REVOCATIONS};
+use crate::ids::{AdmissionId, MachineId};
 
-/// Folder of those who were given certificates.
+/// Directory with one [`AdmissionRecord`] per admission.
 pub const ADMISSIONS: &str = "/muster/certificates/admissions";
 
-/// The longest that a certificate can be renewed after its end, in seconds.
-pub const MOST_GRACE_SECONDS: u64 = 60 * 24 * 60 * 60;
+/// Longest time after expiry during which a certificate can be renewed.
+pub const MAX_RENEWAL_GRACE_SECONDS: u64 = 60 * 24 * 60 * 60;
 
-/// How long records of admissions are kept, barred ones too, in seconds: 30 days that a certificate lasts, and those in which
-/// it can still be renewed.
-pub const KEPT_SECONDS: u64 = 30 * 24 * 60 * 60 + MOST_GRACE_SECONDS;
+/// TTL of admission and revocation records: the certificate lifetime of 30 days plus the renewal grace period.
+pub const ADMISSION_TTL_SECONDS: u64 = 30 * 24 * 60 * 60 + MAX_RENEWAL_GRACE_SECONDS;
 
-/// Why a machine is barred that somebody else has taken out: it may have kept what it had.
-pub const REMOVED: &str = "it was removed";
+/// Revocation reason for a machine that an operator removed. The machine may still have its keys.
+pub const REASON_REMOVED: &str = "it was removed";
 
-/// Why somebody is barred whom a change of the authority has not waited for.
-pub const LEFT_OUT: &str = "it was left out when the authority was changed";
+/// Revocation reason for a holder that a CA rotation skipped.
+pub const REASON_NOT_ROTATED: &str = "it was left out when the authority was changed";
 
-/// The record of an admission.
-pub fn admission(admission: &Admission) -> String {
+pub fn admission_record_key(admission: &AdmissionId) -> String {
     format!("{ADMISSIONS}/{admission}")
 }
 
-/// The record by which an admission is barred.
-pub fn barred(admission: &Admission) -> String {
-    format!("{BARRED}/{admission}")
+pub fn revocation_key(admission: &AdmissionId) -> String {
+    format!("{REVOCATIONS}/{admission}")
 }
 
-/// The admission that a key in [`ADMISSIONS`] or [`BARRED`] is about.
-pub fn admission_key(key: &str) -> Option<Admission> {
-    let name = key.strip_prefix(ADMISSIONS).or_else(|| key.strip_prefix(BARRED))?;
+/// Returns the admission id in the key of an admission or revocation record.
+pub fn parse_admission_key(key: &str) -> Option<AdmissionId> {
+    let name = key.strip_prefix(ADMISSIONS).or_else(|| key.strip_prefix(REVOCATIONS))?;
     name.strip_prefix('/')?.parse().ok()
 }
 
-/// The record by which the admission is barred that a key in [`ADMISSIONS`] is about.
-pub fn barring(key: &str) -> Option<String> {
-    admission_key(key).map(|admission| barred(&admission))
+/// Maps the key of an admission record to the key of its revocation record.
+pub fn revocation_key_for(key: &str) -> Option<String> {
+    parse_admission_key(key).map(|admission| revocation_key(&admission))
 }
 
-/// `/muster/certificates/admissions/ADMISSION`: whom certificates were given.
+/// `/muster/certificates/admissions/ADMISSION`: the certificates issued to one machine or user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Admitted {
-    /// The common names.
+pub struct AdmissionRecord {
+    /// Common names of the certificates.
     pub names: Vec<String>,
-    /// Which keys those certificates are for, as far as it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub keys: Option<Keys>,
-    /// The machine, if it is one.
+    pub keys: Option<IssuedKeys>,
+    /// `None` for a user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<MachineId>,
-    /// Its host name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hostname: String,
-    /// When it was admitted.
-    pub since: Moment,
-    /// When the last certificate of it ends.
-    pub until: Moment,
-    /// What it has of the authorities that there are.
-    #[serde(default, skip_serializing_if = "Holding::is_empty")]
-    pub holds: Holding,
+    /// Time of admission.
+    pub since: RecordTime,
+    /// Expiry time of the latest certificate.
+    pub until: RecordTime,
+    #[serde(default, skip_serializing_if = "HeldAuthorities::is_empty")]
+    pub holds: HeldAuthorities,
 }
 
-/// The keys that certificates are for.
+/// Public keys for which certificates were issued.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Keys {
-    /// The id of the cluster that has written them down. In another, which was made from a backup of it, machines may have gone on since.
+pub struct IssuedKeys {
+    /// Id of the cluster that recorded the keys. A cluster restored from a backup ignores them, because machines may
+    /// have changed keys since.
     pub cluster: String,
-    /// By common name: one, or the old one and the new one until that is shown.
+    /// Keys by common name. After a renewal, both the old and the new key are listed until the new one is first used.
     pub of: BTreeMap<String, Vec<String>>,
 }
 
-impl Admitted {
-    /// Whether a certificate for this name and this key was given. `None`: it may have been, but nothing was written down of it. Of a member of the
-    /// store that is heard in turn: of its node before root.
-    pub fn has_given(&self, cluster: &str, name: &str, key: &str) -> Option<bool> {
+impl AdmissionRecord {
+    /// Returns whether a certificate was issued for this name and key, or `None` if one may have been issued without
+    /// being recorded. For a store member, the node's name must be recorded before `root` can be.
+    pub fn has_issued(&self, cluster: &str, name: &str, key: &str) -> Option<bool> {
         let keys = self.keys.as_ref().filter(|keys| keys.cluster == cluster);
         if let Some(keys) = keys.and_then(|keys| keys.of.get(name)) {
             return Some(keys.iter().any(|known| known == key));
@@ -92,22 +86,22 @@ impl Admitted {
         let may_be = match &self.machine {
             None => is_named(ROOT),
             Some(id) => {
-                let node = store_name(id);
-                name == machine_name(id) || name == node || (name == ROOT && is_named(&node))
+                let node = store_user_name(id);
+                name == machine_user_name(id) || name == node || (name == ROOT && is_named(&node))
             }
         };
         if !is_named(name) && may_be { None } else { Some(is_named(name)) }
     }
 
-    /// Notes that whoever has shown a certificate for the key `shown` gets one for the key `new`. Both are good, for the answer may be lost.
-    pub fn give(&mut self, cluster: &str, name: &str, shown: &str, new: &str) {
+    /// Records a renewal from key `shown` to key `new`. Both stay valid, because the response may be lost.
+    pub fn record_issued_key(&mut self, cluster: &str, name: &str, shown: &str, new: &str) {
         let keys = self.keys_of(cluster, name);
         *keys = vec![shown.into(), new.into()];
         keys.dedup();
     }
 
-    /// Notes that a certificate for this name and this key is used: the one before it is not any more.
-    pub fn hear(&mut self, cluster: &str, name: &str, key: &str) {
+    /// Records that `key` is in use. If it is the newest key, the previous one becomes invalid.
+    pub fn record_used_key(&mut self, cluster: &str, name: &str, key: &str) {
         let keys = self.keys_of(cluster, name);
         if keys.last().is_none_or(|last| last == key) {
             *keys = vec![key.into()];
@@ -117,40 +111,40 @@ impl Admitted {
     fn keys_of(&mut self, cluster: &str, name: &str) -> &mut Vec<String> {
         if !self.names.iter().any(|known| known == name) {
             self.names.push(name.into());
-            self.machine = self.machine.take().or_else(|| machine_behind(name));
+            self.machine = self.machine.take().or_else(|| parse_machine_or_store_user(name));
         }
-        let keys = self.keys.get_or_insert_with(|| Keys { cluster: cluster.into(), of: BTreeMap::new() });
+        let keys =
+            self.keys.get_or_insert_with(|| IssuedKeys { cluster: cluster.into(), of: BTreeMap::new() });
         if keys.cluster != cluster {
-            *keys = Keys { cluster: cluster.into(), of: BTreeMap::new() };
+            *keys = IssuedKeys { cluster: cluster.into(), of: BTreeMap::new() };
         }
         keys.of.entry(name.into()).or_default()
     }
 }
 
-/// What somebody has of the authorities that there are, each by the SHA-256 of its certificate; absent is what is not known.
-/// Also the body of `POST /muster/v1/certificates`, by which a machine says some of it.
+/// The CA state of one certificate holder. CAs are identified by SHA-256 fingerprint, and `None` means unknown. Also the
+/// body of `POST /muster/v1/certificates`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Holding {
-    /// Those that it trusts.
+pub struct HeldAuthorities {
+    /// CAs that the holder trusts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trusts: Option<Vec<String>>,
-    /// Those that have signed its certificates.
+    /// CAs that signed the holder's certificates.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signed_by: Option<Vec<String>>,
-    /// Those whose key it has.
+    /// CAs whose private key the holder has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<Vec<String>>,
 }
 
-impl Holding {
-    /// Whether nothing is known of it.
+impl HeldAuthorities {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Takes up what `news` say, and leaves the rest.
-    pub fn learn(&mut self, news: &Self) {
+    /// Overwrites the fields that are set in `news`.
+    pub fn merge(&mut self, news: &Self) {
         for (known, new) in [
             (&mut self.trusts, &news.trusts),
             (&mut self.signed_by, &news.signed_by),
@@ -163,88 +157,81 @@ impl Holding {
     }
 }
 
-/// `/muster/certificates/barred/ADMISSION`: nobody with a certificate of this admission is let in.
+/// `/muster/certificates/barred/ADMISSION`: revokes all certificates of an admission.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Barred {
-    /// The common names.
+pub struct RevocationRecord {
+    /// Common names of the revoked certificates.
     pub names: Vec<String>,
-    /// The host name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hostname: String,
-    /// Why, for people.
+    /// Human-readable reason.
     pub reason: String,
-    /// When it was barred.
-    pub since: Moment,
+    pub since: RecordTime,
 }
 
-/// `/muster/certificates/authority`: whom machines trust.
+/// `/muster/certificates/authority`: the CAs that machines trust.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trusted {
-    /// The authority's certificates in PEM: one, or two while the authority changes. The first one signs.
+pub struct AuthorityRecord {
+    /// CA certificates as PEM, the signing CA first. There are two during a rotation.
     pub certificates: String,
-    /// When the one that signs was made.
-    pub since: Moment,
-    /// How far a change of the authority has come.
+    /// Creation time of the signing CA.
+    pub since: RecordTime,
+    /// The CA rotation in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub change: Option<Change>,
+    pub change: Option<RotationRecord>,
 }
 
-/// A change of the authority that is under way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
-    /// What is waited for.
-    pub stage: Stage,
-    /// When the new authority was made: from then on its key may be on any member of the store.
+pub struct RotationRecord {
+    pub stage: RotationStage,
+    /// Creation time of the new CA. From then on, any store member may have its key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub made: Option<Moment>,
-    /// Common names of those whom it does not wait for.
+    pub made: Option<RecordTime>,
+    /// Common names of the holders that the rotation does not wait for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub without: Vec<String>,
 }
 
-/// The stages of a change of the authority, in their order.
+/// Stages of a CA rotation, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Stage {
-    /// The old authority signs. Everybody comes to trust the new one, whose key goes to all members of the store.
+pub enum RotationStage {
+    /// The old CA still signs. Machines start trusting the new CA, and store members fetch its key.
     Trust,
-    /// The new one signs. Everybody gets certificates from it.
+    /// The new CA signs, and all holders renew their certificates.
     Renew,
-    /// The old one is not trusted any more. Its key is destroyed.
+    /// Machines stop trusting the old CA and destroy its key.
     Forget,
 }
 
-/// What a machine says that wants to join: the body of `POST /muster/v1/join`.
+/// Body of `POST /muster/v1/join`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {
     /// The secret of a join token.
     pub secret: String,
-    /// The machine's id.
     pub machine: MachineId,
-    /// Its host name.
     pub hostname: String,
-    /// Its wall clock.
-    pub time: Moment,
-    /// Where the store's members would reach its node, if it is given one.
+    /// The joining machine's wall-clock time.
+    pub time: RecordTime,
+    /// Peer URL that the machine will use if it becomes a store member.
     pub peer_url: String,
-    /// Signing requests in PEM.
-    pub requests: Requests,
+    pub requests: CertificateRequests,
 }
 
-/// A signing request for each certificate that a machine may be given.
+/// PEM signing requests for all certificates that a joining machine may receive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Requests {
-    /// For its helpers.
+pub struct CertificateRequests {
+    /// Request for the daemons' certificate.
     pub machine: String,
-    /// For its node of the store; holds the machine's addresses.
+    /// Request for the store node's certificate; contains the machine's addresses.
     pub store: String,
-    /// For root's command line.
+    /// Request for the certificate of commands run by root.
     pub root: String,
 }
 
-/// Without the secret.
+/// Omits the secret.
 impl fmt::Debug for JoinRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { machine, hostname, .. } = self;
@@ -255,50 +242,47 @@ impl fmt::Debug for JoinRequest {
     }
 }
 
-/// The answer to a machine that was let in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinAnswer {
-    /// Under what it was admitted.
-    pub admission: Admission,
-    /// Its helpers' certificate in PEM.
+pub struct JoinResponse {
+    pub admission: AdmissionId,
+    /// The daemons' certificate, as PEM.
     pub machine: String,
-    /// What it is given beside that if it is to run a node of the store.
+    /// Set if the machine becomes a store member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub store: Option<StoreAnswer>,
-    /// The authority's certificates in PEM.
+    pub store: Option<StoreCertificates>,
+    /// CA certificates, as PEM.
     pub authority: String,
     /// Client URLs of the store's members.
     pub endpoints: Vec<String>,
 }
 
-/// What a machine is given that is to run a node of the store.
+/// Part of the join response that only new store members receive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreAnswer {
+pub struct StoreCertificates {
     /// The node's certificate in PEM.
     pub store: String,
-    /// That of root's command line in PEM.
+    /// Certificate for commands run by root, as PEM.
     pub root: String,
-    /// How many members the store has without it.
+    /// Number of store members, excluding the joining machine.
     pub members: usize,
 }
 
-/// The body of `POST /muster/v1/renew`; whose certificate it is, the connection says.
+/// Body of `POST /muster/v1/renew`. The certificate to renew is the connection's client certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RenewRequest {
     /// A signing request in PEM.
     pub request: String,
-    /// The machine's host name, for the certificate of a node of the store.
+    /// Host name to put in a store node's certificate.
     #[serde(default)]
     pub hostname: String,
 }
 
-/// The answer to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RenewAnswer {
+pub struct RenewResponse {
     /// The certificate in PEM.
     pub certificate: String,
-    /// The authority's certificates in PEM.
+    /// CA certificates, as PEM.
     pub authority: String,
 }
 
@@ -309,42 +293,44 @@ mod tests {
     #[test]
     fn the_old_key_is_good_until_the_new_one_is_shown_and_no_other_name_is_added() {
         let record = r#"{"names":["machine:m1"],"machine":"m1","since":"2026-12-01T00:00:00Z","until":"2026-12-31T00:00:00Z"}"#;
-        let mut admitted: Admitted = serde_json::from_str(record).unwrap();
-        let given = |admitted: &Admitted, name: &str, key: &str| admitted.has_given("c", name, key);
+        let mut admitted: AdmissionRecord = serde_json::from_str(record).unwrap();
+        let given = |admitted: &AdmissionRecord, name: &str, key: &str| admitted.has_issued("c", name, key);
         assert_eq!(given(&admitted, "root", "r"), Some(false), "the machine has no node");
         assert_eq!(given(&admitted, "machine:m2", "a"), Some(false));
         assert_eq!(given(&admitted, "machine:m1", "a"), Some(true), "which key it has is not known yet");
-        admitted.hear("c", "machine:m1", "a");
-        admitted.give("c", "machine:m1", "a", "b");
-        let known = |admitted: &Admitted| ["a", "b", "c"].map(|key| given(admitted, "machine:m1", key));
+        admitted.record_used_key("c", "machine:m1", "a");
+        admitted.record_issued_key("c", "machine:m1", "a", "b");
+        let known =
+            |admitted: &AdmissionRecord| ["a", "b", "c"].map(|key| given(admitted, "machine:m1", key));
         assert_eq!(known(&admitted), [true, true, false].map(Some));
-        // The answer was lost, and it goes on with the old one.
-        admitted.hear("c", "machine:m1", "a");
+        // The response was lost, so the machine keeps using the old key.
+        admitted.record_used_key("c", "machine:m1", "a");
         assert_eq!(known(&admitted), [true, true, false].map(Some));
-        admitted.hear("c", "machine:m1", "b");
+        admitted.record_used_key("c", "machine:m1", "b");
         assert_eq!(known(&admitted), [false, true, false].map(Some));
         assert_eq!(given(&admitted, "store:m1", "s"), None);
-        admitted.hear("c", "store:m1", "s");
+        admitted.record_used_key("c", "store:m1", "s");
         assert_eq!(given(&admitted, "root", "r"), None);
-        // A cluster that was made from a backup: the machine has another key by now.
-        assert_eq!(admitted.has_given("d", "machine:m1", "z"), Some(true));
-        admitted.hear("d", "machine:m1", "z");
-        assert_eq!(admitted.has_given("d", "machine:m1", "b"), Some(false));
+        // In a cluster restored from a backup, the machine has changed its key since.
+        assert_eq!(admitted.has_issued("d", "machine:m1", "z"), Some(true));
+        admitted.record_used_key("d", "machine:m1", "z");
+        assert_eq!(admitted.has_issued("d", "machine:m1", "b"), Some(false));
     }
 
     #[test]
     fn keys_of_admissions_lead_back_to_them() {
-        let id = Admission::new(0xabc);
-        assert_eq!(admission_key(&admission(&id)), Some(id.clone()));
-        assert_eq!(barring(&admission(&id)), Some(barred(&id)));
-        assert_eq!(admission_key(&barred(&id)), Some(id));
-        assert_eq!(admission_key(AUTHORITY), None);
+        let id = AdmissionId::new(0xabc);
+        assert_eq!(parse_admission_key(&admission_record_key(&id)), Some(id.clone()));
+        assert_eq!(revocation_key_for(&admission_record_key(&id)), Some(revocation_key(&id)));
+        assert_eq!(parse_admission_key(&revocation_key(&id)), Some(id));
+        assert_eq!(parse_admission_key(AUTHORITY), None);
     }
 
     #[test]
     fn a_request_to_join_is_logged_without_its_secret() {
-        let requests = Requests { machine: String::new(), store: String::new(), root: String::new() };
-        let (time, secret) = (Moment::new("2026-12-17T12:00:00Z".parse().unwrap()), "hush".to_string());
+        let requests =
+            CertificateRequests { machine: String::new(), store: String::new(), root: String::new() };
+        let (time, secret) = (RecordTime::new("2026-12-17T12:00:00Z".parse().unwrap()), "hush".to_string());
         let (machine, hostname) = ("m1".parse().unwrap(), "m1".into());
         let peer_url = "https://m1:2380".into();
         let request = JoinRequest { secret, machine, hostname, time, peer_url, requests };

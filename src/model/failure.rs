@@ -1,5 +1,5 @@
-//! `[X-Muster] OnFailure=` and `OnHeartbeatLost=`: what becomes of a unit that has failed, after all that its own `Restart=` does, or that
-//! nobody has found well for as long as it may be silent.
+//! Recovery policies in `[X-Muster]`. `OnFailure=` applies once a unit's own `Restart=` has given up; `OnHeartbeatLost=`
+//! applies when its heartbeat expires.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,61 +10,59 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::MachineId;
 
-/// How many times in a row a unit is started again, unless `FailureLimit=` says otherwise.
-pub(super) const LIMIT: u32 = 5;
+/// Maximum number of consecutive restarts if `FailureLimit=` is unset.
+pub(super) const DEFAULT_FAILURE_LIMIT: u32 = 5;
 
-/// A unit that has run for so long before it failed has failed for the first time.
-pub const GOOD: Duration = Duration::from_secs(600);
+/// A unit's failure count is reset after it has run for this long.
+pub const FAILURE_RESET_AFTER: Duration = Duration::from_secs(600);
 
-/// Pause before the first try; each further one is twice as long, up to the longest.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// Delay before the first restart. It doubles with each failure, up to `MAX_RESTART_DELAY`.
+const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 
-/// What is done about a unit that has failed.
+/// Recovery action for a failed unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFailure {
-    /// Nothing, until somebody asks for it again.
+    /// Leave the unit failed until a user starts it again.
     #[default]
     GiveUp,
-    /// It is started again where it is.
+    /// Restart the unit on the same machine.
     Restart,
-    /// It is started on another machine if one may run it, and again here otherwise.
+    /// Start the unit on another eligible machine, or restart it in place if there is none.
     Move,
 }
 
 impl OnFailure {
-    /// Whether nothing is done.
     pub fn is_give_up(&self) -> bool {
         *self == Self::GiveUp
     }
 }
 
-/// What is done about a unit whose heartbeat was lost.
+/// Recovery action for a unit whose heartbeat is lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum OnLost {
-    /// Nothing: it is gone from the lists, and back in them once it is well.
+pub enum OnHeartbeatLost {
+    /// Take no action. The unit is missing from service listings until it is healthy again.
     #[default]
     Nothing,
-    /// It is started anew where it is.
+    /// Restart the unit on the same machine.
     Restart,
-    /// It is started on another machine if one may run it, and anew here otherwise.
+    /// Start the unit on another eligible machine, or restart it in place if there is none.
     Move,
-    /// Its machine is asked to reboot.
+    /// Request a reboot of the unit's machine.
     Reboot,
-    /// This program is run on its machine: by its whole path, with its arguments.
+    /// Run this command on the unit's machine. The program is an absolute path.
     Exec(Vec<String>),
 }
 
-impl OnLost {
-    /// Whether nothing is done.
+impl OnHeartbeatLost {
     pub fn is_nothing(&self) -> bool {
         *self == Self::Nothing
     }
 }
 
-impl FromStr for OnLost {
+impl FromStr for OnHeartbeatLost {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -85,7 +83,7 @@ impl FromStr for OnLost {
     }
 }
 
-impl fmt::Display for OnLost {
+impl fmt::Display for OnHeartbeatLost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Nothing => Ok(()),
@@ -97,45 +95,42 @@ impl fmt::Display for OnLost {
     }
 }
 
-/// How often a unit has failed lately, and was started again for that.
+/// A unit's recent failures that led to a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failures {
-    /// The generation of the unit's record: another request counts anew.
+pub struct FailureHistory {
+    /// Generation of the unit record that the failures belong to. A new generation resets the count.
     pub request: u64,
-    /// How many times in a row.
+    /// Number of consecutive failures.
     pub count: u32,
-    /// The machines that it has failed on.
+    /// Machines on which the unit failed.
     pub on: BTreeSet<MachineId>,
 }
 
-impl Failures {
-    /// Whether there were none.
+impl FailureHistory {
     pub fn is_none(&self) -> bool {
         self.count == 0
     }
 
-    /// How often it has failed since it was asked for by `request`.
-    pub fn since(&self, request: u64) -> u32 {
+    /// Returns the number of failures in unit generation `request`.
+    pub fn count_for(&self, request: u64) -> u32 {
         if self.request == request { self.count } else { 0 }
     }
 
-    /// Whether `machine` is among those that it has failed on since it was asked for by `request`.
-    pub fn has(&self, request: u64, machine: &MachineId) -> bool {
+    /// Returns whether the unit failed on `machine` in unit generation `request`.
+    pub fn has_failed_on(&self, request: u64, machine: &MachineId) -> bool {
         self.request == request && self.on.contains(machine)
     }
 
-    /// One more, on `machine`.
-    pub fn and(&self, request: u64, machine: &MachineId) -> Self {
+    pub fn with_failure_on(&self, request: u64, machine: &MachineId) -> Self {
         let before = if self.request == request { self.clone() } else { Self::default() };
         let mut on = before.on;
         on.insert(machine.clone());
         Self { request, count: before.count.saturating_add(1), on }
     }
 
-    /// How long to wait before the unit is started again.
-    pub fn pause(&self) -> Duration {
+    pub fn restart_delay(&self) -> Duration {
         let factor = 1_u32.checked_shl(self.count.saturating_sub(1)).unwrap_or(u32::MAX);
-        FIRST_PAUSE.saturating_mul(factor.max(1)).min(LONGEST_PAUSE)
+        MIN_RESTART_DELAY.saturating_mul(factor.max(1)).min(MAX_RESTART_DELAY)
     }
 }
 
@@ -146,24 +141,27 @@ mod tests {
     #[test]
     fn what_is_done_about_a_lost_heartbeat_reads_back() {
         for text in ["", "restart", "move", "reboot", "exec /usr/bin/page --now"] {
-            assert_eq!(text.parse::<OnLost>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<OnHeartbeatLost>().unwrap().to_string(), text);
         }
         for bad in ["exec", "exec page", "/usr/bin/page", "stop"] {
-            assert!(bad.parse::<OnLost>().is_err(), "{bad}");
+            assert!(bad.parse::<OnHeartbeatLost>().is_err(), "{bad}");
         }
     }
 
     #[test]
     fn pauses_double_and_another_request_counts_anew() {
         let machine: MachineId = "m1".parse().unwrap();
-        let mut failures = Failures::default();
+        let mut failures = FailureHistory::default();
         let mut pauses = Vec::new();
         for _ in 0..8 {
-            failures = failures.and(3, &machine);
-            pauses.push(failures.pause().as_secs());
+            failures = failures.with_failure_on(3, &machine);
+            pauses.push(failures.restart_delay().as_secs());
         }
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
-        assert_eq!((failures.since(3), failures.since(4), failures.and(4, &machine).count), (8, 0, 1));
-        assert_eq!(Failures { count: u32::MAX, ..failures }.pause(), LONGEST_PAUSE);
+        assert_eq!(
+            (failures.count_for(3), failures.count_for(4), failures.with_failure_on(4, &machine).count),
+            (8, 0, 1)
+        );
+        assert_eq!(FailureHistory { count: u32::MAX, ..failures }.restart_delay(), MAX_RESTART_DELAY);
     }
 }

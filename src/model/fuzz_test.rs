@@ -1,7 +1,7 @@
-//! Unit files, see [`crate::fuzzing`].
+//! Fuzz target for unit files; see [`crate::fuzzing`].
 
-use super::options::{Options, Patterns};
-use super::unitfile::{Entry, parse};
+use super::options::{UnitOptions, UnitPatterns};
+use super::unitfile::{UnitFileEntry, parse};
 use crate::ids::UnitName;
 
 /// The first line is the unit's name, the rest its text.
@@ -11,7 +11,7 @@ pub fn unit_file(input: &[u8]) {
     let unit = name.parse().unwrap_or_else(|_| web());
     if let Ok(entries) = parse(text) {
         let again = parse(&written(&entries)).expect("what was read can be written and read again");
-        let told = |entries: &[Entry]| -> Vec<String> {
+        let told = |entries: &[UnitFileEntry]| -> Vec<String> {
             entries
                 .iter()
                 .filter(|e| is_plain(e))
@@ -20,11 +20,11 @@ pub fn unit_file(input: &[u8]) {
         };
         assert_eq!(told(&entries), told(&again));
     }
-    if let Ok(options) = Options::read(&unit, text) {
+    if let Ok(options) = UnitOptions::parse(&unit, text) {
         let record = serde_json::to_string(&options).expect("options can be written");
-        assert_eq!(serde_json::from_str::<Options>(&record).expect("and read"), options);
+        assert_eq!(serde_json::from_str::<UnitOptions>(&record).expect("and read"), options);
         for patterns in [&options.conflicts, &options.replaces] {
-            Patterns::new(patterns).matches(&unit);
+            UnitPatterns::new(patterns).matches(&unit);
         }
     }
 }
@@ -33,12 +33,12 @@ fn web() -> UnitName {
     "web@1.service".parse().expect("a unit's name")
 }
 
-fn written(entries: &[Entry]) -> String {
-    let line = |entry: &Entry| format!("[{}]\n{}={}\n", entry.section, entry.key, entry.value);
+fn written(entries: &[UnitFileEntry]) -> String {
+    let line = |entry: &UnitFileEntry| format!("[{}]\n{}={}\n", entry.section, entry.key, entry.value);
     entries.iter().filter(|entry| is_plain(entry)).map(line).collect()
 }
 
-/// What continued lines are made of may look like something else once it stands in one line.
-fn is_plain(entry: &Entry) -> bool {
+/// Returns whether an entry can be written as one line without looking like a section header or a continuation.
+fn is_plain(entry: &UnitFileEntry) -> bool {
     !entry.key.starts_with('[') && !entry.value.ends_with('\\')
 }

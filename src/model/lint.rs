@@ -1,8 +1,8 @@
 //! Checks that apply only to newly submitted unit files. Stored units are exempt, so that a stricter release keeps them working.
 
-use super::options::{self, MUSTER, Options};
+use super::options::{self, MUSTER_SECTION, UnitOptions};
 use super::start_check;
-use super::unitfile::{self, Entry, UnitFileError};
+use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const FLEET: &str = "X-Fleet";
 
@@ -15,7 +15,7 @@ const MAX_TYPO_DISTANCE: usize = 2;
 /// A misspelled section, a misplaced `OnPartition=`, or a sandbox that blocks the start check.
 pub fn check(text: &str) -> Result<(), UnitFileError> {
     let entries = unitfile::parse(text)?;
-    for entry in entries.iter().filter(|entry| ![FLEET, MUSTER].contains(&&*entry.section)) {
+    for entry in entries.iter().filter(|entry| ![FLEET, MUSTER_SECTION].contains(&&*entry.section)) {
         if let Some(intended) = intended_section(entry) {
             return Err(
                 entry.error(format!("has no effect in [{}]: did you mean [{intended}]?", entry.section))
@@ -28,34 +28,35 @@ pub fn check(text: &str) -> Result<(), UnitFileError> {
 
 /// Returns warnings about values that are accepted only for compatibility with fleet.
 pub fn warnings(text: &str) -> Vec<String> {
-    let is_misread = |entry: &&Entry| {
+    let is_misread = |entry: &&UnitFileEntry| {
         let value = entry.value.trim_matches('"');
         // Unlike systemd, fleet reads "y" as false.
         &*entry.section == FLEET
             && entry.key == "Global"
-            && (unitfile::boolean(value).is_none() || value.eq_ignore_ascii_case("y"))
+            && (unitfile::parse_bool(value).is_none() || value.eq_ignore_ascii_case("y"))
     };
-    let warning = |entry: &Entry| entry.error("treated as false; write true or false".into()).to_string();
+    let warning =
+        |entry: &UnitFileEntry| entry.error("treated as false; write true or false".into()).to_string();
     unitfile::parse(text).unwrap_or_default().iter().filter(is_misread).map(warning).collect()
 }
 
-fn intended_section(entry: &Entry) -> Option<&'static str> {
+fn intended_section(entry: &UnitFileEntry) -> Option<&'static str> {
     if entry.key.eq_ignore_ascii_case("OnPartition") {
-        return Some(MUSTER);
+        return Some(MUSTER_SECTION);
     }
     // A section name can be a megabyte long.
-    if entry.section.len() > 4 * MUSTER.len() {
+    if entry.section.len() > 4 * MUSTER_SECTION.len() {
         return None;
     }
     let normalize = |name: &str| {
         let letters = name.to_ascii_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
         letters.trim_start_matches('x').to_string()
     };
-    let is_our_option =
-        options::canonical(&entry.key).is_some() || Options::own().any(|key| key == entry.key);
+    let is_our_option = options::canonical(&entry.key).is_some()
+        || UnitOptions::muster_option_names().any(|key| key == entry.key);
     let limit = if is_our_option { MAX_TYPO_DISTANCE } else { 0 };
     let name = normalize(&entry.section);
-    [FLEET, MUSTER].into_iter().find(|ours| strsim::osa_distance(&name, &normalize(ours)) <= limit)
+    [FLEET, MUSTER_SECTION].into_iter().find(|ours| strsim::osa_distance(&name, &normalize(ours)) <= limit)
 }
 
 #[cfg(test)]
@@ -66,7 +67,8 @@ mod tests {
     fn misspelled_sections_are_rejected() {
         let fleet = ["x-fleet", "X-fleet", "Fleet", "X_Fleet", " X-Fleet ", "X-Felet", "X–Fleet"];
         let muster = ["x-muster", "Muster", "XMuster", "X-MUSTER", "X-Master", "X-Mustr", "X-Musters"];
-        for (names, line, intended) in [(fleet, "Global=true", FLEET), (muster, "Replicas=2", MUSTER)] {
+        for (names, line, intended) in [(fleet, "Global=true", FLEET), (muster, "Replicas=2", MUSTER_SECTION)]
+        {
             for name in names {
                 let error = check(&format!("[{name}]\n{line}")).unwrap_err().to_string();
                 assert_eq!(

@@ -1,58 +1,45 @@
-//! Which machine a person means who names one: by its id, by its host name, by a beginning of either that no other
-//! machine has, or as lists show it, `name/8digits`. A beginning of an id has at least four digits: `2` is rather a
-//! number that somebody gave to a machine. A beginning of a host name ends where one of its labels ends:
-//! `m1` is `m1.example.org` but never `m10`, which may be there while `m1` is not.
+//! Resolves a machine name typed by a user: an id, a host name, a unique prefix of either, or `name/8digits` as shown in
+//! tables.
+//!
+//! An id prefix needs four digits, because a short number such as `2` is probably not meant as an id. A host name prefix
+//! must end at a label boundary: `m1` matches `m1.example.org` but never `m10`.
 
 use crate::ids::MachineId;
 
-/// How many machines an error names at most.
-const NAMED: usize = 10;
-/// How much of an id names a machine at least.
-const BEGINNING: usize = 4;
+/// Maximum number of machines named in an error message.
+const MAX_LISTED_MACHINES: usize = 10;
+const MIN_ID_PREFIX_LEN: usize = 4;
 
-/// A machine that may be meant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Known {
-    /// Its id.
+pub struct KnownMachine {
     pub id: MachineId,
-    /// Its host name, if it is known.
     pub hostname: Option<String>,
 }
 
-/// Why a text names no machine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LookupError {
-    /// No machine is called so.
+pub enum MachineLookupError {
     #[error("no machine is called \"{text}\"; there {}{}", listed(known), absent(*nameless))]
     Unknown {
-        /// The text.
         text: String,
-        /// The machines that there are.
         known: Vec<String>,
-        /// Whether the names of some of them are not known.
+        /// Whether some machines have no known host name.
         nameless: bool,
     },
-    /// Several machines are meant.
     #[error("\"{text}\" may be any of {}", joined(candidates))]
-    Ambiguous {
-        /// The text.
-        text: String,
-        /// The machines that it may mean.
-        candidates: Vec<String>,
-    },
+    Ambiguous { text: String, candidates: Vec<String> },
 }
 
-/// A machine as lists show it: its host name, if it is known, and the beginning of its id.
-pub fn shown(machine: &Known) -> String {
+/// Formats a machine as `hostname/short-id`, or as the short id if the host name is unknown.
+pub fn display_name(machine: &KnownMachine) -> String {
     match &machine.hostname {
         Some(hostname) => format!("{hostname}/{}", machine.id.short()),
         None => machine.id.short().into(),
     }
 }
 
-/// How well `text` names a machine: 0 by its whole id, 1 by its whole host name, 2 as lists show it, 3 by a beginning. `None`: not
-/// at all.
-pub fn closeness(id: &MachineId, hostname: Option<&str>, text: &str) -> Option<usize> {
+/// Ranks how well `text` matches a machine: 0 for the full id, 1 for the full host name, 2 for `name/digits`, 3 for a
+/// prefix, `None` for no match.
+pub fn match_rank(id: &MachineId, hostname: Option<&str>, text: &str) -> Option<usize> {
     if id.as_str() == text {
         return Some(0);
     }
@@ -71,30 +58,27 @@ pub fn closeness(id: &MachineId, hostname: Option<&str>, text: &str) -> Option<u
         beginning.is_some_and(|beginning| beginning.eq_ignore_ascii_case(text))
             && rest.is_some_and(|rest| rest.starts_with('.'))
     };
-    let begins_id = text.len() >= BEGINNING && id.as_str().starts_with(text);
+    let begins_id = text.len() >= MIN_ID_PREFIX_LEN && id.as_str().starts_with(text);
     (!text.is_empty() && (begins_id || hostname.is_some_and(begins_name))).then_some(3)
 }
 
-/// The machine among `known` that `text` names. A whole id wins over a whole host name, and both win over beginnings.
-/// Host names are compared without regard to case.
-///
-/// # Errors
-/// No machine or several are called so.
-pub fn find<'a>(known: &'a [Known], text: &str) -> Result<&'a MachineId, LookupError> {
-    let close = |machine: &Known| closeness(&machine.id, machine.hostname.as_deref(), text);
+/// Returns the machine with the best [`match_rank`] for `text`. Host names are case-insensitive. Fails if there is no
+/// match or a tie.
+pub fn find<'a>(known: &'a [KnownMachine], text: &str) -> Result<&'a MachineId, MachineLookupError> {
+    let close = |machine: &KnownMachine| match_rank(&machine.id, machine.hostname.as_deref(), text);
     let best = known.iter().filter_map(close).min();
-    let candidates: Vec<&Known> =
+    let candidates: Vec<&KnownMachine> =
         known.iter().filter(|machine| best.is_some() && close(machine) == best).collect();
     match candidates.as_slice() {
-        [] => Err(LookupError::Unknown {
+        [] => Err(MachineLookupError::Unknown {
             text: text.into(),
-            known: known.iter().map(shown).collect(),
+            known: known.iter().map(display_name).collect(),
             nameless: known.iter().any(|machine| machine.hostname.is_none()),
         }),
         [one] => Ok(&one.id),
         several => {
-            let candidates = several.iter().map(|machine| shown(machine)).collect();
-            Err(LookupError::Ambiguous { text: text.into(), candidates })
+            let candidates = several.iter().map(|machine| display_name(machine)).collect();
+            Err(MachineLookupError::Ambiguous { text: text.into(), candidates })
         }
     }
 }
@@ -116,7 +100,7 @@ fn absent(nameless: bool) -> &'static str {
 }
 
 fn joined(names: &[String]) -> String {
-    let more = names.len().saturating_sub(NAMED);
+    let more = names.len().saturating_sub(MAX_LISTED_MACHINES);
     let names = names[..names.len() - more].join(", ");
     if more == 0 { names } else { format!("{names} and {more} more") }
 }
@@ -128,15 +112,15 @@ mod tests {
     const ONE: &str = "8cd4acaff41c4de68c0a81e5d0070daa";
     const TWO: &str = "8cd5acaff41c4de68c0a81e5d0070daa";
 
-    fn known(list: &[(&str, Option<&str>)]) -> Vec<Known> {
-        let machine = |(id, hostname): &(&str, Option<&str>)| Known {
+    fn known(list: &[(&str, Option<&str>)]) -> Vec<KnownMachine> {
+        let machine = |(id, hostname): &(&str, Option<&str>)| KnownMachine {
             id: id.parse().unwrap(),
             hostname: hostname.map(Into::into),
         };
         list.iter().map(machine).collect()
     }
 
-    fn two() -> Vec<Known> {
+    fn two() -> Vec<KnownMachine> {
         known(&[(ONE, Some("m1.example.com")), (TWO, Some("m2"))])
     }
 
@@ -153,7 +137,7 @@ mod tests {
     #[test]
     fn an_unknown_name_is_an_error_that_names_the_machines_there_are() {
         for text in ["m3", "deadbeef", "", "/", "m2/8cd4", "8CD4", "8", "8cd", "2"] {
-            assert!(matches!(find(&two(), text), Err(LookupError::Unknown { .. })), "{text:?}");
+            assert!(matches!(find(&two(), text), Err(MachineLookupError::Unknown { .. })), "{text:?}");
         }
         let error = find(&two(), "m3").unwrap_err().to_string();
         assert_eq!(error, "no machine is called \"m3\"; there are m1.example.com/8cd4acaf, m2/8cd5acaf");
@@ -166,25 +150,25 @@ mod tests {
         let error = find(&alike, "8cd4").unwrap_err().to_string();
         assert_eq!(error, "\"8cd4\" may be any of m1/8cd4acaf, m2/8cd4acaf");
         let twins = known(&[(ONE, Some("web")), (TWO, Some("web"))]);
-        assert!(matches!(find(&twins, "web"), Err(LookupError::Ambiguous { .. })));
+        assert!(matches!(find(&twins, "web"), Err(MachineLookupError::Ambiguous { .. })));
         assert_eq!(find(&twins, "web/8cd5").unwrap().as_str(), TWO);
-        // An id that begins as another machine is called.
+        // The text is a prefix of one machine's id and of another's host name.
         let mixed = known(&[("abcd1", Some("x")), ("def2", Some("abcd.example.com"))]);
-        assert!(matches!(find(&mixed, "abcd"), Err(LookupError::Ambiguous { .. })));
+        assert!(matches!(find(&mixed, "abcd"), Err(MachineLookupError::Ambiguous { .. })));
     }
 
     #[test]
     fn the_beginning_of_a_host_name_ends_where_a_label_ends() {
         let lone = known(&[(ONE, Some("m10")), (TWO, Some("m2"))]);
         assert!(
-            matches!(find(&lone, "m1"), Err(LookupError::Unknown { .. })),
+            matches!(find(&lone, "m1"), Err(MachineLookupError::Unknown { .. })),
             "m1 is absent, m10 is another"
         );
         let long = known(&[(ONE, Some("m1.a.example.org")), (TWO, Some("m10.a.example.org"))]);
         for text in ["m1", "m1.a", "M1.A.example"] {
             assert_eq!(find(&long, text).unwrap().as_str(), ONE, "{text}");
         }
-        assert!(matches!(find(&long, "m1.a.ex"), Err(LookupError::Unknown { .. })));
+        assert!(matches!(find(&long, "m1.a.ex"), Err(MachineLookupError::Unknown { .. })));
     }
 
     #[test]
@@ -196,8 +180,9 @@ mod tests {
 
     #[test]
     fn many_machines_are_not_all_named() {
-        let known: Vec<Known> =
-            (0..12).map(|n| Known { id: format!("id{n:02}").parse().unwrap(), hostname: None }).collect();
+        let known: Vec<KnownMachine> = (0..12)
+            .map(|n| KnownMachine { id: format!("id{n:02}").parse().unwrap(), hostname: None })
+            .collect();
         let error = find(&known, "x").unwrap_err().to_string();
         assert!(
             error.contains("id08, id09 and 2 more (a machine that is away is named by its id"),

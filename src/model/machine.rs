@@ -1,118 +1,109 @@
-//! Records of machines: what one says of itself, and what users set on it.
+//! Machine records: the information that agents publish and the settings that users apply.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::Moment;
+use super::RecordTime;
 use crate::ids::MachineId;
 
-/// `/muster/machines/ID/info`: what a machine says of itself. Lives as long as the machine's presence.
+/// `/muster/machines/ID/info`: published by the machine's agent. Expires with the machine's presence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineInfo {
-    /// Its machine-id.
     pub id: MachineId,
-    /// Its host name.
-    #[serde(deserialize_with = "plain")]
+    #[serde(deserialize_with = "sanitized_string")]
     pub hostname: String,
-    /// Its addresses, without loopback and link-local ones.
+    /// Excludes loopback and link-local addresses.
     #[serde(default)]
     pub addresses: Vec<String>,
-    /// What its configuration says of it.
+    /// Metadata from the agent's configuration.
     #[serde(default)]
     pub metadata: BTreeMap<String, String>,
-    /// What it has.
     #[serde(default)]
-    pub resources: Resources,
-    /// The version of its agent.
+    pub resources: MachineResources,
+    /// Version of the agent.
     #[serde(default)]
     pub version: String,
-    /// Its kernel's boot id: another one after every boot, and for another machine with the same machine-id.
+    /// Kernel boot id. It distinguishes boots, and machines that share a machine id.
     pub boot_id: String,
-    /// When its agent registered it (RFC 3339).
+    /// Registration time (RFC 3339).
     #[serde(default)]
     pub since: String,
-    /// What it calls itself to servers of FleetLock, as Zincati does: nobody learns the machine-id from that.
+    /// Id that Zincati sends to FleetLock servers for this machine. It does not reveal the machine id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fleetlock_id: Option<MachineId>,
-    /// Where its agent answers others over the network: a URL.
+    /// URL of the agent's network listener.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api: Option<String>,
-    /// Its agent has taken the id and does not know its units' states yet: nothing new is placed here.
+    /// The agent has claimed the id but does not know its unit states yet. No new units are placed on the machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub registering: bool,
-    /// Its agent ended in order, so the next one with this machine-id need not wait for the presence to expire.
+    /// The agent stopped cleanly, so the next agent with this id need not wait for the presence to expire.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub agent_stopped: bool,
-    /// It is about to leave the cluster: what it runs is placed elsewhere, if it fits there. `muster leave` says so.
+    /// Set by `muster leave`. The machine's units move to other machines if they fit there.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
 }
 
-/// `/muster/refused/ID/BOOT`: a machine that was refused because another one that is alive has its id.
+/// `/muster/refused/ID/BOOT`: a machine that was refused because a live machine has the same id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
-    /// Its host name.
-    #[serde(deserialize_with = "plain")]
+pub struct RefusedMachineRecord {
+    #[serde(deserialize_with = "sanitized_string")]
     pub hostname: String,
-    /// Its addresses.
     #[serde(default)]
     pub addresses: Vec<String>,
-    /// Its kernel's boot id.
     pub boot_id: String,
-    /// When it was refused.
-    pub since: Moment,
+    pub since: RecordTime,
 }
 
-/// Reads a text that a machine has chosen, and that people see in many places: nothing in it steers a terminal or begins a line.
-fn plain<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+/// Deserializes a string and replaces control characters, so that a machine cannot inject terminal escapes or newlines
+/// into output.
+fn sanitized_string<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
     String::deserialize(from).map(|text| text.replace(char::is_control, "\u{fffd}"))
 }
 
-/// What a machine has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resources {
+pub struct MachineResources {
     /// Processors that the agent may use.
     pub cpus: u64,
-    /// Bytes of main memory.
     pub memory_bytes: u64,
 }
 
-/// `/muster/settings/ID`: what users set on a machine; outlives its presence.
+/// `/muster/settings/ID`: settings that users apply to a machine. They outlive its presence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineSettings {
-    /// No unit is placed on it any more; those there stay.
+    /// No new units are placed on the machine; existing units stay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub cordon: bool,
-    /// Nor do those there stay, as far as they find another place. Units that run everywhere do.
+    /// Units move off the machine if they fit elsewhere. Global units stay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub drain: bool,
-    /// Over what its configuration says; an empty value hides a key.
+    /// Overrides the configured metadata. An empty value removes the key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
 }
 
-/// `/muster/lease/engine`: who decides where units run.
+/// `/muster/lease/engine`: identifies the agent that runs the scheduling engine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineLease {
-    /// The machine whose agent holds it.
     pub holder: MachineId,
-    /// Since when (RFC 3339).
+    /// Time of acquisition (RFC 3339).
     pub since: String,
 }
 
-/// The metadata a machine counts as having.
-pub fn metadata(info: &MachineInfo, settings: &MachineSettings) -> BTreeMap<String, String> {
+/// Returns the configured metadata with the user's overrides applied.
+pub fn effective_metadata(info: &MachineInfo, settings: &MachineSettings) -> BTreeMap<String, String> {
     let mut merged = info.metadata.clone();
     merged.extend(settings.metadata.clone());
     merged.retain(|_, value| !value.is_empty());
     merged
 }
 
-/// What Zincati calls a machine: HMAC-SHA-256 (RFC 2104) of its application's id with the machine-id as the key, the first half of it
-/// marked as a random UUID (sd_id128_get_machine_app_specific(3)).
+/// Derives Zincati's id for a machine, like sd_id128_get_machine_app_specific(3): the first half of the HMAC-SHA-256
+/// (RFC 2104) of the application id, keyed with the machine id and marked as a v4 UUID.
 pub fn zincati_id(id: &MachineId) -> Option<MachineId> {
     const APPLICATION: [u8; 16] =
         [0xde, 0x35, 0x10, 0x6b, 0x6e, 0xc2, 0x46, 0x88, 0xb6, 0x3a, 0xfd, 0xda, 0xa1, 0x56, 0x67, 0x9b];
@@ -153,7 +144,7 @@ mod tests {
         let info: MachineInfo = serde_json::from_str(text).unwrap();
         let metadata_set = pairs(&[("role", "web"), ("zone", "")]);
         let settings = MachineSettings { metadata: metadata_set, ..MachineSettings::default() };
-        assert_eq!(metadata(&info, &settings), pairs(&[("role", "web"), ("rack", "1")]));
+        assert_eq!(effective_metadata(&info, &settings), pairs(&[("role", "web"), ("rack", "1")]));
     }
 
     #[test]

@@ -1,14 +1,14 @@
-//! What somebody meant who has mistyped a word.
+//! "Did you mean" suggestions for mistyped words.
 
-/// How alike two words are at least, from 0 to 1, for one to be taken for the other with a mistake.
-const ALIKE: f64 = 0.8;
+/// Lowest Jaro-Winkler similarity, from 0 to 1, at which a word is suggested.
+const MIN_SIMILARITY: f64 = 0.8;
 
-/// The word among `known` that is most like `text`, if any is like it.
+/// Returns the word in `known` that is most similar to `text`, if it is similar enough.
 pub fn nearest<'a>(text: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let text = text.to_ascii_lowercase();
     let likeness = |word: &str| strsim::jaro_winkler(&text, &word.to_ascii_lowercase());
     let best = known.into_iter().map(|word| (likeness(word), word)).max_by(|(a, _), (b, _)| a.total_cmp(b));
-    best.filter(|(likeness, _)| *likeness >= ALIKE).map(|(_, word)| word)
+    best.filter(|(likeness, _)| *likeness >= MIN_SIMILARITY).map(|(_, word)| word)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What a unit asks of the cluster: fleet's `[X-Fleet]` options.
+//! Scheduling options in a unit file's `[X-Fleet]` and `[X-Muster]` sections.
 
 use std::collections::BTreeMap;
 
@@ -6,78 +6,75 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::UnitName;
 
-use super::failure::{self, OnFailure, OnLost};
+use super::affinity::Affinity;
+use super::failure::{self, OnFailure, OnHeartbeatLost};
 use super::nearest::nearest;
-use super::taste::Taste;
-use super::unitfile::{self, Entry, OptionsError, UnitFileError};
+use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
 
-/// Where a unit may run. Everything empty: anywhere.
+/// A unit's placement constraints and recovery policies. The default allows any machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Options {
-    /// `MachineID=`: only on the machine with this id, or with an id that begins with these 8 characters.
+pub struct UnitOptions {
+    /// `MachineID=`: full id or 8-character id prefix of the required machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine_id: Option<String>,
-    /// `MachineOf=`: only where all of these units are placed.
+    /// `MachineOf=`: units that must be on the same machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub machine_of: Vec<UnitName>,
     /// `MachineMetadata=`: for every key, the machine must have one of its values.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub machine_metadata: BTreeMap<String, Vec<String>>,
-    /// `Conflicts=`: not beside a unit whose name matches one of these patterns, nor it beside this one.
+    /// `Conflicts=`: patterns of units that must not share a machine with this one. Applies in both directions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<String>,
-    /// `Global=`: on every machine that may run it.
+    /// `Global=`: run on every eligible machine.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub global: bool,
-    /// `Replaces=`: a unit whose name matches leaves the machine that this one is placed on.
+    /// `Replaces=`: patterns of units that are evicted from this unit's machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replaces: Vec<String>,
-    /// `OnFailure=` of `[X-Muster]`: what is done when it has failed.
+    /// `OnFailure=` in `[X-Muster]`.
     #[serde(skip_serializing_if = "OnFailure::is_give_up")]
     pub on_failure: OnFailure,
-    /// `OnHeartbeatLost=` of `[X-Muster]`: what is done when nobody finds it well any longer.
-    #[serde(skip_serializing_if = "OnLost::is_nothing")]
-    pub on_lost: OnLost,
-    /// `Budget=` of `[X-Muster]`: the budgets that count it, beside those whose patterns it matches.
+    /// `OnHeartbeatLost=` in `[X-Muster]`.
+    #[serde(skip_serializing_if = "OnHeartbeatLost::is_nothing")]
+    pub on_lost: OnHeartbeatLost,
+    /// `Budget=`: budgets that cover the unit, in addition to those whose patterns match it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub budgets: Vec<String>,
-    /// `FailureLimit=` of `[X-Muster]`: how many times in a row that is done.
+    /// `FailureLimit=`: maximum number of consecutive restarts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure_limit: Option<u32>,
-    /// `Replicas=` of `[X-Muster]`: how many instances of this template there are.
+    /// `Replicas=`: number of instances of this template.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u32>,
-    /// Which of the machines that may run it are the best, by `[X-Muster]`.
-    #[serde(skip_serializing_if = "Taste::is_none")]
-    pub taste: Taste,
+    /// Preferences among the eligible machines.
+    #[serde(skip_serializing_if = "Affinity::is_none")]
+    pub taste: Affinity,
 }
 
-/// The section of Muster's own options.
-pub(super) const MUSTER: &str = "X-Muster";
+pub(super) const MUSTER_SECTION: &str = "X-Muster";
 
-/// What may stand in it.
-const OWN: [&str; 6] = ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_LOST, REPLICAS];
+/// `[X-Muster]` options other than the affinity and heartbeat options.
+const MUSTER_OPTIONS: [&str; 6] =
+    ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_HEARTBEAT_LOST, REPLICAS];
 
-/// It is for templates.
 const REPLICAS: &str = "Replicas";
 
-/// How often an option may be said that names units: each is compared with all units.
-const VALUES_MOST: usize = 1000;
+/// Limit on the values of an option that names units, because each value is compared with all units.
+const MAX_UNIT_PATTERNS: usize = 1000;
 
-/// The most replicas of one template.
-pub const REPLICAS_MOST: u32 = 10_000;
+pub const MAX_REPLICAS: u32 = 10_000;
 
-/// It needs something that beats.
-pub(super) const ON_LOST: &str = "OnHeartbeatLost";
+pub(super) const ON_HEARTBEAT_LOST: &str = "OnHeartbeatLost";
 
-/// What `beating` reads of it.
-pub(super) const BEATING: [&str; 5] = ["Heartbeat", "HeartbeatTTL", "Port", "Tag", "HealthCheck"];
+/// `[X-Muster]` options that `heartbeat_options` parses.
+pub(super) const HEARTBEAT_OPTIONS: [&str; 5] = ["Heartbeat", "HeartbeatTTL", "Port", "Tag", "HealthCheck"];
 
-/// fleet's options.
-const FLEET: [&str; 6] = ["MachineID", "MachineOf", "MachineMetadata", "Conflicts", "Global", "Replaces"];
+const FLEET_OPTIONS: [&str; 6] =
+    ["MachineID", "MachineOf", "MachineMetadata", "Conflicts", "Global", "Replaces"];
 
-/// An option with the older names that fleet took for it as well.
+/// Returns the current name of a fleet option, accepting fleet's legacy aliases.
 pub(super) fn canonical(key: &str) -> Option<&'static str> {
     Some(match key {
         "MachineID" | "X-ConditionMachineID" | "X-ConditionMachineBootID" => "MachineID",
@@ -90,32 +87,28 @@ pub(super) fn canonical(key: &str) -> Option<&'static str> {
     })
 }
 
-/// Whether a text can be a budget's name: letters, digits, `-`, `_` and `.`, at most 64 of them.
+/// Returns whether `text` has 1 to 64 letters, digits, `-`, `_` or `.`, and starts with neither `.` nor `_`.
 pub fn is_budget_name(text: &str) -> bool {
     let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     (1..=64).contains(&text.len()) && text.bytes().all(is_good) && !text.starts_with(['.', '_'])
 }
 
-impl Options {
-    /// Reads the cluster's sections of a unit file, with the specifiers `%n`, `%N`, `%p` and `%i` replaced for `unit`.
-    ///
-    /// # Errors
-    /// Anything in `[X-Fleet]` or `[X-Muster]` that is not understood, and what [`unitfile::parse`] refuses.
-    pub fn read(unit: &UnitName, text: &str) -> Result<Self, UnitFileError> {
+impl UnitOptions {
+    /// Parses `[X-Fleet]` and `[X-Muster]`, expanding `%n`, `%N`, `%p` and `%i` for `unit`. Unknown options are errors.
+    pub fn parse(unit: &UnitName, text: &str) -> Result<Self, UnitFileError> {
         Self::from_entries(unit, &unitfile::parse(text)?)
     }
 
-    /// What may stand in `[X-Muster]`.
-    pub fn own() -> impl Iterator<Item = &'static str> {
-        OWN.into_iter().chain(Taste::OPTIONS).chain(BEATING)
+    pub fn muster_option_names() -> impl Iterator<Item = &'static str> {
+        MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(HEARTBEAT_OPTIONS)
     }
 
-    /// How many times in a row the unit is started again after it has failed.
+    /// Returns the maximum number of consecutive restarts after failures.
     pub fn failure_limit(&self) -> u32 {
-        self.failure_limit.unwrap_or(failure::LIMIT)
+        self.failure_limit.unwrap_or(failure::DEFAULT_FAILURE_LIMIT)
     }
 
-    /// The options as a unit file has them, a line each.
+    /// Formats the options as unit file lines.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         let mut say = |key: &str, value: &str| lines.push(format!("{key}={value}"));
@@ -135,7 +128,7 @@ impl Options {
             OnFailure::Move => say("OnFailure", "move"),
         }
         if !self.on_lost.is_nothing() {
-            say(ON_LOST, &self.on_lost.to_string());
+            say(ON_HEARTBEAT_LOST, &self.on_lost.to_string());
         }
         self.budgets.iter().for_each(|name| say("Budget", name));
         if let Some(limit) = self.failure_limit {
@@ -146,25 +139,26 @@ impl Options {
         lines
     }
 
-    /// Reads the cluster's sections.
-    fn from_entries(unit: &UnitName, entries: &[Entry]) -> Result<Self, UnitFileError> {
+    fn from_entries(unit: &UnitName, entries: &[UnitFileEntry]) -> Result<Self, UnitFileError> {
         let mut options = Self::default();
         let mut own_name = None;
         for entry in entries {
             let option = match &*entry.section {
                 "X-Fleet" => canonical(&entry.key),
-                // That is the room of `guard`.
-                MUSTER if entry.key == "OnPartition" => continue,
-                // And that of `beating`.
-                MUSTER if BEATING.contains(&&*entry.key) => continue,
-                MUSTER => OWN.into_iter().chain(Taste::OPTIONS).find(|known| *known == entry.key),
+                // Parsed by the `partition` module.
+                MUSTER_SECTION if entry.key == "OnPartition" => continue,
+                // Parsed by the `heartbeat_options` module.
+                MUSTER_SECTION if HEARTBEAT_OPTIONS.contains(&&*entry.key) => continue,
+                MUSTER_SECTION => {
+                    MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).find(|known| *known == entry.key)
+                }
                 _ => continue,
             };
             let Some(option) = option else {
                 let (line, section, key) = (entry.line, entry.section.to_string(), entry.key.clone());
                 let known: Vec<&str> = match section.as_str() {
-                    "X-Fleet" => FLEET.to_vec(),
-                    _ => Self::own().collect(),
+                    "X-Fleet" => FLEET_OPTIONS.to_vec(),
+                    _ => Self::muster_option_names().collect(),
                 };
                 let meant = nearest(&key, known);
                 return Err(UnitFileError::UnknownKey { line, section, key, meant });
@@ -178,19 +172,19 @@ impl Options {
             if unit.instance().is_none() && [REPLICAS, "MaxPerMachine", "Spread"].contains(&option) {
                 return Err(refused("it counts instances of a template, and this unit is none"));
             }
-            // All replicas have the options of their template.
+            // Replicas share their template's options, so specifiers cannot differ per replica.
             if unit.is_template()
                 && ["%i", "%n", "%N"].iter().any(|specifier| entry.value.contains(specifier))
             {
                 own_name = own_name.or(Some(refused("with Replicas= it would be the same for all of them")));
             }
             for value in values(&entry.value) {
-                // What an instance's name makes of it is its instances' affair.
+                // A template's value with `%i` can be validated only for an instance.
                 if unit.is_template() && value.contains("%i") {
                     continue;
                 }
-                let value = specified(unit, &value);
-                options.take(option, &value).map_err(|problem| refused(&problem))?;
+                let value = expand_specifiers(unit, &value);
+                options.set_option(option, &value).map_err(|problem| refused(&problem))?;
             }
         }
         options.check()?;
@@ -200,7 +194,7 @@ impl Options {
         }
     }
 
-    fn take(&mut self, option: &str, value: &str) -> Result<(), String> {
+    fn set_option(&mut self, option: &str, value: &str) -> Result<(), String> {
         match option {
             "MachineID" if self.machine_id.is_none() && !value.is_empty() => {
                 self.machine_id = Some(value.into());
@@ -227,7 +221,7 @@ impl Options {
                     _ => return Err("expected restart, move or give-up".into()),
                 };
             }
-            ON_LOST => self.on_lost = value.trim().parse()?,
+            ON_HEARTBEAT_LOST => self.on_lost = value.trim().parse()?,
             "FailureLimit" => {
                 self.failure_limit = match (value, value.parse()) {
                     ("", _) => None,
@@ -243,10 +237,10 @@ impl Options {
                 self.budgets.push(value.into());
             }
             REPLICAS => {
-                let count = value.parse().ok().filter(|count| *count <= REPLICAS_MOST);
-                self.replicas = Some(count.ok_or(format!("expected a number from 0 to {}", REPLICAS_MOST))?);
+                let count = value.parse().ok().filter(|count| *count <= MAX_REPLICAS);
+                self.replicas = Some(count.ok_or(format!("expected a number from 0 to {}", MAX_REPLICAS))?);
             }
-            _ if Taste::OPTIONS.contains(&option) => self.taste.take(option, value)?,
+            _ if Affinity::OPTIONS.contains(&option) => self.taste.set_option(option, value)?,
             _ => {}
         }
         Ok(())
@@ -260,7 +254,7 @@ impl Options {
             ("Global", self.global),
             ("Replaces", !self.replaces.is_empty()),
             ("OnFailure", !self.on_failure.is_give_up()),
-            (ON_LOST, !self.on_lost.is_nothing()),
+            (ON_HEARTBEAT_LOST, !self.on_lost.is_nothing()),
             (REPLICAS, self.replicas.is_some()),
             ("MaxPerMachine", self.taste.max_per_machine.is_some()),
             ("Spread", !self.taste.spread.is_empty()),
@@ -274,7 +268,7 @@ impl Options {
             ("Global", "MachineOf"),
             ("Global", "Replaces"),
             ("Global", "OnFailure"),
-            ("Global", ON_LOST),
+            ("Global", ON_HEARTBEAT_LOST),
             ("Global", REPLICAS),
             ("Global", "MaxPerMachine"),
             ("Global", "Spread"),
@@ -292,12 +286,12 @@ impl Options {
             ("Conflicts", self.conflicts.len()),
             ("Replaces", self.replaces.len()),
         ] {
-            if count > VALUES_MOST {
-                return Err(OptionsError::TooMany { option, most: VALUES_MOST });
+            if count > MAX_UNIT_PATTERNS {
+                return Err(OptionsError::TooMany { option, most: MAX_UNIT_PATTERNS });
             }
         }
         for (by, list) in [("Conflicts", &self.conflicts), ("Replaces", &self.replaces)] {
-            let compiled = Patterns::new(list);
+            let compiled = UnitPatterns::new(list);
             if let Some(target) = self.machine_of.iter().find(|target| compiled.matches(target)) {
                 let pattern =
                     list.iter().find(|pattern| matches(pattern, target)).cloned().unwrap_or_default();
@@ -308,39 +302,37 @@ impl Options {
     }
 }
 
-/// Patterns of unit names, made ready to be matched many times.
+/// Compiled glob patterns for unit names.
 #[derive(Clone, Debug, Default)]
-pub struct Patterns(Vec<glob::Pattern>);
+pub struct UnitPatterns(Vec<glob::Pattern>);
 
-impl Patterns {
-    /// Prepares `texts`. A text that is no pattern matches nothing; [`Options::read`] lets none through.
+impl UnitPatterns {
+    /// Compiles `texts`, skipping invalid patterns. [`UnitOptions::parse`] has already rejected those in unit files.
     pub fn new(texts: &[String]) -> Self {
         Self(texts.iter().filter_map(|text| compile(text).ok()).collect())
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether any of them matches a unit's name.
     pub fn matches(&self, unit: &UnitName) -> bool {
         self.0.iter().any(|pattern| pattern.matches(unit.as_str()))
     }
 }
 
-/// Several values on one line: only if the line begins and ends with a double quote, as in `"a=1" "b=2"`.
+/// Splits a line such as `"a=1" "b=2"` into values. A line that does not start and end with a double quote is one value.
 fn values(line: &str) -> Vec<String> {
     let inner = line.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     match inner {
-        // Between the quotes of two values lie blanks: every second piece is a value.
+        // The pieces alternate between values and separators.
         Some(inner) => inner.split('"').step_by(2).map(str::to_string).collect(),
         None => vec![line.to_string()],
     }
 }
 
-/// Replaces specifiers, one kind after the other as fleet does; there is no escape.
-pub(super) fn specified(unit: &UnitName, value: &str) -> String {
+/// Expands specifiers one after another, as fleet does. There is no escape sequence.
+pub(super) fn expand_specifiers(unit: &UnitName, value: &str) -> String {
     value
         .replace("%n", unit.as_str())
         .replace("%N", unit.stem())
@@ -357,20 +349,20 @@ fn metadata(value: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Patterns separated by blanks, each known to be well formed.
+/// Splits `value` at white space and validates each pattern.
 fn patterns(value: &str) -> Result<Vec<String>, String> {
     let checked =
         |text: &str| compile(text).map(|_| text.to_string()).map_err(|e| format!("{text}: {}", e.msg));
     value.split_whitespace().map(checked).collect()
 }
 
-/// Whether a unit's name matches a pattern; a pattern that is none matches nothing.
+/// Returns whether `unit` matches `pattern`. An invalid pattern matches nothing.
 fn matches(pattern: &str, unit: &UnitName) -> bool {
     compile(pattern).is_ok_and(|compiled| compiled.matches(unit.as_str()))
 }
 
-/// Rewrites fleet's patterns (`*`, `?`, `[a-z]`, `[^a]`, `\` takes the next character as it is) for the crate that
-/// matches them, which writes `[!a]` and knows no `\`.
+/// Compiles a fleet pattern (`*`, `?`, `[a-z]`, `[^a]`, backslash escapes) for the `glob` crate, which uses `[!a]` and
+/// has no backslash escapes.
 fn compile(pattern: &str) -> Result<glob::Pattern, glob::PatternError> {
     let mut rewritten = String::new();
     let mut rest = pattern.chars().peekable();
@@ -403,15 +395,15 @@ mod tests {
         name.parse().unwrap()
     }
 
-    fn options(lines: &str) -> Result<Options, UnitFileError> {
-        Options::read(&unit("web@1.service"), &format!("[Service]\nExecStart=/x\n[X-Fleet]\n{lines}"))
+    fn options(lines: &str) -> Result<UnitOptions, UnitFileError> {
+        UnitOptions::parse(&unit("web@1.service"), &format!("[Service]\nExecStart=/x\n[X-Fleet]\n{lines}"))
     }
 
     #[test]
     fn a_unit_without_options_may_run_anywhere() {
         assert_eq!(
-            Options::read(&unit("a.service"), "[Unit]\nConflicts=b.service").unwrap(),
-            Options::default()
+            UnitOptions::parse(&unit("a.service"), "[Unit]\nConflicts=b.service").unwrap(),
+            UnitOptions::default()
         );
     }
 
@@ -420,7 +412,7 @@ mod tests {
         let options =
             options("Conflicts=a*.service b.service\nConflicts=\"c.service\" \"%p@*.service\"").unwrap();
         assert_eq!(options.conflicts, ["a*.service", "b.service", "c.service", "web@*.service"]);
-        let patterns = Patterns::new(&options.conflicts);
+        let patterns = UnitPatterns::new(&options.conflicts);
         assert!(patterns.matches(&unit("web@2.service")) && !patterns.matches(&unit("x.service")));
     }
 
@@ -438,7 +430,7 @@ mod tests {
         assert_eq!(options("Replaces=c.service").unwrap().lines(), ["Replaces=c.service"]);
         for own in ["OnFailure=move\nFailureLimit=infinity", "OnFailure=restart\nFailureLimit=3"] {
             let text = format!("[Service]\nExecStart=/x\n[X-Muster]\n{own}");
-            assert_eq!(Options::read(&unit("a.service"), &text).unwrap().lines().join("\n"), own);
+            assert_eq!(UnitOptions::parse(&unit("a.service"), &text).unwrap().lines().join("\n"), own);
         }
         assert_eq!(options("MachineID=m1").unwrap().lines(), ["MachineID=m1"]);
         assert_eq!(options("Global=yes").unwrap().lines(), ["Global=true"]);
@@ -469,13 +461,13 @@ mod tests {
     fn unknown_keys_name_key_and_line() {
         let error = options("Conflict=a").unwrap_err();
         assert_eq!(error.to_string(), "line 4: [X-Fleet] has no option Conflict=: did you mean Conflicts=?");
-        let error = Options::read(&unit("a.service"), "[X-Muster]\nCopies=3").unwrap_err();
+        let error = UnitOptions::parse(&unit("a.service"), "[X-Muster]\nCopies=3").unwrap_err();
         assert_eq!(error.to_string(), "line 2: [X-Muster] has no option Copies=");
     }
 
     #[test]
     fn what_is_done_about_failures_is_read_and_nothing_else_taken() {
-        let own = |lines: &str| Options::read(&unit("a.service"), &format!("[X-Muster]\n{lines}"));
+        let own = |lines: &str| UnitOptions::parse(&unit("a.service"), &format!("[X-Muster]\n{lines}"));
         let read = own("OnFailure=restart\nOnFailure=move\nFailureLimit=3").unwrap();
         assert_eq!((read.on_failure, read.failure_limit()), (OnFailure::Move, 3));
         assert_eq!(own("OnFailure=give-up").unwrap().failure_limit(), 5);
@@ -491,7 +483,7 @@ mod tests {
 
     #[test]
     fn replicas_are_for_templates_and_have_the_same_options() {
-        let read = |name: &str, lines: &str| Options::read(&unit(name), &format!("[X-Muster]\n{lines}"));
+        let read = |name: &str, lines: &str| UnitOptions::parse(&unit(name), &format!("[X-Muster]\n{lines}"));
         assert_eq!(read("web@.service", "Replicas=3\nSpread=rack").unwrap().replicas, Some(3));
         for (name, lines) in [
             ("web.service", "Replicas=3"),
@@ -542,7 +534,7 @@ mod tests {
         let options = options("Conflicts=a*").unwrap();
         let json = serde_json::to_string(&options).unwrap();
         assert_eq!(json, r#"{"conflicts":["a*"]}"#);
-        assert_eq!(serde_json::from_str::<Options>(&json).unwrap(), options);
-        assert_eq!(serde_json::from_str::<Options>("{}").unwrap(), Options::default());
+        assert_eq!(serde_json::from_str::<UnitOptions>(&json).unwrap(), options);
+        assert_eq!(serde_json::from_str::<UnitOptions>("{}").unwrap(), UnitOptions::default());
     }
 }

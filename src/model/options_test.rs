@@ -1,4 +1,4 @@
-//! Options of units: patterns beside a matcher that tries everything, and sections of random options.
+//! Property tests of unit options: patterns against a brute-force matcher, and random option sections.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +11,9 @@ fn unit(name: &str) -> UnitName {
     name.parse().expect("a unit's name")
 }
 
-/// A piece of a pattern, with how it is written.
+/// One element of a glob pattern.
 #[derive(Clone, Debug)]
-enum Piece {
+enum PatternElement {
     Char(char),
     Escaped(char),
     One,
@@ -21,7 +21,7 @@ enum Piece {
     OneOf(Vec<char>, bool),
 }
 
-impl Piece {
+impl PatternElement {
     fn written(&self) -> String {
         match self {
             Self::Char(c) => c.to_string(),
@@ -35,29 +35,29 @@ impl Piece {
     }
 }
 
-/// Whether `text` is what the pieces say, by trying every length for each `*`.
-fn fits(pieces: &[Piece], text: &[char]) -> bool {
+/// Matches `text` by brute force, trying every length for each `*`.
+fn fits(pieces: &[PatternElement], text: &[char]) -> bool {
     let Some((first, rest)) = pieces.split_first() else { return text.is_empty() };
-    if let Piece::Any = first {
+    if let PatternElement::Any = first {
         return (0..=text.len()).any(|length| fits(rest, &text[length..]));
     }
     let Some((c, others)) = text.split_first() else { return false };
     let is_it = match first {
-        Piece::Char(wanted) | Piece::Escaped(wanted) => c == wanted,
-        Piece::OneOf(chars, inverted) => chars.contains(c) != *inverted,
-        Piece::One | Piece::Any => true,
+        PatternElement::Char(wanted) | PatternElement::Escaped(wanted) => c == wanted,
+        PatternElement::OneOf(chars, inverted) => chars.contains(c) != *inverted,
+        PatternElement::One | PatternElement::Any => true,
     };
     is_it && fits(rest, others)
 }
 
-fn piece() -> impl Strategy<Value = Piece> {
+fn piece() -> impl Strategy<Value = PatternElement> {
     let letter = || prop::sample::select(vec!['a', 'b', '@', '1', '.']);
     prop_oneof![
-        6 => letter().prop_map(Piece::Char),
-        1 => letter().prop_map(Piece::Escaped),
-        2 => Just(Piece::One),
-        3 => Just(Piece::Any),
-        2 => (vec(letter(), 1..3), any::<bool>()).prop_map(|(chars, inverted)| Piece::OneOf(chars, inverted)),
+        6 => letter().prop_map(PatternElement::Char),
+        1 => letter().prop_map(PatternElement::Escaped),
+        2 => Just(PatternElement::One),
+        3 => Just(PatternElement::Any),
+        2 => (vec(letter(), 1..3), any::<bool>()).prop_map(|(chars, inverted)| PatternElement::OneOf(chars, inverted)),
     ]
 }
 
@@ -65,11 +65,11 @@ proptest! {
     #[test]
     fn patterns_match_what_trying_everything_finds(pieces in vec(piece(), 0..7), stem in "[ab@1.]{1,5}") {
         let Ok(name) = format!("{stem}.path").parse::<UnitName>() else { return Ok(()) };
-        let all: Vec<Piece> = pieces.iter().cloned().chain(".path".chars().map(Piece::Char)).collect();
-        let pattern: String = all.iter().map(Piece::written).collect();
+        let all: Vec<PatternElement> = pieces.iter().cloned().chain(".path".chars().map(PatternElement::Char)).collect();
+        let pattern: String = all.iter().map(PatternElement::written).collect();
         let text: Vec<char> = name.as_str().chars().collect();
         prop_assert_eq!(matches(&pattern, &name), fits(&all, &text), "{} and {}", pattern, name);
-        let prepared = Patterns::new(&["none.service".into(), pattern.clone()]);
+        let prepared = UnitPatterns::new(&["none.service".into(), pattern.clone()]);
         prop_assert_eq!(prepared.matches(&name), fits(&all, &text));
     }
 
@@ -92,10 +92,10 @@ proptest! {
         ]), 0..5)
     ) {
         let text = format!("[Service]\nExecStart=/x\n[X-Fleet]\n{}\n", lines.join("\n"));
-        let Ok(options) = Options::read(&unit("web@1.service"), &text) else { return Ok(()) };
+        let Ok(options) = UnitOptions::parse(&unit("web@1.service"), &text) else { return Ok(()) };
         let json = serde_json::to_string(&options).expect("JSON");
-        prop_assert_eq!(&serde_json::from_str::<Options>(&json).expect("the options again"), &options);
-        // What was asked for is there, and nothing else.
+        prop_assert_eq!(&serde_json::from_str::<UnitOptions>(&json).expect("the options again"), &options);
+        // Exactly the options in the input are set.
         let asks = |begin: &str| lines.iter().any(|line| line.starts_with(begin) && !line.ends_with('='));
         prop_assert_eq!(options.machine_id.is_some(), asks("MachineID") || asks("X-ConditionMachineID"));
         prop_assert_eq!(options.machine_of.is_empty(), !asks("MachineOf"));
@@ -117,7 +117,7 @@ fn every_pair_of_options_is_taken_or_refused_as_in_fleet() {
         ("Global", "Global=true"),
         ("Replaces", "Replaces=d.service"),
     ];
-    // fleet's manual, "Unit Scheduling": what cannot be combined.
+    // Mutually exclusive options, from "Unit Scheduling" in fleet's manual.
     let excluded: BTreeSet<[&str; 2]> = [
         ["MachineID", "MachineOf"],
         ["MachineID", "Conflicts"],
@@ -132,7 +132,7 @@ fn every_pair_of_options_is_taken_or_refused_as_in_fleet() {
         for (other, second) in &lines[at + 1..] {
             for order in [[first, second], [second, first]] {
                 let text = format!("[X-Fleet]\n{}\n{}\n", order[0], order[1]);
-                let read = Options::read(&unit("a.service"), &text);
+                let read = UnitOptions::parse(&unit("a.service"), &text);
                 assert_eq!(read.is_err(), excluded.contains(&[*one, *other]), "{one} and {other}: {read:?}");
             }
         }
@@ -141,7 +141,7 @@ fn every_pair_of_options_is_taken_or_refused_as_in_fleet() {
 
 #[test]
 fn older_names_of_options_mean_the_same() {
-    let read = |line: &str| Options::read(&unit("a.service"), &format!("[X-Fleet]\n{line}\n")).unwrap();
+    let read = |line: &str| UnitOptions::parse(&unit("a.service"), &format!("[X-Fleet]\n{line}\n")).unwrap();
     for (old, new) in [
         ("X-ConditionMachineID=abc", "MachineID=abc"),
         ("X-ConditionMachineBootID=abc", "MachineID=abc"),
@@ -150,7 +150,7 @@ fn older_names_of_options_mean_the_same() {
         ("X-Conflicts=b.service", "Conflicts=b.service"),
     ] {
         assert_eq!(read(old), read(new), "{old}");
-        assert_ne!(read(old), Options::default(), "{old}");
+        assert_ne!(read(old), UnitOptions::default(), "{old}");
     }
 }
 
@@ -162,10 +162,14 @@ fn specifiers_are_those_of_the_unit_whatever_kind_it_is() {
         ("a.b.timer", ["a.b.timer", "a.b", "a.b", ""]),
     ] {
         let name = unit(name);
-        let read = ["%n", "%N", "%p", "%i"].map(|specifier| specified(&name, specifier));
+        let read = ["%n", "%N", "%p", "%i"].map(|specifier| expand_specifiers(&name, specifier));
         assert_eq!(read, conflicts, "{name}");
     }
-    assert_eq!(specified(&unit("a@b.service"), "x-%p-%i-%%-%q"), "x-a-b-%%-%q", "nothing else is replaced");
+    assert_eq!(
+        expand_specifiers(&unit("a@b.service"), "x-%p-%i-%%-%q"),
+        "x-a-b-%%-%q",
+        "nothing else is replaced"
+    );
 }
 
 #[test]
@@ -176,7 +180,7 @@ fn errors_say_line_and_value() {
         ("Conflicts=[", "line 2: Conflicts=[: [: "),
         ("Nonsense=1", "line 2: [X-Fleet] has no option Nonsense="),
     ] {
-        let error = Options::read(&unit("a.service"), &format!("[X-Fleet]\n{line}\n")).unwrap_err();
+        let error = UnitOptions::parse(&unit("a.service"), &format!("[X-Fleet]\n{line}\n")).unwrap_err();
         assert!(error.to_string().starts_with(problem), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! The helpers' records as people write them by hand and as other versions write them, and the keys they lie at.
+//! Tests of the key layout, and of records written by hand or by other versions.
 
 use std::fmt::Debug;
 
@@ -7,14 +7,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::beat::{Beat, BeatName, Source, heartbeat, heartbeats, machine_beat, parse_heartbeat};
+use super::heartbeat_record::{
+    HeartbeatName, HeartbeatRecord, HeartbeatSource, heartbeat_key, heartbeats_dir, machine_heartbeat_key,
+    parse_heartbeat_key,
+};
 use super::machine::{EngineLease, MachineInfo, MachineSettings};
-use super::reboot::{Group, Holder, Phase, Request};
-use super::unit::{Desired, Partition, ScheduleRecord, UnitRecord, UnitState};
+use super::reboot::{RebootGroup, RebootPhase, RebootRecord, RebootRequest};
+use super::unit::{DesiredUnitState, PartitionPolicy, ScheduleRecord, UnitRecord, UnitState};
 use super::*;
 
-/// A record is read from what must be there, is written as `shown`, and reads back; one member that a later version may
-/// have added is no matter, and each of `needed` is missed when it is absent.
+/// Asserts that the minimal record `least` parses, serializes as `shown` and round-trips. Unknown fields must be
+/// ignored, and each field in `needed` must be required.
 fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(least: Value, shown: &Value, needed: &[&str]) {
     let record: T = serde_json::from_value(least.clone()).expect("the least that a record has");
     assert_eq!(&serde_json::to_value(&record).unwrap(), shown);
@@ -83,13 +86,13 @@ fn a_units_records() {
 #[test]
 fn records_of_reboots_and_beats() {
     let since = "2026-01-31T12:00:00Z";
-    check::<Holder>(
+    check::<RebootRecord>(
         json!({"since": since, "boot_id": "b", "reason": "r", "phase": "back"}),
         &json!({"since": since, "boot_id": "b", "reason": "r", "phase": "back"}),
         &["since", "boot_id", "reason", "phase"],
     );
-    check::<Request>(json!({"reason": "r"}), &json!({"reason": "r"}), &["reason"]);
-    check::<Beat>(
+    check::<RebootRequest>(json!({"reason": "r"}), &json!({"reason": "r"}), &["reason"]);
+    check::<HeartbeatRecord>(
         json!({"since": since, "ttl": 5, "source": "unit"}),
         &json!({"since": since, "ttl": 5, "source": "unit"}),
         &["since", "ttl", "source"],
@@ -108,18 +111,26 @@ fn words_are_shown_as_they_are_written_and_no_other_is_read() {
         }
         assert!(serde_json::from_value::<T>(json!("")).is_err());
     }
-    words(&[(Desired::Inactive, "inactive"), (Desired::Loaded, "loaded"), (Desired::Launched, "launched")]);
-    words(&[(Source::Unit, "unit"), (Source::Command, "command"), (Source::Beat, "beat")]);
     words(&[
-        (Phase::WaitingForWindow, "waiting-for-window"),
-        (Phase::WaitingForLock, "waiting-for-lock"),
-        (Phase::Draining, "draining"),
-        (Phase::Leaving, "leaving"),
-        (Phase::Back, "back"),
-        (Phase::Checking, "checking"),
-        (Phase::Releasing, "releasing"),
+        (DesiredUnitState::Inactive, "inactive"),
+        (DesiredUnitState::Loaded, "loaded"),
+        (DesiredUnitState::Launched, "launched"),
     ]);
-    for (partition, word) in [(Partition::Keep, "keep"), (Partition::Stop, "stop")] {
+    words(&[
+        (HeartbeatSource::Unit, "unit"),
+        (HeartbeatSource::Command, "command"),
+        (HeartbeatSource::Beat, "beat"),
+    ]);
+    words(&[
+        (RebootPhase::WaitingForWindow, "waiting-for-window"),
+        (RebootPhase::WaitingForLock, "waiting-for-lock"),
+        (RebootPhase::Draining, "draining"),
+        (RebootPhase::Leaving, "leaving"),
+        (RebootPhase::Back, "back"),
+        (RebootPhase::Checking, "checking"),
+        (RebootPhase::Releasing, "releasing"),
+    ]);
+    for (partition, word) in [(PartitionPolicy::Keep, "keep"), (PartitionPolicy::Stop, "stop")] {
         assert_eq!(serde_json::to_value(partition).unwrap(), json!(word));
     }
 }
@@ -136,36 +147,36 @@ fn unit_name() -> impl Strategy<Value = UnitName> {
 proptest! {
     #[test]
     fn every_key_is_taken_apart_as_it_was_put_together(id in machine(), name in unit_name()) {
-        prop_assert_eq!(machine_key(&machine_info(&id)), Some((id.clone(), MachineKey::Info)));
+        prop_assert_eq!(parse_machine_key(&machine_info_key(&id)), Some((id.clone(), MachineKey::Info)));
         let unit_there = Some((id.clone(), MachineKey::Unit(name.clone())));
-        prop_assert_eq!(machine_key(&machine_unit(&id, &name)), unit_there);
-        prop_assert_eq!(unit_key(&unit(&name)), Some(name.clone()));
-        prop_assert_eq!(unit_key(&schedule(&name)), Some(name.clone()));
-        for key in [machine_dir(&id), machine_units(&id), settings(&id), file("abc"), ENGINE_LEASE.into()] {
-            prop_assert_eq!(machine_key(&key), None, "{}", key);
-            prop_assert_eq!(unit_key(&key), None, "{}", key);
+        prop_assert_eq!(parse_machine_key(&unit_state_key(&id, &name)), unit_there);
+        prop_assert_eq!(parse_unit_key(&unit_record_key(&name)), Some(name.clone()));
+        prop_assert_eq!(parse_unit_key(&placement_key(&name)), Some(name.clone()));
+        for key in [machine_dir(&id), unit_states_dir(&id), machine_settings_key(&id), unit_file_key("abc"), ENGINE_LEASE.into()] {
+            prop_assert_eq!(parse_machine_key(&key), None, "{}", key);
+            prop_assert_eq!(parse_unit_key(&key), None, "{}", key);
         }
-        // What belongs to a machine's presence goes with it.
-        let (units, machine) = (machine_units(&id) + "/", machine_dir(&id) + "/");
-        prop_assert!(machine_unit(&id, &name).starts_with(&units) && units.starts_with(&machine));
-        prop_assert!(machine_info(&id).starts_with(&machine));
-        prop_assert!(!settings(&id).starts_with(MACHINES), "settings outlive the presence");
+        // These keys must expire with the machine's presence.
+        let (units, machine) = (unit_states_dir(&id) + "/", machine_dir(&id) + "/");
+        prop_assert!(unit_state_key(&id, &name).starts_with(&units) && units.starts_with(&machine));
+        prop_assert!(machine_info_key(&id).starts_with(&machine));
+        prop_assert!(!machine_settings_key(&id).starts_with(MACHINES), "settings outlive the presence");
     }
 
     #[test]
     fn every_heartbeat_is_taken_apart_as_it_was_put_together(id in machine(), unit in unit_name()) {
-        let name: BeatName = unit.as_str().parse().unwrap();
-        for key in [heartbeat(&name, &id), machine_beat(&id, &name)] {
-            prop_assert_eq!(parse_heartbeat(&key), Some((name.clone(), id.clone())));
+        let name: HeartbeatName = unit.as_str().parse().unwrap();
+        for key in [heartbeat_key(&name, &id), machine_heartbeat_key(&id, &name)] {
+            prop_assert_eq!(parse_heartbeat_key(&key), Some((name.clone(), id.clone())));
             prop_assert!(!key.contains("/_") && !key.contains("/."), "{} is hidden from listings", key);
         }
-        prop_assert_eq!(parse_heartbeat(&heartbeats(&name)), None);
-        prop_assert_eq!(name.as_str().parse::<BeatName>(), Ok(name.clone()));
+        prop_assert_eq!(parse_heartbeat_key(&heartbeats_dir(&name)), None);
+        prop_assert_eq!(name.as_str().parse::<HeartbeatName>(), Ok(name.clone()));
     }
 
     #[test]
     fn no_text_makes_a_reader_of_keys_panic(text in "(/muster)?/(machines|units|schedule|heartbeats)?[/a-z.@]{0,30}") {
-        let taken = (machine_key(&text), unit_key(&text), parse_heartbeat(&text));
+        let taken = (parse_machine_key(&text), parse_unit_key(&text), parse_heartbeat_key(&text));
         if !text.starts_with(ROOT) {
             prop_assert_eq!(taken, (None, None, None));
         }
@@ -173,41 +184,41 @@ proptest! {
 
     #[test]
     fn two_groups_never_share_a_key(one in "[a-z /.%+é]{1,12}", other in "[a-z /.%+é]{1,12}", id in machine()) {
-        let (Ok(one), Ok(other)) = (one.parse::<Group>(), other.parse::<Group>()) else { return Ok(()) };
-        let keys = |group: &Group| [group.semaphore(), group.holders(), group.requests()];
+        let (Ok(one), Ok(other)) = (one.parse::<RebootGroup>(), other.parse::<RebootGroup>()) else { return Ok(()) };
+        let keys = |group: &RebootGroup| [group.semaphore_key(), group.records_dir(), group.requests_dir()];
         prop_assert_eq!(keys(&one) == keys(&other), one == other);
         prop_assert!(keys(&one).iter().zip(keys(&other)).all(|(a, b)| (*a == b) == (one == other)));
-        // A name is one component of a key, whatever is in it.
-        prop_assert_eq!(one.holders().matches('/').count(), 4);
-        prop_assert_eq!(one.holder(&id), format!("{}/{id}", one.holders()));
-        prop_assert_eq!(one.request(&id), format!("{}/{id}", one.requests()));
+        // Any group name forms exactly one key component.
+        prop_assert_eq!(one.records_dir().matches('/').count(), 4);
+        prop_assert_eq!(one.record_key(&id), format!("{}/{id}", one.records_dir()));
+        prop_assert_eq!(one.request_key(&id), format!("{}/{id}", one.requests_dir()));
     }
 
     #[test]
     fn a_request_is_a_reason_or_a_record_and_never_lost(reason in "[^{]{0,30}") {
-        let request = Request::parse(&reason).expect("a reason");
+        let request = RebootRequest::parse(&reason).expect("a reason");
         prop_assert_eq!(request.reason.as_str(), reason.trim());
         let written = serde_json::to_string(&request).expect("JSON");
-        prop_assert_eq!(Request::parse(&written).expect("a record"), request);
+        prop_assert_eq!(RebootRequest::parse(&written).expect("a record"), request);
     }
 
     #[test]
     fn a_moment_is_its_whole_second(seconds in -60_000_000_000i64..200_000_000_000, nanos in 0i32..1_000_000_000, later in 0i64..1_000_000) {
         let at = jiff::Timestamp::new(seconds, nanos).expect("a time");
-        let moment = Moment::new(at);
+        let moment = RecordTime::new(at);
         let text = serde_json::to_string(&moment).expect("JSON");
-        prop_assert_eq!(serde_json::from_str::<Moment>(&text).expect("the moment again"), moment);
+        prop_assert_eq!(serde_json::from_str::<RecordTime>(&text).expect("the moment again"), moment);
         prop_assert!(!text.contains('.'), "{}", text);
         let after = jiff::Timestamp::from_second(at.as_second() + later).expect("a time");
         prop_assert_eq!(moment.seconds_until(after), later.unsigned_abs());
-        prop_assert_eq!(Moment::new(after).seconds_until(at), 0);
+        prop_assert_eq!(RecordTime::new(after).seconds_until(at), 0);
     }
 }
 
 #[test]
 fn the_default_group_is_locksmiths() {
-    let group = Group::default();
+    let group = RebootGroup::default();
     assert_eq!(group.to_string(), "default");
-    assert_eq!(group.semaphore(), "/coreos.com/updateengine/rebootlock/semaphore");
+    assert_eq!(group.semaphore_key(), "/coreos.com/updateengine/rebootlock/semaphore");
     assert_eq!("default".parse(), Ok(group));
 }

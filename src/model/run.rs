@@ -1,7 +1,8 @@
-//! Commands that people run on many machines, and what came of them on each.
+//! Records of `muster run`, which executes a command on many machines.
 //!
-//! The command line writes a [`Run`]. The engine calls one machine after the other: a [`Call`] among what that machine is to do. Its agent writes
-//! a [`Turn`] before it starts the command, so that nothing is done twice, and what came of it afterwards.
+//! The CLI writes a [`RunRecord`]. The engine writes a [`RunAssignment`] for each machine when it may start. The agent
+//! writes an [`ExecutionRecord`] before starting the command, so that it never runs twice, and adds the outcome
+//! afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,167 +10,155 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::budget::{Budget, Limit};
-use super::{ASSIGNMENTS, Moment};
+use super::budget::{Budget, MaxUnavailable};
+use super::{ASSIGNMENTS, RecordTime};
 use crate::ids::{MachineId, UnitName};
 
-/// Folder with one folder per run.
+/// Directory with one subdirectory per run.
 pub const RUNS: &str = "/muster/runs";
 
-/// How long the store remembers a run, in seconds.
-pub const KEPT_SECONDS: u64 = 7 * 24 * 60 * 60;
+pub const RUN_TTL_SECONDS: u64 = 7 * 24 * 60 * 60;
 
-/// What keys of calls begin with; the name of no unit does, for want of a suffix.
-const CALL: &str = "run-";
+/// Prefix of a run's assignment keys and budget name. The keys cannot collide with unit names, which have a suffix.
+const RUN_KEY_PREFIX: &str = "run-";
 
-/// Hexadecimal digits of a run's name.
-const DIGITS: usize = 8;
+/// Length of a run id.
+const RUN_ID_DIGITS: usize = 8;
 
-/// A run's name: 8 lower-case hexadecimal digits.
+/// Id of a run: 8 lower-case hexadecimal digits.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RunId(Box<str>);
 
-/// `/muster/runs/ID/run`: what is run, and where.
+/// `/muster/runs/ID/run`: the command and its target machines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
+pub struct RunRecord {
     /// The program and its arguments.
     pub command: Vec<String>,
-    /// The machines that it is for.
     pub machines: BTreeSet<MachineId>,
-    /// Machines that it was for as well, and that were not there.
+    /// Selected machines that were absent when the run was created.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub absent: BTreeSet<MachineId>,
-    /// Since when.
-    pub since: Moment,
-    /// Who has asked for it, for people.
+    pub since: RecordTime,
+    /// The requesting user, for display.
     #[serde(default)]
     pub by: String,
-    /// A machine counts as away while it runs there: budgets and the store's quorum say how many may be at a time.
+    /// A machine counts as unavailable while it runs the command, so budgets and the store's quorum limit concurrency.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub careful: bool,
-    /// How many of its machines may be away at a time, if it says so itself: the engine makes a budget of that.
+    /// The run's own limit on unavailable machines, which the engine turns into a budget.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub max_away: Option<Limit>,
-    /// After a failure nobody else begins.
+    pub max_away: Option<MaxUnavailable>,
+    /// No further machine starts after a failure.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fail_fast: bool,
-    /// How long it may take on one machine, in seconds.
+    /// Timeout per machine, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
-    /// Whom it runs as; root if nobody is named.
+    /// User that the command runs as; defaults to root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Somebody wants it to end.
+    /// A user has requested that the run stop.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
 }
 
-/// `/muster/runs/ID/machines/MACHINE`: how far a machine is. There before anything is done.
+/// `/muster/runs/ID/machines/MACHINE`: the execution of a run on one machine. Written before the command starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Turn {
-    /// The boot in which it began.
+pub struct ExecutionRecord {
+    /// Boot in which the execution started.
     pub boot_id: String,
-    /// Which process of the agent has begun it.
+    /// Identifies the agent process that started the execution.
     pub agent: String,
-    /// When it began.
-    pub since: Moment,
-    /// What came of it; absent while it runs.
+    /// Start time.
+    pub since: RecordTime,
+    /// `None` while the command is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub outcome: Option<Outcome>,
-    /// How long it took, in milliseconds.
+    pub outcome: Option<ExecutionOutcome>,
+    /// Duration in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took: Option<u64>,
-    /// The last lines that it has written, for those who cannot read the machine's journal.
+    /// Last lines of output, for users that cannot read the machine's journal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_words: Vec<String>,
 }
 
-/// What came of a command on one machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Outcome {
-    /// It ended with this status.
+pub enum ExecutionOutcome {
+    /// Exited with this status.
     Exited(i32),
-    /// A signal ended it.
+    /// Killed by this signal.
     Killed(i32),
-    /// It took too long.
     TimedOut,
-    /// Somebody ended it.
+    /// Stopped on a user's request.
     Stopped,
-    /// It was not started, and why.
+    /// Not started, for the given reason.
     Refused(String),
-    /// Nobody knows, and why not: it may have done all, some or nothing of its work.
+    /// The outcome is unknown for the given reason. The command may have run fully, partly or not at all.
     Unknown(String),
 }
 
-/// `/muster/assignments/MACHINE/run-ID`: it is this machine's turn.
+/// `/muster/assignments/MACHINE/run-ID`: instructs a machine to execute a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Call {
-    /// It is to end at once.
+pub struct RunAssignment {
+    /// The machine must stop the command at once.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stop: bool,
 }
 
-/// Why a text is no [`RunId`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is no name of a run: {DIGITS} digits such as 3f80ac12")]
-pub struct BadRunId(String);
+#[error("\"{0}\" is no name of a run: {RUN_ID_DIGITS} digits such as 3f80ac12")]
+pub struct ParseRunIdError(String);
 
 impl RunId {
-    /// The run with this number.
     pub fn new(number: u32) -> Self {
         Self(format!("{number:08x}").into())
     }
 
-    /// The digits.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The service that the command is on each machine.
+    /// Returns the name of the service that executes the command on each machine.
     pub fn unit(&self) -> UnitName {
         format!("muster-run-{self}.service").parse().expect("the name of a unit")
     }
 
-    /// The budget of a run that says itself how many machines may be away.
-    pub fn budget(&self) -> String {
-        format!("{CALL}{self}")
+    /// Returns the name of the budget for a run that has its own limit.
+    pub fn budget_name(&self) -> String {
+        format!("{RUN_KEY_PREFIX}{self}")
     }
 
-    /// The run that such a budget is for.
-    pub fn of_budget(name: &str) -> Option<Self> {
-        name.strip_prefix(CALL)?.parse().ok()
+    pub fn from_budget_name(name: &str) -> Option<Self> {
+        name.strip_prefix(RUN_KEY_PREFIX)?.parse().ok()
     }
 
-    /// Folder of everything about it.
-    pub fn folder(&self) -> String {
+    pub fn dir(&self) -> String {
         format!("{RUNS}/{self}")
     }
 
-    /// Key of its [`Run`].
+    /// Returns the key of the [`RunRecord`].
     pub fn key(&self) -> String {
         format!("{RUNS}/{self}/run")
     }
 
-    /// Key of a machine's [`Turn`].
-    pub fn turn(&self, machine: &MachineId) -> String {
+    pub fn execution_key(&self, machine: &MachineId) -> String {
         format!("{RUNS}/{self}/machines/{machine}")
     }
 
-    /// Key of a [`Turn`] that somebody else has given up for a machine that does not say what came of it.
-    pub fn given_up(&self, machine: &MachineId) -> String {
+    /// Returns the key of the [`ExecutionRecord`] written on behalf of a machine that reports no outcome.
+    pub fn abandoned_execution_key(&self, machine: &MachineId) -> String {
         format!("{RUNS}/{self}/given-up/{machine}")
     }
 
-    /// Key of what keeps the next machine from its turn, for people.
-    pub fn obstacle(&self) -> String {
+    /// Returns the key of the human-readable reason why the next machine cannot start.
+    pub fn blocked_reason_key(&self) -> String {
         format!("{RUNS}/{self}/obstacle")
     }
 
-    /// Key of a machine's [`Call`].
-    pub fn call(&self, machine: &MachineId) -> String {
-        format!("{ASSIGNMENTS}/{machine}/{CALL}{self}")
+    pub fn assignment_key(&self, machine: &MachineId) -> String {
+        format!("{ASSIGNMENTS}/{machine}/{RUN_KEY_PREFIX}{self}")
     }
 }
 
@@ -180,19 +169,19 @@ impl fmt::Display for RunId {
 }
 
 impl FromStr for RunId {
-    type Err = BadRunId;
+    type Err = ParseRunIdError;
 
-    fn from_str(text: &str) -> Result<Self, BadRunId> {
+    fn from_str(text: &str) -> Result<Self, ParseRunIdError> {
         let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-        let is_name = text.len() == DIGITS && text.bytes().all(is_digit);
-        if is_name { Ok(Self(text.into())) } else { Err(BadRunId(text.into())) }
+        let is_name = text.len() == RUN_ID_DIGITS && text.bytes().all(is_digit);
+        if is_name { Ok(Self(text.into())) } else { Err(ParseRunIdError(text.into())) }
     }
 }
 
 impl TryFrom<String> for RunId {
-    type Error = BadRunId;
+    type Error = ParseRunIdError;
 
-    fn try_from(text: String) -> Result<Self, BadRunId> {
+    fn try_from(text: String) -> Result<Self, ParseRunIdError> {
         text.parse()
     }
 }
@@ -203,32 +192,30 @@ impl From<RunId> for String {
     }
 }
 
-impl Run {
-    /// The budget that goes with it, which everybody heeds who takes machines away.
-    pub fn own_budget(&self) -> Option<Budget> {
+impl RunRecord {
+    /// Returns the budget that enforces the run's own limit. It also applies to other disruptions of these machines.
+    pub fn dedicated_budget(&self) -> Option<Budget> {
         let max_unavailable = self.max_away?;
         let (units, machines, holders) = Default::default();
-        // Who was absent may begin later, and is not missed before that.
+        // Absent machines may start later, but do not count as unavailable until then.
         let only = self.machines.union(&self.absent).cloned().collect();
         let known = self.machines.clone();
         Some(Budget { units, machines, only, max_unavailable, known, holders })
     }
 }
 
-impl Turn {
-    /// Whether nothing more happens there.
-    pub fn is_over(&self) -> bool {
+impl ExecutionRecord {
+    pub fn is_finished(&self) -> bool {
         self.outcome.is_some()
     }
 }
 
-impl Outcome {
-    /// Whether the command did what it should.
+impl ExecutionOutcome {
     pub fn is_success(&self) -> bool {
         *self == Self::Exited(0)
     }
 
-    /// The exit status that stands for it, as shells, timeout(1) and container engines have them.
+    /// Returns the exit status for this outcome, following shells, timeout(1) and container engines.
     pub fn code(&self) -> u8 {
         match self {
             Self::Exited(status) => u8::try_from(*status).unwrap_or(u8::MAX),
@@ -240,8 +227,7 @@ impl Outcome {
     }
 }
 
-/// For people, such as "ended with status 1".
-impl fmt::Display for Outcome {
+impl fmt::Display for ExecutionOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exited(0) => f.write_str("done"),
@@ -255,105 +241,100 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// What a key below [`RUNS`] is about.
+/// Kind of a key below [`RUNS`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunKey {
-    /// The run itself.
     Run,
-    /// A machine's turn.
-    Turn(MachineId),
-    /// The same as others see it.
-    GivenUp(MachineId),
-    /// What keeps the next machine from its turn.
-    Obstacle,
+    Execution(MachineId),
+    /// An execution record written on behalf of a machine that reported no outcome.
+    AbandonedExecution(MachineId),
+    BlockedReason,
 }
 
-/// Takes such a key apart.
-pub fn run_key(key: &str) -> Option<(RunId, RunKey)> {
+pub fn parse_run_key(key: &str) -> Option<(RunId, RunKey)> {
     let (id, rest) = key.strip_prefix(RUNS)?.strip_prefix('/')?.split_once('/')?;
     let what = match rest.split_once('/') {
         None if rest == "run" => RunKey::Run,
-        None if rest == "obstacle" => RunKey::Obstacle,
-        Some(("machines", machine)) => RunKey::Turn(machine.parse().ok()?),
-        Some(("given-up", machine)) => RunKey::GivenUp(machine.parse().ok()?),
+        None if rest == "obstacle" => RunKey::BlockedReason,
+        Some(("machines", machine)) => RunKey::Execution(machine.parse().ok()?),
+        Some(("given-up", machine)) => RunKey::AbandonedExecution(machine.parse().ok()?),
         _ => return None,
     };
     Some((id.parse().ok()?, what))
 }
 
-/// The machine and the run that a key in [`ASSIGNMENTS`] calls.
-pub fn call_key(key: &str) -> Option<(MachineId, RunId)> {
+pub fn parse_run_assignment_key(key: &str) -> Option<(MachineId, RunId)> {
     let (machine, run) = key.strip_prefix(ASSIGNMENTS)?.strip_prefix('/')?.split_once('/')?;
-    Some((machine.parse().ok()?, run.strip_prefix(CALL)?.parse().ok()?))
+    Some((machine.parse().ok()?, run.strip_prefix(RUN_KEY_PREFIX)?.parse().ok()?))
 }
 
-/// A run with what is known of its machines.
+/// A run with its executions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Progress {
-    /// The run.
-    pub run: Run,
-    /// What machines have done, or are doing.
-    pub turns: BTreeMap<MachineId, Turn>,
-    /// What keeps the next machine from its turn, for people.
-    pub obstacle: Option<String>,
-    /// Machines that were given up and say themselves that they are at it.
-    pub doubtful: BTreeSet<MachineId>,
+pub struct RunProgress {
+    pub run: RunRecord,
+    pub executions: BTreeMap<MachineId, ExecutionRecord>,
+    /// Human-readable reason why the next machine cannot start.
+    pub blocked_reason: Option<String>,
+    /// Machines whose execution was abandoned but whose own record says that it is still running.
+    pub abandoned_but_running: BTreeSet<MachineId>,
 }
 
-impl Progress {
-    /// Reads all runs from files in the order of their keys; those that cannot be read are left out.
+impl RunProgress {
+    /// Parses all runs from key-value pairs, which must be sorted by key. Skips invalid records.
     pub fn read<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> BTreeMap<RunId, Self> {
         let (mut runs, mut obstacles) = (BTreeMap::new(), BTreeMap::new());
-        let mut turns: BTreeMap<RunId, BTreeMap<MachineId, Turn>> = BTreeMap::new();
+        let mut turns: BTreeMap<RunId, BTreeMap<MachineId, ExecutionRecord>> = BTreeMap::new();
         let mut doubts: BTreeMap<RunId, BTreeSet<MachineId>> = BTreeMap::new();
         let mut note = |id: RunId, machine: MachineId, value: &str| {
-            let Ok(turn) = serde_json::from_str::<Turn>(value) else { return };
+            let Ok(turn) = serde_json::from_str::<ExecutionRecord>(value) else { return };
             let known = turns.entry(id.clone()).or_default();
-            // What the machine says itself counts, once it has done.
-            if turn.is_over() || !known.get(&machine).is_some_and(Turn::is_over) {
+            // A machine's own record overrides an abandonment only once it has an outcome.
+            if turn.is_finished() || !known.get(&machine).is_some_and(ExecutionRecord::is_finished) {
                 known.insert(machine, turn);
             } else {
                 doubts.entry(id).or_default().insert(machine);
             }
         };
         for (key, value) in files {
-            match run_key(key) {
+            match parse_run_key(key) {
                 Some((id, RunKey::Run)) => {
-                    if let Ok(run) = serde_json::from_str::<Run>(value) {
+                    if let Ok(run) = serde_json::from_str::<RunRecord>(value) {
                         runs.insert(id, run);
                     }
                 }
                 // "given-up" comes before "machines" in the order of keys.
-                Some((id, RunKey::GivenUp(machine) | RunKey::Turn(machine))) => note(id, machine, value),
-                Some((id, RunKey::Obstacle)) => drop(obstacles.insert(id, value.to_string())),
+                Some((id, RunKey::AbandonedExecution(machine) | RunKey::Execution(machine))) => {
+                    note(id, machine, value)
+                }
+                Some((id, RunKey::BlockedReason)) => drop(obstacles.insert(id, value.to_string())),
                 None => {}
             }
         }
-        let whole = |(id, run): (RunId, Run)| {
+        let whole = |(id, run): (RunId, RunRecord)| {
             let (turns, obstacle) = (turns.remove(&id).unwrap_or_default(), obstacles.remove(&id));
             let obstacle = obstacle.filter(|text| !text.is_empty());
             let doubtful = doubts.remove(&id).unwrap_or_default();
-            (id, Self { run, turns, obstacle, doubtful })
+            (id, Self { run, executions: turns, blocked_reason: obstacle, abandoned_but_running: doubtful })
         };
         runs.into_iter().map(whole).collect()
     }
 
-    /// The machines on which the command runs.
+    /// Returns the machines that are running the command.
     pub fn running(&self) -> impl Iterator<Item = &MachineId> {
-        self.turns.iter().filter(|(_, turn)| !turn.is_over()).map(|(machine, _)| machine)
+        self.executions.iter().filter(|(_, turn)| !turn.is_finished()).map(|(machine, _)| machine)
     }
 
-    /// The machines that have not begun.
-    pub fn waiting(&self) -> impl Iterator<Item = &MachineId> {
-        self.run.machines.iter().filter(|machine| !self.turns.contains_key(*machine))
+    /// Returns the machines that have not started.
+    pub fn pending(&self) -> impl Iterator<Item = &MachineId> {
+        self.run.machines.iter().filter(|machine| !self.executions.contains_key(*machine))
     }
 
-    /// Whether a machine that is called has anything to do, now or still, whoever has called it: nobody begins what was stopped, or what people
-    /// were told that it did not begin.
-    pub fn concerns(&self, machine: &MachineId) -> bool {
-        let has_begun = self.doubtful.contains(machine);
-        let may_begin = match self.turns.get(machine) {
-            Some(turn) => !turn.is_over(),
+    /// Returns whether `machine` should act on an assignment for this run. Even with an assignment, it must not start a
+    /// closed run or an execution that was reported as not started.
+    pub fn has_work_for(&self, machine: &MachineId) -> bool {
+        let has_begun = self.abandoned_but_running.contains(machine);
+        let may_begin = match self.executions.get(machine) {
+            Some(turn) => !turn.is_finished(),
             None => !self.is_closed(),
         };
         self.run.machines.contains(machine) && (has_begun || may_begin)
@@ -364,16 +345,16 @@ impl Progress {
         !self.is_closed() && self.running().any(|running| running == machine)
     }
 
-    /// Whether nobody else begins any more.
+    /// Returns whether no further machine may start: the run was stopped, or has failed with `fail_fast`.
     pub fn is_closed(&self) -> bool {
         let has_failed =
-            || self.turns.values().any(|turn| turn.outcome.as_ref().is_some_and(|it| !it.is_success()));
+            || self.executions.values().any(|turn| turn.outcome.as_ref().is_some_and(|it| !it.is_success()));
         self.run.stopped || self.run.fail_fast && has_failed()
     }
 
-    /// Whether nothing more will happen.
-    pub fn is_over(&self) -> bool {
-        self.running().next().is_none() && (self.is_closed() || self.waiting().next().is_none())
+    /// Returns whether no execution is running and none will start.
+    pub fn is_finished(&self) -> bool {
+        self.running().next().is_none() && (self.is_closed() || self.pending().next().is_none())
     }
 }
 
@@ -392,22 +373,38 @@ mod tests {
     #[test]
     fn keys_are_taken_apart_as_they_are_put_together() {
         let (run, m1) = (id(0x3f80_ac12), machine("m1"));
-        assert_eq!(run_key(&run.key()), Some((run.clone(), RunKey::Run)));
-        assert_eq!(run_key(&run.turn(&m1)), Some((run.clone(), RunKey::Turn(m1.clone()))));
-        assert_eq!(run_key(&run.given_up(&m1)), Some((run.clone(), RunKey::GivenUp(m1.clone()))));
-        assert_eq!(run_key(&run.obstacle()), Some((run.clone(), RunKey::Obstacle)));
-        assert_eq!(call_key(&run.call(&m1)), Some((m1.clone(), run.clone())));
-        assert_eq!(super::super::assignment_key(&run.call(&m1)), None, "no unit is called so");
-        assert_eq!(call_key(&super::super::assignment(&m1, &"run-1.service".parse().unwrap())), None);
-        assert_eq!(RunId::of_budget(&run.budget()), Some(run));
+        assert_eq!(parse_run_key(&run.key()), Some((run.clone(), RunKey::Run)));
+        assert_eq!(
+            parse_run_key(&run.execution_key(&m1)),
+            Some((run.clone(), RunKey::Execution(m1.clone())))
+        );
+        assert_eq!(
+            parse_run_key(&run.abandoned_execution_key(&m1)),
+            Some((run.clone(), RunKey::AbandonedExecution(m1.clone())))
+        );
+        assert_eq!(parse_run_key(&run.blocked_reason_key()), Some((run.clone(), RunKey::BlockedReason)));
+        assert_eq!(parse_run_assignment_key(&run.assignment_key(&m1)), Some((m1.clone(), run.clone())));
+        assert_eq!(
+            super::super::parse_assignment_key(&run.assignment_key(&m1)),
+            None,
+            "no unit is called so"
+        );
+        assert_eq!(
+            parse_run_assignment_key(&super::super::unit_assignment_key(
+                &m1,
+                &"run-1.service".parse().unwrap()
+            )),
+            None
+        );
+        assert_eq!(RunId::from_budget_name(&run.budget_name()), Some(run));
         for other in ["", "3f80", "3f80ac123", "3F80AC12", "muster-1"] {
             assert!(other.parse::<RunId>().is_err(), "{other}");
         }
     }
 
-    fn progress(fail_fast: bool, turns: &[(&str, Option<Outcome>)]) -> Progress {
-        let since = Moment::new("2026-01-31T12:00:00Z".parse().unwrap());
-        let run = Run {
+    fn progress(fail_fast: bool, turns: &[(&str, Option<ExecutionOutcome>)]) -> RunProgress {
+        let since = RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap());
+        let run = RunRecord {
             command: vec!["true".into()],
             machines: ["m1", "m2", "m3"].map(machine).into(),
             since,
@@ -420,7 +417,7 @@ mod tests {
             user: None,
             stopped: false,
         };
-        let turn = |outcome: &Option<Outcome>| Turn {
+        let turn = |outcome: &Option<ExecutionOutcome>| ExecutionRecord {
             boot_id: "b".into(),
             agent: "a".into(),
             since,
@@ -429,33 +426,33 @@ mod tests {
             last_words: Vec::new(),
         };
         let turns = turns.iter().map(|(name, outcome)| (machine(name), turn(outcome))).collect();
-        Progress { run, turns, obstacle: None, doubtful: BTreeSet::new() }
+        RunProgress { run, executions: turns, blocked_reason: None, abandoned_but_running: BTreeSet::new() }
     }
 
     #[test]
     fn a_run_is_over_when_nobody_runs_and_nobody_else_will() {
-        let done = Some(Outcome::Exited(0));
-        let failed = Some(Outcome::Exited(1));
-        assert!(!progress(false, &[("m1", done.clone())]).is_over());
-        assert!(!progress(false, &[("m1", failed.clone())]).is_over());
-        assert!(progress(true, &[("m1", failed.clone())]).is_over());
-        assert!(!progress(true, &[("m1", failed), ("m2", None)]).is_over(), "one is at it still");
-        assert!(progress(false, &[("m1", done.clone()), ("m2", done.clone()), ("m3", done)]).is_over());
+        let done = Some(ExecutionOutcome::Exited(0));
+        let failed = Some(ExecutionOutcome::Exited(1));
+        assert!(!progress(false, &[("m1", done.clone())]).is_finished());
+        assert!(!progress(false, &[("m1", failed.clone())]).is_finished());
+        assert!(progress(true, &[("m1", failed.clone())]).is_finished());
+        assert!(!progress(true, &[("m1", failed), ("m2", None)]).is_finished(), "one is at it still");
+        assert!(progress(false, &[("m1", done.clone()), ("m2", done.clone()), ("m3", done)]).is_finished());
     }
 
     #[test]
     fn nobody_begins_what_was_stopped_or_has_failed_or_was_given_up_whoever_calls() {
         let (m1, m2, m4) = (machine("m1"), machine("m2"), machine("m4"));
         let mut scene = progress(true, &[("m1", None)]);
-        assert!(scene.concerns(&m1) && scene.concerns(&m2) && !scene.concerns(&m4));
+        assert!(scene.has_work_for(&m1) && scene.has_work_for(&m2) && !scene.has_work_for(&m4));
         scene.run.stopped = true;
-        assert!(scene.concerns(&m1) && !scene.concerns(&m2), "who is at it is told to end");
-        let failed = progress(true, &[("m1", Some(Outcome::Exited(1)))]);
-        assert!(!failed.concerns(&m1) && !failed.concerns(&m2));
-        let mut given_up = progress(false, &[("m1", Some(Outcome::Unknown("gone".into())))]);
-        assert!(!given_up.concerns(&m1));
-        given_up.doubtful.insert(m1.clone());
-        assert!(given_up.concerns(&m1), "it is at it still");
+        assert!(scene.has_work_for(&m1) && !scene.has_work_for(&m2), "who is at it is told to end");
+        let failed = progress(true, &[("m1", Some(ExecutionOutcome::Exited(1)))]);
+        assert!(!failed.has_work_for(&m1) && !failed.has_work_for(&m2));
+        let mut given_up = progress(false, &[("m1", Some(ExecutionOutcome::Unknown("gone".into())))]);
+        assert!(!given_up.has_work_for(&m1));
+        given_up.abandoned_but_running.insert(m1.clone());
+        assert!(given_up.has_work_for(&m1), "it is at it still");
         assert!(!given_up.may_start(&m1) && !scene.may_start(&m1));
         assert!(progress(true, &[("m1", None)]).may_start(&m1));
     }
@@ -463,52 +460,69 @@ mod tests {
     #[test]
     fn who_was_absent_counts_once_it_is_back_and_not_before() {
         let (m4, mut run) = (machine("m4"), progress(false, &[]).run);
-        (run.max_away, run.absent) = (Some(Limit::Count(1)), [m4.clone()].into());
-        let budget = run.own_budget().unwrap();
-        assert!(budget.counts_machine(&m4, &BTreeMap::new()) && !budget.known.contains(&m4));
+        (run.max_away, run.absent) = (Some(MaxUnavailable::Count(1)), [m4.clone()].into());
+        let budget = run.dedicated_budget().unwrap();
+        assert!(budget.covers_machine(&m4, &BTreeMap::new()) && !budget.known.contains(&m4));
     }
 
     #[test]
     fn what_is_written_is_read_again() {
-        let Progress { run, turns, .. } = progress(true, &[("m2", Some(Outcome::Refused("no".into())))]);
+        let RunProgress { run, executions: turns, .. } =
+            progress(true, &[("m2", Some(ExecutionOutcome::Refused("no".into())))]);
         let id = id(7);
         let files = [
             (id.key(), serde_json::to_string(&run).unwrap()),
-            (id.turn(&machine("m2")), serde_json::to_string(&turns[&machine("m2")]).unwrap()),
-            (id.obstacle(), "wait".into()),
+            (id.execution_key(&machine("m2")), serde_json::to_string(&turns[&machine("m2")]).unwrap()),
+            (id.blocked_reason_key(), "wait".into()),
             ("/muster/runs/00000008/run".into(), "nonsense".into()),
         ];
-        let read = Progress::read(files.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+        let read = RunProgress::read(files.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         assert_eq!(
             read,
-            [(id, Progress { run, turns, obstacle: Some("wait".into()), doubtful: BTreeSet::new() })].into()
+            [(
+                id,
+                RunProgress {
+                    run,
+                    executions: turns,
+                    blocked_reason: Some("wait".into()),
+                    abandoned_but_running: BTreeSet::new()
+                }
+            )]
+            .into()
         );
     }
 
     #[test]
     fn what_a_machine_says_itself_counts_more_than_what_others_make_of_its_silence() {
         let id = id(7);
-        let outcome = |own: Option<Outcome>| {
-            let text = |outcome: Option<Outcome>| {
-                let turns = progress(false, &[("m1", outcome)]).turns;
+        let outcome = |own: Option<ExecutionOutcome>| {
+            let text = |outcome: Option<ExecutionOutcome>| {
+                let turns = progress(false, &[("m1", outcome)]).executions;
                 serde_json::to_string(&turns[&machine("m1")]).unwrap()
             };
             let files = [
-                (id.given_up(&machine("m1")), text(Some(Outcome::Unknown("gone".into())))),
-                (id.turn(&machine("m1")), text(own)),
+                (
+                    id.abandoned_execution_key(&machine("m1")),
+                    text(Some(ExecutionOutcome::Unknown("gone".into()))),
+                ),
+                (id.execution_key(&machine("m1")), text(own)),
                 (id.key(), serde_json::to_string(&progress(false, &[]).run).unwrap()),
             ];
-            let all = Progress::read(files.iter().map(|(key, value)| (key.as_str(), value.as_str())));
-            all[&id].turns[&machine("m1")].outcome.clone()
+            let all = RunProgress::read(files.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+            all[&id].executions[&machine("m1")].outcome.clone()
         };
-        assert_eq!(outcome(Some(Outcome::Exited(0))), Some(Outcome::Exited(0)));
-        assert_eq!(outcome(None), Some(Outcome::Unknown("gone".into())));
+        assert_eq!(outcome(Some(ExecutionOutcome::Exited(0))), Some(ExecutionOutcome::Exited(0)));
+        assert_eq!(outcome(None), Some(ExecutionOutcome::Unknown("gone".into())));
     }
 
     #[test]
     fn outcomes_end_a_command_as_others_do() {
-        let all =
-            [Outcome::Exited(3), Outcome::Killed(9), Outcome::TimedOut, Outcome::Unknown(String::new())];
+        let all = [
+            ExecutionOutcome::Exited(3),
+            ExecutionOutcome::Killed(9),
+            ExecutionOutcome::TimedOut,
+            ExecutionOutcome::Unknown(String::new()),
+        ];
         assert_eq!(all.map(|outcome| outcome.code()), [3, 137, 124, 125]);
     }
 }

@@ -3,11 +3,9 @@
 use super::unitfile::{self, UnitFileError};
 use crate::ids::UnitName;
 
-/// The template that systemd makes those services from, and that has to be on the machine beside the socket; `None` if the unit is no such socket.
-///
-/// # Errors
-/// The text is no unit file.
-pub fn template(unit: &UnitName, text: &str) -> Result<Option<UnitName>, UnitFileError> {
+/// Returns the service template that an `Accept=yes` socket instantiates, or `None` for other units. The template must
+/// be on the socket's machine.
+pub fn accept_template(unit: &UnitName, text: &str) -> Result<Option<UnitName>, UnitFileError> {
     if unit.suffix() != "socket" {
         return Ok(None);
     }
@@ -23,7 +21,7 @@ mod tests {
     #[test]
     fn only_a_socket_that_accepts_needs_a_template() {
         let needs = |unit: &str, text: &str| {
-            template(&unit.parse().unwrap(), text).unwrap().map(|unit| unit.to_string())
+            accept_template(&unit.parse().unwrap(), text).unwrap().map(|unit| unit.to_string())
         };
         assert_eq!(needs("echo.socket", "[Socket]\nAccept=yes").as_deref(), Some("echo@.service"));
         assert_eq!(needs("echo@1.socket", "[Socket]\nAccept=True").as_deref(), Some("echo@.service"));

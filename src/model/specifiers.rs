@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::unitfile::Entry;
+use super::unitfile::UnitFileEntry;
 use crate::ids::UnitName;
 
 /// Values of the specifiers that depend on the machine, by letter.
@@ -38,7 +38,7 @@ pub fn expand(text: &str, unit: &UnitName, host: &HostValues) -> Result<String, 
 /// # Errors
 /// A value does not expand to a unit name.
 pub fn install_names(
-    entries: &[Entry],
+    entries: &[UnitFileEntry],
     key: &str,
     unit: &UnitName,
     host: &HostValues,

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use super::unitfile::{self, Entry, UnitFileError};
+use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const PROGRAM: &str = "/usr/bin/muster";
 
@@ -42,7 +42,7 @@ const CONTROL_COMMANDS: [&str; 7] = [
 ];
 
 /// Returns the `[Service]` lines of the drop-in that adds the check to a service.
-pub fn directives(entries: &[Entry]) -> String {
+pub fn directives(entries: &[UnitFileEntry]) -> String {
     let sandbox = Sandbox(entries);
     let leaves_root = sandbox.root().is_some() && sandbox.needs_root().is_none();
     let can_reach_systemd =
@@ -56,7 +56,7 @@ pub fn directives(entries: &[Entry]) -> String {
 }
 
 /// Rejects a sandbox in which the check cannot run.
-pub(super) fn validate(entries: &[Entry]) -> Result<(), UnitFileError> {
+pub(super) fn validate(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
     let sandbox = Sandbox(entries);
     if let (Some(root), Some(other)) = (sandbox.root(), sandbox.needs_root()) {
         return Err(root.error(format!(
@@ -76,11 +76,11 @@ pub(super) fn validate(entries: &[Entry]) -> Result<(), UnitFileError> {
     Ok(())
 }
 
-struct Sandbox<'a>(&'a [Entry]);
+struct Sandbox<'a>(&'a [UnitFileEntry]);
 
 impl Sandbox<'_> {
     /// Returns the assignments to `keys` that no later empty assignment resets.
-    fn effective(&self, keys: &[&str]) -> Vec<&Entry> {
+    fn effective(&self, keys: &[&str]) -> Vec<&UnitFileEntry> {
         let assignments = |key: &str| {
             let all = self.0.iter().rev().filter(|entry| &*entry.section == "Service" && entry.key == key);
             all.take_while(|entry| !entry.value.is_empty()).collect::<Vec<_>>()
@@ -88,7 +88,7 @@ impl Sandbox<'_> {
         keys.iter().copied().flat_map(assignments).collect()
     }
 
-    fn first(&self, keys: &[&str]) -> Option<&Entry> {
+    fn first(&self, keys: &[&str]) -> Option<&UnitFileEntry> {
         self.effective(keys).first().copied()
     }
 
@@ -97,24 +97,24 @@ impl Sandbox<'_> {
     }
 
     /// Returns the option that changes the root directory of all commands.
-    fn root(&self) -> Option<&Entry> {
+    fn root(&self) -> Option<&UnitFileEntry> {
         let is_start_only = unitfile::is_enabled(self.0, "Service", "RootDirectoryStartOnly");
         self.first(&ROOT_OPTIONS).filter(|entry| !is_start_only && entry.value != "/")
     }
 
     /// Returns an option that `RootDirectoryStartOnly=yes` would make run a command or create a mount point on the host.
-    fn needs_root(&self) -> Option<&Entry> {
+    fn needs_root(&self) -> Option<&UnitFileEntry> {
         self.first(&CONTROL_COMMANDS).or(self.first(&MOUNT_OPTIONS)).or(self.relocating_bind())
     }
 
     /// Returns a bind mount that names a destination path.
-    fn relocating_bind(&self) -> Option<&Entry> {
+    fn relocating_bind(&self) -> Option<&UnitFileEntry> {
         self.effective(&BIND_OPTIONS).into_iter().find(|entry| entry.value.contains(':'))
     }
 
     /// Returns the `TemporaryFileSystem=` that covers `path`, unless a bind mount restores the path.
-    fn hides(&self, path: &str) -> Option<&Entry> {
-        let covers = |entry: &&Entry| {
+    fn hides(&self, path: &str) -> Option<&UnitFileEntry> {
+        let covers = |entry: &&UnitFileEntry| {
             let mut mounts = entry.value.split_whitespace().filter_map(|word| word.split(':').next());
             mounts.any(|mount| Path::new(path).starts_with(mount.trim_matches(['"', '\'', '-'])))
         };
@@ -127,7 +127,7 @@ impl Sandbox<'_> {
 mod tests {
     use super::*;
 
-    fn service(lines: &str) -> Vec<Entry> {
+    fn service(lines: &str) -> Vec<UnitFileEntry> {
         unitfile::parse(&format!("[Service]\n{lines}")).unwrap()
     }
 

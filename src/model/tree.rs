@@ -1,50 +1,42 @@
-//! What lies below a directory of the store, as a helper last heard of it.
+//! In-memory copy of a store directory.
 //!
-//! A directory that does not exist is told from one that is empty: callers must not take a store that lost its contents
-//! for one in which nothing is wanted.
+//! A missing directory is distinct from an empty one, so that callers do not mistake lost data for an empty desired
+//! state.
 
 use std::collections::BTreeMap;
 
-/// The files below a directory, as far as they were heard of.
+/// Last known state of the files below a store directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tree {
+pub struct DirectoryTree {
     /// Whether the directory exists at all.
     pub exists: bool,
-    /// Files by their whole key, at any depth, without hidden ones.
-    pub files: BTreeMap<String, File>,
+    /// Non-hidden files at any depth, by absolute key.
+    pub files: BTreeMap<String, VersionedValue>,
     /// The store's index up to which this copy is known to be complete.
     pub index: u64,
 }
 
-/// A file in a [`Tree`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File {
-    /// Its value.
+pub struct VersionedValue {
     pub value: String,
-    /// The index of its last change, for conditions.
     pub modified_index: u64,
 }
 
-/// One change in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct News<'a> {
-    /// The key that was changed.
+pub struct KeyChange<'a> {
     pub key: &'a str,
     /// The store's index of the change.
     pub index: u64,
-    /// What is there now.
-    pub what: What<'a>,
+    pub state: KeyState<'a>,
 }
 
-/// What a change left at its key.
+/// State of a key after a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What<'a> {
-    /// A file with this value.
+pub enum KeyState<'a> {
     File(&'a str),
-    /// A directory.
     Directory,
-    /// Nothing; of a directory everything below has gone as well.
-    Gone,
+    /// The key was removed, with all its children if it was a directory.
+    Deleted,
 }
 
 /// Whether `path` is `top` or below it.
@@ -52,27 +44,28 @@ fn inside(path: &str, top: &str) -> bool {
     path == top || path.strip_prefix(top).is_some_and(|rest| rest.starts_with('/'))
 }
 
-impl Tree {
-    /// Brings in one change below (or of, or above) directory `dir`. Older news of a key than it has is left out.
-    /// Says whether that made a difference.
-    pub fn apply(&mut self, dir: &str, news: &News) -> bool {
-        self.apply_and_tell(dir, news, |_| {})
+impl DirectoryTree {
+    /// Applies a change to this copy of `dir` and returns whether the copy changed. The changed key may also be `dir` or
+    /// an ancestor. Changes older than the known version of a key are ignored.
+    pub fn apply(&mut self, dir: &str, news: &KeyChange) -> bool {
+        self.apply_with(dir, news, |_| {})
     }
 
-    /// As [`Tree::apply`], and names the files that are others now, or gone.
-    pub fn apply_and_tell(&mut self, dir: &str, news: &News, mut tell: impl FnMut(String)) -> bool {
-        let News { key, index, what } = *news;
+    /// Like `apply`, and calls `tell` with the key of each changed or removed file.
+    pub fn apply_with(&mut self, dir: &str, news: &KeyChange, mut tell: impl FnMut(String)) -> bool {
+        let KeyChange { key, index, state: what } = *news;
         debug_assert!(
             dir.starts_with('/') && !dir.ends_with('/'),
             "\"{dir}\" is not how a directory is named"
         );
         let (existed, count) = (self.exists, self.files.len());
         let value = match what {
-            What::Gone => {
-                // What is below it sorts between "KEY/" and "KEY0"; most keys are files, and the others far away.
+            KeyState::Deleted => {
+                // Children sort between "KEY/" and "KEY0", so a range lookup avoids a full scan.
                 let below = (format!("{key}/"), format!("{key}0"));
-                let is_older =
-                    |(path, file): (&String, &File)| (file.modified_index <= index).then(|| path.clone());
+                let is_older = |(path, file): (&String, &VersionedValue)| {
+                    (file.modified_index <= index).then(|| path.clone())
+                };
                 let itself = self.files.get_key_value(key).and_then(is_older);
                 let gone: Vec<String> = itself
                     .into_iter()
@@ -85,15 +78,15 @@ impl Tree {
                 self.exists &= !inside(dir, key);
                 return (existed, count) != (self.exists, self.files.len());
             }
-            What::Directory => None,
-            What::File(value) => Some(value),
+            KeyState::Directory => None,
+            KeyState::File(value) => Some(value),
         };
         self.exists |= inside(key, dir);
         let newer = self.files.get(key).is_none_or(|file| file.modified_index < index);
         let Some(value) = value.filter(|_| newer && inside(key, dir) && key != dir) else {
             return existed != self.exists;
         };
-        let file = File { value: value.into(), modified_index: index };
+        let file = VersionedValue { value: value.into(), modified_index: index };
         let before = self.files.insert(key.into(), file);
         let differs = before.is_none_or(|before| before.value != value);
         if differs {
@@ -111,16 +104,16 @@ mod more_tests;
 mod tests {
     use super::*;
 
-    fn file<'a>(key: &'a str, value: &'a str, index: u64) -> News<'a> {
-        News { key, index, what: What::File(value) }
+    fn file<'a>(key: &'a str, value: &'a str, index: u64) -> KeyChange<'a> {
+        KeyChange { key, index, state: KeyState::File(value) }
     }
 
-    fn gone(key: &str, index: u64) -> News<'_> {
-        News { key, index, what: What::Gone }
+    fn gone(key: &str, index: u64) -> KeyChange<'_> {
+        KeyChange { key, index, state: KeyState::Deleted }
     }
 
-    fn tree(files: &[(&str, u64)]) -> Tree {
-        let mut tree = Tree { exists: true, ..Tree::default() };
+    fn tree(files: &[(&str, u64)]) -> DirectoryTree {
+        let mut tree = DirectoryTree { exists: true, ..DirectoryTree::default() };
         for (key, index) in files {
             assert!(tree.apply("/d", &file(key, "v", *index)));
         }
@@ -153,7 +146,7 @@ mod tests {
         let mut copy = tree(&[("/d/a", 8)]);
         assert!(!copy.apply("/d", &file("/d/a", "old", 7)));
         assert!(!copy.apply("/d", &gone("/d/a", 6)));
-        assert_eq!(copy.files["/d/a"], File { value: "v".into(), modified_index: 8 });
+        assert_eq!(copy.files["/d/a"], VersionedValue { value: "v".into(), modified_index: 8 });
     }
 
     #[test]
@@ -161,7 +154,7 @@ mod tests {
         let mut copy = tree(&[("/d/a", 3)]);
         assert!(!copy.apply("/d", &file("/d/a", "v", 4)));
         assert_eq!(copy.files["/d/a"].modified_index, 4);
-        assert!(!copy.apply("/d", &News { key: "/d/sub", index: 5, what: What::Directory }));
+        assert!(!copy.apply("/d", &KeyChange { key: "/d/sub", index: 5, state: KeyState::Directory }));
         assert!(!copy.apply("/d", &file("/d", "v", 6)));
         assert!(!copy.apply("/d", &file("/e", "v", 7)));
         assert_eq!(copy.files.len(), 1);

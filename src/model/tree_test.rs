@@ -1,4 +1,4 @@
-//! A directory's copy beside the directory itself, under random changes.
+//! Property tests that compare a directory copy with a replay of random changes.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -8,48 +8,47 @@ use super::*;
 /// The directory that is copied.
 const DIR: &str = "/d";
 
-/// One change in the store, in which files and directories come and go.
 #[derive(Clone, Debug)]
-enum Change {
+enum GeneratedChange {
     File(&'static str, &'static str),
     Directory(&'static str),
     Gone(&'static str),
 }
 
-fn change() -> impl Strategy<Value = Change> {
+fn change() -> impl Strategy<Value = GeneratedChange> {
     let path =
         || prop::sample::select(vec!["/d", "/d/a", "/d/a/x", "/d/a/y", "/d/ab", "/d/b/z/1", "/e", "/dd/a"]);
     prop_oneof![
-        4 => (path(), prop::sample::select(vec!["1", "2"])).prop_map(|(path, value)| Change::File(path, value)),
-        1 => path().prop_map(Change::Directory),
-        2 => path().prop_map(Change::Gone),
+        4 => (path(), prop::sample::select(vec!["1", "2"])).prop_map(|(path, value)| GeneratedChange::File(path, value)),
+        1 => path().prop_map(GeneratedChange::Directory),
+        2 => path().prop_map(GeneratedChange::Gone),
     ]
 }
 
-fn news(change: &Change, index: u64) -> News<'_> {
+fn news(change: &GeneratedChange, index: u64) -> KeyChange<'_> {
     let (key, what) = match change {
-        Change::File(key, value) => (*key, What::File(value)),
-        Change::Directory(key) => (*key, What::Directory),
-        Change::Gone(key) => (*key, What::Gone),
+        GeneratedChange::File(key, value) => (*key, KeyState::File(value)),
+        GeneratedChange::Directory(key) => (*key, KeyState::Directory),
+        GeneratedChange::Gone(key) => (*key, KeyState::Deleted),
     };
-    News { key, index, what }
+    KeyChange { key, index, state: what }
 }
 
-/// What the store holds afterwards, by replaying everything from the start.
-fn replayed(changes: &[Change]) -> (bool, BTreeMap<String, File>) {
-    let (mut exists, mut files) = (false, BTreeMap::<String, File>::new());
+/// Replays all changes and returns whether the directory exists, and its files.
+fn replayed(changes: &[GeneratedChange]) -> (bool, BTreeMap<String, VersionedValue>) {
+    let (mut exists, mut files) = (false, BTreeMap::<String, VersionedValue>::new());
     for (at, change) in changes.iter().enumerate() {
         let is_at_or_below = |path: &str, top: &str| format!("{path}/").starts_with(&format!("{top}/"));
         match change {
-            Change::File(key, value) => {
+            GeneratedChange::File(key, value) => {
                 exists |= is_at_or_below(key, DIR);
                 if is_at_or_below(key, DIR) && *key != DIR {
-                    let file = File { value: value.to_string(), modified_index: at as u64 + 1 };
+                    let file = VersionedValue { value: value.to_string(), modified_index: at as u64 + 1 };
                     files.insert(key.to_string(), file);
                 }
             }
-            Change::Directory(key) => exists |= is_at_or_below(key, DIR),
-            Change::Gone(key) => {
+            GeneratedChange::Directory(key) => exists |= is_at_or_below(key, DIR),
+            GeneratedChange::Gone(key) => {
                 files.retain(|path, _| !is_at_or_below(path, key));
                 exists &= !is_at_or_below(DIR, key);
             }
@@ -61,11 +60,11 @@ fn replayed(changes: &[Change]) -> (bool, BTreeMap<String, File>) {
 proptest! {
     #[test]
     fn a_copy_that_hears_of_every_change_is_what_is_there(changes in vec(change(), 0..30)) {
-        let mut tree = Tree::default();
+        let mut tree = DirectoryTree::default();
         for (at, change) in changes.iter().enumerate() {
             let before = tree.clone();
             let differs = tree.apply(DIR, &news(change, at as u64 + 1));
-            let values = |tree: &Tree| {
+            let values = |tree: &DirectoryTree| {
                 let values = tree.files.iter().map(|(path, file)| (path.clone(), file.value.clone()));
                 (tree.exists, values.collect::<Vec<_>>())
             };
@@ -76,7 +75,7 @@ proptest! {
 
     #[test]
     fn what_is_heard_of_twice_makes_no_difference_the_second_time(changes in vec(change(), 1..20)) {
-        let mut tree = Tree::default();
+        let mut tree = DirectoryTree::default();
         for (at, change) in changes.iter().enumerate() {
             tree.apply(DIR, &news(change, at as u64 + 1));
             let once = tree.clone();
@@ -87,13 +86,13 @@ proptest! {
 
     #[test]
     fn a_file_that_is_newer_than_the_news_stays(value in "[a-z]{0,3}", index in 2u64..50, older in 0u64..50) {
-        let mut tree = Tree::default();
-        tree.apply(DIR, &News { key: "/d/a", index, what: What::File(&value) });
+        let mut tree = DirectoryTree::default();
+        tree.apply(DIR, &KeyChange { key: "/d/a", index, state: KeyState::File(&value) });
         let before = tree.clone();
         prop_assume!(older < index);
-        tree.apply(DIR, &News { key: "/d/a", index: older, what: What::File("other") });
+        tree.apply(DIR, &KeyChange { key: "/d/a", index: older, state: KeyState::File("other") });
         prop_assert_eq!(&tree, &before);
-        tree.apply(DIR, &News { key: "/d/a", index: older, what: What::Gone });
+        tree.apply(DIR, &KeyChange { key: "/d/a", index: older, state: KeyState::Deleted });
         prop_assert_eq!(&tree.files, &before.files);
     }
 }

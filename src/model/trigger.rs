@@ -20,7 +20,7 @@ pub fn target(unit: &UnitName, text: &str, host: &specifiers::HostValues) -> Opt
     let named = match unit.suffix() {
         "timer" => values("Timer", "Unit").next(),
         "path" => values("Path", "Unit").next(),
-        "socket" => match super::socket::template(unit, text).ok()? {
+        "socket" => match super::socket::accept_template(unit, text).ok()? {
             Some(template) => return Some(template),
             None => values("Socket", "Service").next_back(),
         },

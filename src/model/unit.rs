@@ -1,4 +1,4 @@
-//! Records of units: what users want, where the engine puts it, what came of it.
+//! Unit records: desired state, placement, assignment and reported state.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,23 +7,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{MachineId, UnitName};
 
-use super::Moment;
-use super::failure::Failures;
-use super::options::Options;
+use super::RecordTime;
+use super::failure::FailureHistory;
+use super::options::UnitOptions;
 
-/// How far a unit is to be taken, as in fleet.
+/// Desired state of a unit, as in fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Desired {
-    /// Known to the cluster, placed nowhere.
+pub enum DesiredUnitState {
+    /// Submitted but not placed.
     Inactive,
-    /// Placed, its file known to systemd there; not started.
+    /// Placed and loaded into systemd, but not started.
     Loaded,
     /// Placed and started.
     Launched,
 }
 
-impl fmt::Display for Desired {
+impl fmt::Display for DesiredUnitState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Inactive => "inactive",
@@ -33,165 +33,159 @@ impl fmt::Display for Desired {
     }
 }
 
-/// A word that names no desired state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{0}\" is none of inactive, loaded, launched")]
-pub struct UnknownDesired(String);
+pub struct ParseDesiredStateError(String);
 
-impl FromStr for Desired {
-    type Err = UnknownDesired;
+impl FromStr for DesiredUnitState {
+    type Err = ParseDesiredStateError;
 
-    fn from_str(word: &str) -> Result<Self, UnknownDesired> {
+    fn from_str(word: &str) -> Result<Self, ParseDesiredStateError> {
         [Self::Inactive, Self::Loaded, Self::Launched]
             .into_iter()
             .find(|desired| desired.to_string() == word)
-            .ok_or_else(|| UnknownDesired(word.into()))
+            .ok_or_else(|| ParseDesiredStateError(word.into()))
     }
 }
 
-/// What is done about a unit that is to run and does already. One that does not is started in any case.
+/// Job that a request runs on a launched unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verb {
-    /// Nothing.
+pub enum UnitJobType {
+    /// Start the unit unless it is already running.
     #[default]
     Start,
-    /// It is stopped and started.
+    /// Restart the unit, or start it if it is not running.
     Restart,
-    /// It is told to read its configuration again. One that does not run is not started, and that is an error.
+    /// Reload the unit's configuration. Fails if the unit is not running.
     Reload,
 }
 
-impl Verb {
-    /// Whether there is nothing special about it.
+impl UnitJobType {
     pub fn is_start(&self) -> bool {
         *self == Self::Start
     }
 }
 
-/// What a machine does with a unit that runs once when it is cut off from the store.
+/// Policy for a non-global unit whose machine is partitioned from the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Partition {
-    /// Lets it run. It may run twice until the split heals.
+pub enum PartitionPolicy {
+    /// Keep the unit running. It may run twice until the partition heals.
     #[default]
     Keep,
-    /// Stops it before another machine may start it: see [`guard`](super::guard).
+    /// Stop the unit before another machine may start it; see the `partition` module.
     Stop,
 }
 
-/// `/muster/units/NAME`: what users want of a unit.
+/// `/muster/units/NAME`: the desired state of a unit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitRecord {
-    /// SHA-1 of the text in hex; the text lies under `/muster/files/HASH`.
+    /// Hex SHA-1 of the unit file, which is stored at `/muster/files/HASH`.
     pub hash: String,
-    /// What the text asks of the cluster.
-    pub options: Options,
-    /// How far it is to be taken.
-    pub desired: Desired,
-    /// Raised by one whenever a user asks for something, be it the same again: agents act once on each. Begins with the store's index,
-    /// and so above that of any earlier unit of the name.
+    pub options: UnitOptions,
+    pub desired: DesiredUnitState,
+    /// Incremented by every user request, even a repeated one; agents act once per generation. It starts at the store
+    /// index, so it exceeds the generations of earlier units with the same name.
     pub generation: u64,
-    /// What to do on a machine that is cut off.
     #[serde(default)]
-    pub partition: Partition,
-    /// How many seconds it takes at most to stop, which others wait for if `partition` is `stop`.
+    pub partition: PartitionPolicy,
+    /// Maximum stop time in seconds. Other machines wait this long if `partition` is `stop`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_within: Option<u64>,
-    /// What this request asks of a unit that runs.
-    #[serde(default, skip_serializing_if = "Verb::is_start")]
-    pub verb: Verb,
-    /// The template that has to be on the machine beside the unit: see [`socket`](super::socket).
+    /// Job to run for this generation.
+    #[serde(default, skip_serializing_if = "UnitJobType::is_start")]
+    pub verb: UnitJobType,
+    /// Service template that an `Accept=yes` socket needs on its machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<UnitName>,
-    /// How many instances of this template there are to be, whatever its text says.
+    /// Replica count that overrides the template's `Replicas=`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scale: Option<u32>,
 }
 
-/// `/muster/schedule/NAME`: where the engine puts a unit.
+/// `/muster/schedule/NAME`: the engine's placement of a unit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRecord {
-    /// The machine; `null` while there is none for it.
+    /// `None` while the unit is unplaced.
     pub machine: Option<MachineId>,
-    /// The fencing token, handed to the unit as `MUSTER_GENERATION`: the store's index at which the engine decided.
-    /// Every later placement of the unit has a greater one, even if the unit was destroyed meanwhile.
+    /// Fencing token, passed to the unit as `MUSTER_GENERATION`: the store index at the time of placement. Later
+    /// placements have higher values, even if the unit was destroyed in between.
     pub generation: u64,
-    /// Why it is there, or what stands in its way, for people.
+    /// Human-readable reason for the placement, or why there is none.
     pub reason: String,
-    /// When the engine decided (RFC 3339).
+    /// Time of the decision (RFC 3339).
     pub since: String,
-    /// The generation of the unit's record that this answers.
+    /// Generation of the unit record that this placement is based on.
     #[serde(default)]
     pub request: u64,
-    /// The request that was done with: a service of the type `oneshot` has ended successfully. It is not started again for that, here
-    /// or elsewhere.
+    /// Generation of the unit record in which a `oneshot` service succeeded. No machine runs it again for that
+    /// generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished: Option<u64>,
-    /// How often it has failed in a row, and was started again for that.
-    #[serde(default, skip_serializing_if = "Failures::is_none")]
-    pub failures: Failures,
+    #[serde(default, skip_serializing_if = "FailureHistory::is_none")]
+    pub failures: FailureHistory,
 }
 
-/// So long takes what does not stop by itself on a machine that is cut off.
-pub const UNBOUND: u64 = u64::MAX;
+/// Stop time of a unit that is not guaranteed to stop on a partitioned machine.
+pub const UNBOUNDED_STOP_SECONDS: u64 = u64::MAX;
 
-/// `/muster/assignments/ID/NAME`: what the engine wants of one machine. A unit that is not mentioned there stays as it is.
+/// `/muster/assignments/ID/NAME`: the state that the engine wants for a unit on one machine. Agents leave units without
+/// an assignment unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignmentRecord {
-    /// SHA-1 of the text.
+    /// SHA-1 of the unit file.
     pub hash: String,
-    /// How far it is to be taken there; `inactive`: nothing of it is to stay.
-    pub desired: Desired,
-    /// The placement's generation; a global unit's is that of its record.
+    /// `inactive` removes the unit from the machine.
+    pub desired: DesiredUnitState,
+    /// Generation of the placement, or of the unit record for a global unit.
     pub generation: u64,
-    /// The generation of the unit's record that this answers.
+    /// Generation of the unit record that this assignment is based on.
     pub request: u64,
-    /// What that asks of a unit that runs.
-    #[serde(default, skip_serializing_if = "Verb::is_start")]
-    pub verb: Verb,
-    /// It must not run twice: it runs only under the machine's guard, and takes so many seconds at most to stop.
+    #[serde(default, skip_serializing_if = "UnitJobType::is_start")]
+    pub verb: UnitJobType,
+    /// Maximum stop time in seconds. Set for units that must not run twice, which run only under the machine's lease
+    /// guard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_within: Option<u64>,
-    /// How many seconds what the machine was told before may take to stop, [`UNBOUND`] if nothing stops that for certain. It matters until
-    /// the machine says that it has acted on this record.
+    /// Maximum stop time in seconds under the previous assignment, or [`UNBOUNDED_STOP_SECONDS`]. Applies until the
+    /// machine reports that it has applied this assignment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier: Option<u64>,
-    /// The machine that has the unit now: here it goes on until it runs there.
+    /// The unit's new machine. This machine keeps running the unit until it has started there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<MachineId>,
 }
 
-/// In seconds.
-const YEAR: u64 = 365 * 24 * 60 * 60;
+const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;
 
 impl AssignmentRecord {
-    /// How many seconds it takes at most until the machine runs nothing of the unit any more, counted from when its guard has gone. `None`:
-    /// nobody knows.
-    pub fn bound(&self) -> Option<u64> {
+    /// Returns the maximum time from the end of the machine's lease guard until the unit has stopped, or `None` if it is
+    /// unbounded.
+    pub fn stop_bound_seconds(&self) -> Option<u64> {
         let bound = self.stop_within?.max(self.earlier.unwrap_or_default());
-        // Whoever has written more has not meant it, and clocks end somewhere.
-        (bound != UNBOUND).then_some(bound.min(YEAR))
+        // Cap absurd values so that time arithmetic cannot overflow.
+        (bound != UNBOUNDED_STOP_SECONDS).then_some(bound.min(MAX_STOP_SECONDS))
     }
 
-    /// The same record for a machine that was told `before` something else of the unit, and may not have heard this yet.
-    pub fn after(self, before: &Self) -> Self {
+    /// Carries over the stop time of the assignment `before`, which the machine may still be following.
+    pub fn replacing(self, before: &Self) -> Self {
         let is_same = (&self.hash, self.stop_within) == (&before.hash, before.stop_within);
         let earlier = match self.stop_within {
             None => None,
             Some(_) if is_same => before.earlier,
-            Some(_) => Some(before.bound().unwrap_or(UNBOUND)),
+            Some(_) => Some(before.stop_bound_seconds().unwrap_or(UNBOUNDED_STOP_SECONDS)),
         };
         Self { earlier, ..self }
     }
 
-    /// Whether a machine that says so of the unit has acted on this record.
-    pub fn is_done(&self, state: &UnitState) -> bool {
+    /// Returns whether the reported `state` shows that the machine has applied this assignment.
+    pub fn is_applied_in(&self, state: &UnitState) -> bool {
         state.hash == self.hash && state.request >= self.request && state.generation >= self.generation
     }
 }
 
-/// `/muster/machines/ID/units/NAME`: what a machine's systemd says of a unit.
+/// `/muster/machines/ID/units/NAME`: a unit's state as reported by one machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitState {
     /// systemd's load state: `loaded`, `not-found`, …
@@ -203,39 +197,38 @@ pub struct UnitState {
     /// How a service's last run ended: `success`, `exit-code`, …; empty if unknown.
     #[serde(default)]
     pub result: String,
-    /// SHA-1 of the text that systemd has; empty if it has none.
+    /// SHA-1 of the loaded unit file; empty if none is loaded.
     #[serde(default)]
     pub hash: String,
-    /// The placement's generation that the machine has acted on.
+    /// Placement generation that the machine has applied.
     pub generation: u64,
-    /// The generation of the unit's record that the machine has acted on: its job is over.
+    /// Generation of the unit record whose job has completed on the machine.
     #[serde(default)]
     pub request: u64,
-    /// When the state changed last (RFC 3339); empty if never.
+    /// Time of the last state change (RFC 3339); empty if there was none.
     #[serde(default)]
     pub since: String,
-    /// The main process, while there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub main_pid: Option<u32>,
-    /// The exit status of a service that has failed, or the number of the signal that has ended it.
+    /// Exit status or signal number of a failed service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit: Option<i32>,
-    /// The last lines that a unit has written which has failed, the oldest first.
+    /// Last output lines of a failed unit, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log: Vec<String>,
-    /// It did what it is for and has ended: a service of the type `oneshot` that was successful.
+    /// The unit is a `oneshot` service that has completed successfully.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finished: bool,
     /// The machine refuses the unit, and `problem` says why. `hash` then identifies the refused text.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
-    /// What the machine has of the unit that the cluster has not given it, for people: a mask, a drop-in, another text.
+    /// Human-readable list of local modifications, such as a mask, a drop-in or a different unit file.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drift: Vec<String>,
-    /// Since when its heartbeat is lost, if something is to be done about that.
+    /// Time at which the heartbeat was lost. Set only if the unit has a recovery action for that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lost: Option<Moment>,
-    /// What keeps the machine from doing what is wanted, for people.
+    pub lost: Option<RecordTime>,
+    /// Human-readable error that keeps the unit from its desired state.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub problem: String,
 }
@@ -255,7 +248,7 @@ mod tests {
     fn a_record_written_by_hand_may_leave_out_the_policy() {
         let text = r#"{"hash":"ab","options":{},"desired":"launched","generation":1}"#;
         let record: UnitRecord = serde_json::from_str(text).unwrap();
-        assert_eq!((record.desired, record.partition), (Desired::Launched, Partition::Keep));
+        assert_eq!((record.desired, record.partition), (DesiredUnitState::Launched, PartitionPolicy::Keep));
     }
 
     #[test]
@@ -270,9 +263,12 @@ mod tests {
 
     #[test]
     fn desired_states_are_ordered_and_have_words() {
-        assert!(Desired::Inactive < Desired::Loaded && Desired::Loaded < Desired::Launched);
-        assert_eq!("loaded".parse(), Ok(Desired::Loaded));
-        assert!("started".parse::<Desired>().is_err());
+        assert!(
+            DesiredUnitState::Inactive < DesiredUnitState::Loaded
+                && DesiredUnitState::Loaded < DesiredUnitState::Launched
+        );
+        assert_eq!("loaded".parse(), Ok(DesiredUnitState::Loaded));
+        assert!("started".parse::<DesiredUnitState>().is_err());
     }
 
     #[test]

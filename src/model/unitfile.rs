@@ -1,7 +1,7 @@
-//! Unit files: systemd's syntax (systemd.syntax(7)), and the sections that are for the cluster and not for systemd.
+//! Unit file parser (systemd.syntax(7)).
 //!
-//! systemd ignores sections whose names begin with `X-`. `[X-Fleet]` holds fleet's options with fleet's meaning;
-//! `[X-Muster]` is reserved for options of our own.
+//! systemd ignores sections whose names start with `X-`. `[X-Fleet]` holds fleet's options, with the same meaning as in
+//! fleet, and `[X-Muster]` holds Muster's options.
 
 use std::sync::Arc;
 
@@ -10,158 +10,109 @@ use sha1::{Digest, Sha1};
 use crate::ids::UnitName;
 
 /// The longest line that systemd reads, in bytes (LONG_LINE_MAX in its src/basic/fileio.h).
-const LINE_BYTES: usize = 1 << 20;
+const MAX_LINE_BYTES: usize = 1 << 20;
 
-/// U+FEFF, as files of other systems begin.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// One assignment in a unit file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
-    /// The section's name, without brackets; all entries of a section share it, however long it is.
+pub struct UnitFileEntry {
+    /// Section name without brackets. Shared between entries because it can be very long.
     pub section: Arc<str>,
-    /// Left of `=`.
     pub key: String,
-    /// Right of `=`, continued lines joined by blanks.
+    /// Continuation lines are joined with spaces.
     pub value: String,
-    /// The line it starts on, counted from 1.
+    /// 1-based number of the entry's first line.
     pub line: usize,
 }
 
-impl Entry {
+impl UnitFileEntry {
     /// Returns an error that quotes this assignment.
     pub fn error(&self, problem: String) -> UnitFileError {
         UnitFileError::Value { line: self.line, key: self.key.clone(), value: self.value.clone(), problem }
     }
 }
 
-/// Why a text is no unit file, or asks for something the cluster does not understand.
+/// A syntax error or an invalid cluster option in a unit file. Line numbers start at 1.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnitFileError {
-    /// There is nothing in it.
     #[error("the file is empty, which systemd takes for a mask (systemd.unit(5))")]
     Empty,
-    /// Neither a section, a comment nor an assignment.
     #[error("line {line}: \"{text}\" is neither [Section] nor Key=value")]
-    Syntax {
-        /// Counted from 1.
-        line: usize,
-        /// The line.
-        text: String,
-    },
-    /// A character that systemd takes for the end of the file, or that no text has.
+    Syntax { line: usize, text: String },
+    /// A line contains a control character other than tab.
     #[error("line {line}: a unit file is text, and this line holds a byte that is not: {byte:#04x}")]
-    Binary {
-        /// Counted from 1.
-        line: usize,
-        /// The byte.
-        byte: u8,
-    },
-    /// A line that systemd does not read.
-    #[error("line {line} is longer than {LINE_BYTES} bytes")]
-    Long {
-        /// Counted from 1.
-        line: usize,
-    },
+    Binary { line: usize, byte: u8 },
+    #[error("line {line} is longer than {MAX_LINE_BYTES} bytes")]
+    LineTooLong { line: usize },
     /// An assignment before the first section.
     #[error("line {line}: {key}= stands before the first [Section]")]
-    NoSection {
-        /// Counted from 1.
-        line: usize,
-        /// The key.
-        key: String,
-    },
-    /// A key that the cluster's sections do not have.
+    NoSection { line: usize, key: String },
+    /// An unknown option in `[X-Fleet]` or `[X-Muster]`.
     #[error("line {line}: [{section}] has no option {key}={}", meant.map(|meant| format!(": did you mean {meant}=?")).unwrap_or_default())]
     UnknownKey {
-        /// Counted from 1.
         line: usize,
         /// `X-Fleet` or `X-Muster`.
         section: String,
-        /// The key.
         key: String,
-        /// The option that may have been meant.
+        /// Most similar valid option.
         meant: Option<&'static str>,
     },
-    /// A value of a cluster option that makes no sense.
+    /// An option has an invalid value.
     #[error("line {line}: {key}={value}: {problem}")]
-    Value {
-        /// Counted from 1.
-        line: usize,
-        /// The key.
-        key: String,
-        /// The value as written.
-        value: String,
-        /// What is wrong with it.
-        problem: String,
-    },
-    /// Options that exclude each other.
+    Value { line: usize, key: String, value: String, problem: String },
     #[error(transparent)]
     Options(#[from] OptionsError),
 }
 
-/// Options that exclude each other, as in fleet.
+/// An invalid combination of options, following fleet's rules.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
-    /// Two options that may not stand in one unit.
     #[error("[X-Fleet]: {one}= and {other}= cannot be combined")]
-    Exclusive {
-        /// The first option.
-        one: &'static str,
-        /// The second option.
-        other: &'static str,
-    },
-    /// An option that names too many units.
+    Exclusive { one: &'static str, other: &'static str },
     #[error("[X-Fleet]: {option}= names more than {most} units")]
-    TooMany {
-        /// The option.
-        option: &'static str,
-        /// How many it may name.
-        most: usize,
-    },
-    /// A unit that must and must not be on the same machine.
+    TooMany { option: &'static str, most: usize },
+    /// `MachineOf=` requires a unit that another option excludes from the machine.
     #[error("[X-Fleet]: MachineOf={target} matches the unit's own {by}={pattern}")]
     Contradiction {
-        /// The unit it wants to be with.
         target: UnitName,
         /// `Conflicts` or `Replaces`.
         by: &'static str,
-        /// The pattern that matches it.
         pattern: String,
     },
 }
 
-/// Makes sure that systemd does with a unit what the cluster wants of it, whatever the unit is for.
+/// Checks that the cluster can start and stop the unit.
 ///
 /// # Errors
-/// It would not; and what [`parse`] refuses.
-pub fn expect_manageable(text: &str) -> Result<(), UnitFileError> {
+/// The file is empty or invalid, or enables `RefuseManualStart=` or `RefuseManualStop=`.
+pub fn validate_manageable(text: &str) -> Result<(), UnitFileError> {
     if text.is_empty() {
         return Err(UnitFileError::Empty);
     }
     let entries = parse(text)?;
     let last = |key: &str| last_boolean(&entries, "Unit", key);
     let mut refuses = ["RefuseManualStart", "RefuseManualStop"].into_iter().filter_map(last);
-    match refuses.find(|entry| boolean(&entry.value) == Some(true)) {
+    match refuses.find(|entry| parse_bool(&entry.value) == Some(true)) {
         None => Ok(()),
         Some(entry) => Err(entry.error("the cluster could not do that".into())),
     }
 }
 
 /// Returns the last valid assignment to a boolean option; systemd ignores invalid ones.
-fn last_boolean<'a>(entries: &'a [Entry], section: &str, key: &str) -> Option<&'a Entry> {
+fn last_boolean<'a>(entries: &'a [UnitFileEntry], section: &str, key: &str) -> Option<&'a UnitFileEntry> {
     entries
         .iter()
-        .rfind(|entry| &*entry.section == section && entry.key == key && boolean(&entry.value).is_some())
+        .rfind(|entry| &*entry.section == section && entry.key == key && parse_bool(&entry.value).is_some())
 }
 
 /// Returns the value of a boolean option whose default is false.
-pub fn is_enabled(entries: &[Entry], section: &str, key: &str) -> bool {
-    last_boolean(entries, section, key).is_some_and(|entry| boolean(&entry.value) == Some(true))
+pub fn is_enabled(entries: &[UnitFileEntry], section: &str, key: &str) -> bool {
+    last_boolean(entries, section, key).is_some_and(|entry| parse_bool(&entry.value) == Some(true))
 }
 
-/// A truth value as systemd reads it (systemd.syntax(7)); `None` if it is none.
-pub fn boolean(text: &str) -> Option<bool> {
+/// Parses a boolean as systemd does (systemd.syntax(7)).
+pub fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "yes" | "y" | "true" | "t" | "on" => Some(true),
         "0" | "no" | "n" | "false" | "f" | "off" => Some(false),
@@ -188,15 +139,15 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
 ///
 /// # Errors
 /// A line that systemd would complain about too.
-pub fn parse(text: &str) -> Result<Vec<Entry>, UnitFileError> {
-    // Editors of other systems put it there, and systemd passes over it.
+pub fn parse(text: &str) -> Result<Vec<UnitFileEntry>, UnitFileError> {
+    // systemd skips the byte order mark that some editors add.
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     for (number, line) in text.lines().enumerate() {
         let line_number = number + 1;
-        if line.len() > LINE_BYTES {
-            return Err(UnitFileError::Long { line: line_number });
+        if line.len() > MAX_LINE_BYTES {
+            return Err(UnitFileError::LineTooLong { line: line_number });
         }
-        // Within a line systemd takes it for the end of that.
+        // Allow a carriage return only at the end, because systemd treats it as a line break.
         let line = line.strip_suffix('\r').unwrap_or(line);
         if let Some(byte) = line.bytes().find(|byte| byte.is_ascii_control() && *byte != b'\t') {
             return Err(UnitFileError::Binary { line: line_number, byte });
@@ -213,7 +164,7 @@ pub fn parse(text: &str) -> Result<Vec<Entry>, UnitFileError> {
             continue;
         }
         let is_ours = matches!(section.as_deref(), Some("X-Fleet" | "X-Muster"));
-        let logical = joined(first, &mut lines, is_ours);
+        let logical = join_continuations(first, &mut lines, is_ours);
         let follows_backslash = std::mem::replace(&mut ends_in_backslash, logical.ends_with('\\'));
         if let Some(name) = logical.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             section = Some(name.into());
@@ -228,13 +179,13 @@ pub fn parse(text: &str) -> Result<Vec<Entry>, UnitFileError> {
         };
         let key = key.trim().to_string();
         let Some(section) = &section else { return Err(UnitFileError::NoSection { line, key }) };
-        entries.push(Entry { section: section.clone(), key, value: value.trim().into(), line });
+        entries.push(UnitFileEntry { section: section.clone(), key, value: value.trim().into(), line });
     }
     Ok(entries)
 }
 
-/// Whether two texts say the same to systemd: they may differ in comments and blanks.
-pub fn is_same(one: &str, other: &str) -> bool {
+/// Returns whether two unit files are equal apart from comments and white space.
+pub fn is_equivalent(one: &str, other: &str) -> bool {
     let said = |text: &str| {
         let entries = parse(text).ok()?;
         Some(entries.into_iter().map(|entry| (entry.section, entry.key, entry.value)).collect::<Vec<_>>())
@@ -242,9 +193,9 @@ pub fn is_same(one: &str, other: &str) -> bool {
     one == other || said(one).is_some_and(|one| said(other) == Some(one))
 }
 
-/// `first` with the lines that continue it. Comments between them are left out, as systemd does.
-/// `allow_blanks` accepts blanks after the backslash, which systemd does not.
-fn joined<'a>(
+/// Joins `first` with its continuation lines, skipping comments as systemd does. `allow_blanks` accepts white space
+/// after the backslash, which systemd does not.
+fn join_continuations<'a>(
     first: &'a str,
     lines: &mut impl Iterator<Item = (usize, &'a str)>,
     allow_blanks: bool,
@@ -270,7 +221,7 @@ fn is_comment(line: &str) -> bool {
     line.starts_with(['#', ';'])
 }
 
-/// The SHA-1 of a unit's text in 40 hex digits: its key among the stored texts.
+/// Returns the hex SHA-1 of a unit file, under which the file is stored.
 pub fn hash(text: &str) -> String {
     let hash: String = Sha1::digest(text.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
     debug_assert!(hash.len() == 40, "{hash} is no SHA-1");
@@ -285,16 +236,20 @@ mod more_tests;
 mod tests {
     use super::*;
 
-    fn entry(section: &str, key: &str, value: &str, line: usize) -> Entry {
-        Entry { section: section.into(), key: key.into(), value: value.into(), line }
+    fn entry(section: &str, key: &str, value: &str, line: usize) -> UnitFileEntry {
+        UnitFileEntry { section: section.into(), key: key.into(), value: value.into(), line }
     }
 
     #[test]
     fn blanks_and_comments_make_no_other_unit() {
         let one = "[Unit]\nDescription=a b\n[Service]\nExecStart=/bin/a\n";
-        assert!(is_same(one, "# c\n[Unit]\nDescription = a b\n\n[Service]\nExecStart=/bin/a"));
-        assert!(!is_same(one, &one.replace("/bin/a", "/bin/b")));
-        assert!(!is_same(one, "no unit") && is_same("no unit", "no unit") && !is_same("no unit", "another"));
+        assert!(is_equivalent(one, "# c\n[Unit]\nDescription = a b\n\n[Service]\nExecStart=/bin/a"));
+        assert!(!is_equivalent(one, &one.replace("/bin/a", "/bin/b")));
+        assert!(
+            !is_equivalent(one, "no unit")
+                && is_equivalent("no unit", "no unit")
+                && !is_equivalent("no unit", "another")
+        );
     }
 
     #[test]
@@ -323,8 +278,8 @@ mod tests {
     fn what_is_no_text_is_named_and_a_byte_order_mark_is_none_of_it() {
         assert_eq!(parse("\u{feff}[S]\r\nA=b\r\n").unwrap(), [entry("S", "A", "b", 2)]);
         assert_eq!(parse("[S]\nA=b\0c").unwrap_err(), UnitFileError::Binary { line: 2, byte: 0 });
-        let long = format!("[S]\nA={}", "x".repeat(LINE_BYTES));
-        assert_eq!(parse(&long).unwrap_err(), UnitFileError::Long { line: 2 });
+        let long = format!("[S]\nA={}", "x".repeat(MAX_LINE_BYTES));
+        assert_eq!(parse(&long).unwrap_err(), UnitFileError::LineTooLong { line: 2 });
     }
 
     #[test]

@@ -1,52 +1,49 @@
-//! Unit files that are written from assignments and read back.
+//! Property tests that generate unit files and parse them back.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 
-/// An assignment and how it is written: after how many empty lines and comments, with its value in how many pieces.
+/// An assignment with its formatting: the preceding blank lines and comments, and the value split into continuation
+/// lines.
 #[derive(Clone, Debug)]
-struct Written {
+struct FormattedEntry {
     section: &'static str,
     key: &'static str,
     pieces: Vec<&'static str>,
     before: Vec<&'static str>,
 }
 
-fn written() -> impl Strategy<Value = Written> {
+fn written() -> impl Strategy<Value = FormattedEntry> {
     let section = prop::sample::select(vec!["Unit", "Service", "X-Fleet", "X-Muster", "Install"]);
     let key = prop::sample::select(vec!["Description", "ExecStart", "Conflicts", "A"]);
     let piece = prop::sample::select(vec!["", "x", "a b", "a=b", "[c]", "\"q\"", "%i", "é"]);
     let before = prop::sample::select(vec!["", "# a comment", "; another", "   ", "\t# with a blank before"]);
-    (section, key, vec(piece, 1..4), vec(before, 0..3)).prop_map(|(section, key, pieces, before)| Written {
-        section,
-        key,
-        pieces,
-        before,
-    })
+    (section, key, vec(piece, 1..4), vec(before, 0..3))
+        .prop_map(|(section, key, pieces, before)| FormattedEntry { section, key, pieces, before })
 }
 
-/// The text, and the assignments that it holds.
-fn text(all: &[Written]) -> (String, Vec<Entry>) {
+/// Returns the generated file and the entries expected from parsing it.
+fn text(all: &[FormattedEntry]) -> (String, Vec<UnitFileEntry>) {
     let (mut lines, mut entries, mut current) = (Vec::<String>::new(), Vec::new(), None);
-    for Written { section, key, pieces, before } in all {
+    for FormattedEntry { section, key, pieces, before } in all {
         lines.extend(before.iter().map(|line| line.to_string()));
         if current != Some(section) {
             lines.push(format!("[{section}]"));
             current = Some(section);
         }
         let line = lines.len() + 1;
-        // Comments may stand between the pieces of one value.
+        // Comments are allowed between continuation lines.
         let assignment = format!(" {key} = {}", pieces.join(" \\\n# between\n  "));
         lines.extend(assignment.split('\n').map(String::from));
         let value = pieces.join("  ").trim().to_string();
-        entries.push(Entry { section: (*section).into(), key: key.to_string(), value, line });
+        entries.push(UnitFileEntry { section: (*section).into(), key: key.to_string(), value, line });
     }
     (lines.join("\n"), entries)
 }
 
-fn without_blanks(entries: &[Entry]) -> Vec<(String, String, Vec<String>, usize)> {
+fn without_blanks(entries: &[UnitFileEntry]) -> Vec<(String, String, Vec<String>, usize)> {
     let words = |value: &str| value.split_whitespace().map(String::from).collect();
     entries.iter().map(|e| (e.section.to_string(), e.key.clone(), words(&e.value), e.line)).collect()
 }

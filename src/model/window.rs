@@ -1,30 +1,27 @@
-//! Windows of time in which something is allowed: each begins by a [`Calendar`] and lasts for a while.
+//! Recurring time windows, each defined by a calendar expression and a length.
 
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::calendar::Calendar;
+use super::calendar::CalendarSpec;
 
 /// Blackout days and window openings that [`next_allowed`] tries before it gives up.
 const MAX_SEARCH_STEPS: usize = 2000;
 
-/// One that opens again and again.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Window {
-    /// When it opens.
-    pub start: Calendar,
-    /// For how long.
+pub struct TimeWindow {
+    pub start: CalendarSpec,
     pub length: Duration,
 }
 
-impl Window {
-    /// Until when it is open at `now`, if it is.
+impl TimeWindow {
+    /// Returns the closing time if the window is open at `now`.
     pub fn open_until(&self, now: Timestamp) -> Option<Timestamp> {
         let length = SignedDuration::try_from(self.length).ok()?;
         let mut until = None;
         let mut start = self.start.next(now.checked_sub(length).ok()?)?;
-        // One may open before the last one closes.
+        // Occurrences can overlap, so find the latest one that has started.
         while start <= now {
             until = start.checked_add(length).ok();
             let Some(next) = self.start.next(start) else { break };
@@ -34,12 +31,11 @@ impl Window {
     }
 }
 
-/// Whether `windows` allow something at `now`: until when, or else when the next one opens, if ever. Without windows it is always
-/// allowed.
+/// Returns the closing time if a window is open at `now`. An empty list is always open and gives `Ok(None)`.
 ///
 /// # Errors
-/// It is not allowed, and when it is.
-pub fn allowed(windows: &[Window], now: Timestamp) -> Result<Option<Timestamp>, Option<Timestamp>> {
+/// All windows are closed. The error holds the next opening time, if there is one.
+pub fn check_windows(windows: &[TimeWindow], now: Timestamp) -> Result<Option<Timestamp>, Option<Timestamp>> {
     if windows.is_empty() {
         return Ok(None);
     }
@@ -50,12 +46,12 @@ pub fn allowed(windows: &[Window], now: Timestamp) -> Result<Option<Timestamp>, 
 }
 
 /// Returns the first time from `now` on that is in a window and not on a blackout date.
-pub fn next_allowed(windows: &[Window], blackouts: &[Calendar], now: Timestamp) -> Option<Timestamp> {
+pub fn next_allowed(windows: &[TimeWindow], blackouts: &[CalendarSpec], now: Timestamp) -> Option<Timestamp> {
     let mut time = now;
     for _ in 0..MAX_SEARCH_STEPS {
         if let Some(end) = blackouts.iter().find_map(|dates| dates.end_of_matching_day(time)) {
             time = end;
-        } else if let Err(opens) = allowed(windows, time) {
+        } else if let Err(opens) = check_windows(windows, time) {
             time = opens?;
         } else {
             return Some(time);
@@ -72,37 +68,40 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn window(start: &str, hours: u64) -> Window {
-        Window { start: start.parse().unwrap(), length: Duration::from_secs(hours * 60 * 60) }
+    fn window(start: &str, hours: u64) -> TimeWindow {
+        TimeWindow { start: start.parse().unwrap(), length: Duration::from_secs(hours * 60 * 60) }
     }
 
     #[test]
     fn a_window_is_open_from_its_start_for_its_length_also_over_midnight() {
         let night = [window("Mon..Fri 22:00", 4)];
-        assert_eq!(allowed(&night, at("2026-12-21T21:59:59Z")), Err(Some(at("2026-12-21T22:00:00Z"))));
-        assert_eq!(allowed(&night, at("2026-12-21T22:00:00Z")), Ok(Some(at("2026-12-22T02:00:00Z"))));
-        assert_eq!(allowed(&night, at("2026-12-26T01:59:59Z")), Ok(Some(at("2026-12-26T02:00:00Z"))));
-        assert_eq!(allowed(&night, at("2026-12-26T02:00:00Z")), Err(Some(at("2026-12-28T22:00:00Z"))));
+        assert_eq!(check_windows(&night, at("2026-12-21T21:59:59Z")), Err(Some(at("2026-12-21T22:00:00Z"))));
+        assert_eq!(check_windows(&night, at("2026-12-21T22:00:00Z")), Ok(Some(at("2026-12-22T02:00:00Z"))));
+        assert_eq!(check_windows(&night, at("2026-12-26T01:59:59Z")), Ok(Some(at("2026-12-26T02:00:00Z"))));
+        assert_eq!(check_windows(&night, at("2026-12-26T02:00:00Z")), Err(Some(at("2026-12-28T22:00:00Z"))));
     }
 
     #[test]
     fn several_windows_count_together_and_none_allows_all() {
-        assert_eq!(allowed(&[], at("2026-12-21T21:59:59Z")), Ok(None));
+        assert_eq!(check_windows(&[], at("2026-12-21T21:59:59Z")), Ok(None));
         let two = [window("1:00", 2), window("2:00", 2)];
-        assert_eq!(allowed(&two, at("2026-12-21T02:30:00Z")), Ok(Some(at("2026-12-21T04:00:00Z"))));
+        assert_eq!(check_windows(&two, at("2026-12-21T02:30:00Z")), Ok(Some(at("2026-12-21T04:00:00Z"))));
         let overlapping = [window("*:00", 2)];
-        assert_eq!(allowed(&overlapping, at("2026-12-21T02:30:00Z")), Ok(Some(at("2026-12-21T04:00:00Z"))));
+        assert_eq!(
+            check_windows(&overlapping, at("2026-12-21T02:30:00Z")),
+            Ok(Some(at("2026-12-21T04:00:00Z")))
+        );
         let once = [window("2026-12-24 22:00", 4)];
-        assert_eq!(allowed(&once, at("2026-12-24T23:00:00Z")), Ok(Some(at("2026-12-25T02:00:00Z"))));
-        assert_eq!(allowed(&once, at("2026-12-25T02:00:00Z")), Err(None));
+        assert_eq!(check_windows(&once, at("2026-12-24T23:00:00Z")), Ok(Some(at("2026-12-25T02:00:00Z"))));
+        assert_eq!(check_windows(&once, at("2026-12-25T02:00:00Z")), Err(None));
         let never = [window("2020-1-1", 1)];
-        assert_eq!(allowed(&never, at("2026-12-21T02:30:00Z")), Err(None));
+        assert_eq!(check_windows(&never, at("2026-12-21T02:30:00Z")), Err(None));
     }
 
     #[test]
     fn blackout_dates_close_windows_for_whole_local_days() {
         let zone = jiff::tz::TimeZone::fixed(jiff::tz::offset(1));
-        let holidays = [Calendar::parse("12-24..26", zone, |_| None).unwrap()];
+        let holidays = [CalendarSpec::parse("12-24..26", zone, |_| None).unwrap()];
         for (windows, now, next) in [
             (vec![], "2026-12-23T22:59:59Z", "2026-12-23T22:59:59Z"),
             (vec![], "2026-12-23T23:00:00Z", "2026-12-26T23:00:00Z"),

@@ -1,40 +1,37 @@
-//! The file `version` in a data folder: the version that is needed to read what is in the folder. It is read before
-//! anything else and written before what makes it necessary, so that a process that is too old for a folder finds that
-//! out before it has changed anything.
+//! The `version` file, which holds the oldest version that can read the data directory. It is read first and is updated
+//! before newer data is written, so an outdated binary fails before it changes anything.
 //!
-//! Two lines of text: a [`FirstLine`], and the CRC-32 of that in hexadecimal.
+//! The file has two lines: a [`FileHeader`] and its CRC-32 in hex.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::format::{FirstLine, LOWEST, Unusable, Version};
+use crate::format::{FileFormatError, FileHeader, MIN_VERSION, Version};
 
-/// The file's name.
-const NAME: &str = "version";
+const FILE_NAME: &str = "version";
 
-/// What it is called in the first line.
-const WHAT: &str = "data folder";
+const FILE_KIND: &str = "data folder";
 
-/// The number of the form: which files and folders there are. Each of them has one of its own.
-const FORM: u16 = 1;
+/// Version of the directory layout. Each file in the directory has its own format version.
+const FORMAT_VERSION: u16 = 1;
 
-/// What to do about a data folder that is damaged.
+/// Recovery advice appended to errors about a corrupt data directory.
 pub const DAMAGE_ADVICE: &str =
     "remove this member from the cluster, empty its data folder and add it again, or restore a backup";
 
-/// What lies in the folder of a node that has run.
-const CONTENTS: [&str; 4] = ["log", "state", "snapshots", "watermark"];
+/// Entries whose presence shows that a node has used the directory.
+const DATA_DIR_ENTRIES: [&str; 4] = ["log", "state", "snapshots", "watermark"];
 
-/// Opens the data folder: the version that its contents need. A new one gets the file.
+/// Returns the version required to read `data_dir`. Creates the `version` file in a new directory.
 ///
 /// # Errors
-/// It is of another version, or damaged; nothing has been changed then. Or the disk fails.
+/// The disk fails, or the directory is corrupt or of an unsupported version, in which case it is left unchanged.
 pub fn open(data_dir: &Path) -> io::Result<Version> {
     match read(data_dir)? {
         Some(version) => Ok(version),
-        None if CONTENTS.iter().any(|name| data_dir.join(name).exists()) => {
-            let path = data_dir.join(NAME);
+        None if DATA_DIR_ENTRIES.iter().any(|name| data_dir.join(name).exists()) => {
+            let path = data_dir.join(FILE_NAME);
             let what = format!(
                 "{}: damaged: it is missing, though there is data; or a version before 0.1 wrote that, which is not \
                  read any more (take a backup with that version and restore it with this one); otherwise {DAMAGE_ADVICE}",
@@ -43,27 +40,27 @@ pub fn open(data_dir: &Path) -> io::Result<Version> {
             Err(io::Error::new(io::ErrorKind::InvalidData, what))
         }
         None => {
-            write(data_dir, LOWEST)?;
-            Ok(LOWEST)
+            write(data_dir, MIN_VERSION)?;
+            Ok(MIN_VERSION)
         }
     }
 }
 
-/// Takes note that the folder is about to hold something that needs `version`; durable when this returns.
+/// Durably raises the recorded version to at least `version`. Call this before writing data of that version.
 ///
 /// # Errors
-/// This process does not know that version itself, or the disk fails.
+/// This process does not support `version`, or the disk fails.
 pub fn raise(data_dir: &Path, version: Version) -> io::Result<()> {
-    Unusable::check(version).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-    if version > LOWEST && read(data_dir)?.is_none_or(|noted| noted < version) {
+    FileFormatError::check(version).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    if version > MIN_VERSION && read(data_dir)?.is_none_or(|noted| noted < version) {
         write(data_dir, version)?;
     }
     Ok(())
 }
 
-/// What the file says; `None` when there is none.
+/// Returns the recorded version; `None` if the file is missing.
 fn read(data_dir: &Path) -> io::Result<Option<Version>> {
-    let path = data_dir.join(NAME);
+    let path = data_dir.join(FILE_NAME);
     let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
@@ -73,15 +70,16 @@ fn read(data_dir: &Path) -> io::Result<Option<Version>> {
     parse(&bytes).map(Some).map_err(named)
 }
 
-/// The version that the file's bytes say.
 pub(super) fn parse(bytes: &[u8]) -> io::Result<Version> {
     let unusable =
         |what: &dyn std::fmt::Display| io::Error::new(io::ErrorKind::InvalidData, what.to_string());
     let line = bytes.iter().position(|byte| *byte == b'\n').map_or(bytes, |end| &bytes[..=end]);
     let whole = bytes[line.len()..] == *checksum(line).as_bytes();
-    match FirstLine::parse(WHAT, FORM, bytes) {
-        // Only this form is known to have the checksum there.
-        Err(error @ (Unusable::Older { .. } | Unusable::Newer { .. })) => Err(unusable(&error)),
+    match FileHeader::parse(FILE_KIND, FORMAT_VERSION, bytes) {
+        // Other formats may store the checksum elsewhere.
+        Err(error @ (FileFormatError::OldFormat { .. } | FileFormatError::NewFormat { .. })) => {
+            Err(unusable(&error))
+        }
         _ if !whole => Err(unusable(&"damaged: its checksum is wrong")),
         Ok(Some((line, _))) => Ok(line.version),
         Ok(None) => Err(unusable(&"damaged: it has no first line")),
@@ -94,8 +92,8 @@ fn checksum(line: &[u8]) -> String {
 }
 
 fn write(data_dir: &Path, version: Version) -> io::Result<()> {
-    let (path, part): (PathBuf, PathBuf) = (data_dir.join(NAME), data_dir.join("version.part"));
-    let line = FirstLine { what: WHAT, form: FORM, version }.to_bytes();
+    let (path, part): (PathBuf, PathBuf) = (data_dir.join(FILE_NAME), data_dir.join("version.part"));
+    let line = FileHeader { kind: FILE_KIND, form: FORMAT_VERSION, version }.to_bytes();
     let mut file = File::create(&part)?;
     file.write_all(&line)?;
     file.write_all(checksum(&line).as_bytes())?;
@@ -112,21 +110,21 @@ mod tests {
         open(folder).unwrap_err().to_string()
     }
 
-    /// As a later version writes it.
+    /// Writes a `version` file with an arbitrary header and a valid checksum.
     fn write_line(folder: &Path, line: &str) {
-        std::fs::write(folder.join(NAME), format!("{line}{}", checksum(line.as_bytes()))).unwrap();
+        std::fs::write(folder.join(FILE_NAME), format!("{line}{}", checksum(line.as_bytes()))).unwrap();
     }
 
     #[test]
     fn a_new_folder_gets_the_file_and_an_old_one_without_it_is_refused() {
         let folder = tempfile::tempdir().unwrap();
-        assert_eq!(open(folder.path()).unwrap(), LOWEST);
-        assert_eq!(open(folder.path()).unwrap(), LOWEST);
+        assert_eq!(open(folder.path()).unwrap(), MIN_VERSION);
+        assert_eq!(open(folder.path()).unwrap(), MIN_VERSION);
         std::fs::create_dir(folder.path().join("log")).unwrap();
-        assert_eq!(open(folder.path()).unwrap(), LOWEST);
-        std::fs::remove_file(folder.path().join(NAME)).unwrap();
+        assert_eq!(open(folder.path()).unwrap(), MIN_VERSION);
+        std::fs::remove_file(folder.path().join(FILE_NAME)).unwrap();
         assert!(said(folder.path()).contains("before 0.1"), "{}", said(folder.path()));
-        assert!(!folder.path().join(NAME).exists());
+        assert!(!folder.path().join(FILE_NAME).exists());
     }
 
     #[test]
@@ -137,7 +135,7 @@ mod tests {
         assert!(said(folder).contains("needs Muster 9.9 or later"), "{}", said(folder));
         write_line(folder, "muster data folder 1 0.0\n");
         assert!(said(folder).contains("one version at a time"), "{}", said(folder));
-        std::fs::write(folder.join(NAME), "muster data folder 2 whatever\n").unwrap();
+        std::fs::write(folder.join(FILE_NAME), "muster data folder 2 whatever\n").unwrap();
         assert!(said(folder).contains("a later version"), "{}", said(folder));
         assert!(raise(folder, Version::new(9, 9)).is_err());
     }
@@ -145,7 +143,7 @@ mod tests {
     #[test]
     fn any_flipped_bit_and_any_missing_tail_is_noticed() {
         let folder = tempfile::tempdir().unwrap();
-        let (folder, path) = (folder.path(), folder.path().join(NAME));
+        let (folder, path) = (folder.path(), folder.path().join(FILE_NAME));
         open(folder).unwrap();
         let whole = std::fs::read(&path).unwrap();
         for at in 0..whole.len() {

@@ -1,6 +1,6 @@
-//! What raft and its disk tell to Prometheus. The names are etcd's where the meaning is etcd's.
+//! Prometheus metrics of Raft and its storage. Metrics that etcd also has use etcd's names.
 //!
-//! Recording costs a few atomic additions: every counter is resolved to its labels when it is made.
+//! Labels are resolved in advance, so recording costs only a few atomic additions.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,64 +11,61 @@ use prometheus::{
     exponential_buckets,
 };
 
-/// Everything that this layer records, and the registry in which other layers put theirs.
+/// Metrics of the Raft layer, and the registry that it shares with other layers.
 #[derive(Debug)]
-pub struct Metrics {
+pub struct RaftLayerMetrics {
     registry: Registry,
-    /// Leaders seen, changes included.
     pub leader_changes: IntCounter,
-    /// Flushes of the log: how long each took, in seconds.
+    /// Duration of each log flush, in seconds.
     pub flush: Histogram,
-    /// From the moment when entries were to be appended until they were durable, in seconds.
+    /// Time from an append until it is durable, in seconds.
     pub append: Histogram,
-    /// Appends that one flush made durable.
+    /// Number of appends per flush.
     pub flush_appends: Histogram,
-    /// Bytes of entries given to the log.
+    /// Total bytes of appended entries.
     pub log_bytes: IntCounter,
-    /// Commands in one batch when it is applied.
+    /// Number of commands per applied batch.
     pub batch_commands: Histogram,
-    /// How long writing a snapshot took, in seconds.
+    /// Time to write a snapshot, in seconds.
     pub snapshot_save: Histogram,
-    /// How long loading a received snapshot took, in seconds.
+    /// Time to load a received snapshot, in seconds.
     pub snapshot_install: Histogram,
-    /// How often writers had to wait because the log had no room.
+    /// Number of times the log reached its disk limit.
     pub log_full: IntCounter,
-    /// Snapshots that are being taken over.
+    /// Number of snapshots being installed.
     pub installing: IntGauge,
     round_trip: HistogramVec,
     send_failures: IntCounterVec,
 }
 
-/// One more in a gauge, until this is dropped: so it is right also when what is counted is given up half-way.
+/// Increments a gauge and decrements it on drop, so the gauge stays correct if a task is cancelled.
 #[derive(Debug)]
-pub struct Counted<'a>(&'a IntGauge);
+pub struct GaugeGuard<'a>(&'a IntGauge);
 
-impl<'a> Counted<'a> {
-    /// Counts one.
+impl<'a> GaugeGuard<'a> {
     pub fn new(gauge: &'a IntGauge) -> Self {
         gauge.inc();
         Self(gauge)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.dec();
     }
 }
 
-/// What is recorded of the way to one other member.
 #[derive(Clone, Debug)]
 pub struct PeerMetrics {
-    /// From an AppendEntries to its answer, in seconds.
+    /// AppendEntries round-trip time, in seconds.
     pub round_trip: Histogram,
     /// Messages that could not be delivered or were not answered in time.
     pub failures: IntCounter,
 }
 
 impl PeerMetrics {
-    /// Notes how an AppendEntries that went out at `sent` fared.
-    pub fn note(&self, sent: Instant, answered: bool) {
+    /// Records the outcome of an AppendEntries that was sent at `sent`.
+    pub fn record(&self, sent: Instant, answered: bool) {
         if answered {
             observe(&self.round_trip, sent.elapsed());
         } else {
@@ -77,15 +74,11 @@ impl PeerMetrics {
     }
 }
 
-impl Metrics {
-    /// A registry with this layer's figures in it, all at zero.
-    ///
-    /// # Errors
-    /// Two figures have the same name.
+impl RaftLayerMetrics {
     pub fn new() -> prometheus::Result<Arc<Self>> {
         let registry = Registry::new();
         let r = &registry;
-        let (round_trip, send_failures) = by_member(r)?;
+        let (round_trip, send_failures) = peer_metrics(r)?;
         Ok(Arc::new(Self {
             leader_changes: counter(
                 r,
@@ -139,12 +132,10 @@ impl Metrics {
         }))
     }
 
-    /// Where other layers register what they record.
     pub fn registry(&self) -> &Registry {
         &self.registry
     }
 
-    /// What is recorded of the way to member `id`.
     pub fn peer(&self, id: u64) -> PeerMetrics {
         let to = format!("{id:x}");
         PeerMetrics {
@@ -154,8 +145,8 @@ impl Metrics {
     }
 }
 
-/// Round trips to each member, and what did not reach it.
-fn by_member(r: &Registry) -> prometheus::Result<(HistogramVec, IntCounterVec)> {
+/// Registers the per-peer round-trip histogram and failure counter.
+fn peer_metrics(r: &Registry) -> prometheus::Result<(HistogramVec, IntCounterVec)> {
     let to = &["To"];
     let round_trip =
         duration("etcd_network_peer_round_trip_time_seconds", "From an AppendEntries to its answer.", 14)?;
@@ -169,35 +160,23 @@ fn by_member(r: &Registry) -> prometheus::Result<(HistogramVec, IntCounterVec)> 
     ))
 }
 
-/// Registers a figure and gives it back.
-///
-/// # Errors
-/// Another has its name.
+/// Registers a metric and returns it. Fails if its name is taken.
 pub fn registered<T: Collector + Clone + 'static>(registry: &Registry, figure: T) -> prometheus::Result<T> {
     registry.register(Box::new(figure.clone()))?;
     Ok(figure)
 }
 
-/// A count of what happened.
-///
-/// # Errors
-/// Another figure has its name.
+/// Creates and registers a counter.
 pub fn counter(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntCounter> {
     registered(registry, IntCounter::new(name, help)?)
 }
 
-/// A number that goes up and down.
-///
-/// # Errors
-/// Another figure has its name.
+/// Creates and registers a gauge.
 pub fn gauge(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntGauge> {
     registered(registry, IntGauge::new(name, help)?)
 }
 
-/// Durations in `count` buckets from 1 ms on, each twice as long as the one before, as etcd has them.
-///
-/// # Errors
-/// The name is none.
+/// Returns histogram options with `count` buckets that double from 1 ms, as in etcd.
 pub fn duration(name: &str, help: &str, count: usize) -> prometheus::Result<HistogramOpts> {
     Ok(HistogramOpts::new(name, help).buckets(exponential_buckets(0.001, 2.0, count)?))
 }
@@ -211,7 +190,7 @@ fn sizes(registry: &Registry, name: &str, help: &str, count: usize) -> prometheu
     registered(registry, Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?)
 }
 
-/// Notes how long something took.
+/// Records a duration in seconds.
 pub fn observe(histogram: &Histogram, took: Duration) {
     histogram.observe(took.as_secs_f64());
 }

@@ -1,71 +1,75 @@
-//! The replicated log: openraft over a write-ahead log and over connections between members. `openraft` and `sled` are named
-//! nowhere else.
+//! Raft replication: openraft with Muster's storage and transport. Only this module uses `openraft` and `sled`.
 //!
-//! | folder | what it is about |
+//! | module | contents |
 //! |---|---|
-//! | [`log`] | entries and the vote on disk: the write-ahead log, its watermark, what is purged when |
-//! | [`state`] | the state machine, what it remembers of sessions, snapshots of it |
-//! | [`peer`] | connections between members: their frames, both ends, openraft's way over them |
-//! | [`leader`] | election and heartbeat timers, timeouts that follow the round trip, ReadIndex, hand-over |
-//! | [`membership`] | who belongs to the cluster: progress of each, the next step, taking it, joining, being removed |
-//! | [`offline`] | data folders of nodes that do not run |
+//! | [`log`] | write-ahead log, watermark, compaction |
+//! | [`state`] | state machine, batch deduplication, snapshots |
+//! | [`peer`] | peer protocol, client and server |
+//! | [`leader`] | election and heartbeat timers, adaptive timeouts, ReadIndex, leadership transfer |
+//! | [`membership`] | bootstrap, joining, membership changes, removal |
+//! | [`offline`] | operations on the data directory of a stopped node |
+//!
+//! Three ids detect lost or copied data. Serialized fields use the names in parentheses.
+//!
+//! - The *bootstrap id* (`incarnation`) is a random id of one bootstrap of a cluster.
+//! - The *data directory id* (`folder`) is a random id of one data directory.
+//! - The *start epoch* (`run`, `session`) increases with each start of a member.
 
-mod barred;
+mod cluster_version;
 mod data_version;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
-mod identity;
 mod latency;
 mod leader;
 mod log;
 mod membership;
+mod metadata_store;
 pub mod metrics;
 mod node;
 #[cfg(test)]
 mod node_test;
 mod offline;
 mod peer;
+mod revocation;
+mod settings;
 mod start;
 mod state;
 mod statistics;
 mod status;
 mod storage;
 mod tasks;
-mod tuning;
 mod types;
-mod versions;
 
-pub use identity::Identity;
-pub use latency::Latency;
+pub use latency::FollowerLatency;
 pub use leader::timeouts::Timeouts;
-pub use membership::admission::Admission;
-pub use membership::enter::{Candidate, EnterError, FOUND_GRACE, enter};
-pub use membership::inquiry::introduce;
+pub use membership::bootstrap::{
+    BOOTSTRAP_GRACE_PERIOD, BootstrapConfig, RaftBootstrapError, join_or_bootstrap,
+};
+pub use membership::join_record::JoinRecord;
+pub use membership::peer_query::fetch_cluster_info;
 pub use membership::plan::has_quorum;
-pub use membership::progress::{MemberProgress, Progress};
-pub use node::{Node, NodeError};
-pub use offline::copy::copy_alone;
-pub use offline::folder::{found, read as read_folder};
-pub use peer::card::Refusal;
+pub use membership::progress::{MemberProgress, ReplicationProgress};
+pub use metadata_store::MemberIdentity;
+pub use node::{NodeError, RaftNode};
+pub use offline::copy::copy_as_new_cluster;
+pub use offline::data_dir::{create_data_dir, read as read_folder};
 pub use peer::dial::Dialer;
+pub use peer::identity::RejectionReason;
 pub use peer::listener::PeerListener;
-pub use peer::serve::serve;
-pub use peer::wire::Introduction;
-pub use state::background::{discard, give_way};
-pub use state::machine::{Observer, Outcome, Replica, StateMachine};
-pub use status::Status;
-pub use storage::{Storage, refuse_full_disk};
+pub use peer::server::serve;
+pub use peer::wire::ClusterInfo;
+pub use settings::RaftSettings;
+pub use state::background::{drop_in_background, lower_thread_priority};
+pub use state::machine::{AppliedBatch, ApplyObserver, ReplicatedState, StateMachine};
+pub use status::RaftStatus;
+pub use storage::{Storage, check_free_space};
 pub use tasks::spawn_essential_thread;
-pub use tuning::Tuning;
-pub use types::{Peer, RaftLogId, Ticket};
+pub use types::{BatchId, Peer, RaftLogId};
 
 use std::io;
 
-/// A number that nobody else has and nobody can guess, never 0: 64 bits from the system's source of randomness.
-///
-/// # Errors
-/// The system has no randomness to give.
-pub fn unique() -> io::Result<u64> {
+/// Returns a nonzero id from the operating system's secure random source.
+pub fn random_id() -> io::Result<u64> {
     loop {
         let mut bytes = [0; 8];
         getrandom::fill(&mut bytes).map_err(io::Error::from)?;

@@ -1,8 +1,8 @@
-//! What a version has written is read for ever: every kind of command, record, entry, request and answer lies in
-//! `tests/data/VERSION/*.txt`, one a line, as a label and hexadecimal digits.
+//! Format compatibility tests. `tests/data/VERSION/*.txt` holds every kind of command, record, entry, request and
+//! response, one per line as a label and hex bytes.
 //!
-//! A version that adds kinds or fields gets a folder of its own; what an earlier one wrote stays as it is. Only
-//! while a version is not released may its folder be written anew:
+//! A version that adds variants or fields gets its own directory. Recordings of released versions must never change.
+//! Re-record an unreleased version with
 //! `cargo nextest run --run-ignored only --lib record_what_this_version_writes`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,24 +20,25 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::codec::FramedRead;
 
-use super::membership::founding::{Charter, Known, Word};
-use super::membership::progress::{MemberProgress, Progress};
-use super::peer::card::{Card, Dismissal, Refusal};
-use super::peer::hello::{Hello, PREFACE, Welcome, check_preface};
-use super::peer::wire::{self, Introduction, Pass, PeerRequest, PeerResponse};
-use super::types::{CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftVote, Ticket};
-use crate::clock::{NANOS, Stamp};
-use crate::format::{self, LOWEST, Unreadable, Version, written_as};
-use crate::keyspace::auth::{AuthCommand, PasswordHash, Permissions, Role};
-use crate::keyspace::{Blob, Command, Compare, Content, Key, Keyspace, Record, Restore, Ttl, batch};
+use super::membership::bootstrap_decision::{BootstrapProposal, BootstrapState, DataDirStatus};
+use super::membership::progress::{MemberProgress, ReplicationProgress};
+use super::peer::handshake::{Hello, HelloResponse, PREFACE, check_preface};
+use super::peer::identity::{PeerIdentity, PeerRejection, RejectionReason};
+use super::peer::wire::{self, BootstrapInfo, ClusterInfo, PeerRequest, PeerResponse};
+use super::types::{BatchId, CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftVote};
+use crate::clock::{NANOS_PER_SECOND, Stamp};
+use crate::format::{self, DecodeError, MIN_VERSION, Version, with_encoding_version};
+use crate::keyspace::auth::{AuthCommand, PasswordHash, Permissions, StoredRole};
+use crate::keyspace::{
+    Blob, Command, CompareCondition, Key, Keyspace, KeyspaceRecord, RestoreStep, Ttl, WriteContent, batch,
+};
 
-/// The version that is recorded here.
 const RECORDED: Version = Version::new(0, 1);
 
 const ANEW: &str = "what a released version wrote must be read for ever; if this version is not released yet, \
                     record it anew (see the page of this file)";
 
-/// Labels and the bytes that belong to them.
+/// Pairs of label and encoded bytes.
 type Lines = Vec<(String, Vec<u8>)>;
 
 fn path(name: &str) -> PathBuf {
@@ -54,7 +55,6 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..text.len()).step_by(2).map(digits).collect()
 }
 
-/// What was recorded, by label.
 fn recorded(name: &str) -> Lines {
     let text = std::fs::read_to_string(path(name)).expect("a recorded file");
     let line = |line: &str| line.split_once(' ').map(|(label, digits)| (label.into(), unhex(digits)));
@@ -67,7 +67,7 @@ fn record(name: &str, lines: impl IntoIterator<Item = (String, Vec<u8>)>) {
     std::fs::write(path(name), lines.collect::<String>()).expect("a file");
 }
 
-/// Labels a value by the name that its `Debug` begins with, and its place.
+/// Labels each value with its position and the first word of its `Debug` output.
 fn labelled<T: Debug>(values: Vec<T>) -> Vec<(String, T)> {
     let label = |(place, value): (usize, T)| {
         let shown = format!("{value:?}");
@@ -78,10 +78,10 @@ fn labelled<T: Debug>(values: Vec<T>) -> Vec<(String, T)> {
 }
 
 fn written<T: Serialize>(value: &T) -> Vec<u8> {
-    written_as(RECORDED, || format::encode(value).expect("it can be encoded"))
+    with_encoding_version(RECORDED, || format::encode(value).expect("it can be encoded"))
 }
 
-/// Every value is read as what it was, and written as it was by whoever writes for that version.
+/// Checks that the recording decodes to `values` and that `values` encode to the recording.
 fn compare<T: Serialize + DeserializeOwned + Debug>(name: &str, values: Vec<T>) {
     let recorded = recorded(name);
     let values = labelled(values);
@@ -94,7 +94,7 @@ fn compare<T: Serialize + DeserializeOwned + Debug>(name: &str, values: Vec<T>) 
     }
 }
 
-/// Every value is read, and written as it was. What is in it depends on what the keyspace did at that time.
+/// Checks only that the recording re-encodes unchanged, since its values depend on past keyspace behavior.
 fn reread<T: Serialize + DeserializeOwned>(name: &str) {
     for (label, bytes) in recorded(name) {
         let read: T =
@@ -103,13 +103,13 @@ fn reread<T: Serialize + DeserializeOwned>(name: &str) {
     }
 }
 
-/// No kind was forgotten: those that are not among `values` are not known. `more` is how many a debug build has besides.
+/// Checks that `values` covers every variant. `more` is the number of variants that only debug builds have.
 fn complete<T: Serialize + DeserializeOwned>(name: &str, values: &[T], more: u8) {
     let kinds: BTreeSet<u8> = values.iter().map(|value| written(value)[0]).collect();
     let count = u8::try_from(kinds.len()).expect("few kinds");
     assert!(kinds.iter().copied().eq(0..count), "{name}: {kinds:?}");
     let unknown = format::decode::<T>(&[count + more]).err();
-    assert_eq!(unknown, Some(Unreadable::UnknownKind { kind: u32::from(count + more) }), "{name}");
+    assert_eq!(unknown, Some(DecodeError::UnknownKind { kind: u32::from(count + more) }), "{name}");
 }
 
 fn key(path: &str) -> Key {
@@ -117,15 +117,19 @@ fn key(path: &str) -> Key {
 }
 
 fn commands() -> Vec<Command> {
-    let content = || Content { value: "value".into(), ttl: Some(Ttl { nanos: 7 * NANOS }), refresh: false };
-    let compare = || Compare { value: Some("old".into()), index: Some(300) };
+    let content = || WriteContent {
+        value: "value".into(),
+        ttl: Some(Ttl { nanos: 7 * NANOS_PER_SECOND }),
+        refresh: false,
+    };
+    let compare = || CompareCondition { value: Some("old".into()), index: Some(300) };
     let urls = || vec!["http://10.0.0.1:2380".to_string()];
     let key = || key("/dir/key");
     let mut commands = vec![
         Command::Set { key: key(), dir: false, content: content() },
-        Command::Create { key: key(), dir: true, content: Content::default() },
+        Command::Create { key: key(), dir: true, content: WriteContent::default() },
         Command::CreateInOrder { dir_key: key(), dir: false, content: content() },
-        Command::Update { key: key(), content: Content { refresh: true, ..content() } },
+        Command::Update { key: key(), content: WriteContent { refresh: true, ..content() } },
         Command::CompareAndSwap { key: key(), compare: compare(), content: content() },
         Command::Delete { key: key(), dir: true, recursive: true },
         Command::CompareAndDelete { key: key(), compare: compare() },
@@ -134,7 +138,7 @@ fn commands() -> Vec<Command> {
             id: 1,
             name: "n1".into(),
             client_urls: urls(),
-            version: LOWEST,
+            version: MIN_VERSION,
             #[cfg(debug_assertions)]
             remark: None,
         },
@@ -145,7 +149,7 @@ fn commands() -> Vec<Command> {
         Command::KeepOnlyMember { id: 1, peer_urls: urls() },
         Command::Found { incarnation: 77, folders: BTreeMap::from([(1, 11), (2, 22)]) },
         Command::Introduce { id: 1, folder: 11, run: 1_790_000_000_000_000_000 },
-        Command::RaiseVersion { version: LOWEST },
+        Command::RaiseVersion { version: MIN_VERSION },
     ];
     commands.extend(auth_commands().into_iter().map(|command| Command::Auth(Box::new(command))));
     commands.extend(restore_steps().into_iter().map(Command::Restore));
@@ -156,7 +160,7 @@ fn auth_commands() -> Vec<AuthCommand> {
     let name = || "name".to_string();
     let hash = || Some(PasswordHash::new("$2a$10$hash"));
     let permissions = || Permissions { read: Some(vec!["/*".into()]), write: None };
-    let role = Role { permissions: permissions(), grant: Some(Permissions::default()), revoke: None };
+    let role = StoredRole { permissions: permissions(), grant: Some(Permissions::default()), revoke: None };
     vec![
         AuthCommand::CreateUser { name: name(), hash: hash(), roles: vec!["role".into()] },
         AuthCommand::PutUser { name: name(), hash: hash(), roles: None },
@@ -175,36 +179,39 @@ fn auth_commands() -> Vec<AuthCommand> {
     ]
 }
 
-fn restore_steps() -> Vec<Restore> {
-    let head = Record::Head { index: 5, now: Stamp::default(), members: Default::default() };
+fn restore_steps() -> Vec<RestoreStep> {
+    let head = KeyspaceRecord::Head { index: 5, now: Stamp::default(), members: Default::default() };
     let records = format::record::push(Vec::new(), &head).expect("it can be encoded").into();
     vec![
-        Restore::Begin { id: 9, version: LOWEST },
-        Restore::Chunk { id: 9, number: 0, records },
-        Restore::Commit { id: 9, chunks: 1, chain: [7; 32] },
-        Restore::Abort { id: 9 },
+        RestoreStep::Begin { id: 9, version: MIN_VERSION },
+        RestoreStep::Chunk { id: 9, number: 0, records },
+        RestoreStep::Commit { id: 9, chunks: 1, chain: [7; 32] },
+        RestoreStep::Abort { id: 9 },
     ]
 }
 
-/// All kinds, out of a keyspace that has seen all commands.
-fn records() -> Vec<Record> {
+/// Returns records of every kind, from a keyspace that has applied every command.
+fn records() -> Vec<KeyspaceRecord> {
     let mut keyspace = Keyspace::new(3);
-    let at = |seconds: i64| Stamp { clock: seconds * NANOS, wall: (1_790_000_000 + seconds) * NANOS };
+    let at = |seconds: i64| Stamp {
+        clock: seconds * NANOS_PER_SECOND,
+        wall: (1_790_000_000 + seconds) * NANOS_PER_SECOND,
+    };
     let mut apply = |command: &Command, seconds| {
-        // Some are refused: they are here to be read.
+        // Some commands fail; they exist only to test decoding.
         let _ = keyspace.apply(command, at(seconds), &mut Vec::new());
     };
     commands().iter().for_each(|command| apply(command, 1));
     for path in ["/a", "/a/b", "/c"] {
         let (dir, ttl) = (path == "/a", (path == "/c").then(|| Ttl::from_secs(60)));
-        let content = Content { value: Blob::from(path), ttl, refresh: false };
+        let content = WriteContent { value: Blob::from(path), ttl, refresh: false };
         apply(&Command::Set { key: key(path), dir, content }, 2);
     }
     restore_steps()[..2].iter().for_each(|step| apply(&Command::Restore(step.clone()), 3));
-    let mut records: Vec<Record> = keyspace.freeze().records().collect();
-    records.push(Record::Past(crate::keyspace::Past {
+    let mut records: Vec<KeyspaceRecord> = keyspace.snapshot().records().collect();
+    records.push(KeyspaceRecord::Past(crate::keyspace::HistoryState {
         cleared: 4,
-        restored: Some(crate::keyspace::Restored { id: 9, index: 8 }),
+        restored: Some(crate::keyspace::CompletedRestore { id: 9, index: 8 }),
         base: Some(6),
     }));
     records
@@ -218,8 +225,8 @@ fn peer() -> Peer {
     Peer { name: "n1".into(), peer_urls: vec!["http://10.0.0.1:2380".into()] }
 }
 
-fn ticket() -> Ticket {
-    Ticket { node: 1, session: 1_790_000_000_000_000_000, seq: 5 }
+fn ticket() -> BatchId {
+    BatchId { node: 1, session: 1_790_000_000_000_000_000, seq: 5 }
 }
 
 fn entries() -> Vec<RaftEntry> {
@@ -263,7 +270,7 @@ fn requests() -> Vec<PeerRequest> {
 fn responses() -> Vec<PeerResponse> {
     let vote = RaftVote::new_committed(3, 1);
     let member = MemberProgress { id: 2, voter: true, matched: Some(8), running: true };
-    let progress = Progress { leader: 1, last: 9, members: vec![member] };
+    let progress = ReplicationProgress { leader: 1, last: 9, members: vec![member] };
     let members = BTreeMap::from([(1, peer())]);
     vec![
         PeerResponse::Append(AppendEntriesResponse::Success),
@@ -279,21 +286,25 @@ fn responses() -> Vec<PeerResponse> {
         PeerResponse::ReadIndex(300),
         PeerResponse::NotLeader(Some(2)),
         PeerResponse::Failed("why".into()),
-        PeerResponse::Introduced(Introduction { cluster: 5, member: Some(1), members }),
+        PeerResponse::Introduced(ClusterInfo { cluster: 5, member: Some(1), members }),
         PeerResponse::Belongs,
         PeerResponse::Dismissed(dismissal()),
         PeerResponse::Progress(progress),
         PeerResponse::Moved(Ok(2)),
         PeerResponse::Moved(Err("why".into())),
-        PeerResponse::Unknown { kind: 99, version: LOWEST },
-        PeerResponse::Word { cluster: 5, word: Word::Blank { folder: 22 } },
-        PeerResponse::Word { cluster: 5, word: Word::Bound { charter: charter(), begun: true } },
+        PeerResponse::Unknown { kind: 99, version: MIN_VERSION },
+        PeerResponse::Word { cluster: 5, word: BootstrapState::Blank { folder: 22 } },
+        PeerResponse::Word { cluster: 5, word: BootstrapState::Bound { charter: charter(), begun: true } },
         PeerResponse::Word {
             cluster: 5,
-            word: Word::Founded { incarnation: 77, you: Known::Unintroduced, seat: Some(1) },
+            word: BootstrapState::Founded {
+                incarnation: 77,
+                you: DataDirStatus::Unintroduced,
+                seat: Some(1),
+            },
         },
-        PeerResponse::Entered(Pass { incarnation: 77, folders: folders() }),
-        PeerResponse::NotEntered(Known::Other),
+        PeerResponse::Entered(BootstrapInfo { incarnation: 77, folders: folders() }),
+        PeerResponse::NotEntered(DataDirStatus::Other),
         PeerResponse::NoQuorum,
     ]
 }
@@ -302,17 +313,17 @@ fn folders() -> BTreeMap<u64, u64> {
     BTreeMap::from([(1, 11), (2, 22)])
 }
 
-fn charter() -> Charter {
-    Charter { incarnation: 77, by: 1, folders: folders() }
+fn charter() -> BootstrapProposal {
+    BootstrapProposal { incarnation: 77, by: 1, folders: folders() }
 }
 
-fn dismissal() -> Dismissal {
-    Dismissal { refusal: Refusal::OtherFounding(77), by: 2, leading: true }
+fn dismissal() -> PeerRejection {
+    PeerRejection { refusal: RejectionReason::OtherFounding(77), by: 2, leading: true }
 }
 
-fn card() -> Card {
+fn card() -> PeerIdentity {
     let run = 1_790_000_000_000_000_000;
-    Card { cluster: 5, member: 1, incarnation: 77, folder: 11, run, previous: 0 }
+    PeerIdentity { cluster: 5, member: 1, incarnation: 77, folder: 11, run, previous: 0 }
 }
 
 fn hello() -> Hello {
@@ -320,16 +331,16 @@ fn hello() -> Hello {
     Hello { card: card(), to: 2, lowest, highest, reached: RECORDED }
 }
 
-fn welcomes() -> Vec<Welcome> {
+fn welcomes() -> Vec<HelloResponse> {
     let why = "the cluster is at version 0.2".to_string();
     vec![
-        Welcome::Agreed { version: RECORDED, card: card() },
-        Welcome::Refused { why, needed: Some(Version::new(0, 2)) },
-        Welcome::Unwelcome(dismissal()),
+        HelloResponse::Agreed { version: RECORDED, card: card() },
+        HelloResponse::Refused { why, needed: Some(Version::new(0, 2)) },
+        HelloResponse::Unwelcome(dismissal()),
     ]
 }
 
-/// Messages as they lie in a connection's stream.
+/// Encodes `messages` as frames, numbered from `from`.
 fn framed<T: Serialize + Debug>(from: u64, messages: Vec<T>) -> Lines {
     let frame = |(number, (label, message)): (u64, (String, T))| {
         let frame = wire::encode(number, &message, RECORDED).expect("it can be encoded");
@@ -339,7 +350,7 @@ fn framed<T: Serialize + Debug>(from: u64, messages: Vec<T>) -> Lines {
     (from..).zip(labelled(messages)).map(frame).collect()
 }
 
-/// What the side that calls sends, and what the other one answers.
+/// Returns the client's and the server's side of a peer connection.
 fn conversation() -> [(&'static str, Lines); 2] {
     let mut calling = vec![("preface".to_string(), PREFACE.to_vec())];
     calling.extend(framed(0, vec![hello()]));
@@ -360,7 +371,7 @@ fn commands_of_all_versions_are_read() {
 #[test]
 fn records_of_snapshots_and_backups_of_all_versions_are_read() {
     complete("records", &records(), 0);
-    reread::<Record>("records");
+    reread::<KeyspaceRecord>("records");
 }
 
 #[test]
@@ -374,7 +385,7 @@ fn entries_of_the_log_of_all_versions_are_read_down_to_their_commands() {
     }
 }
 
-/// The messages of a recorded stream, behind the first `greetings` of them.
+/// Decodes a recorded stream, skipping the first `greetings` frames.
 async fn read_stream<T: DeserializeOwned>(mut stream: &[u8], greetings: usize) -> Vec<T> {
     if stream.starts_with(PREFACE) {
         stream = &stream[PREFACE.len()..];
@@ -408,7 +419,7 @@ async fn conversations_of_all_versions_are_understood() {
     let hellos: Vec<Hello> = read_stream(&calling[PREFACE.len()..][..greeting.len()], 0).await;
     assert_eq!(hellos, [hello()]);
     let greeting = framed(0, welcomes()).iter().map(|(_, bytes)| bytes.len()).sum();
-    let read: Vec<Welcome> = read_stream(&called[..greeting], 0).await;
+    let read: Vec<HelloResponse> = read_stream(&called[..greeting], 0).await;
     assert_eq!(read, welcomes());
     let read: Vec<PeerRequest> = read_stream(calling, 1).await;
     assert_eq!(format!("{read:?}"), format!("{:?}", requests()));
@@ -416,7 +427,7 @@ async fn conversations_of_all_versions_are_understood() {
     assert_eq!(format!("{read:?}"), format!("{:?}", responses()));
 }
 
-/// Writes the folder of this version; see the page of this file.
+/// Rewrites this version's recordings; see the module documentation.
 #[test]
 #[ignore = "it writes tests/data anew, which only a version may that is not released"]
 fn record_what_this_version_writes() {

@@ -1,33 +1,36 @@
-//! Starting a member, together with what looks after its membership for as long as it runs.
+//! Starts a Raft member and its background tasks.
 
 use std::io;
 use std::sync::Arc;
 
 use super::leader::{election, ping};
-use super::membership::{found, reconcile, removal};
-use super::node::Node;
-use super::state::machine::Observer;
+use super::membership::{reconcile, record_bootstrap, rejection_monitor};
+use super::node::RaftNode;
+use super::settings::RaftSettings;
+use super::state::machine::ApplyObserver;
 use super::storage::Storage;
-use super::tuning::Tuning;
 
-impl Node {
-    /// Starts the member, which must have been admitted. In a new data folder the founders become the first membership;
-    /// all of them start with the same. Without any, the node waits for what the leader sends.
+impl RaftNode {
+    /// Starts the member. In a new cluster, the initial members in the join record become the first membership. A
+    /// joining node waits for the leader's entries instead.
     ///
     /// # Errors
-    /// What is on disk cannot be read, the member was not admitted, or openraft refuses the settings.
+    /// The stored data is unreadable, the join record is missing, or openraft rejects the settings.
     pub async fn start(
         storage: Storage,
-        tuning: &Tuning,
-        observer: Arc<dyn Observer>,
+        tuning: &RaftSettings,
+        observer: Arc<dyn ApplyObserver>,
     ) -> io::Result<Arc<Self>> {
         let node = Self::open(storage, tuning, observer).await?;
         node.supervise("the election timer", election::run_election_timer(node.clone()));
-        node.supervise("the heartbeat timer", election::run_heartbeat_timer(node.clone(), tuning.heartbeat));
+        node.supervise(
+            "the heartbeat timer",
+            election::run_heartbeat_timer(node.clone(), tuning.heartbeat_interval),
+        );
         node.supervise("the pinging of members", ping::run(node.clone()));
         node.supervise("the reconciliation of members", reconcile::run(node.clone()));
-        node.supervise("the look-out for this node's removal", removal::run(node.clone()));
-        node.supervise("the record of the founding", found::run(node.clone()));
+        node.supervise("the look-out for this node's removal", rejection_monitor::run(node.clone()));
+        node.supervise("the record of the founding", record_bootstrap::run(node.clone()));
         Ok(node)
     }
 }

@@ -1,4 +1,4 @@
-//! What a node notes of its own running: for its statistics, and to know whether it still belongs to its cluster.
+//! Runtime statistics of a node, used for reporting and to detect a lost leader.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,115 +8,110 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use openraft::async_runtime::WatchReceiver;
 
-use super::latency::{Latency, Rates};
-use super::metrics::Metrics;
+use super::latency::{FollowerLatency, MessageRates};
+use super::metrics::RaftLayerMetrics;
 use super::state::machine::Raft;
 use crate::clock::wall_time;
 
-/// Appends sent and received, how followers answer, and since when the leader of now leads.
+/// AppendEntries counts and rates, follower latencies, and leader contact times.
 #[derive(Debug)]
-pub struct Statistics {
+pub struct RaftStatistics {
     sent: AtomicU64,
     received: AtomicU64,
-    sending: Mutex<Rates>,
-    receiving: Mutex<Rates>,
-    followers: Mutex<BTreeMap<u64, Latency>>,
-    heard: Mutex<Instant>,
-    leading: Mutex<Leading>,
-    metrics: Arc<Metrics>,
+    sending: Mutex<MessageRates>,
+    receiving: Mutex<MessageRates>,
+    followers: Mutex<BTreeMap<u64, FollowerLatency>>,
+    leader_contact: Mutex<Instant>,
+    leading: Mutex<LeaderTenure>,
+    metrics: Arc<RaftLayerMetrics>,
 }
 
-/// Who leads, as far as it was noted, and since when that is so.
+/// The current leader and the time when this node first saw it.
 #[derive(Debug)]
-struct Leading {
+struct LeaderTenure {
     leader: Option<u64>,
     wall: Timestamp,
     at: Instant,
 }
 
-impl Leading {
-    /// From now on.
-    fn by(leader: Option<u64>) -> Self {
+impl LeaderTenure {
+    fn starting_now(leader: Option<u64>) -> Self {
         Self { leader, wall: wall_time(), at: Instant::now() }
     }
 }
 
-impl Statistics {
-    /// Nothing noted yet.
-    pub fn new(metrics: Arc<Metrics>) -> Self {
+impl RaftStatistics {
+    pub fn new(metrics: Arc<RaftLayerMetrics>) -> Self {
         Self {
             sent: AtomicU64::new(0),
             received: AtomicU64::new(0),
             sending: Mutex::default(),
             receiving: Mutex::default(),
             followers: Mutex::default(),
-            heard: Mutex::new(Instant::now()),
-            leading: Mutex::new(Leading::by(None)),
+            leader_contact: Mutex::new(Instant::now()),
+            leading: Mutex::new(LeaderTenure::starting_now(None)),
             metrics,
         }
     }
 
-    /// What is told to Prometheus.
-    pub fn metrics(&self) -> &Arc<Metrics> {
+    pub fn metrics(&self) -> &Arc<RaftLayerMetrics> {
         &self.metrics
     }
 
-    /// An AppendEntries of `bytes` went out.
+    /// Records a sent AppendEntries.
     pub fn sent(&self, bytes: usize) {
         self.sent.fetch_add(1, Ordering::Relaxed);
-        lock(&self.sending).note(Instant::now(), bytes);
+        lock(&self.sending).record(Instant::now(), bytes);
     }
 
-    /// An AppendEntries of `bytes` came in.
+    /// Records a received AppendEntries.
     pub fn received(&self, bytes: usize) {
         self.received.fetch_add(1, Ordering::Relaxed);
-        lock(&self.receiving).note(Instant::now(), bytes);
+        lock(&self.receiving).record(Instant::now(), bytes);
     }
 
-    /// Follower `id` has taken an AppendEntries after `time`, or failed to (`None`).
-    pub fn answered(&self, id: u64, time: Option<Duration>) {
-        lock(&self.followers).entry(id).or_default().note(time);
+    /// Records the response time of follower `id`, or a failure if `time` is `None`.
+    pub fn record_response(&self, id: u64, time: Option<Duration>) {
+        lock(&self.followers).entry(id).or_default().record(time);
     }
 
-    /// How the followers answered, as long as this node leads.
-    pub fn followers(&self) -> BTreeMap<u64, Latency> {
+    /// Returns the follower latencies since the last leader change.
+    pub fn followers(&self) -> BTreeMap<u64, FollowerLatency> {
         lock(&self.followers).clone()
     }
 
-    /// A leader spoke to this node.
-    pub fn heard(&self) {
-        *lock(&self.heard) = Instant::now();
+    pub fn record_leader_contact(&self) {
+        *lock(&self.leader_contact) = Instant::now();
     }
 
-    /// Time of the last message from a leader; before the first one, of the node's start.
-    pub fn heard_at(&self) -> Instant {
-        *lock(&self.heard)
+    /// Returns the time of the last message from a leader, or the node's start time if there was none.
+    pub fn last_leader_contact(&self) -> Instant {
+        *lock(&self.leader_contact)
     }
 
-    /// How long no leader has spoken to this node.
-    pub fn silence(&self) -> Duration {
-        self.heard_at().elapsed()
+    pub fn leader_contact_age(&self) -> Duration {
+        self.last_leader_contact().elapsed()
     }
 
-    /// Appends sent and received since the start.
+    /// Returns the numbers of AppendEntries sent and received since startup.
     pub fn counts(&self) -> (u64, u64) {
         (self.sent.load(Ordering::Relaxed), self.received.load(Ordering::Relaxed))
     }
 
-    /// Appends and bytes a second of late, sent and received; `None` when there were none.
+    /// Returns the send and receive rates, each as messages and bytes per second; `None` if idle.
     pub fn rates(&self) -> [Option<(f64, f64)>; 2] {
         let now = Instant::now();
         [lock(&self.sending).per_second(now), lock(&self.receiving).per_second(now)]
     }
 
-    /// When the leader of now was first seen leading, and how long ago that is.
+    /// Returns the time of the last leader change and the time elapsed since.
     pub fn leading_since(&self) -> (Timestamp, Duration) {
         let leading = lock(&self.leading);
         (leading.wall, leading.at.elapsed())
     }
 
-    /// How long member `id` leads; `None` when it was not seen to lead yet.
-    pub fn leads_for(&self, id: u64) -> Option<Duration> {
+    /// Returns how long member `id` has been leader; `None` if it is not the recorded leader.
+    pub fn leader_uptime(&self, id: u64) -> Option<Duration> {
         let leading = lock(&self.leading);
         (leading.leader == Some(id)).then(|| leading.at.elapsed())
     }
@@ -126,8 +121,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("statistics lock poisoned")
 }
 
-/// Follows changes of the leader until raft ends.
-pub async fn follow_leader(raft: Raft, statistics: Arc<Statistics>) {
+/// Logs and records leader changes until Raft stops.
+pub async fn track_leader_changes(raft: Raft, statistics: Arc<RaftStatistics>) {
     let mut metrics = raft.server_metrics();
     let mut known = None;
     loop {
@@ -142,7 +137,7 @@ pub async fn follow_leader(raft: Raft, statistics: Arc<Statistics>) {
                 None => tracing::info!("leader lost"),
             }
             lock(&statistics.followers).clear();
-            *lock(&statistics.leading) = Leading::by(leader);
+            *lock(&statistics.leading) = LeaderTenure::starting_now(leader);
         }
         if metrics.changed().await.is_err() {
             return;

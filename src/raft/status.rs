@@ -1,4 +1,4 @@
-//! How raft stands on a member, for those who look at it.
+//! A member's Raft status, for operators and metrics.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,42 +6,36 @@ use std::io;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
-use super::node::Node;
+use super::node::RaftNode;
 use super::types::RaftLogId;
 
-/// How raft stands on a member.
 #[derive(Clone, Debug, Default)]
-pub struct Status {
-    /// The current term.
+pub struct RaftStatus {
     pub term: u64,
-    /// Whom this member voted for or follows in it; 0 when nobody.
+    /// Member voted for or followed in this term; 0 if none.
     pub voted_for: u64,
-    /// Who leads, as far as this member knows.
     pub leader: Option<u64>,
-    /// Whether this member leads.
     pub is_leader: bool,
-    /// Whether it has no vote.
     pub is_learner: bool,
-    /// The last index of its log.
+    /// Last log index.
     pub last_log: u64,
-    /// The last index that it knows to be committed.
+    /// Commit index known to this member.
     pub committed: u64,
-    /// The last index applied to its state.
+    /// Last applied index.
     pub applied: u64,
-    /// The last index in its newest snapshot.
+    /// Last index in the newest snapshot.
     pub snapshot: u64,
-    /// On the leader: how far each member's log agrees with its own.
+    /// Match index of each member; empty unless this member leads.
     pub matched: BTreeMap<u64, u64>,
 }
 
-impl Node {
-    /// How raft stands, for people and for Prometheus.
-    pub fn status(&self) -> Status {
+impl RaftNode {
+    pub fn status(&self) -> RaftStatus {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let index = |id: &Option<RaftLogId>| id.map_or(0, |id| id.index);
         let matched = metrics.replication.iter().flatten();
-        Status {
+        RaftStatus {
             term: metrics.current_term,
             voted_for: metrics.vote.leader_id.voted_for,
             leader: metrics.current_leader,
@@ -55,9 +49,9 @@ impl Node {
         }
     }
 
-    /// What this node waits for, in words, when it gets nothing done.
-    pub fn waits_for(&self) -> String {
-        let told = self.peers.gate().told();
+    /// Explains to an operator why this node makes no progress.
+    pub fn waiting_reason(&self) -> String {
+        let told = self.peers.registry().recent_rejections();
         let refused: Vec<String> =
             told.values().map(|r| format!("member {:x} refuses it: {}", r.by, r.refusal)).collect();
         let leader = match (self.leader(), self.acting_leader()) {
@@ -68,12 +62,9 @@ impl Node {
         std::iter::once(leader).chain(refused).collect::<Vec<_>>().join("; ")
     }
 
-    /// Bytes of the newest snapshot on disk.
-    ///
-    /// # Errors
-    /// The disk fails.
+    /// Returns the size of the newest snapshot in bytes; 0 if there is none.
     pub fn snapshot_size(&self) -> io::Result<u64> {
-        let newest = self.state().folder().read_newest(|path| std::fs::metadata(path))?;
+        let newest = self.state().snapshot_dir().read_newest(|path| std::fs::metadata(path))?;
         Ok(newest.map_or(0, |(_, file)| file.len()))
     }
 }

@@ -1,4 +1,4 @@
-//! What runs beside openraft for as long as a node does: tracked, ended with the node, and never lost in silence.
+//! Supervises a node's background tasks: stops them with the node and reports their panics.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,21 +9,21 @@ use tokio_util::task::TaskTracker;
 
 use super::log::faults;
 
-/// Raised when something has panicked that the node cannot go on without. Clones share it.
+/// Raised when an essential task panics. Clones share the signal.
 #[derive(Clone, Debug, Default)]
-pub struct Alarm(watch::Sender<Option<&'static str>>);
+pub struct PanicSignal(watch::Sender<Option<&'static str>>);
 
-/// Raises the alarm when it is dropped by a panic.
+/// Raises a [`PanicSignal`] if dropped during a panic.
 #[derive(Debug)]
-pub struct AlarmGuard {
-    alarm: Alarm,
-    what: &'static str,
+pub struct PanicGuard {
+    alarm: PanicSignal,
+    task_name: &'static str,
 }
 
-impl Alarm {
-    /// To be kept while `what` is done; a panic meanwhile raises the alarm.
-    pub fn guard(&self, what: &'static str) -> AlarmGuard {
-        AlarmGuard { alarm: self.clone(), what }
+impl PanicSignal {
+    /// Returns a guard to hold while the task named `what` runs.
+    pub fn guard(&self, what: &'static str) -> PanicGuard {
+        PanicGuard { alarm: self.clone(), task_name: what }
     }
 
     /// Whether a supervised task has panicked.
@@ -31,10 +31,10 @@ impl Alarm {
         self.0.borrow().is_some()
     }
 
-    /// Waits until it is raised, and tells what has panicked.
+    /// Waits for a panic and returns the name of the task.
     pub async fn raised(&self) -> &'static str {
         let mut raised = self.0.subscribe();
-        // `self` keeps the sender alive, so the wait ends only with the alarm.
+        // Cannot fail: `self` keeps the sender alive.
         let what = raised.wait_for(Option::is_some).await.map(|what| *what);
         match what {
             Ok(Some(what)) => what,
@@ -43,24 +43,28 @@ impl Alarm {
     }
 }
 
-impl Drop for AlarmGuard {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.alarm.0.send_replace(Some(self.what));
+            self.alarm.0.send_replace(Some(self.task_name));
         }
     }
 }
 
-/// The tasks of one node.
 #[derive(Debug, Default)]
-pub struct Tasks {
+pub struct NodeTasks {
     tracker: TaskTracker,
     stop: CancellationToken,
 }
 
-impl Tasks {
-    /// Starts a task, which `what` names; a panic in it raises `alarm`.
-    pub fn spawn(&self, alarm: &Alarm, what: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+impl NodeTasks {
+    /// Spawns a task named `what`. A panic in it raises `alarm`.
+    pub fn spawn(
+        &self,
+        alarm: &PanicSignal,
+        what: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
         let (guard, stop) = (alarm.guard(what), self.stop.clone());
         self.tracker.spawn(async move {
             let _guard = guard;
@@ -73,18 +77,16 @@ impl Tasks {
         });
     }
 
-    /// Ends all tasks at whatever they wait for, and waits until they are gone.
-    pub async fn end(&self) {
+    /// Cancels all tasks and waits until they have ended.
+    pub async fn shutdown(&self) {
         self.stop.cancel();
         self.tracker.close();
         self.tracker.wait().await;
     }
 }
 
-/// Starts a thread that requests wait for. If it panics the process aborts, since an orderly stop would wait for it too.
-///
-/// # Errors
-/// The system has no thread left.
+/// Spawns a thread that requests depend on. A panic in it aborts the process, because a graceful shutdown would wait for
+/// it forever.
 pub fn spawn_essential_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let supervised = move || {
         if catch_unwind(AssertUnwindSafe(work)).is_err() {
@@ -101,7 +103,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_task_that_panics_raises_the_alarm_and_one_that_ends_does_not() {
-        let (tasks, alarm) = (Tasks::default(), Alarm::default());
+        let (tasks, alarm) = (NodeTasks::default(), PanicSignal::default());
         tasks.spawn(&alarm, "the quiet one", async {});
         tasks.spawn(&alarm, "the loud one", async {
             tokio::task::yield_now().await;
@@ -112,13 +114,13 @@ mod tests {
 
     #[tokio::test]
     async fn tasks_that_would_wait_for_ever_end() {
-        let (tasks, alarm) = (Tasks::default(), Alarm::default());
+        let (tasks, alarm) = (NodeTasks::default(), PanicSignal::default());
         let (alive, mut gone) = tokio::sync::mpsc::channel::<()>(1);
         tasks.spawn(&alarm, "the waiting one", async move {
             std::future::pending::<()>().await;
             drop(alive);
         });
-        tasks.end().await;
+        tasks.shutdown().await;
         assert_eq!(gone.recv().await, None);
     }
 }

@@ -1,4 +1,4 @@
-//! The types that openraft is instantiated with, and the log's payload.
+//! openraft's type parameters and the payload of log entries.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::clock::Stamp;
 
 openraft::declare_raft_types!(
-    /// How Muster instantiates openraft.
+    /// Muster's type parameters for openraft.
     pub TypeConfig:
         D = Proposal,
         R = (),
@@ -19,37 +19,33 @@ openraft::declare_raft_types!(
         LeaderId = leader_id_std::LeaderId<u64, u64>,
 );
 
-/// The id of a committed leader: with one leader a term, its term.
+/// Leader id within a log id. It is just the term, since a term has at most one leader.
 pub type CommittedLeader = <leader_id_std::LeaderId<u64, u64> as openraft::vote::RaftLeaderId>::Committed;
-/// An entry's place in the log.
 pub type RaftLogId = LogId<CommittedLeader>;
-/// What this node voted.
 pub type RaftVote = Vote<leader_id_std::LeaderId<u64, u64>>;
-/// An entry of the log.
 pub type RaftEntry = openraft::alias::EntryOf<TypeConfig>;
-/// A membership and the entry that set it.
+/// A membership and the id of the log entry that set it.
 pub type RaftMembership = StoredMembership<CommittedLeader, u64, Peer>;
 
-/// A member as raft's membership knows it.
+/// A member's entry in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct Peer {
-    /// The name it was added under; empty when it was added without one.
+    /// Empty if the member was added without a name.
     pub name: String,
-    /// Where other members reach it.
     pub peer_urls: Vec<String>,
 }
 
 crate::format::extendable!(Peer);
 
-/// Names one batch of commands for ever, so that a batch that is sent again after an unclear failure is applied once.
+/// Unique id of a batch of commands, which lets a retried batch be applied only once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Ticket {
-    /// The node that took the commands from its clients.
+pub struct BatchId {
+    /// Id of the proposing node.
     pub node: u64,
-    /// That node's run: higher after each start.
+    /// Start epoch of the proposing node.
     pub session: u64,
-    /// Counts the batches of that run from 1.
+    /// Sequence number within the start epoch, from 1.
     pub seq: u64,
 }
 
@@ -57,10 +53,9 @@ pub struct Ticket {
 /// applied, so that log, network and cache share one buffer.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// When the leader proposed it.
+    /// Time at which the leader proposed the batch.
     pub at: Stamp,
-    /// Whose batch it is.
-    pub ticket: Ticket,
+    pub ticket: BatchId,
     /// The encoded commands (see [`crate::keyspace::batch`]).
     pub commands: Bytes,
 }
@@ -73,7 +68,7 @@ impl fmt::Debug for Proposal {
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Ticket { node, session, seq } = self.ticket;
+        let BatchId { node, session, seq } = self.ticket;
         write!(f, "batch {node:x}/{session:x}/{seq} of {} bytes at {}", self.commands.len(), self.at.clock)
     }
 }

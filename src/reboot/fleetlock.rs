@@ -1,5 +1,5 @@
-//! FleetLock: the protocol by which Zincati and others ask for the reboot lock (zincati's `docs/development/fleetlock/protocol.md`).
-//! Reads requests and writes answers; [`Driver`] does what is asked.
+//! HTTP server for FleetLock, the reboot lock protocol of Zincati (zincati's `docs/development/fleetlock/protocol.md`).
+//! [`RebootCoordinator`] handles the parsed requests.
 
 use std::sync::Arc;
 
@@ -8,74 +8,72 @@ use hyper::{Method, Request, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::Driver;
-use super::host::Host;
+use super::RebootCoordinator;
+use super::host::RebootHost;
 use crate::ids::MachineId;
-use crate::model::reboot::Group;
-use crate::serve::{self, Door};
+use crate::model::reboot::RebootGroup;
+use crate::serve::{self, HttpServer};
 
-/// By this a request says that it is meant.
-const HEADER: &str = "fleet-lock-protocol";
+/// Header that every request must set to `true`.
+const PROTOCOL_HEADER: &str = "fleet-lock-protocol";
 
-/// What somebody asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
-    /// To reboot.
+pub enum FleetLockAction {
+    /// Acquire a slot before rebooting.
     PreReboot,
-    /// Nothing any more: it is back, or never went.
+    /// Release the slot, if held.
     SteadyState,
 }
 
-/// Who asks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Caller {
-    /// What it calls itself.
+pub struct FleetLockClient {
+    /// The id that the client sent: a machine id or a Zincati id.
     pub id: MachineId,
-    /// Whose lock it means.
-    pub group: Group,
+    pub group: RebootGroup,
 }
 
-/// Why a request is not granted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    /// The status of the answer.
+pub struct FleetLockError {
     pub status: StatusCode,
-    /// Its kind, one of a few.
+    /// Machine-readable error type.
     pub kind: &'static str,
-    /// For people.
+    /// Human-readable message.
     pub value: String,
 }
 
-impl Refusal {
-    /// A request that makes no sense.
-    fn bad(kind: &'static str, value: impl Into<String>) -> Self {
+impl FleetLockError {
+    fn bad_request(kind: &'static str, value: impl Into<String>) -> Self {
         Self { status: StatusCode::BAD_REQUEST, kind, value: value.into() }
     }
 
-    /// Another time, perhaps.
-    pub fn held(value: impl Into<String>) -> Self {
+    /// The reboot is not possible now; the client should retry later.
+    pub fn locked(value: impl Into<String>) -> Self {
         Self { status: StatusCode::LOCKED, kind: "lock_held", value: value.into() }
     }
 
-    /// The store does not do its part.
+    /// The request failed on the server side, usually in the store.
     pub fn failed(value: impl std::fmt::Display) -> Self {
         Self { status: StatusCode::SERVICE_UNAVAILABLE, kind: "store_error", value: value.to_string() }
     }
 }
 
 #[derive(Deserialize)]
-struct Body {
-    client_params: Params,
+struct FleetLockBody {
+    client_params: FleetLockParams,
 }
 
 #[derive(Deserialize)]
-struct Params {
+struct FleetLockParams {
     id: String,
     group: String,
 }
 
-/// Serves the protocol until it is dropped. With a `secret` the paths begin with it.
-pub async fn serve<H: Host + 'static>(door: Door, driver: Arc<Driver<H>>, secret: Option<String>) {
+/// Serves FleetLock until dropped. If `secret` is set, all paths must start with it.
+pub async fn serve<H: RebootHost + 'static>(
+    door: HttpServer,
+    driver: Arc<RebootCoordinator<H>>,
+    secret: Option<String>,
+) {
     let secret: Arc<str> = secret.map(|secret| format!("/{secret}")).unwrap_or_default().into();
     let never = door.serve(move |request| {
         let (driver, secret) = (driver.clone(), secret.clone());
@@ -84,58 +82,71 @@ pub async fn serve<H: Host + 'static>(door: Door, driver: Arc<Driver<H>>, secret
                 && let Some(figures) = driver.metrics().await
             {
                 return match figures {
-                    Ok(text) => serve::page(StatusCode::OK, text),
-                    Err(error) => serve::page(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
+                    Ok(text) => serve::text_response(StatusCode::OK, text),
+                    Err(error) => serve::text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
                 };
             }
-            let outcome = match read(&request, &secret) {
-                Ok((Verb::PreReboot, caller)) => driver.grant(&caller).await,
-                Ok((Verb::SteadyState, caller)) => driver.take_back(&caller).await,
+            let outcome = match parse_request(&request, &secret) {
+                Ok((FleetLockAction::PreReboot, caller)) => driver.grant(&caller).await,
+                Ok((FleetLockAction::SteadyState, caller)) => driver.release_grant(&caller).await,
                 Err(refusal) => Err(refusal),
             };
             match outcome {
-                Ok(()) => serve::json(StatusCode::OK, &json!({})),
-                Err(refusal) => refuse(&refusal),
+                Ok(()) => serve::json_response(StatusCode::OK, &json!({})),
+                Err(refusal) => error_response(&refusal),
             }
         }
     });
     match never.await {}
 }
 
-fn refuse(refusal: &Refusal) -> Response<String> {
-    serve::json(refusal.status, &json!({ "kind": refusal.kind, "value": refusal.value }))
+fn error_response(refusal: &FleetLockError) -> Response<String> {
+    serve::json_response(refusal.status, &json!({ "kind": refusal.kind, "value": refusal.value }))
 }
 
-/// What a request asks for. As Zincati sends no type of its body, none is looked at.
-fn read(request: &Request<Bytes>, secret: &str) -> Result<(Verb, Caller), Refusal> {
+/// Parses a request. Ignores `Content-Type`, which Zincati does not send.
+fn parse_request(
+    request: &Request<Bytes>,
+    secret: &str,
+) -> Result<(FleetLockAction, FleetLockClient), FleetLockError> {
     let verb = match request.uri().path().strip_prefix(secret) {
-        Some("/v1/pre-reboot") => Verb::PreReboot,
-        Some("/v1/steady-state") => Verb::SteadyState,
+        Some("/v1/pre-reboot") => FleetLockAction::PreReboot,
+        Some("/v1/steady-state") => FleetLockAction::SteadyState,
         _ => {
             let value = "expected /v1/pre-reboot or /v1/steady-state below the base URL".into();
-            return Err(Refusal { status: StatusCode::NOT_FOUND, kind: "not_found", value });
+            return Err(FleetLockError { status: StatusCode::NOT_FOUND, kind: "not_found", value });
         }
     };
     if request.method() != Method::POST {
         let value = "expected POST".into();
-        return Err(Refusal { status: StatusCode::METHOD_NOT_ALLOWED, kind: "method_not_allowed", value });
+        return Err(FleetLockError {
+            status: StatusCode::METHOD_NOT_ALLOWED,
+            kind: "method_not_allowed",
+            value,
+        });
     }
-    if request.headers().get(HEADER).is_none_or(|value| value != "true") {
-        return Err(Refusal::bad("missing_header", format!("expected the header {HEADER}: true")));
+    if request.headers().get(PROTOCOL_HEADER).is_none_or(|value| value != "true") {
+        return Err(FleetLockError::bad_request(
+            "missing_header",
+            format!("expected the header {PROTOCOL_HEADER}: true"),
+        ));
     }
-    let body: Body = serde_json::from_slice(request.body())
-        .map_err(|error| Refusal::bad("invalid_client_identity", format!("the body: {error}")))?;
-    let Params { id, group } = body.client_params;
-    let id = id.parse().map_err(|error| Refusal::bad("invalid_client_identity", format!("id: {error}")))?;
+    let body: FleetLockBody = serde_json::from_slice(request.body()).map_err(|error| {
+        FleetLockError::bad_request("invalid_client_identity", format!("the body: {error}"))
+    })?;
+    let FleetLockParams { id, group } = body.client_params;
+    let id = id
+        .parse()
+        .map_err(|error| FleetLockError::bad_request("invalid_client_identity", format!("id: {error}")))?;
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-');
-    let parsed = group.parse::<Group>().ok().filter(|_| group.bytes().all(is_name));
+    let parsed = group.parse::<RebootGroup>().ok().filter(|_| group.bytes().all(is_name));
     let group = parsed.ok_or_else(|| {
-        Refusal::bad(
+        FleetLockError::bad_request(
             "invalid_client_identity",
             format!("group: expected letters, digits, . and -, not \"{group}\""),
         )
     })?;
-    Ok((verb, Caller { id, group }))
+    Ok((verb, FleetLockClient { id, group }))
 }
 
 #[cfg(test)]
@@ -145,7 +156,7 @@ mod tests {
     fn request(method: &str, path: &str, header: bool, body: &str) -> Request<Bytes> {
         let mut request = Request::builder().method(method).uri(path);
         if header {
-            request = request.header(HEADER, "true");
+            request = request.header(PROTOCOL_HEADER, "true");
         }
         request.body(Bytes::copy_from_slice(body.as_bytes())).unwrap()
     }
@@ -154,12 +165,16 @@ mod tests {
 
     #[test]
     fn a_request_of_zincatis_is_understood() {
-        let (verb, caller) = read(&request("POST", "/v1/pre-reboot", true, GOOD), "").unwrap();
-        assert_eq!((verb, caller.id.as_str()), (Verb::PreReboot, "e0f3745b108f471cbd4883c6fbed8cdd"));
-        let secret = read(&request("POST", "/s3cret/v1/steady-state", true, GOOD), "/s3cret").unwrap();
-        assert_eq!(secret.0, Verb::SteadyState);
+        let (verb, caller) = parse_request(&request("POST", "/v1/pre-reboot", true, GOOD), "").unwrap();
         assert_eq!(
-            read(&request("POST", "/v1/pre-reboot", true, GOOD), "/s3cret").unwrap_err().kind,
+            (verb, caller.id.as_str()),
+            (FleetLockAction::PreReboot, "e0f3745b108f471cbd4883c6fbed8cdd")
+        );
+        let secret =
+            parse_request(&request("POST", "/s3cret/v1/steady-state", true, GOOD), "/s3cret").unwrap();
+        assert_eq!(secret.0, FleetLockAction::SteadyState);
+        assert_eq!(
+            parse_request(&request("POST", "/v1/pre-reboot", true, GOOD), "/s3cret").unwrap_err().kind,
             "not_found"
         );
     }
@@ -175,7 +190,7 @@ mod tests {
             (request("POST", "/v1/pre-reboot", true, &group("a b")), 400, "invalid_client_identity"),
             (request("POST", "/v1/pre-reboot", true, &group("")), 400, "invalid_client_identity"),
         ] {
-            let refusal = read(&request, "").unwrap_err();
+            let refusal = parse_request(&request, "").unwrap_err();
             assert_eq!((refusal.status.as_u16(), refusal.kind), (status, kind));
             assert!(!refusal.value.is_empty());
         }

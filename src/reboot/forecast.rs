@@ -1,36 +1,32 @@
-//! What a group's reboots will come to, on simulated time: the same queue, slots and windows as the real thing.
+//! Simulates a group's reboots with the same queue, slots and windows as the coordinator.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 
 use crate::ids::MachineId;
-use crate::model::Moment;
-use crate::model::calendar::Calendar;
-use crate::model::window::{self, Window};
+use crate::model::RecordTime;
+use crate::model::calendar::CalendarSpec;
+use crate::model::window::{self, TimeWindow};
 
-/// A machine that is to reboot.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Candidate {
-    /// The machine.
+pub struct RebootCandidate {
     pub id: MachineId,
-    /// Since when, or from when on, a reboot is wanted.
-    pub since: Moment,
-    /// When it may; always if there are none.
-    pub windows: Vec<Window>,
-    /// Dates on which it must not reboot.
-    pub blackouts: Vec<Calendar>,
-    /// End of the pause that holds it back, if any.
-    pub paused_until: Option<Moment>,
-    /// How long it is away.
-    pub takes: Duration,
-    /// It holds a slot already.
-    pub holds: bool,
-    /// It runs a node of the store.
-    pub stores: bool,
+    /// Time at which the reboot was requested or is scheduled.
+    pub since: RecordTime,
+    /// Reboot windows; empty means any time.
+    pub windows: Vec<TimeWindow>,
+    /// Dates on which the machine must not reboot.
+    pub blackouts: Vec<CalendarSpec>,
+    /// End of the pause that applies to the machine, if any.
+    pub paused_until: Option<RecordTime>,
+    /// Expected duration of the reboot.
+    pub duration: Duration,
+    pub holds_slot: bool,
+    pub runs_store_member: bool,
 }
 
-impl Candidate {
+impl RebootCandidate {
     /// Returns the first time from `now` on at which the machine may take a slot.
     fn earliest_start(&self, now: Timestamp) -> Option<Timestamp> {
         let wanted = self.paused_until.map_or(self.since, |until| until.max(self.since));
@@ -38,29 +34,32 @@ impl Candidate {
     }
 }
 
-/// When a machine goes and is back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Turn {
-    /// The machine.
+pub struct PlannedReboot {
     pub id: MachineId,
-    /// From when until when it is away; `None` if it does not come to that before the end.
-    pub away: Option<(Timestamp, Timestamp)>,
+    /// Start and end of the reboot; `None` if it does not start within the forecast.
+    pub downtime: Option<(Timestamp, Timestamp)>,
 }
 
-/// The turns of all machines, in the order in which they go, if nothing comes in between. `slots` may be away at a time, and `spare` of those
-/// that run a node of the store.
+/// Returns the expected reboots in start order. At most `slots` machines reboot at once, including at most `spare` store
+/// members.
 pub fn forecast(
-    candidates: &[Candidate],
+    candidates: &[RebootCandidate],
     slots: usize,
     spare: usize,
     now: Timestamp,
     until: Timestamp,
-) -> Vec<Turn> {
-    let stores = |id: &MachineId| candidates.iter().any(|candidate| candidate.id == *id && candidate.stores);
-    let end = |begin: Timestamp, candidate: &Candidate| begin.checked_add(candidate.takes).unwrap_or(until);
-    let mut waiting: Vec<&Candidate> = candidates.iter().filter(|candidate| !candidate.holds).collect();
+) -> Vec<PlannedReboot> {
+    let stores = |id: &MachineId| {
+        candidates.iter().any(|candidate| candidate.id == *id && candidate.runs_store_member)
+    };
+    let end = |begin: Timestamp, candidate: &RebootCandidate| {
+        begin.checked_add(candidate.duration).unwrap_or(until)
+    };
+    let mut waiting: Vec<&RebootCandidate> =
+        candidates.iter().filter(|candidate| !candidate.holds_slot).collect();
     waiting.sort_by_key(|candidate| (candidate.since, &candidate.id));
-    let holders = candidates.iter().filter(|candidate| candidate.holds);
+    let holders = candidates.iter().filter(|candidate| candidate.holds_slot);
     let mut turns: Vec<(Timestamp, Timestamp, &MachineId)> =
         holders.map(|holder| (now, end(now, holder), &holder.id)).collect();
     let mut time = now;
@@ -68,7 +67,7 @@ pub fn forecast(
         let away: Vec<_> = turns.iter().filter(|(_, back, _)| *back > time).collect();
         let is_spared = away.iter().filter(|(_, _, id)| stores(id)).count() < spare;
         let first = waiting.iter().position(|candidate| {
-            (is_spared || !candidate.stores) && candidate.earliest_start(time) == Some(time)
+            (is_spared || !candidate.runs_store_member) && candidate.earliest_start(time) == Some(time)
         });
         if let Some(first) = first.filter(|_| away.len() < slots) {
             let candidate = waiting.remove(first);
@@ -80,13 +79,16 @@ pub fn forecast(
             .iter()
             .filter_map(|candidate| candidate.earliest_start(time))
             .filter(|start| *start > time);
-        // Without either nothing will ever change.
+        // Stop if no reboot will end and no window will open.
         let Some(next) = back.chain(opens).min() else { break };
         time = next;
     }
     turns.sort();
-    let turns = turns.into_iter().map(|(from, to, id)| Turn { id: id.clone(), away: Some((from, to)) });
-    turns.chain(waiting.into_iter().map(|late| Turn { id: late.id.clone(), away: None })).collect()
+    let turns =
+        turns.into_iter().map(|(from, to, id)| PlannedReboot { id: id.clone(), downtime: Some((from, to)) });
+    turns
+        .chain(waiting.into_iter().map(|late| PlannedReboot { id: late.id.clone(), downtime: None }))
+        .collect()
 }
 
 #[cfg(test)]
@@ -97,25 +99,25 @@ mod tests {
         format!("2026-12-{text}:00Z").parse().unwrap()
     }
 
-    fn candidate(name: &str, minute: u32, window: Option<&str>) -> Candidate {
+    fn candidate(name: &str, minute: u32, window: Option<&str>) -> RebootCandidate {
         let since: Timestamp = format!("2026-12-18T10:{minute:02}:00Z").parse().unwrap();
-        let window =
-            window.map(|start| Window { start: start.parse().unwrap(), length: Duration::from_secs(3600) });
-        Candidate {
+        let window = window
+            .map(|start| TimeWindow { start: start.parse().unwrap(), length: Duration::from_secs(3600) });
+        RebootCandidate {
             id: name.parse().unwrap(),
-            since: Moment::new(since),
+            since: RecordTime::new(since),
             windows: window.into_iter().collect(),
             blackouts: Vec::new(),
             paused_until: None,
-            takes: Duration::from_secs(600),
-            holds: false,
-            stores: false,
+            duration: Duration::from_secs(600),
+            holds_slot: false,
+            runs_store_member: false,
         }
     }
 
-    fn told(turns: &[Turn]) -> Vec<String> {
+    fn told(turns: &[PlannedReboot]) -> Vec<String> {
         let time = |time: &Timestamp| time.strftime("%dT%H:%M").to_string();
-        let away = |turn: &Turn| turn.away.as_ref().map_or("-".into(), |(from, _)| time(from));
+        let away = |turn: &PlannedReboot| turn.downtime.as_ref().map_or("-".into(), |(from, _)| time(from));
         turns.iter().map(|turn| format!("{} {}", turn.id, away(turn))).collect()
     }
 
@@ -138,7 +140,8 @@ mod tests {
 
     #[test]
     fn the_store_keeps_its_quorum() {
-        let stores = |name, minute| Candidate { stores: true, ..candidate(name, minute, None) };
+        let stores =
+            |name, minute| RebootCandidate { runs_store_member: true, ..candidate(name, minute, None) };
         let all = [stores("a", 1), stores("b", 2), candidate("c", 3, None), candidate("d", 4, None)];
         let turns = forecast(&all, 2, 1, at("18T12:00"), at("19T00:00"));
         assert_eq!(told(&turns), ["a 18T12:00", "c 18T12:00", "b 18T12:10", "d 18T12:10"]);
@@ -146,7 +149,7 @@ mod tests {
 
     #[test]
     fn one_that_is_to_reboot_later_keeps_nobody_waiting() {
-        let later = Candidate { since: Moment::new(at("20T03:00")), ..candidate("b", 1, None) };
+        let later = RebootCandidate { since: RecordTime::new(at("20T03:00")), ..candidate("b", 1, None) };
         let turns = forecast(&[later.clone(), candidate("a", 3, None)], 1, 1, at("18T12:00"), at("27T00:00"));
         assert_eq!(told(&turns), ["a 18T12:00", "b 20T03:00"]);
         assert_eq!(told(&forecast(&[later], 1, 1, at("18T12:00"), at("19T00:00"))), ["b -"]);
@@ -154,7 +157,7 @@ mod tests {
 
     #[test]
     fn whoever_holds_the_lock_is_waited_for() {
-        let holder = Candidate { holds: true, ..candidate("z", 9, None) };
+        let holder = RebootCandidate { holds_slot: true, ..candidate("z", 9, None) };
         let turns = forecast(&[candidate("a", 1, None), holder], 1, 1, at("18T12:00"), at("19T00:00"));
         assert_eq!(told(&turns), ["z 18T12:00", "a 18T12:10"]);
     }
@@ -162,8 +165,11 @@ mod tests {
     #[test]
     fn a_turn_comes_after_pauses_and_blackout_dates() {
         let all = [
-            Candidate { paused_until: Some(Moment::new(at("19T08:00"))), ..candidate("a", 1, None) },
-            Candidate { blackouts: vec!["12-18..20".parse().unwrap()], ..candidate("b", 2, None) },
+            RebootCandidate {
+                paused_until: Some(RecordTime::new(at("19T08:00"))),
+                ..candidate("a", 1, None)
+            },
+            RebootCandidate { blackouts: vec!["12-18..20".parse().unwrap()], ..candidate("b", 2, None) },
         ];
         assert_eq!(told(&forecast(&all, 1, 1, at("18T12:00"), at("27T00:00"))), ["a 19T08:00", "b 21T00:00"]);
     }

@@ -1,18 +1,16 @@
-//! The programs that people put beside a reboot: every one of a folder, in the order of their names.
+//! Finds the reboot hooks in a directory.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The folder of those that are run before the machine goes down.
-pub const BEFORE: &str = "pre-reboot.d";
-/// The folder of those that are run once it is back.
-pub const AFTER: &str = "post-reboot.d";
+pub const PRE_REBOOT_DIR: &str = "pre-reboot.d";
+pub const POST_REBOOT_DIR: &str = "post-reboot.d";
 
-/// The programs in a folder: files that may be executed, but for hidden ones and copies that editors and package managers leave.
+/// Returns a directory's executables sorted by name. Skips hidden files and backups of editors and package managers.
 ///
 /// # Errors
-/// The folder exists and cannot be listed.
+/// The directory exists but cannot be listed.
 pub fn programs(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! The machine itself, as far as a reboot is concerned.
+//! The coordinator's interface to the local machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,133 +7,107 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::RebootError;
-use super::method::Able;
-use super::rivals;
+use super::method::RebootCapabilities;
+use super::other_managers;
 use crate::clock::wall_time;
-use crate::model::reboot::Method;
-use crate::systemd::transient::{self, Command, Outcome};
-use crate::systemd::{self, BOOT_ID, Bus, login1, plain, systemd1};
+use crate::model::reboot::RebootMethod;
+use crate::systemd::transient::{self, TransientCommand, TransientOutcome};
+use crate::systemd::{self, BOOT_ID_PATH, Bus, login1, systemctl, systemd1};
 
-/// Says whether a kernel is loaded for kexec(8).
-const KEXEC: &str = "/sys/kernel/kexec_loaded";
-/// The first systemd with soft-reboots.
-const SOFT_REBOOT_SINCE: u32 = 254;
+/// Contains `1` if a kernel is loaded for kexec(8).
+const KEXEC_LOADED_PATH: &str = "/sys/kernel/kexec_loaded";
+/// First systemd version that supports soft-reboot.
+const MIN_SOFT_REBOOT_VERSION: u32 = 254;
 
-/// What the coordinator asks of the machine it runs on. A trait, because tests have machines that reboot at once.
-pub trait Host: Send + Sync {
-    /// The kernel's id of this boot.
-    ///
-    /// # Errors
-    /// `Machine`.
+/// Operations on the local machine. A trait, so that tests can simulate instant reboots.
+pub trait RebootHost: Send + Sync {
+    /// Returns the kernel's boot id.
     fn boot_id(&self) -> Result<String, RebootError>;
 
-    /// When systemd began to start user space, in microseconds of the kernel's clock: a soft-reboot changes that.
-    ///
-    /// # Errors
-    /// `Bus`.
-    fn userspace(&self) -> impl Future<Output = Result<u64, RebootError>> + Send;
+    /// Returns when userspace started, in microseconds of the kernel's clock. A soft-reboot changes this value.
+    fn userspace_start_us(&self) -> impl Future<Output = Result<u64, RebootError>> + Send;
 
-    /// When user space was started, by the wall clock.
-    ///
-    /// # Errors
-    /// `Bus`.
+    /// Returns when userspace started, by the wall clock.
     fn up_since(&self) -> impl Future<Output = Result<Timestamp, RebootError>> + Send;
 
-    /// What else on it reboots it, for people.
-    fn rivals(&self) -> impl Future<Output = Vec<String>> + Send;
+    /// Returns the names of other software that reboots this machine.
+    fn other_reboot_managers(&self) -> impl Future<Output = Vec<String>> + Send;
 
-    /// By which ways it can go down.
-    fn able(&self) -> impl Future<Output = Able> + Send;
+    /// Returns which optional reboot methods are available.
+    fn capabilities(&self) -> impl Future<Output = RebootCapabilities> + Send;
 
-    /// The addresses of this machine.
-    ///
-    /// # Errors
-    /// `Machine`.
     fn addresses(&self) -> Result<BTreeSet<IpAddr>, RebootError>;
 
-    /// What systemd says of the whole system: `running`, `degraded`, `starting`, …
-    ///
-    /// # Errors
-    /// `Bus`.
+    /// Returns systemd's system state: `running`, `degraded`, `starting`, …
     fn system_state(&self) -> impl Future<Output = Result<String, RebootError>> + Send;
 
-    /// The machine's name, for people.
     fn hostname(&self) -> String;
 
-    /// Whoever keeps the machine from going down, for people.
-    ///
-    /// # Errors
-    /// `Bus`.
+    /// Returns descriptions of the inhibitors that block a shutdown.
     fn inhibitors(&self) -> impl Future<Output = Result<Vec<String>, RebootError>> + Send;
 
-    /// The names of the people who are logged in.
-    ///
-    /// # Errors
-    /// `Bus`.
+    /// Returns the names of logged-in users.
     fn users(&self) -> impl Future<Output = Result<BTreeSet<String>, RebootError>> + Send;
 
-    /// Runs somebody's command, which has nothing of the coordinator's, and waits for its end.
-    ///
-    /// # Errors
-    /// `Bus`: it cannot be run.
+    /// Runs a command and waits for it. The command inherits nothing from the coordinator.
     fn run(
         &self,
         purpose: &'static str,
         words: &[String],
         environment: BTreeMap<String, String>,
-    ) -> impl Future<Output = Result<Outcome, RebootError>> + Send;
+    ) -> impl Future<Output = Result<TransientOutcome, RebootError>> + Send;
 
-    /// Has the machine go down, unless somebody keeps it from that. It does so some time after this has returned.
+    /// Requests a shutdown, which happens some time after this returns.
     ///
     /// # Errors
-    /// `Bus`: refused, or nobody there to ask.
-    fn leave(&self, method: Method) -> impl Future<Output = Result<(), RebootError>> + Send;
+    /// `Bus` if logind refuses, for example because of an inhibitor, or is unreachable.
+    fn shut_down(&self, method: RebootMethod) -> impl Future<Output = Result<(), RebootError>> + Send;
 }
 
-/// How long a command of people may take.
-const COMMAND_LIMIT: Duration = Duration::from_secs(10 * 60);
+/// Time limit for hooks and configured commands.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// This machine, through systemd and logind.
-pub struct ThisMachine {
+/// The real machine, accessed through systemd and logind.
+pub struct SystemdRebootHost {
     bus: Bus,
 }
 
-impl ThisMachine {
-    /// Through the system bus; connects when first needed.
+impl SystemdRebootHost {
+    /// Connects to `bus` lazily.
     pub fn new(bus: Bus) -> Self {
         Self { bus }
     }
 }
 
-impl Host for ThisMachine {
+impl RebootHost for SystemdRebootHost {
     fn boot_id(&self) -> Result<String, RebootError> {
-        systemd::boot_id().map_err(|cause| RebootError::Machine { what: BOOT_ID, cause })
+        systemd::boot_id().map_err(|cause| RebootError::Machine { what: BOOT_ID_PATH, cause })
     }
 
-    async fn userspace(&self) -> Result<u64, RebootError> {
+    async fn userspace_start_us(&self) -> Result<u64, RebootError> {
         Ok(systemd::userspace::userspace_start(&self.bus).await?)
     }
 
     async fn up_since(&self) -> Result<Timestamp, RebootError> {
-        let up = plain::now_us().saturating_sub(self.userspace().await?);
-        // As long as the wall clock is wrong so is this, but not for longer.
+        let up = systemctl::monotonic_us().saturating_sub(self.userspace_start_us().await?);
+        // Derived from the uptime on each call, so it follows corrections of the wall clock.
         Ok(wall_time().checked_sub(Duration::from_micros(up)).unwrap_or(Timestamp::MIN))
     }
 
-    async fn rivals(&self) -> Vec<String> {
-        match systemd1::active(&self.bus, &rivals::UNITS).await {
-            Ok(active) => rivals::find(&active, settings),
+    async fn other_reboot_managers(&self) -> Vec<String> {
+        match systemd1::active(&self.bus, &other_managers::MANAGER_UNITS).await {
+            Ok(active) => other_managers::find(&active, read_config),
             Err(error) => {
-                tracing::warn!("cannot look for others that reboot this machine: {error}");
+                tracing::warn!(%error, "cannot check for other reboot managers");
                 Vec::new()
             }
         }
     }
 
-    async fn able(&self) -> Able {
+    async fn capabilities(&self) -> RebootCapabilities {
         let version = systemd1::version(&self.bus).await.unwrap_or_default();
-        let kexec = tokio::fs::read_to_string(KEXEC).await.is_ok_and(|text| text.trim() == "1");
-        Able { soft_reboot: version >= SOFT_REBOOT_SINCE, kexec }
+        let kexec = tokio::fs::read_to_string(KEXEC_LOADED_PATH).await.is_ok_and(|text| text.trim() == "1");
+        RebootCapabilities { soft_reboot: version >= MIN_SOFT_REBOOT_VERSION, kexec }
     }
 
     fn addresses(&self) -> Result<BTreeSet<IpAddr>, RebootError> {
@@ -148,8 +122,8 @@ impl Host for ThisMachine {
     }
 
     async fn system_state(&self) -> Result<String, RebootError> {
-        // logind may let others delay it, and systemd knows nothing of it yet.
-        if login1::is_going_down(&self.bus).await? {
+        // While logind delays a shutdown for inhibitors, systemd does not report it yet.
+        if login1::is_shutting_down(&self.bus).await? {
             return Ok("stopping".into());
         }
         Ok(systemd1::system_state(&self.bus).await?)
@@ -173,19 +147,26 @@ impl Host for ThisMachine {
         purpose: &'static str,
         words: &[String],
         environment: BTreeMap<String, String>,
-    ) -> Result<Outcome, RebootError> {
-        let (user, folder, limit) = (None, None, COMMAND_LIMIT);
-        let command = Command { purpose, words: words.to_vec(), environment, user, folder, limit };
+    ) -> Result<TransientOutcome, RebootError> {
+        let (user, folder, limit) = (None, None, COMMAND_TIMEOUT);
+        let command = TransientCommand {
+            purpose,
+            argv: words.to_vec(),
+            environment,
+            user,
+            working_dir: folder,
+            timeout: limit,
+        };
         Ok(transient::run(&self.bus, &command).await?)
     }
 
-    async fn leave(&self, method: Method) -> Result<(), RebootError> {
-        Ok(login1::leave(&self.bus, method.into()).await?)
+    async fn shut_down(&self, method: RebootMethod) -> Result<(), RebootError> {
+        Ok(login1::shut_down(&self.bus, method.into()).await?)
     }
 }
 
-/// What is in a file, or in those of a folder in the order of their names; nothing where there is none.
-fn settings(place: &str) -> String {
+/// Reads a file, or concatenates a directory's files in name order. Unreadable files count as empty.
+fn read_config(place: &str) -> String {
     let files = std::fs::read_dir(place).map(|entries| {
         let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
         paths.sort();
@@ -195,14 +176,14 @@ fn settings(place: &str) -> String {
     texts.map(Result::unwrap_or_default).collect::<Vec<_>>().join("\n")
 }
 
-impl From<Method> for login1::Way {
-    fn from(method: Method) -> Self {
+impl From<RebootMethod> for login1::ShutdownMethod {
+    fn from(method: RebootMethod) -> Self {
         match method {
-            Method::SoftReboot => Self::SoftReboot,
-            Method::Kexec => Self::Kexec,
-            Method::PowerOff => Self::PowerOff,
-            // A command is not logind's.
-            Method::Reboot | Method::Command => Self::Reboot,
+            RebootMethod::SoftReboot => Self::SoftReboot,
+            RebootMethod::Kexec => Self::Kexec,
+            RebootMethod::PowerOff => Self::PowerOff,
+            // `Command` never goes through logind.
+            RebootMethod::Reboot | RebootMethod::Command => Self::Reboot,
         }
     }
 }

@@ -1,75 +1,75 @@
-//! The way of one machine through a reboot, moved by value. Decides which phase follows on which event and refuses
-//! every other pair; what is to be done in a phase is the driver's. A phase is written down before it is acted upon, so
-//! every phase can be entered again by a coordinator that knows nothing but the record.
+//! The reboot state machine: maps a phase and an event to the next phase. The coordinator stores each phase before
+//! acting on it, so it can resume any phase from the record alone.
 
-use crate::model::reboot::Phase;
+use crate::model::reboot::RebootPhase;
 
-/// What happened to a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// A reboot is wanted.
+pub enum RebootEvent {
+    /// A request or trigger appeared.
     Requested,
-    /// Nobody wants the reboot any longer, and logind was not asked.
+    /// The reboot was cancelled before logind was called.
     Withdrawn,
-    /// The time for reboots has come.
+    /// Reboots are now allowed.
     WindowOpened,
     /// The lock is held.
     Granted,
     /// The lock was taken away by an operator.
     LockLost,
-    /// Somebody or something keeps the machine from going down; the lock has been given back.
+    /// The shutdown is blocked; the lock was released.
     Inhibited,
-    /// The time for reboots is over, or they are paused; the lock has been given back.
+    /// The window closed or reboots were paused; the lock was released.
     Closed,
-    /// The machine's work is elsewhere.
+    /// The drain and the pre-reboot hooks have completed.
     Drained,
-    /// The machine runs under another boot id than the record's.
+    /// The boot id or userspace start time differs from the record.
     Booted,
-    /// The machine's own services are up far enough to be asked.
+    /// The post-reboot hooks have succeeded.
     Settled,
-    /// The machine is as well as it was.
+    /// The machine is as healthy as before the reboot.
     Healthy,
-    /// The lock is given back, the request and the record are gone.
+    /// The lock was released, and the request and record were deleted.
     Released,
 }
 
-/// An event that makes no sense in a phase.
+/// An event that is not allowed in a phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{event:?} cannot happen while {phase}")]
-pub struct Illegal {
-    /// Where the machine stood.
-    pub phase: Phase,
-    /// What was said to have happened.
-    pub event: Event,
+pub struct InvalidTransition {
+    pub phase: RebootPhase,
+    pub event: RebootEvent,
 }
 
-/// The phase that follows.
-///
-/// # Errors
-/// `Illegal`: a fault of the caller, who must not go on.
-pub fn on(phase: Phase, event: Event) -> Result<Phase, Illegal> {
+/// Returns the phase that follows `event`. An error is a bug in the caller, which must stop.
+pub fn next_phase(phase: RebootPhase, event: RebootEvent) -> Result<RebootPhase, InvalidTransition> {
     match (phase, event) {
-        (Phase::Idle, Event::Requested) => Ok(Phase::WaitingForWindow),
-        (Phase::WaitingForWindow, Event::WindowOpened) => Ok(Phase::WaitingForLock),
-        (Phase::WaitingForLock, Event::Granted) => Ok(Phase::Draining),
-        (Phase::Draining, Event::Drained) => Ok(Phase::Leaving),
-        (Phase::Draining | Phase::Leaving, Event::LockLost) => Ok(Phase::WaitingForLock),
-        (Phase::Draining | Phase::Leaving, Event::Inhibited) => Ok(Phase::WaitingForLock),
-        (Phase::WaitingForLock | Phase::Draining | Phase::Leaving, Event::Closed) => {
-            Ok(Phase::WaitingForWindow)
+        (RebootPhase::Idle, RebootEvent::Requested) => Ok(RebootPhase::WaitingForWindow),
+        (RebootPhase::WaitingForWindow, RebootEvent::WindowOpened) => Ok(RebootPhase::WaitingForLock),
+        (RebootPhase::WaitingForLock, RebootEvent::Granted) => Ok(RebootPhase::Draining),
+        (RebootPhase::Draining, RebootEvent::Drained) => Ok(RebootPhase::Leaving),
+        (RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::LockLost) => {
+            Ok(RebootPhase::WaitingForLock)
         }
-        // The lock may have been won a moment before, hence not straight to idle.
+        (RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::Inhibited) => {
+            Ok(RebootPhase::WaitingForLock)
+        }
+        (RebootPhase::WaitingForLock | RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::Closed) => {
+            Ok(RebootPhase::WaitingForWindow)
+        }
+        // Go through `Releasing`: the lock may have just been acquired.
         (
-            Phase::WaitingForWindow | Phase::WaitingForLock | Phase::Draining | Phase::Leaving,
-            Event::Withdrawn,
-        ) => Ok(Phase::Releasing),
-        // Power may fail in any phase; whatever was wanted, the machine has rebooted.
-        (Phase::Idle, Event::Booted) => Err(Illegal { phase, event }),
-        (_, Event::Booted) => Ok(Phase::Back),
-        (Phase::Back, Event::Settled) => Ok(Phase::Checking),
-        (Phase::Checking, Event::Healthy) => Ok(Phase::Releasing),
-        (Phase::Releasing, Event::Released) => Ok(Phase::Idle),
-        (phase, event) => Err(Illegal { phase, event }),
+            RebootPhase::WaitingForWindow
+            | RebootPhase::WaitingForLock
+            | RebootPhase::Draining
+            | RebootPhase::Leaving,
+            RebootEvent::Withdrawn,
+        ) => Ok(RebootPhase::Releasing),
+        // A reboot can happen in any phase, for example after a power failure.
+        (RebootPhase::Idle, RebootEvent::Booted) => Err(InvalidTransition { phase, event }),
+        (_, RebootEvent::Booted) => Ok(RebootPhase::Back),
+        (RebootPhase::Back, RebootEvent::Settled) => Ok(RebootPhase::Checking),
+        (RebootPhase::Checking, RebootEvent::Healthy) => Ok(RebootPhase::Releasing),
+        (RebootPhase::Releasing, RebootEvent::Released) => Ok(RebootPhase::Idle),
+        (phase, event) => Err(InvalidTransition { phase, event }),
     }
 }
 
@@ -77,94 +77,108 @@ pub fn on(phase: Phase, event: Event) -> Result<Phase, Illegal> {
 mod tests {
     use super::*;
 
-    const PHASES: [Phase; 8] = [
-        Phase::Idle,
-        Phase::WaitingForWindow,
-        Phase::WaitingForLock,
-        Phase::Draining,
-        Phase::Leaving,
-        Phase::Back,
-        Phase::Checking,
-        Phase::Releasing,
+    const PHASES: [RebootPhase; 8] = [
+        RebootPhase::Idle,
+        RebootPhase::WaitingForWindow,
+        RebootPhase::WaitingForLock,
+        RebootPhase::Draining,
+        RebootPhase::Leaving,
+        RebootPhase::Back,
+        RebootPhase::Checking,
+        RebootPhase::Releasing,
     ];
 
-    fn walk(from: Phase, events: &[Event]) -> Result<Phase, Illegal> {
-        events.iter().try_fold(from, |phase, event| on(phase, *event))
+    fn walk(from: RebootPhase, events: &[RebootEvent]) -> Result<RebootPhase, InvalidTransition> {
+        events.iter().try_fold(from, |phase, event| next_phase(phase, *event))
     }
 
     #[test]
     fn a_whole_reboot_ends_where_it_began() {
-        let first = [Event::Requested, Event::WindowOpened, Event::Granted, Event::Drained];
-        assert_eq!(walk(Phase::Idle, &first), Ok(Phase::Leaving));
-        let second = [Event::Booted, Event::Settled, Event::Healthy, Event::Released];
-        assert_eq!(walk(Phase::Leaving, &second), Ok(Phase::Idle));
+        let first =
+            [RebootEvent::Requested, RebootEvent::WindowOpened, RebootEvent::Granted, RebootEvent::Drained];
+        assert_eq!(walk(RebootPhase::Idle, &first), Ok(RebootPhase::Leaving));
+        let second = [RebootEvent::Booted, RebootEvent::Settled, RebootEvent::Healthy, RebootEvent::Released];
+        assert_eq!(walk(RebootPhase::Leaving, &second), Ok(RebootPhase::Idle));
     }
 
     #[test]
     fn nothing_leads_to_leaving_but_the_lock_and_the_drain() {
         for phase in PHASES {
-            for event in
-                [Event::Requested, Event::WindowOpened, Event::Granted, Event::Settled, Event::Healthy]
-            {
-                assert_ne!(on(phase, event), Ok(Phase::Leaving));
+            for event in [
+                RebootEvent::Requested,
+                RebootEvent::WindowOpened,
+                RebootEvent::Granted,
+                RebootEvent::Settled,
+                RebootEvent::Healthy,
+            ] {
+                assert_ne!(next_phase(phase, event), Ok(RebootPhase::Leaving));
             }
         }
-        assert_eq!(on(Phase::Draining, Event::Drained), Ok(Phase::Leaving));
+        assert_eq!(next_phase(RebootPhase::Draining, RebootEvent::Drained), Ok(RebootPhase::Leaving));
     }
 
     #[test]
     fn the_lock_is_not_given_back_before_the_machine_is_well() {
-        for phase in [Phase::Leaving, Phase::Back, Phase::Checking] {
-            assert!(on(phase, Event::Released).is_err());
+        for phase in [RebootPhase::Leaving, RebootPhase::Back, RebootPhase::Checking] {
+            assert!(next_phase(phase, RebootEvent::Released).is_err());
         }
-        for phase in [Phase::Back, Phase::Checking] {
-            assert!(on(phase, Event::Withdrawn).is_err());
+        for phase in [RebootPhase::Back, RebootPhase::Checking] {
+            assert!(next_phase(phase, RebootEvent::Withdrawn).is_err());
         }
-        assert!(on(Phase::Back, Event::Healthy).is_err());
-        assert_eq!(on(Phase::Checking, Event::Healthy), Ok(Phase::Releasing));
+        assert!(next_phase(RebootPhase::Back, RebootEvent::Healthy).is_err());
+        assert_eq!(next_phase(RebootPhase::Checking, RebootEvent::Healthy), Ok(RebootPhase::Releasing));
     }
 
     #[test]
     fn a_reboot_that_is_no_longer_wanted_gives_back_what_it_may_hold() {
-        for phase in [Phase::WaitingForWindow, Phase::WaitingForLock, Phase::Draining, Phase::Leaving] {
-            assert_eq!(on(phase, Event::Withdrawn), Ok(Phase::Releasing));
+        for phase in [
+            RebootPhase::WaitingForWindow,
+            RebootPhase::WaitingForLock,
+            RebootPhase::Draining,
+            RebootPhase::Leaving,
+        ] {
+            assert_eq!(next_phase(phase, RebootEvent::Withdrawn), Ok(RebootPhase::Releasing));
         }
     }
 
     #[test]
     fn a_machine_whose_lock_an_operator_takes_away_waits_again() {
-        assert_eq!(on(Phase::Draining, Event::LockLost), Ok(Phase::WaitingForLock));
-        assert_eq!(on(Phase::Leaving, Event::LockLost), Ok(Phase::WaitingForLock));
-        assert!(on(Phase::Checking, Event::LockLost).is_err());
+        assert_eq!(next_phase(RebootPhase::Draining, RebootEvent::LockLost), Ok(RebootPhase::WaitingForLock));
+        assert_eq!(next_phase(RebootPhase::Leaving, RebootEvent::LockLost), Ok(RebootPhase::WaitingForLock));
+        assert!(next_phase(RebootPhase::Checking, RebootEvent::LockLost).is_err());
     }
 
     #[test]
     fn a_machine_that_may_not_go_down_waits_again_and_only_then() {
         for phase in PHASES {
-            let may_go = matches!(phase, Phase::Draining | Phase::Leaving);
-            assert_eq!(on(phase, Event::Inhibited).ok(), may_go.then_some(Phase::WaitingForLock), "{phase}");
+            let may_go = matches!(phase, RebootPhase::Draining | RebootPhase::Leaving);
+            assert_eq!(
+                next_phase(phase, RebootEvent::Inhibited).ok(),
+                may_go.then_some(RebootPhase::WaitingForLock),
+                "{phase}"
+            );
         }
     }
 
     #[test]
     fn whoever_is_late_waits_for_the_next_window_and_who_is_down_does_not() {
-        for phase in [Phase::WaitingForLock, Phase::Draining, Phase::Leaving] {
-            assert_eq!(on(phase, Event::Closed), Ok(Phase::WaitingForWindow));
+        for phase in [RebootPhase::WaitingForLock, RebootPhase::Draining, RebootPhase::Leaving] {
+            assert_eq!(next_phase(phase, RebootEvent::Closed), Ok(RebootPhase::WaitingForWindow));
         }
-        assert!(on(Phase::Back, Event::Closed).is_err());
+        assert!(next_phase(RebootPhase::Back, RebootEvent::Closed).is_err());
     }
 
     #[test]
     fn a_reboot_in_any_phase_is_followed_by_the_checks() {
-        for phase in PHASES.into_iter().filter(|phase| *phase != Phase::Idle) {
-            assert_eq!(on(phase, Event::Booted), Ok(Phase::Back), "{phase}");
+        for phase in PHASES.into_iter().filter(|phase| *phase != RebootPhase::Idle) {
+            assert_eq!(next_phase(phase, RebootEvent::Booted), Ok(RebootPhase::Back), "{phase}");
         }
-        assert!(on(Phase::Idle, Event::Booted).is_err());
+        assert!(next_phase(RebootPhase::Idle, RebootEvent::Booted).is_err());
     }
 
     #[test]
     fn an_illegal_event_names_both_sides() {
-        let error = on(Phase::Idle, Event::Granted).unwrap_err();
+        let error = next_phase(RebootPhase::Idle, RebootEvent::Granted).unwrap_err();
         assert_eq!(error.to_string(), "Granted cannot happen while idle");
     }
 }

@@ -1,25 +1,25 @@
-//! What Prometheus is told of a group's reboots, in its text format.
+//! Reboot metrics in the Prometheus text format.
 
 use jiff::Timestamp;
 
-use super::overview::Overview;
+use super::overview::RebootGroupStatus;
 use crate::ids::MachineId;
-use crate::serve::{Figures, Kind};
+use crate::serve::{MetricKind, MetricsText};
 
-/// The figures of a group, and of the machine `me`; `open`: whether its window is.
-pub fn text(overview: &Overview, me: &MachineId, open: bool, now: Timestamp) -> String {
-    let mut figures = Figures::default();
+/// Renders the metrics of a group and of the machine `me`. `open` is whether its reboot window is open.
+pub fn render(overview: &RebootGroupStatus, me: &MachineId, open: bool, now: Timestamp) -> String {
+    let mut figures = MetricsText::default();
     let mut say = |name: &str, help: &str, value: i64| {
         let name = format!("muster_reboot_{name}");
-        figures.add(Kind::Gauge, &name, help, "group", [(overview.group.as_str(), value)]);
+        figures.add(MetricKind::Gauge, &name, help, "group", [(overview.group.as_str(), value)]);
     };
     let own = overview.machines.iter().find(|line| line.machine == *me);
-    let wanted = own.filter(|line| line.is_under_way());
+    let wanted = own.filter(|line| line.is_pending());
     let required = overview.required.get(me);
     let first_seen = wanted.and_then(|line| line.since).or(required.map(|required| required.since));
     let since = first_seen.map_or(0, |since| Timestamp::from(since).as_second());
     let waits = first_seen.map_or(0, |since| since.seconds_until(now));
-    let count = |which: fn(&super::overview::Line) -> bool| {
+    let count = |which: fn(&super::overview::MachineRebootStatus) -> bool| {
         i64::try_from(overview.machines.iter().filter(|line| which(line)).count()).unwrap_or(i64::MAX)
     };
     say("lock_slots", "How many machines of the group may be away.", overview.max);
@@ -27,7 +27,7 @@ pub fn text(overview: &Overview, me: &MachineId, open: bool, now: Timestamp) -> 
     say(
         "lock_waiting",
         "How many are on their way without it.",
-        count(|line| !line.holds && line.is_under_way()),
+        count(|line| !line.holds && line.is_pending()),
     );
     say("stopped", "Machines that have not become well, which stop the roll-out.", count(|line| line.stuck));
     say("paused", "Whether the group's reboots are paused.", i64::from(overview.paused.is_some()));
@@ -53,14 +53,14 @@ mod tests {
             "machine": "m1", "present": true, "holds": false, "phase": "waiting-for-lock", "since": "2026-01-31T12:00:00Z",
             "reason": "r", "waits_for": null, "stuck": false,
         });
-        let overview = Overview {
+        let overview = RebootGroupStatus {
             group: "a\"b".into(),
             available: 1,
             max: 2,
             machines: vec![serde_json::from_value(line).unwrap()],
-            ..Overview::default()
+            ..RebootGroupStatus::default()
         };
-        let text = text(&overview, &me, true, "2026-01-31T12:01:00Z".parse().unwrap());
+        let text = render(&overview, &me, true, "2026-01-31T12:01:00Z".parse().unwrap());
         for line in [
             "lock_slots{group=\"a\\\"b\"} 2",
             "lock_waiting{group=\"a\\\"b\"} 1",

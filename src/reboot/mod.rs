@@ -1,30 +1,32 @@
-//! The reboot coordinator: no more machines of a group are away at once than its lock allows, and none gives the lock
-//! back before it is well again.
+//! Reboot coordination. A lock limits how many machines of a group reboot at once, and a machine releases it only when
+//! it is healthy again.
 //!
-//! [`semaphore`], `queue`, [`lifecycle`], [`gate`], [`method`], [`rivals`] and [`sentinel`] decide, on plain data. [`lock`] and [`records`] keep what they decide on in
-//! the store, [`survey`] and [`host`] find out how the store's members and this machine are, and the [`Driver`] goes
-//! from one to the other.
+//! - [`semaphore`], `queue`, [`lifecycle`], [`health`], [`method`], [`other_managers`] and [`trigger_policy`] are pure
+//!   decision logic.
+//! - [`lock`] and [`records`] keep the state in the store.
+//! - [`member_probe`] and [`host`] inspect the store's members and this machine.
+//! - [`RebootCoordinator`] connects them and runs the phases.
 
-mod driver;
+pub mod cleanup;
+mod coordinator;
 mod error;
-pub mod farewell;
 pub mod fleetlock;
 pub mod forecast;
-pub mod gate;
+pub mod health;
 pub mod hooks;
 pub mod host;
 pub mod lifecycle;
 pub mod lock;
+pub mod member_probe;
 pub mod method;
 pub mod metrics;
+pub mod other_managers;
 pub mod outdated;
 pub mod overview;
 mod queue;
 pub mod records;
-pub mod rivals;
 pub mod semaphore;
-pub mod sentinel;
-pub mod survey;
+pub mod trigger_policy;
 
-pub use driver::Driver;
+pub use coordinator::RebootCoordinator;
 pub use error::RebootError;

@@ -1,41 +1,36 @@
-//! Running programs that use files which have been replaced or removed since they started: they go on with the old ones.
+//! Finds processes that still use executables or libraries that were replaced or deleted.
 
 use std::io;
 use std::path::Path;
 
 use serde::Serialize;
 
-/// Where programs and libraries are.
-const PLACES: [&str; 6] = ["/usr/", "/lib", "/bin/", "/sbin/", "/opt/", "/nix/"];
+/// Path prefixes of executables and libraries.
+const PROGRAM_DIRS: [&str; 6] = ["/usr/", "/lib", "/bin/", "/sbin/", "/opt/", "/nix/"];
 
-/// One such program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Outdated {
-    /// Its process id.
+pub struct OutdatedProcess {
     pub pid: u32,
-    /// Its name, as the kernel has it.
+    /// Process name from `/proc/PID/comm`.
     pub name: String,
-    /// One of the old files.
+    /// One replaced file that the process uses.
     pub file: String,
 }
 
-/// Looks at all processes of this machine. Those of containers have files of their own.
-///
-/// # Errors
-/// `/proc` cannot be read.
-pub fn find() -> io::Result<Vec<Outdated>> {
+/// Scans `/proc`. Skips other PID namespaces, because containers have their own files.
+pub fn find() -> io::Result<Vec<OutdatedProcess>> {
     let ours = std::fs::read_link("/proc/self/ns/pid")?;
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let place = entry?.path();
         let pid = place.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse().ok());
         let Some(pid) = pid else { continue };
-        // One that has ended meanwhile uses nothing any more.
+        // Ignore read errors: the process may have exited.
         if std::fs::read_link(place.join("ns/pid")).is_ok_and(|theirs| theirs == ours)
             && let Ok(maps) = std::fs::read_to_string(place.join("maps"))
-            && let Some(file) = replaced(&maps)
+            && let Some(file) = first_replaced_file(&maps)
         {
-            found.push(Outdated { pid, name: name(&place), file: file.into() });
+            found.push(OutdatedProcess { pid, name: name(&place), file: file.into() });
         }
     }
     found.sort_by_key(|outdated| outdated.pid);
@@ -46,12 +41,13 @@ fn name(process: &Path) -> String {
     std::fs::read_to_string(process.join("comm")).unwrap_or_default().trim().into()
 }
 
-/// The first program or library in a process's `maps` (proc(5)) that is no longer what lies at its path.
-fn replaced(maps: &str) -> Option<&str> {
+/// Returns the first deleted executable or library in a process's `maps` (proc(5)).
+fn first_replaced_file(maps: &str) -> Option<&str> {
     maps.lines().find_map(|line| {
         let permissions = line.split_whitespace().nth(1)?;
         let file = line.get(line.find('/')?..)?.strip_suffix(" (deleted)")?;
-        (permissions.contains('x') && PLACES.iter().any(|place| file.starts_with(place))).then_some(file)
+        (permissions.contains('x') && PROGRAM_DIRS.iter().any(|place| file.starts_with(place)))
+            .then_some(file)
     })
 }
 
@@ -66,7 +62,10 @@ mod tests {
                 "7f0000-7f1000 rw-p 0 fd:01 1 /etc/x\n7f2000-7f3000 {permissions} 00000000 fd:01 917 {file}"
             )
         };
-        assert_eq!(replaced(&line("r-xp", "/usr/lib/libc.so.6 (deleted)")), Some("/usr/lib/libc.so.6"));
+        assert_eq!(
+            first_replaced_file(&line("r-xp", "/usr/lib/libc.so.6 (deleted)")),
+            Some("/usr/lib/libc.so.6")
+        );
         for (permissions, file) in [
             ("r-xp", "/usr/lib/libc.so.6"),
             ("rw-p", "/usr/share/locale-archive (deleted)"),
@@ -74,7 +73,7 @@ mod tests {
             ("r-xp", "/tmp/x (deleted)"),
             ("r-xp", "[vdso]"),
         ] {
-            assert_eq!(replaced(&line(permissions, file)), None, "{permissions} {file}");
+            assert_eq!(first_replaced_file(&line(permissions, file)), None, "{permissions} {file}");
         }
     }
 }

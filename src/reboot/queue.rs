@@ -1,34 +1,35 @@
-//! Who takes a free slot first: whoever has waited for longest.
+//! Orders the machines that wait for the lock, longest wait first.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::records::Indexed;
 use crate::ids::MachineId;
-use crate::model::Moment;
-use crate::model::reboot::{Holder, Phase};
+use crate::model::RecordTime;
+use crate::model::reboot::{RebootPhase, RebootRecord};
 
-/// So long others are let go first. One that does not take its slot by then has trouble of its own.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// Time for which a free slot is reserved for earlier machines. After that they are assumed to be blocked.
+const QUEUE_PRIORITY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Those that go before the machine `me`, which has waited since `since`, when `free` slots have been free for `free_for`; nobody if it is
-/// its turn.
-pub fn first<'a>(
-    holders: &'a BTreeMap<MachineId, Indexed<Holder>>,
+/// Returns the machines ahead of `me`, which has waited since `since`. Empty if `me` may take one of the `free` slots,
+/// which have been free for `free_for`.
+pub fn machines_ahead<'a>(
+    holders: &'a BTreeMap<MachineId, Indexed<RebootRecord>>,
     me: &MachineId,
-    since: Moment,
+    since: RecordTime,
     free: i64,
     free_for: Duration,
 ) -> Vec<&'a MachineId> {
-    // One that has just come has yet to find out whether anything else holds it back.
-    let waits = |holder: &Holder| {
-        matches!(holder.phase, Phase::WaitingForWindow | Phase::WaitingForLock)
+    // A machine that has not run its checks yet also keeps its position.
+    let waits = |holder: &RebootRecord| {
+        matches!(holder.phase, RebootPhase::WaitingForWindow | RebootPhase::WaitingForLock)
             && (holder.ready || holder.waits_for.is_none())
     };
     let before =
         holders.iter().filter(|(id, (holder, _))| waits(holder) && (holder.since, *id) < (since, me));
     let before: Vec<&MachineId> = before.map(|(id, _)| id).collect();
-    let has_turn = free_for >= PATIENCE || i64::try_from(before.len()).unwrap_or(i64::MAX) < free;
+    let has_turn =
+        free_for >= QUEUE_PRIORITY_TIMEOUT || i64::try_from(before.len()).unwrap_or(i64::MAX) < free;
     if has_turn { Vec::new() } else { before }
 }
 
@@ -38,7 +39,7 @@ mod tests {
 
     #[test]
     fn who_has_waited_for_longest_goes_first_unless_it_does_not_go() {
-        let holder = |minute: u32, phase: &str, ready: bool| -> Indexed<Holder> {
+        let holder = |minute: u32, phase: &str, ready: bool| -> Indexed<RebootRecord> {
             let waits_for = if phase == "waiting-for-window" { "null" } else { "\"w\"" };
             let text = format!(
                 r#"{{"since":"2026-01-31T12:{minute:02}:00Z","boot_id":"b","reason":"r","phase":"{phase}","ready":{ready},"waits_for":{waits_for}}}"#
@@ -56,7 +57,7 @@ mod tests {
         ]);
         let first = |me: &str, free, free_for| {
             let since = holders[&id(me)].0.since;
-            let first = first(&holders, &id(me), since, free, Duration::from_secs(free_for));
+            let first = machines_ahead(&holders, &id(me), since, free, Duration::from_secs(free_for));
             first.iter().map(|id| id.as_str()).collect::<Vec<_>>().join(" ")
         };
         assert_eq!((first("b", 1, 0), first("a", 1, 0)), (String::new(), "b".into()));

@@ -1,163 +1,129 @@
-//! The coordinator's records in the store: who is on the way, and who was asked to go.
+//! Reads and writes a group's reboot records, requests, pauses and member records.
 
 use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
 
 use super::RebootError;
-use crate::client::{Answer, Client, DeleteOptions, GetOptions, Node, PutOptions};
+use crate::client::{Client, DeleteOptions, GetOptions, KeyNode, KeyResponse, PutOptions};
 use crate::ids::MachineId;
 use crate::model::REBOOT;
-use crate::model::budget::Limit;
-use crate::model::reboot::{Answered, Group, Holder, Member, Pause, Request, group_of, member_key};
+use crate::model::budget::MaxUnavailable;
+use crate::model::reboot::{
+    HandledTriggers, RebootGroup, RebootPause, RebootRecord, RebootRequest, RebootdInfo, group_of,
+    parse_rebootd_info_key,
+};
 
 /// A record and the index of its last change.
 pub type Indexed<T> = (T, u64);
 
 /// A group's records; cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Records {
+pub struct RebootRecords {
     client: Client,
-    group: Group,
+    group: RebootGroup,
 }
 
-impl Records {
-    /// The records of `group`.
-    pub fn new(client: Client, group: Group) -> Self {
+impl RebootRecords {
+    pub fn new(client: Client, group: RebootGroup) -> Self {
         Self { client, group }
     }
 
-    /// The group.
-    pub fn group(&self) -> &Group {
+    pub fn group(&self) -> &RebootGroup {
         &self.group
     }
 
-    /// The record of a machine on its way, if it is.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn holder(&self, id: &MachineId) -> Result<Option<Indexed<Holder>>, RebootError> {
-        let (answer, _) = self.read(&self.group.holder(id), "read the record of a reboot").await?;
+    /// Returns the record of a machine's reboot in progress, if any.
+    pub async fn reboot(&self, id: &MachineId) -> Result<Option<Indexed<RebootRecord>>, RebootError> {
+        let (answer, _) = self.read(&self.group.record_key(id), "read the record of a reboot").await?;
         answer.map(|answer| parse(&answer.node)).transpose()
     }
 
-    /// Writes the record of a machine on its way and returns its index. Safe to repeat.
-    ///
-    /// # Errors
-    /// `Store`.
-    pub async fn put_holder(&self, id: &MachineId, holder: &Holder) -> Result<u64, RebootError> {
-        let answer = self.put(&self.group.holder(id), holder, "write the record of a reboot").await?;
+    /// Writes a machine's reboot record and returns its index. Safe to repeat.
+    pub async fn put_reboot(&self, id: &MachineId, holder: &RebootRecord) -> Result<u64, RebootError> {
+        let answer = self.put(&self.group.record_key(id), holder, "write the record of a reboot").await?;
         Ok(answer.node.modified_index)
     }
 
-    /// Removes the record of a machine that has come to the end of its way.
-    ///
-    /// # Errors
-    /// `Store`.
-    pub async fn remove_holder(&self, id: &MachineId) -> Result<(), RebootError> {
-        self.remove(&self.group.holder(id), None, "remove the record of a reboot").await
+    pub async fn remove_reboot(&self, id: &MachineId) -> Result<(), RebootError> {
+        self.remove(&self.group.record_key(id), None, "remove the record of a reboot").await
     }
 
     /// Removes another machine's record unless it has changed since `index`. Returns whether the record is gone.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn remove_holder_at(&self, id: &MachineId, index: u64) -> Result<bool, RebootError> {
-        self.remove(&self.group.holder(id), Some(index), "remove the record of a reboot").await?;
-        Ok(self.holder(id).await?.is_none())
+    pub async fn remove_reboot_at(&self, id: &MachineId, index: u64) -> Result<bool, RebootError> {
+        self.remove(&self.group.record_key(id), Some(index), "remove the record of a reboot").await?;
+        Ok(self.reboot(id).await?.is_none())
     }
 
-    /// All machines on their way.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn holders(&self) -> Result<BTreeMap<MachineId, Indexed<Holder>>, RebootError> {
-        self.list(&self.group.holders(), |text| serde_json::from_str(text)).await
+    /// Returns the records of all reboots in progress.
+    pub async fn reboots(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
+        self.list(&self.group.records_dir(), |text| serde_json::from_str(text)).await
     }
 
-    /// The request to a machine, if there is one, and the store's index: a watch goes on from there.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn request(&self, id: &MachineId) -> Result<Indexed<Option<Indexed<Request>>>, RebootError> {
-        let key = self.group.request(id);
+    /// Returns a machine's request, if any, and the store index for starting a watch.
+    pub async fn request(
+        &self,
+        id: &MachineId,
+    ) -> Result<Indexed<Option<Indexed<RebootRequest>>>, RebootError> {
+        let key = self.group.request_key(id);
         let (answer, index) = self.read(&key, "read the request for a reboot").await?;
         let Some(answer) = answer else { return Ok((None, index)) };
-        let request =
-            Request::parse(value(&answer.node.value)).map_err(|cause| RebootError::Record { key, cause })?;
+        let request = RebootRequest::parse(value(&answer.node.value))
+            .map_err(|cause| RebootError::Record { key, cause })?;
         Ok((Some((request, answer.node.modified_index)), index))
     }
 
-    /// Asks a machine to reboot.
-    ///
-    /// # Errors
-    /// `Store`.
-    pub async fn put_request(&self, id: &MachineId, request: &Request) -> Result<u64, RebootError> {
-        let answer = self.put(&self.group.request(id), request, "write the request for a reboot").await?;
+    pub async fn put_request(&self, id: &MachineId, request: &RebootRequest) -> Result<u64, RebootError> {
+        let answer = self.put(&self.group.request_key(id), request, "write the request for a reboot").await?;
         Ok(answer.node.modified_index)
     }
 
-    /// Removes a request, if `index` is given only in case it has not been renewed since.
-    ///
-    /// # Errors
-    /// `Store`.
+    /// Removes a request. With `index`, removes it only if it is unchanged since then.
     pub async fn remove_request(&self, id: &MachineId, index: Option<u64>) -> Result<(), RebootError> {
-        self.remove(&self.group.request(id), index, "remove the request for a reboot").await
+        self.remove(&self.group.request_key(id), index, "remove the request for a reboot").await
     }
 
-    /// All requests.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn requests(&self) -> Result<BTreeMap<MachineId, Indexed<Request>>, RebootError> {
-        self.list(&self.group.requests(), Request::parse).await
+    pub async fn requests(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRequest>>, RebootError> {
+        self.list(&self.group.requests_dir(), RebootRequest::parse).await
     }
 
-    /// The last reboot of a machine for a file, if there was one.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn answered(&self, id: &MachineId) -> Result<Option<Answered>, RebootError> {
-        let (answer, _) = self.read(&self.group.answered(id), "read the record of the last reboot").await?;
+    /// Returns the record of a machine's last triggered reboot, if any.
+    pub async fn handled_triggers(&self, id: &MachineId) -> Result<Option<HandledTriggers>, RebootError> {
+        let (answer, _) =
+            self.read(&self.group.handled_triggers_key(id), "read the record of the last reboot").await?;
         answer.map(|answer| Ok(parse(&answer.node)?.0)).transpose()
     }
 
-    /// Writes the record of the last reboot for a file. Safe to repeat.
-    ///
-    /// # Errors
-    /// `Store`.
-    pub async fn put_answered(&self, id: &MachineId, answered: &Answered) -> Result<(), RebootError> {
-        let key = self.group.answered(id);
+    /// Writes the record of a machine's last triggered reboot. Safe to repeat.
+    pub async fn put_handled_triggers(
+        &self,
+        id: &MachineId,
+        answered: &HandledTriggers,
+    ) -> Result<(), RebootError> {
+        let key = self.group.handled_triggers_key(id);
         self.put(&key, answered, "write the record of the last reboot").await.map(drop)
     }
 
-    /// The last reboots for files of all machines.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn all_answered(&self) -> Result<BTreeMap<MachineId, Indexed<Answered>>, RebootError> {
-        self.list(&self.group.answered_all(), |text| serde_json::from_str(text)).await
+    pub async fn all_handled_triggers(
+        &self,
+    ) -> Result<BTreeMap<MachineId, Indexed<HandledTriggers>>, RebootError> {
+        self.list(&self.group.handled_triggers_dir(), |text| serde_json::from_str(text)).await
     }
 
-    /// What the group's coordinators say of themselves.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn members(&self) -> Result<BTreeMap<MachineId, Indexed<Member>>, RebootError> {
-        self.list(&self.group.members(), |text| serde_json::from_str(text)).await
+    /// Returns the member records that the group's coordinators publish.
+    pub async fn members(&self) -> Result<BTreeMap<MachineId, Indexed<RebootdInfo>>, RebootError> {
+        self.list(&self.group.rebootd_info_dir(), |text| serde_json::from_str(text)).await
     }
 
-    /// Says what a coordinator is like, unless the store has that. Returns what it has then.
-    ///
-    /// # Errors
-    /// `Store`.
-    pub async fn put_member(&self, id: &MachineId, member: &Member) -> Result<Member, RebootError> {
-        let key = self.group.member(id);
+    /// Merges a member record with the stored one and writes it if it changed. Returns the result.
+    pub async fn put_member(&self, id: &MachineId, member: &RebootdInfo) -> Result<RebootdInfo, RebootError> {
+        let key = self.group.rebootd_info_key(id);
         let (known, _) = self.read(&key, "read what a coordinator says of itself").await?;
-        let known = known.and_then(|answer| serde_json::from_str::<Member>(value(&answer.node.value)).ok());
-        // How long a reboot takes is known once there was one.
+        let known =
+            known.and_then(|answer| serde_json::from_str::<RebootdInfo>(value(&answer.node.value)).ok());
+        // Keep the stored reboot duration unless there is a new one.
         let took = member.took.or(known.as_ref().and_then(|known| known.took));
-        let mut member = Member { took, ..member.clone() };
+        let mut member = RebootdInfo { took, ..member.clone() };
         if let Some(now) = &mut member.schedule
             && let Some(before) = known.as_ref().and_then(|known| known.schedule.as_ref())
             && (&before.calendar, &before.time_zone) == (&now.calendar, &now.time_zone)
@@ -175,14 +141,11 @@ impl Records {
         Ok(member)
     }
 
-    /// Another group whose coordinator a machine has, if it has none of this one.
-    ///
-    /// # Errors
-    /// `Store`.
-    pub async fn other_group(&self, id: &MachineId) -> Result<Option<Group>, RebootError> {
+    /// Returns the machine's group if it is registered in another group and not in this one.
+    pub async fn other_group(&self, id: &MachineId) -> Result<Option<RebootGroup>, RebootError> {
         let all = self.client.tree(REBOOT).await.map_err(RebootError::store("list the groups"))?;
-        let own = all.files.keys().filter(|key| member_key(key).as_ref() == Some(id));
-        let groups: Vec<Group> = own.filter_map(|key| group_of(key)).collect();
+        let own = all.files.keys().filter(|key| parse_rebootd_info_key(key).as_ref() == Some(id));
+        let groups: Vec<RebootGroup> = own.filter_map(|key| group_of(key)).collect();
         Ok(groups
             .iter()
             .find(|group| **group != self.group)
@@ -190,21 +153,16 @@ impl Records {
             .cloned())
     }
 
-    /// How many of the group may be away, if that is a part of it.
-    ///
-    /// # Errors
-    /// `Store`.
-    pub async fn share(&self) -> Result<Option<Limit>, RebootError> {
-        let (answer, _) = self.read(&self.group.share(), "read how many of the group may be away").await?;
+    /// Returns the group's slot limit if it is set as a percentage.
+    pub async fn percentage(&self) -> Result<Option<MaxUnavailable>, RebootError> {
+        let (answer, _) =
+            self.read(&self.group.max_unavailable_key(), "read how many of the group may be away").await?;
         Ok(answer.and_then(|answer| value(&answer.node.value).trim().parse().ok()))
     }
 
-    /// Sets that, or takes it back.
-    ///
-    /// # Errors
-    /// `Store`.
-    pub async fn put_share(&self, share: Option<Limit>) -> Result<(), RebootError> {
-        let (key, doing) = (self.group.share(), "write how many of the group may be away");
+    /// Sets the percentage limit, or removes it if `None`.
+    pub async fn put_percentage(&self, share: Option<MaxUnavailable>) -> Result<(), RebootError> {
+        let (key, doing) = (self.group.max_unavailable_key(), "write how many of the group may be away");
         match share {
             Some(share) => {
                 let options = PutOptions { value: Some(share.to_string()), ..PutOptions::default() };
@@ -214,12 +172,9 @@ impl Records {
         }
     }
 
-    /// What pauses the reboots of a machine, if anything does: the group's pause or its own.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn pause(&self, id: &MachineId) -> Result<Option<Pause>, RebootError> {
-        for key in [self.group.pause(), self.group.pause_of(id)] {
+    /// Returns the pause that applies to a machine: the group's, or else its own.
+    pub async fn pause(&self, id: &MachineId) -> Result<Option<RebootPause>, RebootError> {
+        for key in [self.group.pause_key(), self.group.machine_pause_key(id)] {
             if let (Some(answer), _) = self.read(&key, "read whether reboots are paused").await? {
                 return Ok(Some(parse(&answer.node)?.0));
             }
@@ -227,29 +182,19 @@ impl Records {
         Ok(None)
     }
 
-    /// The machines whose own reboots are paused.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn paused(&self) -> Result<BTreeMap<MachineId, Indexed<Pause>>, RebootError> {
-        self.list(&self.group.pauses(), |text| serde_json::from_str(text)).await
+    /// Returns the pauses of individual machines.
+    pub async fn machine_pauses(&self) -> Result<BTreeMap<MachineId, Indexed<RebootPause>>, RebootError> {
+        self.list(&self.group.machine_pauses_dir(), |text| serde_json::from_str(text)).await
     }
 
-    /// What pauses the reboots of the whole group, if anything does.
-    ///
-    /// # Errors
-    /// `Store`, `Record`.
-    pub async fn pause_of_group(&self) -> Result<Option<Pause>, RebootError> {
-        let (answer, _) = self.read(&self.group.pause(), "read whether reboots are paused").await?;
+    pub async fn group_pause(&self) -> Result<Option<RebootPause>, RebootError> {
+        let (answer, _) = self.read(&self.group.pause_key(), "read whether reboots are paused").await?;
         answer.map(|answer| Ok(parse(&answer.node)?.0)).transpose()
     }
 
-    /// Pauses the reboots of a machine, or of the whole group.
-    ///
-    /// # Errors
-    /// `Store`.
-    pub async fn put_pause(&self, id: Option<&MachineId>, pause: &Pause) -> Result<(), RebootError> {
-        let key = id.map_or_else(|| self.group.pause(), |id| self.group.pause_of(id));
+    /// Pauses one machine, or the whole group if `id` is `None`.
+    pub async fn put_pause(&self, id: Option<&MachineId>, pause: &RebootPause) -> Result<(), RebootError> {
+        let key = id.map_or_else(|| self.group.pause_key(), |id| self.group.machine_pause_key(id));
         let text =
             serde_json::to_string(pause).map_err(|cause| RebootError::Record { key: key.clone(), cause })?;
         let ttl = pause.until.map(|until| pause.since.seconds_until(until.into()).max(1));
@@ -257,19 +202,20 @@ impl Records {
         self.client.put(&key, &options).await.map(drop).map_err(RebootError::store("pause reboots"))
     }
 
-    /// Takes such a pause back. False: there was none.
-    ///
-    /// # Errors
-    /// `Store`.
+    /// Removes a machine's pause, or the group's if `id` is `None`. Returns whether it existed.
     pub async fn remove_pause(&self, id: Option<&MachineId>) -> Result<bool, RebootError> {
-        let key = id.map_or_else(|| self.group.pause(), |id| self.group.pause_of(id));
+        let key = id.map_or_else(|| self.group.pause_key(), |id| self.group.machine_pause_key(id));
         let was = self.read(&key, "read whether reboots are paused").await?.0.is_some();
         self.remove(&key, None, "end the pause of reboots").await?;
         Ok(was)
     }
 
-    /// A key if it exists, and the store's index.
-    async fn read(&self, key: &str, doing: &'static str) -> Result<Indexed<Option<Answer>>, RebootError> {
+    /// Returns the key's response if it exists, and the store index.
+    async fn read(
+        &self,
+        key: &str,
+        doing: &'static str,
+    ) -> Result<Indexed<Option<KeyResponse>>, RebootError> {
         match self.client.get(key, &GetOptions::linearizable()).await {
             Ok(answer) => {
                 let index = answer.index;
@@ -280,13 +226,13 @@ impl Records {
         }
     }
 
-    /// Writes a record. After an unknown outcome the caller just writes it again: only one machine writes it.
+    /// Writes a record. Safe to repeat after an unknown outcome, because only one machine writes it.
     async fn put(
         &self,
         key: &str,
         record: &impl serde::Serialize,
         doing: &'static str,
-    ) -> Result<Answer, RebootError> {
+    ) -> Result<KeyResponse, RebootError> {
         let text = serde_json::to_string(record)
             .map_err(|cause| RebootError::Record { key: key.to_string(), cause })?;
         let options = PutOptions { value: Some(text), ..PutOptions::default() };
@@ -311,12 +257,12 @@ impl Records {
         let mut records = BTreeMap::new();
         for node in answer.into_iter().flat_map(|answer| answer.node.nodes) {
             let name = node.key.rsplit('/').next().unwrap_or_default();
-            // A key that is no machine's is somebody else's.
+            // Skip keys that are not machine ids.
             let Ok(id) = name.parse() else { continue };
-            // One that nobody understands is about one machine, and must not keep all others.
+            // One machine's malformed record must not block the others.
             match parse(value(&node.value)) {
                 Ok(record) => drop(records.insert(id, (record, node.modified_index))),
-                Err(error) => tracing::warn!("{} is not understood and passed over: {error}", node.key),
+                Err(error) => tracing::warn!(key = %node.key, %error, "ignoring an unreadable reboot record"),
             }
         }
         Ok(records)
@@ -327,7 +273,7 @@ fn value(value: &Option<String>) -> &str {
     value.as_deref().unwrap_or_default()
 }
 
-fn parse<T: DeserializeOwned>(node: &Node) -> Result<Indexed<T>, RebootError> {
+fn parse<T: DeserializeOwned>(node: &KeyNode) -> Result<Indexed<T>, RebootError> {
     let record = serde_json::from_str(value(&node.value))
         .map_err(|cause| RebootError::Record { key: node.key.clone(), cause })?;
     Ok((record, node.modified_index))

@@ -1,35 +1,36 @@
-//! Changes of units' records: each is a request. Those of many units go together, as far as nobody has changed them since they were read.
+//! Updates and deletions of unit records by compare-and-swap. Bulk operations send one batch and retry conflicts
+//! individually.
 
 use std::collections::BTreeMap;
 
 use super::RegistryError;
-use super::text::{self, Stored};
-use crate::client::{Client, ClientError, DeleteOptions, PutOptions, Write};
+use super::text::{self, StoredUnit};
+use crate::client::{Client, ClientError, DeleteOptions, PutOptions, WriteOp};
 use crate::ids::UnitName;
-use crate::model::tree::Tree;
-use crate::model::unit::{UnitRecord, Verb};
+use crate::model::tree::DirectoryTree;
+use crate::model::unit::{UnitJobType, UnitRecord};
 use crate::model::{self, replicas};
 
-/// How often a change is tried that others keep getting in the way of.
-pub(super) const TRIES: usize = 16;
+pub(super) const MAX_CAS_ATTEMPTS: usize = 16;
 
-/// Changes the records of units, which `records` is a copy of, by `how`: the generation of each request, or why there is none.
+/// Applies `how` to each unit's record, starting from the snapshot `records`. Returns the new generation or the error
+/// for each unit.
 pub async fn change_all(
     client: &Client,
     units: &[UnitName],
-    records: &Tree,
+    records: &DirectoryTree,
     how: impl Fn(&mut UnitRecord),
 ) -> Vec<(UnitName, Result<u64, RegistryError>)> {
     let mut asked = Vec::new();
     for unit in units {
-        if let Some(Stored { mut record, index }) = text::stored_in(records, unit) {
-            request(&mut record, &how);
+        if let Some(StoredUnit { mut record, index }) = text::find_record(records, unit) {
+            next_generation(&mut record, &how);
             let value = serde_json::to_string(&record).ok();
             let put = PutOptions { value, prev_index: Some(index), ..Default::default() };
-            asked.push((unit, record.generation, Write::Put(model::unit(unit), put)));
+            asked.push((unit, record.generation, WriteOp::Put(model::unit_record_key(unit), put)));
         }
     }
-    let writes: Vec<Write> = asked.iter().map(|(.., write)| write.clone()).collect();
+    let writes: Vec<WriteOp> = asked.iter().map(|(.., write)| write.clone()).collect();
     let outcomes = client.write_all(&writes).await;
     let done = asked.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok());
     let done: BTreeMap<&UnitName, u64> = done.map(|((unit, generation, _), _)| (unit, generation)).collect();
@@ -37,7 +38,7 @@ pub async fn change_all(
     for unit in units {
         let generation = match done.get(unit) {
             Some(generation) => Ok(*generation),
-            // Whatever stood in the way is told by asking again.
+            // An individual retry either succeeds or yields the specific error.
             None => change(client, unit, &how).await,
         };
         all.push((unit.clone(), generation));
@@ -45,18 +46,22 @@ pub async fn change_all(
     all
 }
 
-/// Removes the records of units, which `records` is a copy of: the hash of each one's text if that can be read, or why it is not removed.
-pub async fn forget_all(
+/// Deletes each unit's record, starting from the snapshot `records`. Returns the file hash or the error for each unit;
+/// the hash is `None` for a corrupt record.
+pub async fn delete_all(
     client: &Client,
     units: &[UnitName],
-    records: &Tree,
+    records: &DirectoryTree,
 ) -> Vec<(UnitName, Result<Option<String>, RegistryError>)> {
-    let seen: Vec<_> = units.iter().map(|unit| (unit, text::raw_in(records, unit))).collect();
+    let seen: Vec<_> = units.iter().map(|unit| (unit, text::find_raw_record(records, unit))).collect();
     let delete = |(unit, seen): &(&UnitName, Option<(String, u64)>)| {
         let prev_index = Some(seen.as_ref()?.1);
-        Some(Write::Delete(model::unit(unit), DeleteOptions { prev_index, ..Default::default() }))
+        Some(WriteOp::Delete(
+            model::unit_record_key(unit),
+            DeleteOptions { prev_index, ..Default::default() },
+        ))
     };
-    let writes: Vec<Write> = seen.iter().filter_map(delete).collect();
+    let writes: Vec<WriteOp> = seen.iter().filter_map(delete).collect();
     let mut outcomes = client.write_all(&writes).await.into_iter();
     let mut all = Vec::new();
     for (unit, seen) in seen {
@@ -65,125 +70,118 @@ pub async fn forget_all(
         let forgotten = match (outcome, seen) {
             (Some(Ok(_)), Some((text, _))) => Ok(hash(&text)),
             (Some(Err(ClientError::UnknownOutcome { .. })), Some((text, _)))
-                if text::raw(client, unit).await.is_ok_and(|found| found.is_none()) =>
+                if text::read_raw_record(client, unit).await.is_ok_and(|found| found.is_none()) =>
             {
                 Ok(hash(&text))
             }
-            _ => forget(client, unit).await,
+            _ => delete_record(client, unit).await,
         };
         all.push((unit.clone(), forgotten));
     }
     all
 }
 
-/// Changes a unit's record by compare-and-swap and gives back its new generation.
-///
-/// # Errors
-/// `NotKnown`, `Contended`, `Store`.
+/// Applies `how` to a unit's record by compare-and-swap and returns the new generation.
 pub async fn change(
     client: &Client,
     unit: &UnitName,
     how: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    change_seen(client, unit, None, how).await
+    change_cached(client, unit, None, how).await
 }
 
-/// The same for a record that was `seen` a moment ago, if it was.
-///
-/// # Errors
-/// See [`change`].
-pub async fn change_seen(
+/// Like [`change`], but uses the recently read record `seen` for the first attempt.
+pub async fn change_cached(
     client: &Client,
     unit: &UnitName,
-    seen: Option<Stored>,
+    seen: Option<StoredUnit>,
     mut how: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    swap(client, unit, seen, |record| request(record, &mut how)).await
+    update_record(client, unit, seen, |record| next_generation(record, &mut how)).await
 }
 
-/// Says how many replicas a template has. That is no request: those that stay hear nothing of it. Gives back the record's generation.
-///
-/// # Errors
-/// See [`change`].
+/// Sets a template's replica count and returns its generation. The generation is not incremented, so the remaining
+/// replicas are undisturbed.
 pub async fn scale(client: &Client, template: &UnitName, count: u32) -> Result<u64, RegistryError> {
-    swap(client, template, None, |record| record.scale = Some(count)).await
+    update_record(client, template, None, |record| record.scale = Some(count)).await
 }
 
-/// Changes a record by `how` until nobody else has changed it meanwhile. Gives back its generation.
-async fn swap(
+/// Applies `how` to a record, retrying on conflicts. Returns the record's generation.
+async fn update_record(
     client: &Client,
     unit: &UnitName,
-    mut seen: Option<Stored>,
+    mut seen: Option<StoredUnit>,
     mut how: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    for _ in 0..TRIES {
+    for _ in 0..MAX_CAS_ATTEMPTS {
         let stored = match seen.take() {
             Some(stored) => Some(stored),
-            None => text::stored(client, unit).await?,
+            None => text::read_record(client, unit).await?,
         };
-        let Some(Stored { mut record, index }) = stored else { return Err(missing(client, unit).await?) };
+        let Some(StoredUnit { mut record, index }) = stored else {
+            return Err(missing_record_error(client, unit).await?);
+        };
         how(&mut record);
         let put = PutOptions { value: Some(json(&record)?), prev_index: Some(index), ..Default::default() };
-        match client.put(&model::unit(unit), &put).await {
+        match client.put(&model::unit_record_key(unit), &put).await {
             Ok(_) => return Ok(record.generation),
             Err(error) if error.is_compare_failed() || error.is_not_found() => {}
-            // Asking a second time is harmless: the machine acts on the latest request only.
+            // A duplicate request is harmless, because machines act only on the latest generation.
             Err(ClientError::UnknownOutcome { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    Err(RegistryError::Contended(unit.to_string()))
+    Err(RegistryError::Conflict(unit.to_string()))
 }
 
-/// Why there is no record of a unit: nobody has made it, or a template stands for it.
-async fn missing(client: &Client, unit: &UnitName) -> Result<RegistryError, RegistryError> {
-    Ok(stands_for(client, unit).await?.unwrap_or_else(|| RegistryError::NotKnown(unit.clone())))
+/// Returns the error for a unit without a record: it is either unknown or a replica.
+async fn missing_record_error(client: &Client, unit: &UnitName) -> Result<RegistryError, RegistryError> {
+    Ok(replica_error(client, unit).await?.unwrap_or_else(|| RegistryError::UnknownUnit(unit.clone())))
 }
 
-/// What to say of a unit that a template stands for; `None` for all others.
-pub(super) async fn stands_for(
+/// Returns an error that points to the template if `unit` is one of its replicas.
+pub(super) async fn replica_error(
     client: &Client,
     unit: &UnitName,
 ) -> Result<Option<RegistryError>, RegistryError> {
     let Some(template) = unit.template() else { return Ok(None) };
-    let stored = text::stored(client, &template).await?;
+    let stored = text::read_record(client, &template).await?;
     let count = stored.and_then(|stored| replicas::count(&template, &stored.record)).unwrap_or_default();
     let is_one = replicas::names(&template, count).any(|name| name == *unit);
     let why = || format!("it is one of {count} replicas: name {template}, or see muster unit scale");
     Ok(is_one.then(|| RegistryError::refused(unit, why())))
 }
 
-/// A record as the store has it.
 pub(super) fn json(record: &UnitRecord) -> Result<String, RegistryError> {
-    serde_json::to_string(record).map_err(|error| RegistryError::Damaged(error.to_string()))
+    serde_json::to_string(record).map_err(|error| RegistryError::Corrupt(error.to_string()))
 }
 
-/// Makes of a record the next request.
-fn request(record: &mut UnitRecord, mut how: impl FnMut(&mut UnitRecord)) {
-    record.verb = Verb::Start;
+/// Resets the job type, applies `how` and increments the generation.
+fn next_generation(record: &mut UnitRecord, mut how: impl FnMut(&mut UnitRecord)) {
+    record.verb = UnitJobType::Start;
     how(record);
     record.generation += 1;
 }
 
-/// Removes a unit's record; gives back the hash of its text, if that can be read.
-async fn forget(client: &Client, unit: &UnitName) -> Result<Option<String>, RegistryError> {
-    for _ in 0..TRIES {
-        // A record that cannot be read can be removed all the same.
-        let Some((record, index)) = text::raw(client, unit).await? else {
-            return Err(missing(client, unit).await?);
+/// Deletes a unit's record and returns its file hash, or `None` if the record is corrupt.
+async fn delete_record(client: &Client, unit: &UnitName) -> Result<Option<String>, RegistryError> {
+    for _ in 0..MAX_CAS_ATTEMPTS {
+        // Read the raw value so that corrupt records can be deleted too.
+        let Some((record, index)) = text::read_raw_record(client, unit).await? else {
+            return Err(missing_record_error(client, unit).await?);
         };
         let hash = serde_json::from_str::<UnitRecord>(&record).ok().map(|record| record.hash);
         let options = DeleteOptions { prev_index: Some(index), ..Default::default() };
-        match client.delete(&model::unit(unit), &options).await {
+        match client.delete(&model::unit_record_key(unit), &options).await {
             Ok(_) => return Ok(hash),
             Err(error) if error.is_compare_failed() => {}
             Err(ClientError::UnknownOutcome { .. }) => {
-                if text::raw(client, unit).await?.is_none() {
+                if text::read_raw_record(client, unit).await?.is_none() {
                     return Ok(hash);
                 }
             }
             Err(error) => return Err(error.into()),
         }
     }
-    Err(RegistryError::Contended(unit.to_string()))
+    Err(RegistryError::Conflict(unit.to_string()))
 }

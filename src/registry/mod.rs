@@ -1,37 +1,34 @@
-//! What people want of the cluster: the texts and records of its units, and what is set on machines. Every change of those comes through
-//! here, whoever asks for it and how.
+//! The cluster's desired state: unit files, unit records and machine settings. All commands and APIs change them through
+//! this module.
 
 mod change;
 mod settings;
 mod submit;
 mod text;
 
-pub use change::{change, change_all, change_seen, forget_all, scale};
-pub use settings::set_machine;
-pub use submit::{drop_texts, put_in_place, put_new};
-pub use text::{Stored, Text, checked, raw, stored, stored_in, text};
+pub use change::{change, change_all, change_cached, delete_all, scale};
+pub use settings::update_machine_settings;
+pub use submit::{create_unit, delete_unused_texts, replace_text};
+pub use text::{ParsedUnit, StoredUnit, find_record, parse_unit, read_raw_record, read_record, read_text};
 
 use crate::client::ClientError;
 use crate::ids::UnitName;
 
-/// Why the cluster's units are as they were.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// The store does not do its part.
     #[error(transparent)]
     Store(#[from] ClientError),
-    /// There is no such unit.
     #[error("{0} is not known: muster unit ls -a lists all")]
-    NotKnown(UnitName),
-    /// Others change the unit, or the machine's settings, all the time.
+    UnknownUnit(UnitName),
+    /// Every compare-and-swap attempt lost to a concurrent change.
     #[error("{0}: others keep changing it; nothing was done")]
-    Contended(String),
-    /// The text cannot be a unit of the cluster, and why.
+    Conflict(String),
+    /// The unit or the change failed validation.
     #[error("{0}")]
     Refused(String),
-    /// What the store has of the unit makes no sense, and why.
+    /// Stored data is missing or cannot be parsed.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
 }
 
 impl RegistryError {

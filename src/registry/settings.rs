@@ -1,24 +1,22 @@
-//! What users set on machines.
+//! Updates of machine settings.
 
 use super::RegistryError;
-use super::change::TRIES;
+use super::change::MAX_CAS_ATTEMPTS;
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
 use crate::ids::MachineId;
 use crate::model;
 use crate::model::machine::MachineSettings;
 
-/// Changes a machine's settings by compare-and-swap, unless `how` says that nothing has changed. Gives back what it says.
-///
-/// # Errors
-/// `Store`, `Damaged`, `Contended`.
-pub async fn set_machine(
+/// Applies `how` to a machine's settings by compare-and-swap. If `how` returns false, nothing is written. Returns the
+/// last result of `how`.
+pub async fn update_machine_settings(
     client: &Client,
     id: &MachineId,
     how: impl Fn(&mut MachineSettings) -> bool,
 ) -> Result<bool, RegistryError> {
-    let key = model::settings(id);
-    let damaged = |error: serde_json::Error| RegistryError::Damaged(format!("{key} cannot be read: {error}"));
-    for _ in 0..TRIES {
+    let key = model::machine_settings_key(id);
+    let damaged = |error: serde_json::Error| RegistryError::Corrupt(format!("{key} cannot be read: {error}"));
+    for _ in 0..MAX_CAS_ATTEMPTS {
         let (text, index) = match client.get(&key, &GetOptions::linearizable()).await {
             Ok(answer) => (answer.node.value, Some(answer.node.modified_index)),
             Err(error) if error.is_not_found() => (None, None),
@@ -40,10 +38,10 @@ pub async fn set_machine(
         match client.put(&key, &put).await {
             Ok(_) => return Ok(true),
             Err(error) if error.is_compare_failed() || error.is_exists() || error.is_not_found() => {}
-            // The same again does no harm.
+            // Repeating the update is harmless.
             Err(ClientError::UnknownOutcome { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    Err(RegistryError::Contended(key))
+    Err(RegistryError::Conflict(key))
 }

@@ -1,23 +1,24 @@
-//! Units that are made known, or given another text.
+//! Submission of new units and replacement of unit files.
 
 use std::collections::BTreeSet;
 
 use super::RegistryError;
-use super::change::{change, json, stands_for};
-use super::text::{self, Text};
+use super::change::{change, json, replica_error};
+use super::text::{self, ParsedUnit};
 use crate::client::{Client, DeleteOptions, PutOptions};
 use crate::ids::UnitName;
-use crate::model::tree::File;
-use crate::model::unit::{Desired, Partition, UnitRecord};
+use crate::model::tree::VersionedValue;
+use crate::model::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 use crate::model::{self, UNITS, lint, unitfile};
 
-/// What must not run twice is kept by times to live, which other stores count by clocks that jump.
-async fn expect_steady_store(
+/// Rejects `OnPartition=stop` unless the store is Muster. The policy relies on TTLs, which other stores measure with
+/// clocks that can jump.
+async fn require_monotonic_ttl(
     client: &Client,
     unit: &UnitName,
     record: &UnitRecord,
 ) -> Result<(), RegistryError> {
-    if record.partition == Partition::Keep || client.member_statuses().await?.is_some() {
+    if record.partition == PartitionPolicy::Keep || client.member_statuses().await?.is_some() {
         return Ok(());
     }
     let why = "OnPartition=stop needs a store of Muster: on others a clock that jumps could have the unit run twice";
@@ -28,8 +29,8 @@ async fn expect_steady_store(
 async fn lint_if_new(client: &Client, unit: &UnitName, source: &str) -> Result<(), RegistryError> {
     let Err(error) = lint::check(source) else { return Ok(()) };
     for name in std::iter::once(unit.clone()).chain(unit.template()) {
-        if let Some(stored) = text::stored(client, &name).await?
-            && unitfile::is_same(source, &text::text(client, &name, &stored.record.hash).await?)
+        if let Some(stored) = text::read_record(client, &name).await?
+            && unitfile::is_equivalent(source, &text::read_text(client, &name, &stored.record.hash).await?)
         {
             return Ok(());
         }
@@ -37,44 +38,43 @@ async fn lint_if_new(client: &Client, unit: &UnitName, source: &str) -> Result<(
     Err(RegistryError::refused(unit, error))
 }
 
-/// Makes a unit known, and gives back its record's generation. `None`: it is known by now, and stays as it is.
-///
-/// # Errors
-/// `Store`, `Refused`.
-pub async fn put_new(client: &Client, unit: &UnitName, text: Text) -> Result<Option<u64>, RegistryError> {
-    // It would take the place of one that may run.
-    if text.record.desired < Desired::Launched
-        && let Some(refusal) = stands_for(client, unit).await?
+/// Creates a unit and returns its generation. Returns `None`, leaving the record unchanged, if the unit already exists.
+pub async fn create_unit(
+    client: &Client,
+    unit: &UnitName,
+    text: ParsedUnit,
+) -> Result<Option<u64>, RegistryError> {
+    // The new record would override a replica that may be running.
+    if text.record.desired < DesiredUnitState::Launched
+        && let Some(refusal) = replica_error(client, unit).await?
     {
         return Err(refusal);
     }
     lint_if_new(client, unit, &text.text).await?;
-    expect_steady_store(client, unit, &text.record).await?;
-    // Higher than that of any earlier unit of this name, so that what machines say of that one is not taken for an answer.
+    require_monotonic_ttl(client, unit, &text.record).await?;
+    // The store index exceeds the generations of earlier units with this name, so their stale state reports cannot match
+    // the new unit.
     let generation = text::store_text(client, &text.text).await?;
     let record = UnitRecord { generation, ..text.record };
     let put = PutOptions { value: Some(json(&record)?), prev_exist: Some(false), ..Default::default() };
-    let made = match client.put(&model::unit(unit), &put).await {
+    let made = match client.put(&model::unit_record_key(unit), &put).await {
         Ok(_) => Some(generation),
         Err(error) if error.is_exists() => None,
         Err(error) => return Err(error.into()),
     };
-    text::keep_text(client, &text.text).await?;
+    text::ensure_text(client, &text.text).await?;
     Ok(made)
 }
 
-/// Gives a known unit another text and changes its record by `also`, as one request, whose generation it gives back.
-///
-/// # Errors
-/// As [`change`]; `Refused`.
-pub async fn put_in_place(
+/// Replaces a unit's file and applies `also` to its record in one update. Returns the new generation.
+pub async fn replace_text(
     client: &Client,
     unit: &UnitName,
-    text: &Text,
+    text: &ParsedUnit,
     also: impl Fn(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
     lint_if_new(client, unit, &text.text).await?;
-    expect_steady_store(client, unit, &text.record).await?;
+    require_monotonic_ttl(client, unit, &text.record).await?;
     text::store_text(client, &text.text).await?;
     let mut old = String::new();
     let generation = change(client, unit, |record| {
@@ -88,27 +88,25 @@ pub async fn put_in_place(
         also(record);
     })
     .await?;
-    text::keep_text(client, &text.text).await?;
-    drop_texts(client, BTreeSet::from([old])).await?;
+    text::ensure_text(client, &text.text).await?;
+    delete_unused_texts(client, BTreeSet::from([old])).await?;
     Ok(generation)
 }
 
-/// Removes those of these texts that no unit names. Should somebody begin to name one meanwhile, it is put back.
-///
-/// # Errors
-/// `Store`.
-pub async fn drop_texts(client: &Client, hashes: BTreeSet<String>) -> Result<(), RegistryError> {
+/// Deletes the unit files in `hashes` that no record references. Restores a file that gains a reference in the meantime.
+pub async fn delete_unused_texts(client: &Client, hashes: BTreeSet<String>) -> Result<(), RegistryError> {
     let used = async || {
         let units = client.tree(UNITS).await?.files;
-        let hash =
-            |file: &File| serde_json::from_str::<UnitRecord>(&file.value).ok().map(|record| record.hash);
-        // Nobody knows what a record names that cannot be read.
+        let hash = |file: &VersionedValue| {
+            serde_json::from_str::<UnitRecord>(&file.value).ok().map(|record| record.hash)
+        };
+        // A corrupt record could reference any file.
         Ok::<_, RegistryError>(units.values().map(hash).collect::<Option<BTreeSet<String>>>())
     };
     let Some(named) = used().await? else { return Ok(()) };
     let mut removed = Vec::new();
     for hash in hashes.difference(&named) {
-        match client.delete(&model::file(hash), &DeleteOptions::default()).await {
+        match client.delete(&model::unit_file_key(hash), &DeleteOptions::default()).await {
             Ok(answer) => {
                 removed.push((hash, answer.prev_node.and_then(|node| node.value).unwrap_or_default()))
             }

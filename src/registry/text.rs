@@ -1,95 +1,84 @@
-//! Units' texts and records, as the store has them.
+//! Reading of unit records, and validation and storage of unit files.
 
 use super::RegistryError;
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
 use crate::ids::UnitName;
-use crate::model::options::Options;
-use crate::model::tree::Tree;
-use crate::model::unit::{Desired, UnitRecord};
-use crate::model::{self, beating, guard, socket, unitfile};
+use crate::model::options::UnitOptions;
+use crate::model::tree::DirectoryTree;
+use crate::model::unit::{DesiredUnitState, UnitRecord};
+use crate::model::{self, heartbeat_options, partition, socket, unitfile};
 
-/// A record with the index to change it by.
 #[derive(Clone, Debug)]
-pub struct Stored {
-    /// The record.
+pub struct StoredUnit {
     pub record: UnitRecord,
-    /// Its modified index.
+    /// Modified index of the record, for compare-and-swap.
     pub index: u64,
 }
 
-/// The text of a unit that the store does not have.
+/// A validated unit file that has not been submitted yet.
 #[derive(Clone, Debug)]
-pub struct Text {
-    /// As it stands in the file.
+pub struct ParsedUnit {
     pub text: String,
-    /// The record that it makes, which wants nothing of it yet.
+    /// Record derived from the file, initially `inactive`.
     pub record: UnitRecord,
 }
 
-/// The record of a unit, if the store has it.
-///
-/// # Errors
-/// `Store`, `Damaged`.
-pub async fn stored(client: &Client, unit: &UnitName) -> Result<Option<Stored>, RegistryError> {
-    let Some((text, index)) = raw(client, unit).await? else { return Ok(None) };
-    let record = serde_json::from_str(&text)
-        .map_err(|error| RegistryError::Damaged(format!("{} cannot be read: {error}", model::unit(unit))))?;
-    Ok(Some(Stored { record, index }))
+/// Reads a unit's record, or returns `None` if the unit does not exist.
+pub async fn read_record(client: &Client, unit: &UnitName) -> Result<Option<StoredUnit>, RegistryError> {
+    let Some((text, index)) = read_raw_record(client, unit).await? else { return Ok(None) };
+    let record = serde_json::from_str(&text).map_err(|error| {
+        RegistryError::Corrupt(format!("{} cannot be read: {error}", model::unit_record_key(unit)))
+    })?;
+    Ok(Some(StoredUnit { record, index }))
 }
 
-/// The record of a unit as it stands in a copy of the store's units, and its index.
-pub(super) fn raw_in(units: &Tree, unit: &UnitName) -> Option<(String, u64)> {
-    units.files.get(&model::unit(unit)).map(|file| (file.value.clone(), file.modified_index))
+/// Returns a unit's unparsed record and modified index from the snapshot `units`.
+pub(super) fn find_raw_record(units: &DirectoryTree, unit: &UnitName) -> Option<(String, u64)> {
+    units.files.get(&model::unit_record_key(unit)).map(|file| (file.value.clone(), file.modified_index))
 }
 
-/// The same, if it can be read.
-pub fn stored_in(units: &Tree, unit: &UnitName) -> Option<Stored> {
-    let (text, index) = raw_in(units, unit)?;
-    Some(Stored { record: serde_json::from_str(&text).ok()?, index })
+/// Returns a unit's record from the snapshot `units`; `None` if it is missing or corrupt.
+pub fn find_record(units: &DirectoryTree, unit: &UnitName) -> Option<StoredUnit> {
+    let (text, index) = find_raw_record(units, unit)?;
+    Some(StoredUnit { record: serde_json::from_str(&text).ok()?, index })
 }
 
-/// The record of a unit as it stands there, and its index.
-///
-/// # Errors
-/// `Store`.
-pub async fn raw(client: &Client, unit: &UnitName) -> Result<Option<(String, u64)>, RegistryError> {
-    match client.get(&model::unit(unit), &GetOptions::linearizable()).await {
+/// Reads a unit's unparsed record and modified index.
+pub async fn read_raw_record(
+    client: &Client,
+    unit: &UnitName,
+) -> Result<Option<(String, u64)>, RegistryError> {
+    match client.get(&model::unit_record_key(unit), &GetOptions::linearizable()).await {
         Ok(answer) => Ok(Some((answer.node.value.unwrap_or_default(), answer.node.modified_index))),
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The text with this hash.
-///
-/// # Errors
-/// `Store`; `Damaged` if it has gone.
-pub async fn text(client: &Client, unit: &UnitName, hash: &str) -> Result<String, RegistryError> {
-    match client.get(&model::file(hash), &GetOptions::linearizable()).await {
+/// Reads the unit file with this hash. Fails with `Corrupt` if it is missing.
+pub async fn read_text(client: &Client, unit: &UnitName, hash: &str) -> Result<String, RegistryError> {
+    match client.get(&model::unit_file_key(hash), &GetOptions::linearizable()).await {
         Ok(answer) => Ok(answer.node.value.unwrap_or_default()),
-        Err(error) if error.is_not_found() => Err(RegistryError::Damaged(format!(
+        Err(error) if error.is_not_found() => Err(RegistryError::Corrupt(format!(
             "{unit}: the store has no text {hash}; submit it with --replace"
         ))),
         Err(error) => Err(error.into()),
     }
 }
 
-/// A unit's text with the record that it makes.
-///
-/// # Errors
-/// The text is no unit file, or asks the cluster for something that is not understood.
-pub fn checked(unit: &UnitName, text: String) -> Result<Text, RegistryError> {
+/// Validates a unit file and derives its record.
+pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryError> {
     let refused = |error: unitfile::UnitFileError| RegistryError::refused(unit, error);
-    unitfile::expect_manageable(&text).map_err(refused)?;
-    let options = Options::read(unit, &text).map_err(refused)?;
-    beating::wish(unit, &text).map_err(refused)?;
-    let (partition, stop_within) = guard::policy(unit, &text).map_err(refused)?;
+    unitfile::validate_manageable(&text).map_err(refused)?;
+    let options = UnitOptions::parse(unit, &text).map_err(refused)?;
+    heartbeat_options::parse_options(unit, &text).map_err(refused)?;
+    let (partition, stop_within) = partition::parse_policy(unit, &text).map_err(refused)?;
     let template =
-        socket::template(unit, &text).map_err(|error| RegistryError::Refused(error.to_string()))?;
+        socket::accept_template(unit, &text).map_err(|error| RegistryError::Refused(error.to_string()))?;
     let record = UnitRecord {
         hash: unitfile::hash(&text),
         options,
-        desired: Desired::Inactive,
+        desired: DesiredUnitState::Inactive,
         generation: 1,
         partition,
         stop_within,
@@ -97,22 +86,23 @@ pub fn checked(unit: &UnitName, text: String) -> Result<Text, RegistryError> {
         template,
         scale: None,
     };
-    Ok(Text { text, record })
+    Ok(ParsedUnit { text, record })
 }
 
-/// Stores a text under its hash. Gives back the store's index afterwards.
+/// Stores a unit file under its hash and returns the store index.
 pub(super) async fn store_text(client: &Client, text: &str) -> Result<u64, ClientError> {
     let put = PutOptions { value: Some(text.into()), prev_exist: Some(false), ..Default::default() };
-    match client.put(&model::file(&unitfile::hash(text)), &put).await {
+    match client.put(&model::unit_file_key(&unitfile::hash(text)), &put).await {
         Ok(answer) => Ok(answer.index),
         Err(error) if error.is_exists() => Ok(error.index().unwrap_or_default()),
         Err(error) => Err(error),
     }
 }
 
-/// Stores a text again if it has gone: somebody may have removed it as unused before the record was there that names it.
-pub(super) async fn keep_text(client: &Client, text: &str) -> Result<(), ClientError> {
-    match client.get(&model::file(&unitfile::hash(text)), &GetOptions::linearizable()).await {
+/// Stores a unit file again if it is missing. Another client may have deleted it as unused before its record was
+/// written.
+pub(super) async fn ensure_text(client: &Client, text: &str) -> Result<(), ClientError> {
+    match client.get(&model::unit_file_key(&unitfile::hash(text)), &GetOptions::linearizable()).await {
         Err(error) if error.is_not_found() => store_text(client, text).await.map(drop),
         other => other.map(drop),
     }
@@ -130,14 +120,14 @@ mod tests {
             let path = entry.unwrap().path();
             let text = std::fs::read_to_string(&path).unwrap();
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
-            // A template is checked as it is, and as one that runs.
+            // Check a template both as itself and as an instance.
             for name in [name.clone(), name.replace('@', "@8080")] {
-                let checked = checked(&name.parse().unwrap(), text.clone());
+                let checked = parse_unit(&name.parse().unwrap(), text.clone());
                 assert!(checked.is_ok(), "{name}: {}", checked.unwrap_err());
             }
             texts.push_str(&text);
         }
-        for option in Options::own() {
+        for option in UnitOptions::muster_option_names() {
             assert!(texts.contains(&format!("\n{option}=")), "no example has {option}=");
         }
     }

@@ -1,46 +1,49 @@
-//! Evens out how many units machines have, one move after the other. Never done unasked: the [`plan`](super::plan()) moves nothing for that.
+//! Rebalances unit counts across machines, one move at a time. Runs only if requested or configured;
+//! [`plan`](super::plan()) never rebalances.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::Cluster;
-use super::fit::Rules;
-use super::plan::{Action, Board, plan};
+use super::cluster::ClusterState;
+use super::constraints::UnitConstraints;
+use super::plan::{PlacementAction, Planner, plan};
 use crate::ids::{MachineId, UnitName};
-use crate::model::unit::{Desired, Partition};
+use crate::model::unit::{DesiredUnitState, PartitionPolicy};
 
-/// The next move; `None` if none would help.
-pub fn next_move(cluster: &Cluster) -> Option<Action> {
-    let rules: BTreeMap<&UnitName, Rules<'_>> =
-        cluster.wanted().map(|(unit, record)| (unit, Rules::new(&record.options))).collect();
-    let mut board = Board::new(cluster, &rules);
-    board.keep();
+/// Returns the next move that improves the balance, if any.
+pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
+    let rules: BTreeMap<&UnitName, UnitConstraints<'_>> =
+        cluster.wanted_units().map(|(unit, record)| (unit, UnitConstraints::new(&record.options))).collect();
+    let mut board = Planner::new(cluster, &rules);
+    board.keep_valid_placements();
     board.add_globals();
     let mut fullest = board.loads();
     fullest.sort_by_key(|(load, id)| (std::cmp::Reverse(*load), *id));
     for (load, from) in fullest {
         let units = cluster.schedule.iter().filter(|(_, placement)| placement.machine.as_ref() == Some(from));
         for (unit, _) in units.filter(|(unit, _)| may_move(cluster, unit, from)) {
-            // By less than two the machines would only change places.
-            if let Some((to, there)) = board.emptier(unit, from).filter(|(_, there)| there + 2 <= load) {
+            // With a difference below two, a move would not improve the balance.
+            if let Some((to, there)) =
+                board.less_loaded_machine(unit, from).filter(|(_, there)| there + 2 <= load)
+            {
                 let name = |id: &MachineId| {
                     cluster.machines.get(id).map_or(id.short().into(), |machine| machine.hostname.clone())
                 };
                 let reason = format!("evens out: {} had {load} units, {} {there}", name(from), name(to));
-                return Some(Action::Place { unit: unit.clone(), machine: to.clone(), reason });
+                return Some(PlacementAction::Place { unit: unit.clone(), machine: to.clone(), reason });
             }
         }
     }
     None
 }
 
-/// All moves that would be made one after the other, as long as nothing else happens.
-pub fn all_moves(cluster: &Cluster) -> Vec<Action> {
+/// Simulates rebalancing to completion and returns the moves.
+pub fn all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
     let mut cluster = cluster.clone();
     let mut moves = Vec::new();
-    // Each makes the fullest machine emptier, so there is an end; nobody has to prove that, though.
+    // Each move reduces the imbalance, so this bound is only a safeguard.
     while moves.len() < cluster.units.len() {
         let Some(action) = next_move(&cluster) else { break };
-        if let Action::Place { unit, machine, .. } = &action {
+        if let PlacementAction::Place { unit, machine, .. } = &action {
             if let Some(placement) = cluster.schedule.get_mut(unit) {
                 placement.machine = Some(machine.clone());
             }
@@ -51,9 +54,9 @@ pub fn all_moves(cluster: &Cluster) -> Vec<Action> {
     moves
 }
 
-/// The units that are on their way: no other is moved without need meanwhile. One that runs where it may not stay and fits nowhere
-/// else is not.
-pub fn unrest(cluster: &Cluster) -> BTreeSet<UnitName> {
+/// Returns the units that are starting, moving or have a planned action. Rebalancing waits for them. Units that fit on
+/// no machine do not count.
+pub fn units_in_transition(cluster: &ClusterState) -> BTreeSet<UnitName> {
     let leaves = |(unit, machines): &(&UnitName, &BTreeSet<MachineId>)| {
         let global = cluster.units.get(*unit).is_some_and(|record| record.options.global);
         let placed = cluster.schedule.get(*unit).and_then(|placement| placement.machine.as_ref());
@@ -63,30 +66,35 @@ pub fn unrest(cluster: &Cluster) -> BTreeSet<UnitName> {
         |unit: &UnitName| cluster.schedule.get(unit).is_some_and(|placement| placement.machine.is_none());
     let starting = cluster.starting.iter().map(|(unit, _)| unit.clone()).filter(|unit| !waits(unit));
     let leaving = cluster.running.iter().filter(leaves).map(|(unit, _)| unit.clone());
-    let planned = plan(cluster).into_iter().map(Action::into_unit);
+    let planned = plan(cluster).into_iter().map(PlacementAction::into_unit);
     starting.chain(leaving).chain(planned).collect()
 }
 
-/// Whether a unit can go from a machine without harm: it runs there, may run twice for a moment, and nobody has to follow it.
-fn may_move(cluster: &Cluster, unit: &UnitName, from: &MachineId) -> bool {
+/// Returns whether a unit is safe to move: it runs on `from`, may briefly run twice, and no `MachineOf=` names it.
+fn may_move(cluster: &ClusterState, unit: &UnitName, from: &MachineId) -> bool {
     let Some(record) = cluster.units.get(unit) else { return false };
     let runs = cluster.running.get(unit).is_some_and(|machines| machines.contains(from));
     let is_followed = || cluster.units.values().any(|other| other.options.machine_of.contains(unit));
-    record.desired == Desired::Launched && record.partition == Partition::Keep && runs && !is_followed()
+    record.desired == DesiredUnitState::Launched
+        && record.partition == PartitionPolicy::Keep
+        && runs
+        && !is_followed()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::cluster::Machine;
+    use super::super::cluster::MachineState;
     use super::*;
     use crate::model::unit::{ScheduleRecord, UnitRecord};
 
-    /// Machines with so many units each, which run.
-    fn cluster(loads: &[(&str, usize)]) -> Cluster {
-        let mut cluster = Cluster { may_bury: true, ..Cluster::default() };
+    /// Builds machines with the given numbers of running units.
+    fn cluster(loads: &[(&str, usize)]) -> ClusterState {
+        let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
         for (name, load) in loads {
             let id: MachineId = name.parse().unwrap();
-            cluster.machines.insert(id.clone(), Machine { hostname: name.to_string(), ..Machine::default() });
+            cluster
+                .machines
+                .insert(id.clone(), MachineState { hostname: name.to_string(), ..MachineState::default() });
             for number in 0..*load {
                 let unit: UnitName = format!("{name}-{number}.service").parse().unwrap();
                 let record = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
@@ -102,9 +110,9 @@ mod tests {
         cluster
     }
 
-    fn moves(cluster: &Cluster) -> Vec<String> {
-        let line = |action: Action| match action {
-            Action::Place { unit, machine, .. } => format!("{unit} to {machine}"),
+    fn moves(cluster: &ClusterState) -> Vec<String> {
+        let line = |action: PlacementAction| match action {
+            PlacementAction::Place { unit, machine, .. } => format!("{unit} to {machine}"),
             other => panic!("{other:?}"),
         };
         all_moves(cluster).into_iter().map(line).collect()
@@ -113,7 +121,7 @@ mod tests {
     #[test]
     fn the_fullest_gives_to_the_emptiest_until_they_are_even() {
         let uneven = cluster(&[("m1", 5), ("m2", 0), ("m3", 1)]);
-        assert!(unrest(&uneven).is_empty(), "nothing is moved for that alone");
+        assert!(units_in_transition(&uneven).is_empty(), "nothing is moved for that alone");
         assert_eq!(moves(&uneven), ["m1-0.service to m2", "m1-1.service to m2", "m1-2.service to m3"]);
         assert_eq!(moves(&cluster(&[("m1", 2), ("m2", 1)])), Vec::<String>::new());
     }
@@ -122,7 +130,7 @@ mod tests {
     fn what_must_stay_stays() {
         let mut uneven = cluster(&[("m1", 3), ("m2", 0)]);
         let unit = |number: usize| format!("m1-{number}.service").parse::<UnitName>().unwrap();
-        uneven.units.get_mut(&unit(0)).unwrap().partition = Partition::Stop;
+        uneven.units.get_mut(&unit(0)).unwrap().partition = PartitionPolicy::Stop;
         uneven.units.get_mut(&unit(1)).unwrap().options.machine_of = vec![unit(2)];
         assert_eq!(moves(&uneven), Vec::<String>::new());
         uneven.units.get_mut(&unit(1)).unwrap().options.machine_of.clear();
@@ -135,9 +143,9 @@ mod tests {
     fn nothing_goes_where_it_likes_it_less() {
         let mut uneven = cluster(&[("m1", 3), ("m2", 0)]);
         for record in uneven.units.values_mut() {
-            record.options.taste.take("Prefer", "disk=ssd:1").unwrap();
+            record.options.taste.set_option("Prefer", "disk=ssd:1").unwrap();
         }
-        let on = |uneven: &mut Cluster, name: &str| {
+        let on = |uneven: &mut ClusterState, name: &str| {
             let machine = uneven.machines.get_mut(&name.parse().unwrap()).unwrap();
             machine.metadata.insert("disk".into(), "ssd".into());
         };
@@ -152,11 +160,11 @@ mod tests {
         let mut uneven = cluster(&[("m1", 5), ("m2", 0)]);
         let unit: UnitName = "m1-0.service".parse().unwrap();
         uneven.schedule.get_mut(&unit).unwrap().machine = Some("m2".parse().unwrap());
-        assert!(!unrest(&uneven).is_empty(), "it runs where it was");
+        assert!(!units_in_transition(&uneven).is_empty(), "it runs where it was");
         uneven.running.insert(unit.clone(), ["m2".parse().unwrap()].into());
-        assert!(unrest(&uneven).is_empty());
+        assert!(units_in_transition(&uneven).is_empty());
         uneven.starting.insert((unit, "m2".parse().unwrap()));
-        assert!(!unrest(&uneven).is_empty());
+        assert!(!units_in_transition(&uneven).is_empty());
     }
 
     #[test]
@@ -164,15 +172,15 @@ mod tests {
         let mut uneven = cluster(&[("m1", 5), ("m2", 0)]);
         let unit: UnitName = "m1-0.service".parse().unwrap();
         uneven.units.get_mut(&unit).unwrap().options.machine_id = Some("m9".into());
-        assert_eq!(unrest(&uneven), [unit.clone()].into(), "that is to be noted");
+        assert_eq!(units_in_transition(&uneven), [unit.clone()].into(), "that is to be noted");
         for action in plan(&uneven) {
-            let Action::Wait { unit, reason } = action else { panic!("{action:?}") };
+            let PlacementAction::Wait { unit, reason } = action else { panic!("{action:?}") };
             let placement = uneven.schedule.get_mut(&unit).unwrap();
             (placement.machine, placement.reason) = (None, reason);
         }
-        // Somebody has asked for it again, which no machine will answer.
+        // The unit has a new request, but no machine to act on it.
         uneven.starting.insert((unit, "m1".parse().unwrap()));
-        assert!(unrest(&uneven).is_empty(), "{:?}", unrest(&uneven));
+        assert!(units_in_transition(&uneven).is_empty(), "{:?}", units_in_transition(&uneven));
         assert_eq!(moves(&uneven).len(), 2);
     }
 }

@@ -1,68 +1,61 @@
-//! Budgets in the store: whoever takes units or machines away on purpose takes slots first, by compare-and-swap. The engine gives
-//! them back when what was taken away is well again.
+//! Disruption budgets in the store. A caller reserves slots by compare-and-swap before it takes units or machines down.
+//! The engine releases the slots after recovery.
 
 use std::collections::BTreeMap;
 
-use super::cluster::{Cluster, Trees};
+use super::cluster::{ClusterEntries, ClusterState};
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
 use crate::ids::{MachineId, UnitName};
-use crate::model::budget::{Account, BUDGETS, Budget, Slot, budget, budget_key};
-use crate::model::tree::Tree;
-use crate::model::unit::Desired;
-use crate::model::{MACHINES, REBOOT, SCHEDULE, SETTINGS, UNITS};
+use crate::model::budget::{BUDGETS, Budget, BudgetMembers, BudgetSlot, parse_budget_key, record_key};
+use crate::model::tree::DirectoryTree;
+use crate::model::unit::DesiredUnitState;
+use crate::model::{MACHINE_SETTINGS, MACHINES, REBOOT, SCHEDULE, UNITS};
 
-/// How often a change is tried again because others were faster.
-const TRIES: usize = 32;
+const MAX_CAS_ATTEMPTS: usize = 32;
 
-/// Why slots were not taken.
 #[derive(Debug, thiserror::Error)]
 pub enum BudgetError {
-    /// More would be away than may be.
+    /// The request would exceed the budget's limit on unavailable members.
     #[error("budget {name}: {why}")]
     Exhausted {
-        /// The budget.
         name: String,
-        /// What is away.
+        /// Describes the unavailable members.
         why: String,
     },
-    /// A budget makes no sense; somebody may have written it by hand.
+    /// The stored budget is invalid, perhaps after a manual edit.
     #[error(
         "budget {name} cannot be read: {cause}: muster budget set writes it anew, muster budget rm removes it"
     )]
-    Unreadable {
-        /// The budget.
-        name: String,
-        /// What is wrong with it.
-        cause: serde_json::Error,
-    },
-    /// Others changed it each time.
+    Unreadable { name: String, cause: serde_json::Error },
+    /// Every compare-and-swap lost to a concurrent write.
     #[error("budget {0} is changed by others all the time")]
     Contended(String),
-    /// The store did not do its part.
     #[error("cannot read or change the budgets: {0}")]
     Store(#[from] ClientError),
 }
 
-/// What a budget counts in a cluster.
-pub fn account(cluster: &Cluster, name: &str, budget: &Budget) -> Account {
-    let mut account = Account::default();
-    for (unit, record) in cluster.wanted().filter(|(_, record)| !record.options.global) {
-        if !budget.counts(unit) && !record.options.budgets.iter().any(|known| known == name) {
+/// Returns the units and machines that a budget covers, and which of them are down.
+pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> BudgetMembers {
+    let mut account = BudgetMembers::default();
+    for (unit, record) in cluster.wanted_units().filter(|(_, record)| !record.options.global) {
+        if !budget.covers_unit(unit) && !record.options.budgets.iter().any(|known| known == name) {
             continue;
         }
         account.members.insert(unit.to_string());
-        if record.desired < Desired::Launched || !runs(cluster, unit) && !cluster.is_finished(unit) {
+        if record.desired < DesiredUnitState::Launched
+            || !is_unit_running(cluster, unit) && !cluster.is_finished(unit)
+        {
             account.down.insert(unit.to_string());
         }
     }
     for (id, machine) in &cluster.machines {
-        if budget.counts_machine(id, &machine.metadata) {
+        if budget.covers_machine(id, &machine.metadata) {
             account.members.insert(id.to_string());
         }
     }
     for id in &budget.known {
         let machine = cluster.machines.get(id);
-        if machine.is_none_or(|machine| budget.counts_machine(id, &machine.metadata)) {
+        if machine.is_none_or(|machine| budget.covers_machine(id, &machine.metadata)) {
             account.members.insert(id.to_string());
         }
         if machine.is_none() {
@@ -72,34 +65,31 @@ pub fn account(cluster: &Cluster, name: &str, budget: &Budget) -> Account {
     account
 }
 
-/// Whether a unit runs somewhere and is not only about to.
-pub fn runs(cluster: &Cluster, unit: &UnitName) -> bool {
+/// Returns whether a unit is running on some machine and has finished starting.
+pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
     let machines = cluster.running.get(unit);
     machines.is_some_and(|all| all.iter().any(|id| !cluster.starting.contains(&(unit.clone(), id.clone()))))
 }
 
-/// The machines of a budget that it does not know yet.
-pub fn newcomers(cluster: &Cluster, budget: &Budget) -> Vec<MachineId> {
+/// Returns the machines that match a budget but are not in its `known` list yet.
+pub fn uncounted_machines(cluster: &ClusterState, budget: &Budget) -> Vec<MachineId> {
     let counted = cluster
         .machines
         .iter()
-        .filter(|(id, machine)| budget.counts_machine(id, &machine.metadata) && !budget.known.contains(*id));
+        .filter(|(id, machine)| budget.covers_machine(id, &machine.metadata) && !budget.known.contains(*id));
     counted.map(|(id, _)| id.clone()).collect()
 }
 
-/// The cluster as the store has it now.
-///
-/// # Errors
-/// The store does not answer.
-pub async fn survey(client: &Client) -> Result<Cluster, ClientError> {
+/// Reads the current cluster state from the store, without assignments.
+pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> {
     let (units, schedule, machines, settings, reboots) = tokio::try_join!(
         client.tree(UNITS),
         client.tree(SCHEDULE),
         client.tree(MACHINES),
-        client.tree(SETTINGS),
+        client.tree(MACHINE_SETTINGS),
         client.tree(REBOOT)
     )?;
-    let (cluster, _) = Cluster::read(&Trees {
+    let (cluster, _) = ClusterState::read(&ClusterEntries {
         units: &units.files,
         schedule: &schedule.files,
         machines: &machines.files,
@@ -110,20 +100,17 @@ pub async fn survey(client: &Client) -> Result<Cluster, ClientError> {
     Ok(cluster)
 }
 
-/// Takes slots in every budget that counts any of it, in all or in none.
-///
-/// # Errors
-/// See [`BudgetError`]; nothing was taken.
-pub async fn take(client: &Client, slots: &[Slot]) -> Result<(), BudgetError> {
+/// Reserves `slots` in every budget that covers any of them. If one budget fails, rolls back the others.
+pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
     let all = client.tree(BUDGETS).await?;
     let mut taken = Vec::new();
     for name in names(&all) {
-        match change(client, &name, slots, Change::Take).await {
+        match update_budget(client, &name, slots, BudgetChange::Reserve).await {
             Ok(true) => taken.push(name),
             Ok(false) => {}
             Err(error) => {
                 for name in taken {
-                    change(client, &name, slots, Change::GiveBack).await?;
+                    update_budget(client, &name, slots, BudgetChange::Release).await?;
                 }
                 return Err(error);
             }
@@ -132,35 +119,36 @@ pub async fn take(client: &Client, slots: &[Slot]) -> Result<(), BudgetError> {
     Ok(())
 }
 
-/// The names of budgets in a copy of their folder. What lies deeper is none.
-pub fn names(all: &Tree) -> Vec<String> {
-    all.files.keys().filter_map(|key| budget_key(key)).map(Into::into).collect()
+/// Returns the budget names in the budgets directory, ignoring nested keys.
+pub fn names(all: &DirectoryTree) -> Vec<String> {
+    all.files.keys().filter_map(|key| parse_budget_key(key)).map(Into::into).collect()
 }
 
-/// Has every budget forget a machine that is not of the cluster any more.
-///
-/// # Errors
-/// See [`BudgetError`].
-pub async fn forget(client: &Client, id: &MachineId) -> Result<(), BudgetError> {
+/// Removes a machine that has left the cluster from all budgets.
+pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), BudgetError> {
     for name in names(&client.tree(BUDGETS).await?) {
-        change(client, &name, &[], Change::Forget(id)).await?;
+        update_budget(client, &name, &[], BudgetChange::RemoveMachine(id)).await?;
     }
     Ok(())
 }
 
-/// What becomes of a budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Change<'a> {
-    Take,
-    GiveBack,
-    Forget(&'a MachineId),
+enum BudgetChange<'a> {
+    Reserve,
+    Release,
+    RemoveMachine(&'a MachineId),
 }
 
-/// Takes slots of a budget, gives them back or forgets a machine, by compare-and-swap. False: there was nothing to change, or there is no such budget.
-async fn change(client: &Client, name: &str, slots: &[Slot], what: Change<'_>) -> Result<bool, BudgetError> {
-    let key = budget(name);
+/// Changes one budget by compare-and-swap. Returns false if the budget does not exist or needs no change.
+async fn update_budget(
+    client: &Client,
+    name: &str,
+    slots: &[BudgetSlot],
+    what: BudgetChange<'_>,
+) -> Result<bool, BudgetError> {
+    let key = record_key(name);
     let unreadable = |cause| BudgetError::Unreadable { name: name.into(), cause };
-    for _ in 0..TRIES {
+    for _ in 0..MAX_CAS_ATTEMPTS {
         let found = match client.get(&key, &GetOptions::linearizable()).await {
             Err(error) if error.is_not_found() => return Ok(false),
             found => found?.node,
@@ -168,19 +156,19 @@ async fn change(client: &Client, name: &str, slots: &[Slot], what: Change<'_>) -
         let text = found.value.as_deref().unwrap_or_default();
         let mut budget: Budget = serde_json::from_str(text).map_err(unreadable)?;
         let changed = match what {
-            Change::Take => {
-                // Read after the budget: what others have taken away in between has changed that.
-                let cluster = survey(client).await?;
-                budget.known.extend(newcomers(&cluster, &budget));
-                let taken = budget.take(&account(&cluster, name, &budget), slots);
+            BudgetChange::Reserve => {
+                // Read the cluster after the budget: a disruption in between changes the budget and fails the swap.
+                let cluster = read_cluster(client).await?;
+                budget.known.extend(uncounted_machines(&cluster, &budget));
+                let taken = budget.reserve_slots(&budget_members(&cluster, name, &budget), slots);
                 taken.map_err(|why| BudgetError::Exhausted { name: name.into(), why })?
             }
-            Change::GiveBack => {
+            BudgetChange::Release => {
                 let before = budget.holders.len();
                 budget.holders.retain(|slot| !slots.contains(slot));
                 budget.holders.len() != before
             }
-            Change::Forget(id) => {
+            BudgetChange::RemoveMachine(id) => {
                 let before = (budget.known.len(), budget.holders.len());
                 budget.known.retain(|known| known != id);
                 budget.holders.retain(|slot| slot.machine.as_ref() != Some(id));
@@ -195,7 +183,7 @@ async fn change(client: &Client, name: &str, slots: &[Slot], what: Change<'_>) -
         match client.put(&key, &put).await {
             Ok(_) => return Ok(true),
             Err(error) if error.is_compare_failed() || error.is_not_found() => {}
-            // Whether it was done shows when it is read again; slots that are there already are not taken twice.
+            // The next read shows whether the write was applied. Existing slots are not reserved twice.
             Err(ClientError::UnknownOutcome { .. }) => {}
             Err(error) => return Err(error.into()),
         }

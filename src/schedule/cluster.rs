@@ -1,4 +1,4 @@
-//! Everything a decision is made from.
+//! The cluster state that scheduling decisions are based on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,90 +7,86 @@ use serde::de::DeserializeOwned;
 
 use crate::ids::{MachineId, UnitName};
 use crate::model::machine::{self, MachineInfo, MachineSettings};
-use crate::model::reboot::{self, Holder, Phase};
-use crate::model::tree::File;
-use crate::model::unit::{AssignmentRecord, Desired, ScheduleRecord, UnitRecord, UnitState};
+use crate::model::reboot::{self, RebootPhase, RebootRecord};
+use crate::model::tree::VersionedValue;
+use crate::model::unit::{AssignmentRecord, DesiredUnitState, ScheduleRecord, UnitRecord, UnitState};
 use crate::model::{self, MachineKey, replicas};
 
-/// The cluster at one moment.
+/// Snapshot of machines, units, placements and assignments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cluster {
-    /// The machines that are present.
-    pub machines: BTreeMap<MachineId, Machine>,
-    /// What users want.
+pub struct ClusterState {
+    /// The registered machines.
+    pub machines: BTreeMap<MachineId, MachineState>,
+    /// Unit records, including those derived for replicas.
     pub units: BTreeMap<UnitName, UnitRecord>,
-    /// Where units are placed now.
+    /// The current placements.
     pub schedule: BTreeMap<UnitName, ScheduleRecord>,
-    /// Units whose record or placement cannot be read: they stay as they are.
+    /// Units with an invalid record or placement. The scheduler leaves them unchanged.
     pub unreadable: BTreeSet<UnitName>,
-    /// Where units run, whatever the schedule says.
+    /// Machines that report each unit as running, regardless of its placement.
     pub running: BTreeMap<UnitName, BTreeSet<MachineId>>,
-    /// Where units are starting, or about to; for a service of the type `oneshot` that is all of its work.
+    /// Units that are starting or about to start. A `oneshot` service is starting for its entire run.
     pub starting: BTreeSet<(UnitName, MachineId)>,
-    /// The request that a unit has done with, by where that was: a service of the type `oneshot` that has ended successfully.
+    /// `oneshot` services that have succeeded, with the machine and the completed request.
     pub finished: BTreeMap<UnitName, (MachineId, u64)>,
     /// Units that have failed where they are placed.
-    pub failed: BTreeMap<UnitName, Failure>,
+    pub failed: BTreeMap<UnitName, UnitFailure>,
     /// Units that the machine of their placement refuses, with that machine and its reason.
     pub refused: BTreeMap<UnitName, (MachineId, String)>,
-    /// Which machines have anything of a unit, running or not.
+    /// Machines that report any state for each unit.
     pub reported: BTreeMap<UnitName, BTreeSet<MachineId>>,
-    /// How long machines have been without a guard, as far as somebody has looked: those that have one are not in it.
+    /// Time for which this engine has seen each machine without a lease guard.
     pub unguarded: BTreeMap<MachineId, Duration>,
-    /// Machines that are away for a reboot, or about to be: not those that wait for their turn.
+    /// Machines whose reboot has reached the draining phase or a later one.
     pub rebooting: BTreeSet<MachineId>,
-    /// Machines that hold a reboot lock, whoever has taken it for them; `None` while it is not known who reboots.
-    pub locked: Option<BTreeSet<MachineId>>,
-    /// What machines were told; `None` where that cannot be read.
+    /// Machines that hold a reboot lock; `None` until the locks and reboot records have loaded.
+    pub reboot_lock_holders: Option<BTreeSet<MachineId>>,
+    /// Stored assignments; `None` for an invalid record.
     pub assignments: BTreeMap<MachineId, BTreeMap<UnitName, Option<AssignmentRecord>>>,
-    /// Whether an absent machine may be taken for dead. False for a while after the store could not be reached:
-    /// then it may well be that the machines could not reach it either.
-    pub may_bury: bool,
+    /// Whether absent machines count as dead. False for a while after a store outage, which may also have kept live
+    /// machines from refreshing.
+    pub may_declare_dead: bool,
 }
 
-/// A unit that has failed by its latest placement, or that nobody finds well there.
+/// A failure or lost heartbeat of a unit under its latest placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
-    /// Where it is placed.
+pub struct UnitFailure {
     pub machine: MachineId,
     /// The placement's generation.
     pub generation: u64,
-    /// Its heartbeat was lost.
-    pub is_silent: bool,
-    /// How long it was there before it failed, by two machines' clocks: a rough measure.
-    pub lasted: Duration,
-    /// For how long the engine has known.
-    pub known: Duration,
+    pub is_heartbeat_lost: bool,
+    /// Time from placement to failure. Approximate, because it compares two machines' clocks.
+    pub ran_for: Duration,
+    /// Time since the engine first saw the failure.
+    pub observed_for: Duration,
 }
 
-/// A machine that is present.
+/// The scheduler's view of a registered machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Machine {
-    /// For people: its host name.
+pub struct MachineState {
     pub hostname: String,
-    /// Its metadata, settings included.
+    /// Configured metadata, merged with the values set at run time.
     pub metadata: BTreeMap<String, String>,
-    /// Where it is reached.
     pub addresses: Vec<String>,
-    /// Takes no new units.
+    /// The machine accepts no new units.
     pub cordon: bool,
-    /// Nobody would start units there at the moment: its agent has ended, or does not know its units yet.
+    /// The agent has stopped or is still registering, so it cannot start units.
     pub agent_stopped: bool,
-    /// It leaves the cluster: nothing stays.
+    /// The machine is leaving the cluster, so its units must move.
     pub leaving: bool,
-    /// Somebody wants to work on it: nothing stays.
+    /// An operator has drained the machine, so its units must move.
     pub drained: bool,
-    /// It is about to reboot: nothing stays.
+    /// The machine is about to reboot, so its units must move.
     pub reboots: bool,
 }
 
-impl Cluster {
-    /// Whether a unit has done what was asked of it last, and need not run any more.
+impl ClusterState {
+    /// Returns whether a `oneshot` unit has completed its latest request.
     pub fn is_finished(&self, unit: &UnitName) -> bool {
         let (Some(record), Some(placement)) = (self.units.get(unit), self.schedule.get(unit)) else {
             return false;
         };
-        // Noted, or to be noted.
+        // The machine's report counts even before the placement records it.
         let says_so = self.finished.get(unit).is_some_and(|(machine, request)| {
             *request == record.generation && placement.machine.as_ref() == Some(machine)
         });
@@ -100,87 +96,89 @@ impl Cluster {
     /// Returns whether `machine` has refused or failed the unit's current request.
     pub fn has_failed_on(&self, unit: &UnitName, machine: &MachineId) -> bool {
         let known = self.units.get(unit).zip(self.schedule.get(unit));
-        known.is_some_and(|(record, placement)| placement.failures.has(record.generation, machine))
+        known.is_some_and(|(record, placement)| placement.failures.has_failed_on(record.generation, machine))
     }
 
-    /// The units that are to be placed somewhere, or everywhere if they are global.
-    pub fn wanted(&self) -> impl Iterator<Item = (&UnitName, &UnitRecord)> {
+    /// Returns the units to schedule: those that are not inactive, templates or unreadable.
+    pub fn wanted_units(&self) -> impl Iterator<Item = (&UnitName, &UnitRecord)> {
         self.units.iter().filter(|(name, record)| {
-            record.desired > Desired::Inactive && !name.is_template() && !self.unreadable.contains(*name)
+            record.desired > DesiredUnitState::Inactive
+                && !name.is_template()
+                && !self.unreadable.contains(*name)
         })
     }
 }
 
-/// The files of the store that a decision is made from, by key.
+/// The store entries from which a [`ClusterState`] is parsed, by key.
 #[derive(Clone, Copy, Debug)]
-pub struct Trees<'a> {
-    /// Below `/muster/units`.
-    pub units: &'a BTreeMap<String, File>,
-    /// Below `/muster/schedule`.
-    pub schedule: &'a BTreeMap<String, File>,
-    /// Below `/muster/machines`.
-    pub machines: &'a BTreeMap<String, File>,
-    /// Below `/muster/settings`.
-    pub settings: &'a BTreeMap<String, File>,
-    /// Below `/muster/assignments`.
-    pub assignments: &'a BTreeMap<String, File>,
-    /// Below `/muster/reboot`.
-    pub reboots: &'a BTreeMap<String, File>,
+pub struct ClusterEntries<'a> {
+    /// Entries under `/muster/units`.
+    pub units: &'a BTreeMap<String, VersionedValue>,
+    /// Entries under `/muster/schedule`.
+    pub schedule: &'a BTreeMap<String, VersionedValue>,
+    /// Entries under `/muster/machines`.
+    pub machines: &'a BTreeMap<String, VersionedValue>,
+    /// Entries under `/muster/settings`.
+    pub settings: &'a BTreeMap<String, VersionedValue>,
+    /// Entries under `/muster/assignments`.
+    pub assignments: &'a BTreeMap<String, VersionedValue>,
+    /// Entries under `/muster/reboot`.
+    pub reboots: &'a BTreeMap<String, VersionedValue>,
 }
 
-impl Cluster {
-    /// Reads the cluster, and says which units have records that cannot be read. A key whose last part is no unit's
-    /// name is none of ours. A machine counts as present once it has said who it is.
-    pub fn read(trees: &Trees<'_>) -> (Self, BTreeMap<UnitName, String>) {
+impl ClusterState {
+    /// Parses the cluster state, and returns an error for each unit with an invalid record. Ignores keys without a valid
+    /// unit name, and machines without machine info.
+    pub fn read(trees: &ClusterEntries<'_>) -> (Self, BTreeMap<UnitName, String>) {
         let mut cluster = Self::default();
         cluster.read_machines(trees);
         let complaints = cluster.read_units(trees);
         (cluster, complaints)
     }
 
-    /// Reads what there is to be known of machines by themselves.
-    fn read_machines(&mut self, trees: &Trees<'_>) {
+    /// Parses machine infos, settings and reboot records.
+    fn read_machines(&mut self, trees: &ClusterEntries<'_>) {
         for (key, file) in trees.machines {
-            if let Some((id, MachineKey::Info)) = model::machine_key(key)
+            if let Some((id, MachineKey::Info)) = model::parse_machine_key(key)
                 && let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value)
             {
-                let settings = trees.settings.get(&model::settings(&id));
+                let settings = trees.settings.get(&model::machine_settings_key(&id));
                 // Invalid settings may have been meant as a cordon or a drain.
                 let cordoned = |_| MachineSettings { cordon: true, ..MachineSettings::default() };
                 let settings =
                     settings.map(|file| serde_json::from_str(&file.value).unwrap_or_else(cordoned));
-                self.machines.insert(id, Machine::new(&info, &settings.unwrap_or_default()));
+                self.machines.insert(id, MachineState::new(&info, &settings.unwrap_or_default()));
             }
         }
         for (key, file) in trees.reboots {
-            let Some(id) = reboot::holder_key(key) else { continue };
-            let holder = serde_json::from_str::<Holder>(&file.value).ok();
+            let Some(id) = reboot::parse_reboot_record_key(key) else { continue };
+            let holder = serde_json::from_str::<RebootRecord>(&file.value).ok();
             if let Some(machine) = self.machines.get_mut(&id) {
-                machine.reboots |= holder.as_ref().is_some_and(Holder::empties);
+                machine.reboots |= holder.as_ref().is_some_and(RebootRecord::evicts_units);
             }
-            if holder.is_none_or(|holder| holder.phase >= Phase::Draining) {
+            if holder.is_none_or(|holder| holder.phase >= RebootPhase::Draining) {
                 self.rebooting.insert(id);
             }
         }
     }
 
-    /// Reads everything else: each unit's part follows from that unit's files, its template's record and the machines.
-    pub(super) fn read_units(&mut self, trees: &Trees<'_>) -> BTreeMap<UnitName, String> {
+    /// Parses the per-unit state. Each unit depends only on its own keys, its template's record and the machines.
+    pub(super) fn read_units(&mut self, trees: &ClusterEntries<'_>) -> BTreeMap<UnitName, String> {
         let mut complaints = BTreeMap::new();
-        records(trees.units, &mut self.units, &mut complaints);
-        records(trees.schedule, &mut self.schedule, &mut complaints);
+        parse_records(trees.units, &mut self.units, &mut complaints);
+        parse_records(trees.schedule, &mut self.schedule, &mut complaints);
         self.unreadable = complaints.keys().cloned().collect();
-        replicas::add(&mut self.units);
-        self.spare_lost_replicas();
+        replicas::expand_templates(&mut self.units);
+        self.mark_unreadable_replicas();
         for (key, file) in trees.machines {
-            if let Some((id, MachineKey::Unit(unit))) = model::machine_key(key) {
+            if let Some((id, MachineKey::Unit(unit))) = model::parse_machine_key(key) {
                 self.reported.entry(unit.clone()).or_default().insert(id.clone());
                 if let Ok(state) = serde_json::from_str::<UnitState>(&file.value) {
-                    self.note(unit, id, &state);
+                    self.record_state(unit, id, &state);
                 }
             }
         }
-        // A machine that was just told of a unit may be at it, and not have said so yet.
+        // A machine may be starting a newly placed unit without having reported it.
         for (unit, placement) in &self.schedule {
             let Some(id) = &placement.machine else { continue };
             let says_nothing = self.reported.get(unit).is_none_or(|machines| !machines.contains(id));
@@ -189,17 +187,16 @@ impl Cluster {
             }
         }
         for (key, file) in trees.assignments {
-            if let Some((id, unit)) = model::assignment_key(key) {
+            if let Some((id, unit)) = model::parse_assignment_key(key) {
                 let record = serde_json::from_str(&file.value).ok();
-                let record = record.map(|record| settled(trees.machines, &id, &unit, record));
+                let record = record.map(|record| clear_superseded(trees.machines, &id, &unit, record));
                 self.assignments.entry(id).or_default().insert(unit, record);
             }
         }
         complaints
     }
 
-    /// Notes how a unit is on a machine.
-    fn note(&mut self, unit: UnitName, id: MachineId, state: &UnitState) {
+    fn record_state(&mut self, unit: UnitName, id: MachineId, state: &UnitState) {
         let asked = self.units.get(&unit).map_or(0, |record| record.generation);
         if state.active == "activating" || state.request < asked && state.problem.is_empty() {
             self.starting.insert((unit.clone(), id.clone()));
@@ -207,12 +204,12 @@ impl Cluster {
         let is_latest = self.is_latest(&unit, &id, state);
         match state.active.as_str() {
             _ if state.refused && is_latest => drop(self.refused.insert(unit, (id, state.problem.clone()))),
-            _ if state.lost.is_some() && is_latest => self.fail(unit, id, state),
+            _ if state.lost.is_some() && is_latest => self.record_failure(unit, id, state),
             "active" | "reloading" | "activating" => {
                 self.running.entry(unit).or_default().insert(id);
             }
-            "failed" if is_latest => self.fail(unit, id, state),
-            // By an earlier placement it has ended before it was started again.
+            "failed" if is_latest => self.record_failure(unit, id, state),
+            // Ignore a completion under an earlier placement: the unit has been started again since.
             _ if state.finished && is_latest => {
                 self.finished.insert(unit, (id, state.request));
             }
@@ -220,8 +217,8 @@ impl Cluster {
         }
     }
 
-    /// What a template stands for that cannot be read is left alone with it.
-    fn spare_lost_replicas(&mut self) {
+    /// Marks the replicas of an unreadable template as unreadable, so that they stay unchanged.
+    fn mark_unreadable_replicas(&mut self) {
         let is_lost = |unit: &&UnitName| {
             let template = unit.template().filter(|_| !self.units.contains_key(*unit));
             template.is_some_and(|template| self.unreadable.contains(&template))
@@ -230,7 +227,7 @@ impl Cluster {
         self.unreadable.extend(replicas);
     }
 
-    /// Whether what a machine says of a unit is about its latest placement, there, and the latest request.
+    /// Returns whether a reported state belongs to the unit's current placement and request.
     fn is_latest(&self, unit: &UnitName, machine: &MachineId, state: &UnitState) -> bool {
         let (Some(record), Some(placement)) = (self.units.get(unit), self.schedule.get(unit)) else {
             return false;
@@ -239,8 +236,8 @@ impl Cluster {
             && (state.generation, state.request) == (placement.generation, record.generation)
     }
 
-    /// Notes a unit's failure, which is of the latest placement and request.
-    fn fail(&mut self, unit: UnitName, machine: MachineId, state: &UnitState) {
+    /// Records a failure. `state` must belong to the current placement and request.
+    fn record_failure(&mut self, unit: UnitName, machine: MachineId, state: &UnitState) {
         let Some(placement) = self.schedule.get(&unit) else { return };
         let generation = placement.generation;
         let seconds = |time: &str| time.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_second);
@@ -248,13 +245,22 @@ impl Cluster {
         let lasted = ended.zip(seconds(&placement.since)).map(|(end, start)| end - start);
         let lasted = Duration::from_secs(lasted.and_then(|time| time.try_into().ok()).unwrap_or_default());
         let is_silent = state.lost.is_some();
-        self.failed.insert(unit, Failure { machine, generation, is_silent, lasted, known: Duration::ZERO });
+        self.failed.insert(
+            unit,
+            UnitFailure {
+                machine,
+                generation,
+                is_heartbeat_lost: is_silent,
+                ran_for: lasted,
+                observed_for: Duration::ZERO,
+            },
+        );
     }
 }
 
-/// What a machine was told of a unit, without what it was told before if it has acted on this.
-fn settled(
-    machines: &BTreeMap<String, File>,
+/// Clears an assignment's `earlier` field once the machine has acted on the assignment.
+fn clear_superseded(
+    machines: &BTreeMap<String, VersionedValue>,
     id: &MachineId,
     unit: &UnitName,
     told: AssignmentRecord,
@@ -262,18 +268,18 @@ fn settled(
     if told.earlier.is_none() {
         return told;
     }
-    let state = machines.get(&model::machine_unit(id, unit));
+    let state = machines.get(&model::unit_state_key(id, unit));
     let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
-    let earlier = told.earlier.filter(|_| !state.is_some_and(|state| told.is_done(&state)));
+    let earlier = told.earlier.filter(|_| !state.is_some_and(|state| told.is_applied_in(&state)));
     AssignmentRecord { earlier, ..told }
 }
 
-impl Machine {
-    /// A machine as it describes itself, under what users set on it.
+impl MachineState {
+    /// Combines a machine's own info with the settings made by users.
     pub fn new(info: &MachineInfo, settings: &MachineSettings) -> Self {
         Self {
             hostname: info.hostname.clone(),
-            metadata: machine::metadata(info, settings),
+            metadata: machine::effective_metadata(info, settings),
             addresses: info.addresses.clone(),
             cordon: settings.cordon,
             agent_stopped: info.agent_stopped || info.registering,
@@ -284,13 +290,13 @@ impl Machine {
     }
 }
 
-fn records<T: DeserializeOwned>(
-    files: &BTreeMap<String, File>,
+fn parse_records<T: DeserializeOwned>(
+    files: &BTreeMap<String, VersionedValue>,
     into: &mut BTreeMap<UnitName, T>,
     complaints: &mut BTreeMap<UnitName, String>,
 ) {
     for (key, file) in files {
-        let Some(unit) = model::unit_key(key) else { continue };
+        let Some(unit) = model::parse_unit_key(key) else { continue };
         match serde_json::from_str(&file.value) {
             Ok(record) => {
                 into.insert(unit, record);
@@ -306,8 +312,8 @@ fn records<T: DeserializeOwned>(
 mod tests {
     use super::*;
 
-    fn files(list: &[(&str, &str)]) -> BTreeMap<String, File> {
-        let file = |value: &str| File { value: value.into(), modified_index: 1 };
+    fn files(list: &[(&str, &str)]) -> BTreeMap<String, VersionedValue> {
+        let file = |value: &str| VersionedValue { value: value.into(), modified_index: 1 };
         list.iter().map(|(key, value)| (key.to_string(), file(value))).collect()
     }
 
@@ -317,21 +323,22 @@ mod tests {
             [("", false), (r#","registering":true"#, true), (r#","agent_stopped":true"#, true)]
         {
             let text = format!(r#"{{"id":"m1","hostname":"one","boot_id":"b"{word}}}"#);
-            let machine = Machine::new(&serde_json::from_str(&text).unwrap(), &MachineSettings::default());
+            let machine =
+                MachineState::new(&serde_json::from_str(&text).unwrap(), &MachineSettings::default());
             assert_eq!(machine.agent_stopped, stopped, "{text}");
         }
     }
 
-    /// The cluster by what the store has, all of its folders in one list.
-    fn read(store: &[(&str, &str)]) -> (Cluster, BTreeMap<UnitName, String>) {
+    /// Parses a cluster from a flat list of keys and values.
+    fn read(store: &[(&str, &str)]) -> (ClusterState, BTreeMap<UnitName, String>) {
         let below = |folder: &str| {
             files(&store.iter().filter(|(key, _)| key.starts_with(folder)).copied().collect::<Vec<_>>())
         };
         let (units, schedule, machines) =
             (below(model::UNITS), below(model::SCHEDULE), below(model::MACHINES));
         let (settings, assignments, reboots) =
-            (below(model::SETTINGS), below(model::ASSIGNMENTS), below(model::REBOOT));
-        Cluster::read(&Trees {
+            (below(model::MACHINE_SETTINGS), below(model::ASSIGNMENTS), below(model::REBOOT));
+        ClusterState::read(&ClusterEntries {
             units: &units,
             schedule: &schedule,
             machines: &machines,
@@ -396,7 +403,7 @@ mod tests {
                 ("/muster/machines/m1/units/a.service", &state),
             ]);
             let told = cluster.assignments.values().flat_map(BTreeMap::values).flatten().next().unwrap();
-            assert_eq!(told.bound(), Some(bound), "{hash} {request}");
+            assert_eq!(told.stop_bound_seconds(), Some(bound), "{hash} {request}");
         }
     }
 
@@ -408,7 +415,7 @@ mod tests {
             read(&[("/muster/units/web@.service", template), ("/muster/schedule/web@2.service", placed)]).0
         };
         let all = with(template);
-        let wanted: Vec<&str> = all.wanted().map(|(unit, _)| unit.as_str()).collect();
+        let wanted: Vec<&str> = all.wanted_units().map(|(unit, _)| unit.as_str()).collect();
         assert_eq!(wanted, ["web@1.service", "web@2.service"]);
         let broken = with("nonsense");
         assert!(broken.unreadable.contains(&"web@2.service".parse().unwrap()), "{:?}", broken.unreadable);

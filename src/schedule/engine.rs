@@ -1,6 +1,6 @@
-//! The engine: holds the lease, watches, plans, and writes what the plan says.
+//! The scheduling engine: holds the lease, watches the store, plans and writes the results.
 //!
-//! Every write carries the index that the plan saw, so that of two engines the one that was deposed loses.
+//! Every write is conditional on the index that the plan saw, so a deposed engine cannot overwrite its successor.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -10,78 +10,73 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::claim::Standing;
+use crate::claim::IdClaim;
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
-use crate::model::Moment;
-use crate::model::budget::{self, Budget, Cause, Slot};
+use crate::model::RecordTime;
+use crate::model::budget::{self, Budget, BudgetSlot, DisruptionCause};
 use crate::model::unit::ScheduleRecord;
 use crate::model::{self, BALANCE_REQUEST};
 
-use super::Contact;
-use super::assign::{self, Change, Changes};
+use super::StoreReachability;
+use super::assignments::{self, AssignmentChange, AssignmentChanges};
 use super::balance;
-use super::calm::Calm;
-use super::cluster::{Cluster, Failure};
-use super::copies::{BudgetSnapshot, Copies};
-use super::lease::{self, Held};
-use super::ledger;
-use super::metrics::Metrics;
-use super::placing::{announce, placement};
-use super::plan::{Action, plan};
-use super::proof;
-use super::renew::Touched;
+use super::budget_updates;
+use super::changed_units::ChangedUnits;
+use super::cluster::{ClusterState, UnitFailure};
+use super::cluster_cache::{ChangeScope, ClusterCache};
+use super::first_seen::FirstSeenTracker;
+use super::incremental::IncrementalPlanner;
+use super::lease::{self, LeaseReceiver};
+use super::metrics::EngineMetrics;
+use super::mirrors::{BudgetSnapshot, StoreMirrors};
+use super::placement::{log_placement, placement_record};
+use super::plan::{PlacementAction, plan};
 use super::retry;
-use super::runs::{Place, Step};
-use super::survey::{Scope, Survey};
-use super::vigil::Vigil;
-use super::writer::{ReadIndexes, Writer};
+use super::runs::{RunStep, RunWriteTarget};
+use super::stop_evidence;
+use super::writer::{EngineWriter, ReadIndexes};
 
-/// Least and longest pause between two rounds. The first change after a pause is acted on at once, and those that come
-/// meanwhile together.
-const PAUSE: Duration = Duration::from_millis(5);
-const PAUSE_MOST: Duration = Duration::from_millis(100);
-/// Pause before planning again after a write that failed.
-const RETRY: Duration = Duration::from_millis(500);
-/// How often the store is asked for its members while somebody has to know them.
-const MEMBERS: Duration = Duration::from_secs(5);
-/// How long changes of few units are followed before all is looked at again.
-const CHECK: Duration = Duration::from_secs(30);
+/// Bounds of the delay between rounds. Changes that arrive during the delay are handled together.
+const MIN_ROUND_DELAY: Duration = Duration::from_millis(5);
+const MAX_ROUND_DELAY: Duration = Duration::from_millis(100);
+/// Delay before planning again after a failed write.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Applies while a careful run needs the store's member list.
+const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum time from an incremental round to the next full round.
+const FULL_PLAN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What the engine works with.
+/// The scheduler. It acts only while this machine holds the engine lease.
 pub struct Engine {
-    /// The store.
     pub client: Client,
-    /// The machine it runs on.
     pub me: MachineId,
-    /// How long the lease lasts without renewal.
     pub lease_ttl: Duration,
-    /// Pause between two moves that even out how many units machines have; `None`: only when somebody asks for that.
+    /// Time between automatic rebalancing moves; `None` rebalances only on request.
     pub rebalance: Option<Duration>,
-    /// How well the store could be reached.
-    pub contact: Arc<Mutex<Contact>>,
-    /// The moment that times in `contact` count from.
+    pub reachability: Arc<Mutex<StoreReachability>>,
+    /// Origin of the times in the reachability record.
     pub epoch: Instant,
-    /// Whether the machine's id is its own: the lease is held in that name.
-    pub standing: Standing,
-    /// What Prometheus is told.
-    pub metrics: Arc<Metrics>,
+    /// The lease is held under the machine's id, so the engine writes only while the machine holds that id.
+    pub id_claim: IdClaim,
+    pub metrics: Arc<EngineMetrics>,
 }
 
 impl Engine {
-    /// Runs until `stop`; then gives the lease back.
+    /// Runs until `stop`, then releases the lease.
     pub async fn run(self, stop: CancellationToken) {
         let (sender, mut held) = watch::channel(None);
-        let lease = lease::keep(self.client.clone(), self.me.clone(), self.lease_ttl, sender, stop.clone());
+        let lease =
+            lease::maintain(self.client.clone(), self.me.clone(), self.lease_ttl, sender, stop.clone());
         let decide = async {
             loop {
                 let Ok(Some(tenure)) = held.wait_for(Option::is_some).await.map(|tenure| *tenure) else {
                     return;
                 };
-                self.metrics.begins();
-                Leader::new(&self, held.clone(), tenure.term).lead().await;
-                self.metrics.ends();
+                self.metrics.lease_acquired();
+                ActiveEngine::new(&self, held.clone(), tenure.term).lead().await;
+                self.metrics.lease_lost();
             }
         };
         tokio::select! {
@@ -91,75 +86,73 @@ impl Engine {
     }
 }
 
-/// An engine that holds the lease.
-struct Leader<'a> {
+/// State of the engine during one lease term.
+struct ActiveEngine<'a> {
     engine: &'a Engine,
-    writer: Writer,
-    /// What there is to be known of the cluster. Whoever does not decide reads none of it.
-    copies: Copies,
-    /// The cluster as they show it.
-    survey: Survey,
-    /// What follows from a change of few units; nothing while more is to be done.
-    calm: Option<Calm>,
-    /// When all is looked at again after changes of few units.
-    check: Option<Instant>,
-    /// Units already complained of, so that the log tells each once.
+    writer: EngineWriter,
+    /// Opened per lease term, so that standby engines mirror nothing.
+    mirrors: StoreMirrors,
+    cache: ClusterCache,
+    /// `None` until the cluster has settled.
+    incremental: Option<IncrementalPlanner>,
+    /// Time of the full round that follows incremental rounds.
+    next_full_round: Option<Instant>,
+    /// Units whose invalid records have already been logged.
     unreadable: BTreeSet<UnitName>,
-    /// Who has been without a guard for how long.
-    vigil: Vigil<MachineId>,
-    /// Which units have failed by which placement, and for how long that is known.
-    failures: Vigil<(UnitName, u64)>,
-    /// Slots of budgets, and for how long they are known.
-    slots: Vigil<(String, Slot)>,
-    /// When a unit was moved last without need.
-    moved: Option<Instant>,
-    /// Units that wait for the end of another machine's copy, so that the log tells each once.
-    held_back: BTreeSet<UnitName>,
+    /// Time for which each machine has had no lease guard.
+    guard_absence: FirstSeenTracker<MachineId>,
+    /// Age of each failure, by unit and placement generation.
+    failures: FirstSeenTracker<(UnitName, u64)>,
+    /// Age of each reserved slot, with the name of its budget.
+    slots: FirstSeenTracker<(String, BudgetSlot)>,
+    last_rebalance: Option<Instant>,
+    /// Units already logged as waiting for their previous machine to stop them.
+    logged_waits: BTreeSet<UnitName>,
     /// The last error about unreadable budgets that was logged.
     budget_error: Option<String>,
 }
 
-impl<'a> Leader<'a> {
-    fn new(engine: &'a Engine, held: Held, term: u64) -> Self {
-        let copies = Copies::open(&engine.client);
+impl<'a> ActiveEngine<'a> {
+    fn new(engine: &'a Engine, held: LeaseReceiver, term: u64) -> Self {
+        let copies = StoreMirrors::open(&engine.client);
         Self {
             engine,
-            writer: Writer {
+            writer: EngineWriter {
                 client: engine.client.clone(),
-                standing: engine.standing.clone(),
+                id_claim: engine.id_claim.clone(),
                 metrics: engine.metrics.clone(),
-                held,
+                lease: held,
                 term,
-                floor: 0,
+                min_generation: 0,
             },
-            survey: Survey::new(&copies),
-            copies,
-            calm: None,
-            check: None,
+            cache: ClusterCache::new(&copies),
+            mirrors: copies,
+            incremental: None,
+            next_full_round: None,
             unreadable: BTreeSet::new(),
-            vigil: Vigil::default(),
-            failures: Vigil::default(),
-            slots: Vigil::default(),
-            moved: None,
-            held_back: BTreeSet::new(),
+            guard_absence: FirstSeenTracker::default(),
+            failures: FirstSeenTracker::default(),
+            slots: FirstSeenTracker::default(),
+            last_rebalance: None,
+            logged_waits: BTreeSet::new(),
             budget_error: None,
         }
     }
 
-    /// Decides until the lease is lost.
+    /// Schedules until the lease is lost.
     async fn lead(&mut self) {
-        let mut news = self.copies.clone();
-        let mut held = self.writer.held.clone();
+        let mut news = self.mirrors.clone();
+        let mut held = self.writer.lease.clone();
         let mut due = Some(Instant::now());
         let mut rested = Instant::now();
         loop {
             tokio::select! {
                 () = news.changed() => {}
-                () = lost(&mut held, self.writer.term) => return,
+                () = lease_lost(&mut held, self.writer.term) => return,
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     let began = Instant::now();
                     due = self.round().await;
-                    rested = Instant::now() + (began.elapsed() / 2).clamp(PAUSE, PAUSE_MOST);
+                    rested = Instant::now() + (began.elapsed() / 2).clamp(MIN_ROUND_DELAY, MAX_ROUND_DELAY);
                     continue;
                 }
             }
@@ -167,194 +160,224 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Plans and writes once. Says when to do it again without having heard of any change.
+    /// Plans and writes once. Returns when the next round is due if nothing changes.
     async fn round(&mut self) -> Option<Instant> {
         let began = Instant::now();
-        let (may_bury, again) = self.may_bury();
-        let calm = self.calm.take().filter(|_| may_bury);
-        let is_due = self.check.is_some_and(|check| check <= began);
-        let Some((scope, index)) = self.survey.look(&self.copies, is_due || calm.is_none()) else {
+        let (may_bury, again) = self.may_declare_dead();
+        let calm = self.incremental.take().filter(|_| may_bury);
+        let is_due = self.next_full_round.is_some_and(|check| check <= began);
+        let Some((scope, index)) = self.cache.refresh(&self.mirrors, is_due || calm.is_none()) else {
             return again;
         };
-        let mut cluster = Cluster { may_bury, ..std::mem::take(&mut self.survey.cluster) };
+        let mut cluster =
+            ClusterState { may_declare_dead: may_bury, ..std::mem::take(&mut self.cache.cluster) };
         let done = match (scope, calm) {
-            (Scope::Units(touched), Some(calm)) => self.follow(calm, &touched, &mut cluster, index).await,
+            (ChangeScope::Units(touched), Some(calm)) => {
+                self.incremental_round(calm, &touched, &mut cluster, index).await
+            }
             _ => false,
         };
-        let next = if done { self.check } else { self.whole_round(&mut cluster, index, again).await };
-        self.survey.cluster = cluster;
+        let next =
+            if done { self.next_full_round } else { self.full_round(&mut cluster, index, again).await };
+        self.cache.cluster = cluster;
         next
     }
 
-    /// Does what follows from a change of few units. False: more may follow.
-    async fn follow(&mut self, mut calm: Calm, touched: &Touched, cluster: &mut Cluster, index: u64) -> bool {
+    /// Plans and writes only the changed units. Returns false if a full round is needed.
+    async fn incremental_round(
+        &mut self,
+        mut calm: IncrementalPlanner,
+        touched: &ChangedUnits,
+        cluster: &mut ClusterState,
+        index: u64,
+    ) -> bool {
         let began = Instant::now();
-        let Some(actions) = calm.follow(cluster, touched.keys()) else { return false };
-        self.engine.metrics.planned(began.elapsed());
-        let placed = self.place(actions, cluster, index).await;
-        let Some(changes) = assign::changes_of(cluster, touched.keys()) else { return false };
-        let (told, next) = self.tell(changes).await;
+        let Some(actions) = calm.plan_changes(cluster, touched.keys()) else { return false };
+        self.engine.metrics.record_plan_time(began.elapsed());
+        let placed = self.write_placements(actions, cluster, index).await;
+        let Some(changes) = assignments::plan_assignments_for(cluster, touched.keys()) else { return false };
+        let (told, next) = self.write_assignments(changes).await;
         if !placed || !told || next.is_some() {
             // `cluster` lacks the assignments just written: read it again before planning more.
-            self.check = Some(Instant::now());
+            self.next_full_round = Some(Instant::now());
             return true;
         }
-        self.calm = Some(calm);
-        self.check.get_or_insert_with(|| Instant::now() + CHECK);
+        self.incremental = Some(calm);
+        self.next_full_round.get_or_insert_with(|| Instant::now() + FULL_PLAN_INTERVAL);
         true
     }
 
-    /// Looks at everything. `again` is when to do so for other reasons.
-    async fn whole_round(
+    /// Plans and writes all units and runs. Returns when the next round is due, at the latest `again`.
+    async fn full_round(
         &mut self,
-        cluster: &mut Cluster,
+        cluster: &mut ClusterState,
         index: u64,
         again: Option<Instant>,
     ) -> Option<Instant> {
         let (began, metrics) = (Instant::now(), &self.engine.metrics);
-        self.check = None;
-        if !self.complete(cluster) {
+        self.next_full_round = None;
+        if !self.add_observations(cluster) {
             return again;
         }
-        metrics.surveyed(cluster);
-        let (even, later) = self.even_out(cluster).await;
-        let actions: Vec<Action> = plan(cluster).into_iter().chain(even).collect();
-        metrics.planned(began.elapsed());
+        metrics.update_gauges(cluster);
+        let (even, later) = self.next_rebalance_move(cluster).await;
+        let actions: Vec<PlacementAction> = plan(cluster).into_iter().chain(even).collect();
+        metrics.record_plan_time(began.elapsed());
         let mut snapshot = self.budget_snapshot().await;
-        let wants_balance = self.engine.rebalance.is_some() || self.copies.balance_request().is_some();
-        let is_calm = actions.is_empty() && !wants_balance && snapshot.runs.are_over();
-        let (actions, steps, slots) = self.within_budgets(actions, &mut snapshot, cluster).await;
-        let placed = self.place(actions, cluster, index).await;
-        let changes = assign::changes(cluster);
+        let wants_balance = self.engine.rebalance.is_some() || self.mirrors.balance_request().is_some();
+        let is_calm = actions.is_empty() && !wants_balance && snapshot.runs.all_finished();
+        let (actions, steps, slots) = self.apply_budgets(actions, &mut snapshot, cluster).await;
+        let placed = self.write_placements(actions, cluster, index).await;
+        let changes = assignments::plan_assignments(cluster);
         let is_calm =
-            is_calm && changes.now.is_empty() && steps.is_empty() && !self.copies.are_budgets_used();
-        let (told, next) = self.tell(changes).await;
-        let conducted = self.conduct(steps, &mut snapshot.indexes).await;
-        let retry = (!placed || !told || !conducted).then(|| Instant::now() + RETRY);
-        let wait = retry::retries(cluster).map(|retry| retry.wait.max(PAUSE)).min();
+            is_calm && changes.now.is_empty() && steps.is_empty() && !self.mirrors.are_budgets_used();
+        let (told, next) = self.write_assignments(changes).await;
+        let conducted = self.write_run_steps(steps, &mut snapshot.indexes).await;
+        let retry = (!placed || !told || !conducted).then(|| Instant::now() + RETRY_DELAY);
+        let wait = retry::retries(cluster).map(|retry| retry.wait.max(MIN_ROUND_DELAY)).min();
         let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
-        // No watch tells of the store's members.
-        let members = snapshot.runs.are_careful().then(|| Instant::now() + MEMBERS);
+        // The member list cannot be watched.
+        let members = snapshot.runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
         let next = [again, retry, next, later, slots, members].into_iter().flatten().min();
-        self.calm = Calm::new(cluster).filter(|_| is_calm && next.is_none());
+        self.incremental = IncrementalPlanner::new(cluster).filter(|_| is_calm && next.is_none());
         next
     }
 
-    /// The next move that evens out how many units machines have, if anybody wants that and everything else is at rest. Says when to
-    /// look again without having heard of any change.
-    async fn even_out(&mut self, cluster: &Cluster) -> (Option<Action>, Option<Instant>) {
-        let request = self.copies.balance_request();
+    /// Returns the next move if rebalancing is wanted and no unit is in transition, and the time at which to check
+    /// again.
+    async fn next_rebalance_move(
+        &mut self,
+        cluster: &ClusterState,
+    ) -> (Option<PlacementAction>, Option<Instant>) {
+        let request = self.mirrors.balance_request();
         let pause = if request.is_some() { Some(Duration::ZERO) } else { self.engine.rebalance };
-        let Some(pause) = pause.filter(|_| cluster.may_bury && balance::unrest(cluster).is_empty()) else {
+        let Some(pause) =
+            pause.filter(|_| cluster.may_declare_dead && balance::units_in_transition(cluster).is_empty())
+        else {
             return (None, None);
         };
         let Some(action) = balance::next_move(cluster) else {
             if let Some(index) = request {
-                // Whoever asked waits for that.
+                // The requester waits for this key to be deleted.
                 let mut seen = ReadIndexes::from([(BALANCE_REQUEST.into(), index)]);
                 let delete = vec![(BALANCE_REQUEST.into(), None)];
-                let written = self.writer.write(&self.copies.balance, &mut seen, delete).await;
-                return (None, written.contains(&false).then(|| Instant::now() + RETRY));
+                let written = self.writer.write(&self.mirrors.balance, &mut seen, delete).await;
+                return (None, written.contains(&false).then(|| Instant::now() + RETRY_DELAY));
             }
             return (None, None);
         };
-        let due = self.moved.map(|moved| moved + pause).filter(|due| *due > Instant::now());
+        let due = self.last_rebalance.map(|moved| moved + pause).filter(|due| *due > Instant::now());
         if due.is_some() {
             return (None, due);
         }
-        self.moved = Some(Instant::now());
+        self.last_rebalance = Some(Instant::now());
         (Some(action), None)
     }
 
     /// Reads budgets and runs, and the store's members if a run needs them.
     async fn budget_snapshot(&self) -> BudgetSnapshot {
-        let mut snapshot = self.copies.budget_snapshot();
-        if snapshot.runs.are_careful() {
+        let mut snapshot = self.mirrors.budget_snapshot();
+        if snapshot.runs.needs_store_members() {
             match self.engine.client.members().await {
                 Ok(members) => {
                     let voters = members.into_iter().filter(|member| !member.is_learner);
                     snapshot.runs.members = Some(voters.map(|member| member.client_urls).collect());
                 }
-                Err(error) => tracing::debug!(%error, "nobody knows where the store's members are"),
+                Err(error) => tracing::debug!(%error, "cannot list the store's members; careful runs wait"),
             }
         }
         snapshot
     }
 
-    /// Tells machines whose turn it is with such a command. False: not all that was to be done is.
-    async fn conduct(&mut self, steps: Vec<Step>, seen: &mut ReadIndexes) -> bool {
-        let now = Moment::new(wall_time());
+    /// Writes the steps of `muster run` commands. Returns whether all writes succeeded.
+    async fn write_run_steps(&mut self, steps: Vec<RunStep>, seen: &mut ReadIndexes) -> bool {
+        let now = RecordTime::new(wall_time());
         let (mut calls, mut notes, mut budgets) = (Vec::new(), Vec::new(), Vec::new());
         for step in steps {
             let (place, key, value) = step.into_write(now);
             match place {
-                Place::Calls => calls.push((key, value)),
-                Place::Notes => notes.push((key, value)),
-                Place::Budgets => budgets.push((key, value)),
+                RunWriteTarget::Assignments => calls.push((key, value)),
+                RunWriteTarget::RunRecords => notes.push((key, value)),
+                RunWriteTarget::Budgets => budgets.push((key, value)),
             }
         }
-        let Copies { runs, assignments, budgets: books, .. } = &self.copies;
+        let StoreMirrors { runs, assignments, budgets: books, .. } = &self.mirrors;
         let mut written = self.writer.write(assignments, seen, calls).await;
         written.extend(self.writer.write(runs, seen, notes).await);
         written.extend(self.writer.write(books, seen, budgets).await);
         written.into_iter().all(|written| written)
     }
 
-    /// Those of the actions that the budgets allow, once that is written into them. Says when slots may have served without any change.
-    async fn within_budgets(
+    /// Reserves and releases budget slots. Returns the actions and run steps whose slots are stored, and the time at
+    /// which to check again.
+    async fn apply_budgets(
         &mut self,
-        actions: Vec<Action>,
+        actions: Vec<PlacementAction>,
         snapshot: &mut BudgetSnapshot,
-        cluster: &Cluster,
-    ) -> (Vec<Action>, Vec<Step>, Option<Instant>) {
+        cluster: &ClusterState,
+    ) -> (Vec<PlacementAction>, Vec<RunStep>, Option<Instant>) {
         let BudgetSnapshot { budgets, runs, error, indexes } = snapshot;
         self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
-        if error.is_none() && budgets.is_empty() && runs.all.is_empty() && runs.calls.is_empty() {
+        if error.is_none() && budgets.is_empty() && runs.all.is_empty() && runs.assignments.is_empty() {
             return (actions, Vec::new(), None);
         }
         let named = |(name, budget): (&String, &Budget)| {
             budget.holders.iter().map(|slot| (name.clone(), slot.clone())).collect::<Vec<_>>()
         };
-        let held = self.slots.look(budgets.iter().flat_map(named).collect(), self.engine.epoch.elapsed());
-        let now = Moment::new(wall_time());
+        let held = self.slots.update(budgets.iter().flat_map(named).collect(), self.engine.epoch.elapsed());
+        let now = RecordTime::new(wall_time());
         let planned = actions.len();
-        let books = ledger::keep(cluster, budgets, error.as_deref(), actions, runs, &held, now);
+        let books =
+            budget_updates::apply_budgets(cluster, budgets, error.as_deref(), actions, runs, &held, now);
         if books.actions.len() < planned && self.budget_error != *error {
             tracing::warn!(error = error.as_deref(), "cannot read the budgets; running units are not moved");
             self.budget_error.clone_from(error);
         }
-        let write =
-            |(name, budget): (&String, &Budget)| (budget::budget(name), serde_json::to_string(budget).ok());
-        let written =
-            self.writer.write(&self.copies.budgets, indexes, books.budgets.iter().map(write).collect()).await;
-        let retry = written.contains(&false).then(|| Instant::now() + RETRY);
+        let write = |(name, budget): (&String, &Budget)| {
+            (budget::record_key(name), serde_json::to_string(budget).ok())
+        };
+        let written = self
+            .writer
+            .write(&self.mirrors.budgets, indexes, books.budgets.iter().map(write).collect())
+            .await;
+        let retry = written.contains(&false).then(|| Instant::now() + RETRY_DELAY);
         let names = books.budgets.keys().zip(written).filter(|(_, written)| *written);
         let names: BTreeSet<&String> = names.map(|(name, _)| name).collect();
         let is_paid = |needed: &BTreeSet<String>| needed.iter().all(|name| names.contains(name));
         let actions = books.actions.into_iter().filter(|(_, needed)| is_paid(needed));
-        let stops = held.iter().filter(|((_, slot), _)| slot.by == Cause::Stop);
-        let left = stops.map(|(_, time)| ledger::GRACE.saturating_sub(*time)).filter(|left| !left.is_zero());
+        let stops = held.iter().filter(|((_, slot), _)| slot.by == DisruptionCause::Stop);
+        let left = stops
+            .map(|(_, time)| budget_updates::STOP_GRACE_PERIOD.saturating_sub(*time))
+            .filter(|left| !left.is_zero());
         let again = left.min().map(|left| Instant::now() + left).into_iter().chain(retry).min();
         let steps = books.steps.into_iter().filter(|(_, needed)| is_paid(needed));
         (actions.map(|(action, _)| action).collect(), steps.map(|(step, _)| step).collect(), again)
     }
 
-    /// Writes where units are from now on, into the store and into `cluster`. False: not all of it.
-    async fn place(&mut self, actions: Vec<Action>, cluster: &mut Cluster, index: u64) -> bool {
-        let tenure = self.writer.held.borrow().map_or(0, |tenure| tenure.index);
-        let generation = index.max(self.writer.floor).max(tenure);
+    /// Writes placements to the store and to `cluster`. Returns whether all writes succeeded.
+    async fn write_placements(
+        &mut self,
+        actions: Vec<PlacementAction>,
+        cluster: &mut ClusterState,
+        index: u64,
+    ) -> bool {
+        let tenure = self.writer.lease.borrow().map_or(0, |tenure| tenure.index);
+        let generation = index.max(self.writer.min_generation).max(tenure);
         let since = format!("{:.0}", wall_time());
-        actions.iter().for_each(|action| self.engine.metrics.decided(cluster, action));
-        let records = actions.into_iter().map(|action| placement(action, cluster, generation, &since));
+        actions.iter().for_each(|action| self.engine.metrics.record_action(cluster, action));
+        let records = actions.into_iter().map(|action| placement_record(action, cluster, generation, &since));
         let records: Vec<(UnitName, Option<ScheduleRecord>)> = records.collect();
         let write = |(unit, record): &(UnitName, Option<ScheduleRecord>)| {
-            (model::schedule(unit), record.as_ref().and_then(|record| serde_json::to_string(record).ok()))
+            (
+                model::placement_key(unit),
+                record.as_ref().and_then(|record| serde_json::to_string(record).ok()),
+            )
         };
         let writes = records.iter().map(write).collect();
-        let written = self.writer.write(&self.copies.schedule, &mut self.survey.indexes, writes).await;
+        let written = self.writer.write(&self.mirrors.schedule, &mut self.cache.indexes, writes).await;
         let all = written.iter().all(|written| *written);
         for ((unit, record), _) in records.into_iter().zip(written).filter(|(_, written)| *written) {
-            announce(&unit, cluster.schedule.get(&unit), record.as_ref());
+            log_placement(&unit, cluster.schedule.get(&unit), record.as_ref());
             match record {
                 Some(record) => drop(cluster.schedule.insert(unit, record)),
                 None => drop(cluster.schedule.remove(&unit)),
@@ -363,68 +386,69 @@ impl<'a> Leader<'a> {
         all
     }
 
-    /// Tells machines what they have to do. False: not all of them. Says when there will be more to tell without any change.
-    async fn tell(&mut self, changes: Changes) -> (bool, Option<Instant>) {
-        let Changes { now, held } = changes;
-        for (unit, (machine, time)) in held.iter().filter(|(unit, _)| !self.held_back.contains(*unit)) {
-            let limit = time.map_or(String::new(), |time| format!(", {} s at most", time.as_secs()));
-            tracing::info!("{unit} waits until {machine} has stopped it for certain{limit}");
+    /// Writes assignments. Returns whether all were written, and when the next wait for a stop timeout ends.
+    async fn write_assignments(&mut self, changes: AssignmentChanges) -> (bool, Option<Instant>) {
+        let AssignmentChanges { now, waiting_for_stop: held } = changes;
+        for (unit, (machine, time)) in held.iter().filter(|(unit, _)| !self.logged_waits.contains(*unit)) {
+            let max_wait_s = time.map(|time| time.as_secs());
+            tracing::info!(%unit, %machine, max_wait_s, "waiting for the previous machine to stop the unit");
         }
         let next = held.values().filter_map(|(_, time)| *time).min().map(|time| Instant::now() + time);
-        self.held_back = held.into_keys().collect();
+        self.logged_waits = held.into_keys().collect();
         let planned = now.len();
-        let proven = proof::proven(&self.engine.client, now).await;
+        let proven = stop_evidence::verified_changes(&self.engine.client, now).await;
         let all = proven.len() == planned;
         let mut writes = Vec::new();
-        for Change { machine, unit, record, .. } in proven {
+        for AssignmentChange { machine, unit, record, .. } in proven {
             let value = record.and_then(|record| serde_json::to_string(&record).ok());
-            writes.push((model::assignment(&machine, &unit), value));
+            writes.push((model::unit_assignment_key(&machine, &unit), value));
         }
-        // A machine hears of a socket before it hears that the service behind it is to start: the other way round systemd refuses it.
+        // Assign sockets first, because systemd refuses a socket whose service is already running.
         let (sockets, rest) = writes.into_iter().partition(|(key, _)| key.ends_with(".socket"));
-        let (copy, seen) = (&self.copies.assignments, &mut self.survey.indexes);
+        let (copy, seen) = (&self.mirrors.assignments, &mut self.cache.indexes);
         let mut written = self.writer.write(copy, seen, sockets).await;
         written.extend(self.writer.write(copy, seen, rest).await);
         (all && written.into_iter().all(|written| written), next)
     }
 
-    /// Whether absent machines count as dead; if not, when to look again.
-    fn may_bury(&self) -> (bool, Option<Instant>) {
+    /// Returns whether absent machines count as dead and, if not, when to check again.
+    fn may_declare_dead(&self) -> (bool, Option<Instant>) {
         let from = {
-            let contact = self.engine.contact.lock().expect("contact lock poisoned");
-            contact.may_bury_from()
+            let contact = self.engine.reachability.lock().expect("contact lock poisoned");
+            contact.may_declare_dead_from()
         };
         match from.map(|from| self.engine.epoch + from) {
             Some(from) if from <= Instant::now() => (true, None),
             Some(from) => (false, Some(from)),
-            None => (false, Some(Instant::now() + RETRY)),
+            None => (false, Some(Instant::now() + RETRY_DELAY)),
         }
     }
 
-    /// Adds to the cluster what depends on time, and on more than units and machines. False: not all of that is known.
-    fn complete(&mut self, cluster: &mut Cluster) -> bool {
-        for (unit, complaint) in &self.survey.complaints {
+    /// Adds guard absence times, failure ages and reboot locks to `cluster`. Returns false until the guard keys have
+    /// loaded.
+    fn add_observations(&mut self, cluster: &mut ClusterState) -> bool {
+        for (unit, complaint) in &self.cache.record_errors {
             if !self.unreadable.contains(unit) {
-                tracing::error!("{complaint}; {unit} is left as it is");
+                tracing::error!(%unit, error = %complaint, "invalid unit record or placement; the unit is left unchanged");
             }
         }
-        self.unreadable = self.survey.complaints.keys().cloned().collect();
-        let Some(guarded) = self.copies.guarded() else { return false };
+        self.unreadable = self.cache.record_errors.keys().cloned().collect();
+        let Some(guarded) = self.mirrors.guarded_machines() else { return false };
         let now = self.engine.epoch.elapsed();
         let without = cluster.assignments.keys().filter(|id| !guarded.contains(*id));
-        cluster.unguarded = self.vigil.look(without.cloned().collect(), now);
+        cluster.unguarded = self.guard_absence.update(without.cloned().collect(), now);
         let failed = cluster.failed.iter().map(|(unit, failure)| (unit.clone(), failure.generation));
-        let failed = self.failures.look(failed.collect(), now);
+        let failed = self.failures.update(failed.collect(), now);
         for ((unit, _), known) in failed {
-            cluster.failed.entry(unit).and_modify(|failure: &mut Failure| failure.known = known);
+            cluster.failed.entry(unit).and_modify(|failure: &mut UnitFailure| failure.observed_for = known);
         }
-        cluster.locked = self.copies.locked();
+        cluster.reboot_lock_holders = self.mirrors.reboot_lock_holders();
         true
     }
 }
 
 /// Waits until the lease term ends, even if the next one has begun already.
-async fn lost(held: &mut Held, term: u64) {
-    // An error means that nobody keeps the lease any more.
+async fn lease_lost(held: &mut LeaseReceiver, term: u64) {
+    // An error means that the lease task has ended.
     let _ = held.wait_for(|tenure| tenure.is_none_or(|tenure| tenure.term != term)).await;
 }

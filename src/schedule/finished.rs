@@ -5,19 +5,19 @@
 
 use std::collections::BTreeSet;
 
-use super::cluster::Cluster;
+use super::cluster::ClusterState;
 use crate::ids::{MachineId, UnitName};
 
 /// Returns the units on either side of a `MachineOf=`.
-pub(super) fn colocated(cluster: &Cluster) -> BTreeSet<&UnitName> {
+pub(super) fn colocated(cluster: &ClusterState) -> BTreeSet<&UnitName> {
     let pairs = cluster
-        .wanted()
+        .wanted_units()
         .flat_map(|(unit, record)| record.options.machine_of.iter().map(move |other| [unit, other]));
     pairs.flatten().collect()
 }
 
 /// Returns the units that have finished on their machine, and whose placement does not record that yet.
-pub(super) fn unrecorded(cluster: &Cluster) -> impl Iterator<Item = (&UnitName, &MachineId)> {
+pub(super) fn unrecorded(cluster: &ClusterState) -> impl Iterator<Item = (&UnitName, &MachineId)> {
     cluster.finished.iter().filter_map(|(unit, (machine, request))| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.schedule.get(unit)?);
         let is_current = placement.machine.as_ref() == Some(machine) && record.generation == *request;

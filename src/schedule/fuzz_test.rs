@@ -1,4 +1,4 @@
-//! Records of the helpers, see [`crate::fuzzing`]. Whoever has a machine's key writes what the engine reads.
+//! Fuzz target for stored records; see [`crate::fuzzing`]. Any holder of a machine key can write the engine's input.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -6,30 +6,40 @@ use std::fmt::Debug;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::assign;
-use super::cluster::{Cluster, Trees};
+use super::assignments;
+use super::cluster::{ClusterEntries, ClusterState};
 use super::plan::plan;
-use crate::model::beat::Beat;
-use crate::model::certificate::{ADMISSIONS, Admitted, BARRED, Barred, JoinRequest, RenewRequest, Trusted};
+use crate::model::certificate::{
+    ADMISSIONS, AdmissionRecord, AuthorityRecord, JoinRequest, REVOCATIONS, RenewRequest, RevocationRecord,
+};
+use crate::model::heartbeat_record::HeartbeatRecord;
 use crate::model::machine::{EngineLease, MachineInfo, MachineSettings};
-use crate::model::reboot::{Answered, Holder, Request};
+use crate::model::reboot::{HandledTriggers, RebootRecord, RebootRequest};
 use crate::model::token::JoinToken;
-use crate::model::tree::File;
+use crate::model::tree::VersionedValue;
 use crate::model::unit::{AssignmentRecord, ScheduleRecord, UnitRecord, UnitState};
-use crate::model::{ASSIGNMENTS, MACHINES, REBOOT, SCHEDULE, SETTINGS, UNITS};
+use crate::model::{ASSIGNMENTS, MACHINE_SETTINGS, MACHINES, REBOOT, SCHEDULE, UNITS};
 
-/// Lines of a key, a blank and a value.
+/// Takes lines of the form `KEY VALUE`.
 pub fn record(input: &[u8]) {
     let input = String::from_utf8_lossy(input);
-    let below = |folder: &str| -> BTreeMap<String, File> {
+    let below = |folder: &str| -> BTreeMap<String, VersionedValue> {
         let pairs = input.lines().filter_map(|line| line.split_once(' '));
         let below =
             pairs.filter(|(key, _)| key.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/')));
-        below.map(|(key, value)| (key.into(), File { value: value.into(), modified_index: 1 })).collect()
+        below
+            .map(|(key, value)| (key.into(), VersionedValue { value: value.into(), modified_index: 1 }))
+            .collect()
     };
-    let (units, schedule, machines, settings, assignments, reboots) =
-        (below(UNITS), below(SCHEDULE), below(MACHINES), below(SETTINGS), below(ASSIGNMENTS), below(REBOOT));
-    let trees = Trees {
+    let (units, schedule, machines, settings, assignments, reboots) = (
+        below(UNITS),
+        below(SCHEDULE),
+        below(MACHINES),
+        below(MACHINE_SETTINGS),
+        below(ASSIGNMENTS),
+        below(REBOOT),
+    );
+    let trees = ClusterEntries {
         units: &units,
         schedule: &schedule,
         machines: &machines,
@@ -37,29 +47,29 @@ pub fn record(input: &[u8]) {
         assignments: &assignments,
         reboots: &reboots,
     };
-    let (mut cluster, _) = Cluster::read(&trees);
-    cluster.may_bury = input.len().is_multiple_of(2);
+    let (mut cluster, _) = ClusterState::read(&trees);
+    cluster.may_declare_dead = input.len().is_multiple_of(2);
     plan(&cluster);
-    assign::changes(&cluster);
+    assignments::plan_assignments(&cluster);
     for (key, value) in input.lines().filter_map(|line| line.split_once(' ')) {
         let folder = key.rsplit_once('/').map_or(key, |(folder, _)| folder);
         match folder {
             UNITS => reread::<UnitRecord>(value),
             SCHEDULE => reread::<ScheduleRecord>(value),
-            SETTINGS => reread::<MachineSettings>(value),
-            ADMISSIONS => reread::<Admitted>(value),
-            BARRED => reread::<Barred>(value),
-            "/muster/certificates" => reread::<Trusted>(value),
+            MACHINE_SETTINGS => reread::<MachineSettings>(value),
+            ADMISSIONS => reread::<AdmissionRecord>(value),
+            REVOCATIONS => reread::<RevocationRecord>(value),
+            "/muster/certificates" => reread::<AuthorityRecord>(value),
             "/muster/lease" => reread::<EngineLease>(value),
             "/muster/tokens" => reread::<JoinToken>(value),
-            "/muster/heartbeats/a" => reread::<Beat>(value),
-            "/muster/reboot/default/holders" => reread::<Holder>(value),
-            "/muster/reboot/default/requests" => reread::<Request>(value),
-            "/muster/reboot/default/answered" => reread::<Answered>(value),
+            "/muster/heartbeats/a" => reread::<HeartbeatRecord>(value),
+            "/muster/reboot/default/holders" => reread::<RebootRecord>(value),
+            "/muster/reboot/default/requests" => reread::<RebootRequest>(value),
+            "/muster/reboot/default/answered" => reread::<HandledTriggers>(value),
             "/muster/assignments/m1" => reread::<AssignmentRecord>(value),
             "/muster/machines/m1" => reread::<MachineInfo>(value),
             "/muster/machines/m1/units" => reread::<UnitState>(value),
-            // What machines send that join, and that renew.
+            // Join and renewal requests from machines.
             "/join" => reread::<JoinRequest>(value),
             "/renew" => reread::<RenewRequest>(value),
             _ => {}
@@ -67,7 +77,7 @@ pub fn record(input: &[u8]) {
     }
 }
 
-/// Whatever is read is written so that it is read as the same.
+/// Checks that a record that parses survives a serialization round trip.
 fn reread<T: Serialize + DeserializeOwned + PartialEq + Debug>(text: &str) {
     if let Ok(record) = serde_json::from_str::<T>(text) {
         let written = serde_json::to_string(&record).expect("a record can be written");

@@ -1,4 +1,4 @@
-//! What the engine tells to Prometheus.
+//! Prometheus metrics of the engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,47 +8,42 @@ use prometheus::{
     exponential_buckets,
 };
 
-use super::cluster::Cluster;
-use super::plan::Action;
+use super::cluster::ClusterState;
+use super::plan::PlacementAction;
 
-/// Figures of the machine that decides where units run; zero on others.
+/// The gauges are set only while this machine holds the engine lease.
 #[derive(Debug)]
-pub struct Metrics {
-    /// Whether this machine decides.
-    leads: IntGauge,
-    /// How often it has begun to.
-    tenures: IntCounter,
-    /// How long it takes to find out what is to be done.
-    plan: Histogram,
-    /// What was decided, by why.
+pub struct EngineMetrics {
+    is_leader: IntGauge,
+    /// Number of times the lease was acquired.
+    lease_terms: IntCounter,
+    plan_seconds: Histogram,
+    /// Placement actions, by reason.
     decisions: IntCounterVec,
-    /// Decisions that the store did not take, mostly because something had changed.
-    overtaken: IntCounter,
+    /// Writes rejected because their key had changed since planning.
+    write_conflict: IntCounter,
     units: IntGaugeVec,
     machines: IntGauge,
 }
 
-impl Metrics {
-    /// The figures, registered and at zero.
-    ///
-    /// # Errors
-    /// Another figure has one of the names.
+impl EngineMetrics {
+    /// Creates the metrics and registers them in `registry`.
     pub fn new(registry: &Registry) -> prometheus::Result<Arc<Self>> {
         let buckets = exponential_buckets(0.001, 2.0, 14)?;
         let plan = HistogramOpts::new("muster_engine_plan_seconds", "Time to find out what is to be done.");
         let named = |name: &str, help: &str| Opts::new(name, help);
         let this = Self {
-            leads: IntGauge::new("muster_engine_leader", "1 if this machine decides where units run.")?,
-            tenures: IntCounter::new(
+            is_leader: IntGauge::new("muster_engine_leader", "1 if this machine decides where units run.")?,
+            lease_terms: IntCounter::new(
                 "muster_engine_tenures_total",
                 "Times that this machine began to decide.",
             )?,
-            plan: Histogram::with_opts(plan.buckets(buckets))?,
+            plan_seconds: Histogram::with_opts(plan.buckets(buckets))?,
             decisions: IntCounterVec::new(
                 named("muster_engine_decisions_total", "Changes of where units run, by why."),
                 &["reason"],
             )?,
-            overtaken: IntCounter::new(
+            write_conflict: IntCounter::new(
                 "muster_engine_overtaken_total",
                 "Decisions that were made anew because something had changed.",
             )?,
@@ -61,41 +56,41 @@ impl Metrics {
                 "Machines that are present; only where the engine runs.",
             )?,
         };
-        registry.register(Box::new(this.leads.clone()))?;
-        registry.register(Box::new(this.tenures.clone()))?;
-        registry.register(Box::new(this.plan.clone()))?;
+        registry.register(Box::new(this.is_leader.clone()))?;
+        registry.register(Box::new(this.lease_terms.clone()))?;
+        registry.register(Box::new(this.plan_seconds.clone()))?;
         registry.register(Box::new(this.decisions.clone()))?;
-        registry.register(Box::new(this.overtaken.clone()))?;
+        registry.register(Box::new(this.write_conflict.clone()))?;
         registry.register(Box::new(this.units.clone()))?;
         registry.register(Box::new(this.machines.clone()))?;
         Ok(Arc::new(this))
     }
 
-    pub(super) fn begins(&self) {
-        self.leads.set(1);
-        self.tenures.inc();
+    pub(super) fn lease_acquired(&self) {
+        self.is_leader.set(1);
+        self.lease_terms.inc();
     }
 
-    pub(super) fn ends(&self) {
-        self.leads.set(0);
+    pub(super) fn lease_lost(&self) {
+        self.is_leader.set(0);
         self.machines.set(0);
         self.units.reset();
     }
 
-    pub(super) fn planned(&self, time: Duration) {
-        self.plan.observe(time.as_secs_f64());
+    pub(super) fn record_plan_time(&self, time: Duration) {
+        self.plan_seconds.observe(time.as_secs_f64());
     }
 
-    pub(super) fn overtaken(&self) {
-        self.overtaken.inc();
+    pub(super) fn write_conflict(&self) {
+        self.write_conflict.inc();
     }
 
-    /// Counts a decision that was made in this cluster.
-    pub(super) fn decided(&self, cluster: &Cluster, action: &Action) {
+    /// Counts an action. `cluster` is the state before the action.
+    pub(super) fn record_action(&self, cluster: &ClusterState, action: &PlacementAction) {
         self.decisions.with_label_values(&[reason(cluster, action)]).inc();
     }
 
-    pub(super) fn surveyed(&self, cluster: &Cluster) {
+    pub(super) fn update_gauges(&self, cluster: &ClusterState) {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.machines.set(count(cluster.machines.len()));
         let placed =
@@ -111,14 +106,14 @@ impl Metrics {
     }
 }
 
-/// Why a decision is made, in a word.
-fn reason(cluster: &Cluster, action: &Action) -> &'static str {
+/// Returns the value of the `reason` label for an action.
+fn reason(cluster: &ClusterState, action: &PlacementAction) -> &'static str {
     let unit = match action {
-        Action::Place { unit, .. } => unit,
-        Action::Retry { .. } => return "failure",
-        Action::Wait { .. } => return "no_room",
-        Action::Finish { .. } => return "finished",
-        Action::Forget { .. } => return "unwanted",
+        PlacementAction::Place { unit, .. } => unit,
+        PlacementAction::Retry { .. } => return "failure",
+        PlacementAction::Wait { .. } => return "no_room",
+        PlacementAction::Finish { .. } => return "finished",
+        PlacementAction::Forget { .. } => return "unwanted",
     };
     let from = cluster.schedule.get(unit).and_then(|record| record.machine.as_ref());
     let Some(from) = from else { return "new" };
@@ -134,12 +129,12 @@ fn reason(cluster: &Cluster, action: &Action) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::Machine;
+    use crate::schedule::MachineState;
 
     #[test]
     fn a_move_is_told_by_what_was_wrong_with_the_machine() {
-        let mut cluster = Cluster::default();
-        let place = Action::Place {
+        let mut cluster = ClusterState::default();
+        let place = PlacementAction::Place {
             unit: "a.service".parse().unwrap(),
             machine: "m2".parse().unwrap(),
             reason: String::new(),
@@ -148,13 +143,13 @@ mod tests {
         let record = r#"{"machine":"m1","generation":7,"reason":"","since":"","request":1}"#;
         cluster.schedule.insert("a.service".parse().unwrap(), serde_json::from_str(record).unwrap());
         assert_eq!(reason(&cluster, &place), "machine_lost");
-        let mut with = |machine: Machine| {
+        let mut with = |machine: MachineState| {
             cluster.machines.insert("m1".parse().unwrap(), machine);
             reason(&cluster, &place)
         };
-        assert_eq!(with(Machine::default()), "moved");
-        assert_eq!(with(Machine { drained: true, ..Machine::default() }), "drain");
-        assert_eq!(with(Machine { reboots: true, ..Machine::default() }), "reboot");
-        assert_eq!(with(Machine { leaving: true, ..Machine::default() }), "machine_leaves");
+        assert_eq!(with(MachineState::default()), "moved");
+        assert_eq!(with(MachineState { drained: true, ..MachineState::default() }), "drain");
+        assert_eq!(with(MachineState { reboots: true, ..MachineState::default() }), "reboot");
+        assert_eq!(with(MachineState { leaving: true, ..MachineState::default() }), "machine_leaves");
     }
 }

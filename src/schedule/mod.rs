@@ -1,38 +1,39 @@
-//! Which unit runs on which machine.
+//! The scheduler: decides which unit runs on which machine.
 //!
-//! [`plan()`] decides and never acts: the store, the bus and the clock are out of its reach. The [`engine`] holds a
-//! lease so that one machine decides at a time, watches, asks the plan, writes what it says, and tells each machine what
-//! follows for it (`assign`).
+//! - [`engine`] holds a lease, so that one machine schedules at a time. It watches the store and writes the decisions.
+//! - [`plan()`] computes placements from a [`ClusterState`] without I/O or clocks; [`incremental`] is its fast path.
+//! - `assignments` turns placements into instructions for each machine.
+//! - [`budget`] limits deliberate disruptions, [`balance`] rebalances, and `runs` schedules `muster run` commands.
 
-mod assign;
+mod assignments;
 pub mod balance;
 pub mod budget;
-pub mod calm;
+mod budget_updates;
+pub mod changed_units;
 pub mod cluster;
-pub mod contact;
-mod copies;
+mod cluster_cache;
+pub mod constraints;
 pub mod engine;
-mod family;
+mod explain;
 mod finished;
-pub mod fit;
+pub mod first_seen;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
+pub mod incremental;
+mod instance_counts;
 mod lease;
-mod ledger;
 mod metrics;
-mod placing;
+mod mirrors;
+mod placement;
 pub mod plan;
-mod proof;
-mod reason;
-pub mod renew;
+pub mod reachability;
 mod retry;
 mod runs;
-mod survey;
-pub mod vigil;
+mod stop_evidence;
 mod writer;
 
-pub use cluster::{Cluster, Machine};
-pub use contact::Contact;
+pub use cluster::{ClusterState, MachineState};
 pub use engine::Engine;
-pub use metrics::Metrics;
-pub use plan::{Action, plan};
+pub use metrics::EngineMetrics;
+pub use plan::{PlacementAction, plan};
+pub use reachability::StoreReachability;

@@ -1,4 +1,4 @@
-//! The plan under random clusters.
+//! Property tests of the planner with random clusters.
 
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
@@ -18,18 +18,18 @@ const UNITS: [&str; 8] = [
 const MACHINES: [&str; 4] = ["m1", "m2", "m3", "m4"];
 
 prop_compose! {
-    fn some_options()(kind in 0..10, other in 0..UNITS.len(), role in 0..2usize) -> Options {
+    fn some_options()(kind in 0..10, other in 0..UNITS.len(), role in 0..2usize) -> UnitOptions {
         let role = ["x", "y"][role];
         match kind {
             0 => conflicts("web@*.service"),
             1 => conflicts(UNITS[other]),
             2 => with_role(role),
-            3 => Options { machine_of: vec![unit(UNITS[other])], ..Options::default() },
-            4 => Options { global: true, ..with_role(role) },
-            5 => Options { machine_id: Some(MACHINES[other % MACHINES.len()].into()), ..Options::default() },
+            3 => UnitOptions { machine_of: vec![unit(UNITS[other])], ..UnitOptions::default() },
+            4 => UnitOptions { global: true, ..with_role(role) },
+            5 => UnitOptions { machine_id: Some(MACHINES[other % MACHINES.len()].into()), ..UnitOptions::default() },
             6 => with_taste(&[("MaxPerMachine", "1"), ("Spread", "role")]),
             7 => with_taste(&[("Prefer", "role=x:2"), ("Avoid", "role=y")]),
-            _ => Options::default(),
+            _ => UnitOptions::default(),
         }
     }
 }
@@ -40,19 +40,19 @@ prop_compose! {
         present in prop::collection::btree_map(0..MACHINES.len(), (any::<bool>(), any::<bool>()), 0..=MACHINES.len()),
         schedule in prop::collection::btree_map(0..UNITS.len(), (0..=MACHINES.len(), 1..5u64), 0..UNITS.len()),
         may_bury in any::<bool>(),
-    ) -> Cluster {
+    ) -> ClusterState {
         let mut all = cluster(&[]);
-        all.may_bury = may_bury;
+        all.may_declare_dead = may_bury;
         for (n, (options, desired)) in units {
-            let desired = [Desired::Inactive, Desired::Loaded, Desired::Launched][desired];
+            let desired = [DesiredUnitState::Inactive, DesiredUnitState::Loaded, DesiredUnitState::Launched][desired];
             all.units.insert(unit(UNITS[n]), record(desired, options));
         }
         for (n, (role, cordon)) in present {
             let metadata = BTreeMap::from([("role".into(), if role { "x" } else { "y" }.into())]);
             let hostname = MACHINES[n].to_string();
             let (leaving, drained) = (!role && cordon, role && cordon);
-            let rest = Machine::default();
-            let on = Machine { hostname, metadata, cordon, leaving, drained, ..rest };
+            let rest = MachineState::default();
+            let on = MachineState { hostname, metadata, cordon, leaving, drained, ..rest };
             all.machines.insert(machine(MACHINES[n]), on);
         }
         for (n, (on, generation)) in schedule {
@@ -65,7 +65,7 @@ prop_compose! {
 }
 
 /// Plans and applies until there is nothing left to do.
-fn settled(mut cluster: Cluster) -> Cluster {
+fn settled(mut cluster: ClusterState) -> ClusterState {
     for round in 0..20 {
         let actions = plan(&cluster);
         if actions.is_empty() {
@@ -76,13 +76,13 @@ fn settled(mut cluster: Cluster) -> Cluster {
     panic!("the plan never comes to rest: {:?}", plan(&cluster));
 }
 
-fn single_on<'a>(cluster: &'a Cluster, id: &MachineId) -> Vec<&'a UnitName> {
+fn single_on<'a>(cluster: &'a ClusterState, id: &MachineId) -> Vec<&'a UnitName> {
     let here = cluster.schedule.iter().filter(|(_, record)| record.machine.as_ref() == Some(id));
     here.map(|(unit, _)| unit).collect()
 }
 
 proptest! {
-    // Cases that failed once lie beside this file and are tried first.
+    // Earlier failures are saved next to this file and are tried first.
     #![proptest_config(ProptestConfig {
         failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
         ..ProptestConfig::default()
@@ -99,13 +99,13 @@ proptest! {
         for id in cluster.machines.keys() {
             let here = single_on(&cluster, id);
             for one in &here {
-                let patterns = Patterns::new(&cluster.units[*one].options.conflicts);
+                let patterns = UnitPatterns::new(&cluster.units[*one].options.conflicts);
                 for other in here.iter().filter(|other| *other != one) {
                     prop_assert!(!patterns.matches(other), "{one} conflicts with {other} on {id}");
                 }
                 let options = &cluster.units[*one].options;
-                prop_assert_eq!(fit::unsuitable(options, id, &cluster.machines[id]), None);
-                // Those that have no such limit may come afterwards.
+                prop_assert_eq!(constraints::machine_mismatch(options, id, &cluster.machines[id]), None);
+                // Instances without the limit may be added beyond it.
                 let is_limited = |unit: &UnitName| cluster.units[unit].options.taste.max_per_machine.is_some();
                 let siblings = here.iter().filter(|other| other.template() == one.template() && is_limited(other));
                 if let Some(most) = options.taste.max_per_machine.filter(|_| one.template().is_some()) {
@@ -113,7 +113,7 @@ proptest! {
                 }
             }
         }
-        for (unit, record) in cluster.wanted() {
+        for (unit, record) in cluster.wanted_units() {
             let entry = cluster.schedule.get(unit);
             let explained = entry.is_some_and(|entry| entry.machine.is_some() || !entry.reason.is_empty());
             prop_assert!(record.options.global || explained, "{unit} has no machine and no reason");
@@ -123,12 +123,12 @@ proptest! {
     #[test]
     fn nothing_that_may_stay_is_moved(cluster in some_cluster()) {
         let before = settled(cluster);
-        // A machine more and a unit more move nothing that is placed.
+        // Adding a machine and a unit moves no placed unit.
         let mut after = before.clone();
-        after.machines.insert(machine("m9"), Machine { hostname: "m9".into(), ..Machine::default() });
-        after.units.insert(unit("more.service"), launched(Options::default()));
+        after.machines.insert(machine("m9"), MachineState { hostname: "m9".into(), ..MachineState::default() });
+        after.units.insert(unit("more.service"), launched(UnitOptions::default()));
         for action in plan(&after) {
-            if let Action::Place { unit, .. } = &action {
+            if let PlacementAction::Place { unit, .. } = &action {
                 let had = before.schedule.get(unit).and_then(|entry| entry.machine.as_ref());
                 prop_assert!(had.is_none(), "{unit} was moved from {had:?}: {action:?}");
             }
@@ -140,18 +140,18 @@ proptest! {
         cluster in some_cluster(),
         changes in prop::collection::vec((0..UNITS.len(), some_options(), 0..4usize), 1..12),
     ) {
-        let mut cluster = settled(Cluster { may_bury: true, ..cluster });
-        let mut calm = Calm::new(&cluster);
+        let mut cluster = settled(ClusterState { may_declare_dead: true, ..cluster });
+        let mut calm = IncrementalPlanner::new(&cluster);
         for (round, (name, options, what)) in changes.into_iter().enumerate() {
             let changed = unit(UNITS[name]);
             match what {
                 0 => drop(cluster.units.remove(&changed)),
                 1 => drop(cluster.units.insert(changed.clone(), launched(options))),
-                2 => drop(cluster.units.insert(changed.clone(), launched(Options::default()))),
-                _ => drop(cluster.units.insert(changed.clone(), record(Desired::Inactive, Options::default()))),
+                2 => drop(cluster.units.insert(changed.clone(), launched(UnitOptions::default()))),
+                _ => drop(cluster.units.insert(changed.clone(), record(DesiredUnitState::Inactive, UnitOptions::default()))),
             }
             let whole = plan(&cluster);
-            let followed = calm.take().and_then(|mut calm| Some((calm.follow(&cluster, [&changed].into_iter())?, calm)));
+            let followed = calm.take().and_then(|mut calm| Some((calm.plan_changes(&cluster, [&changed].into_iter())?, calm)));
             if let Some((actions, same)) = followed {
                 prop_assert_eq!(&actions, &whole);
                 calm = Some(same);
@@ -159,16 +159,16 @@ proptest! {
             apply(&mut cluster, &whole, 500 + round as u64);
             if calm.is_none() {
                 cluster = settled(cluster);
-                calm = Calm::new(&cluster);
+                calm = IncrementalPlanner::new(&cluster);
             }
         }
     }
 
     #[test]
     fn absent_machines_keep_their_units_until_they_may_be_buried(cluster in some_cluster()) {
-        let cluster = Cluster { may_bury: false, ..cluster };
+        let cluster = ClusterState { may_declare_dead: false, ..cluster };
         for action in plan(&cluster) {
-            let (Action::Place { unit, .. } | Action::Wait { unit, .. }) = &action else { continue };
+            let (PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. }) = &action else { continue };
             let had = cluster.schedule.get(unit).and_then(|entry| entry.machine.as_ref());
             let single = !cluster.units[unit].options.global;
             prop_assert!(

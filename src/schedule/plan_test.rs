@@ -1,10 +1,10 @@
-//! The plan, in sentences.
+//! Example-based tests of the planner.
 
 use super::*;
-use crate::model::options::{Options, Patterns};
-use crate::model::unit::{Desired, Partition, ScheduleRecord, UnitRecord, Verb};
-use crate::schedule::calm::Calm;
-use crate::schedule::cluster::Machine;
+use crate::model::options::{UnitOptions, UnitPatterns};
+use crate::model::unit::{DesiredUnitState, PartitionPolicy, ScheduleRecord, UnitJobType, UnitRecord};
+use crate::schedule::cluster::MachineState;
+use crate::schedule::incremental::IncrementalPlanner;
 
 #[path = "plan_random_test.rs"]
 mod random;
@@ -17,30 +17,33 @@ fn machine(name: &str) -> MachineId {
     name.parse().unwrap()
 }
 
-fn record(desired: Desired, options: Options) -> UnitRecord {
+fn record(desired: DesiredUnitState, options: UnitOptions) -> UnitRecord {
     UnitRecord {
         hash: "ab".into(),
         options,
         desired,
         generation: 1,
-        partition: Partition::Keep,
+        partition: PartitionPolicy::Keep,
         stop_within: None,
-        verb: Verb::Start,
+        verb: UnitJobType::Start,
         template: None,
         scale: None,
     }
 }
 
-fn launched(options: Options) -> UnitRecord {
-    record(Desired::Launched, options)
+fn launched(options: UnitOptions) -> UnitRecord {
+    record(DesiredUnitState::Launched, options)
 }
 
-fn conflicts(pattern: &str) -> Options {
-    Options { conflicts: vec![pattern.into()], ..Options::default() }
+fn conflicts(pattern: &str) -> UnitOptions {
+    UnitOptions { conflicts: vec![pattern.into()], ..UnitOptions::default() }
 }
 
-fn with_role(role: &str) -> Options {
-    Options { machine_metadata: BTreeMap::from([("role".into(), vec![role.into()])]), ..Options::default() }
+fn with_role(role: &str) -> UnitOptions {
+    UnitOptions {
+        machine_metadata: BTreeMap::from([("role".into(), vec![role.into()])]),
+        ..UnitOptions::default()
+    }
 }
 
 fn placed(on: &str, generation: u64) -> ScheduleRecord {
@@ -55,30 +58,30 @@ fn placed(on: &str, generation: u64) -> ScheduleRecord {
     }
 }
 
-/// A cluster of machines without units in which absent machines may be buried.
-fn cluster(machines: &[&str]) -> Cluster {
+/// Builds a cluster without units, in which absent machines count as dead.
+fn cluster(machines: &[&str]) -> ClusterState {
     let machines = machines
         .iter()
-        .map(|name| (machine(name), Machine { hostname: name.to_string(), ..Machine::default() }));
-    Cluster { machines: machines.collect(), may_bury: true, ..Cluster::default() }
+        .map(|name| (machine(name), MachineState { hostname: name.to_string(), ..MachineState::default() }));
+    ClusterState { machines: machines.collect(), may_declare_dead: true, ..ClusterState::default() }
 }
 
-/// Does what the engine does with a plan.
-fn apply(cluster: &mut Cluster, actions: &[Action], index: u64) {
+/// Applies a plan as the engine would.
+fn apply(cluster: &mut ClusterState, actions: &[PlacementAction], index: u64) {
     for action in actions {
         let mut known = Default::default();
         let (unit, machine, reason) = match action {
-            Action::Place { unit, machine, reason } => (unit, Some(machine.clone()), reason),
-            Action::Retry { unit, machine, reason, failures } => {
+            PlacementAction::Place { unit, machine, reason } => (unit, Some(machine.clone()), reason),
+            PlacementAction::Retry { unit, machine, reason, failures } => {
                 known = failures.clone();
                 (unit, Some(machine.clone()), reason)
             }
-            Action::Wait { unit, reason } => (unit, None, reason),
-            Action::Forget { unit } => {
+            PlacementAction::Wait { unit, reason } => (unit, None, reason),
+            PlacementAction::Forget { unit } => {
                 cluster.schedule.remove(unit);
                 continue;
             }
-            Action::Finish { unit } => {
+            PlacementAction::Finish { unit } => {
                 let asked = cluster.units[unit].generation;
                 cluster.schedule.get_mut(unit).unwrap().finished = Some(asked);
                 continue;
@@ -98,19 +101,19 @@ fn apply(cluster: &mut Cluster, actions: &[Action], index: u64) {
     }
 }
 
-fn places(actions: &[Action]) -> Vec<(&str, &str)> {
+fn places(actions: &[PlacementAction]) -> Vec<(&str, &str)> {
     let mut pairs = Vec::new();
     for action in actions {
-        if let Action::Place { unit, machine, .. } = action {
+        if let PlacementAction::Place { unit, machine, .. } = action {
             pairs.push((unit.as_str(), machine.as_str()));
         }
     }
     pairs
 }
 
-fn waits(actions: &[Action]) -> Vec<String> {
-    let text = |action: &Action| match action {
-        Action::Wait { unit, reason } => Some(format!("{unit}: {reason}")),
+fn waits(actions: &[PlacementAction]) -> Vec<String> {
+    let text = |action: &PlacementAction| match action {
+        PlacementAction::Wait { unit, reason } => Some(format!("{unit}: {reason}")),
         _ => None,
     };
     actions.iter().filter_map(text).collect()
@@ -119,10 +122,10 @@ fn waits(actions: &[Action]) -> Vec<String> {
 #[test]
 fn units_go_to_the_least_loaded_machine_and_ties_to_the_smallest_id() {
     let mut cluster = cluster(&["m1", "m2", "m3"]);
-    cluster.units.insert(unit("old.service"), launched(Options::default()));
+    cluster.units.insert(unit("old.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("old.service"), placed("m1", 5));
     for name in ["a.service", "b.service", "c.service"] {
-        cluster.units.insert(unit(name), launched(Options::default()));
+        cluster.units.insert(unit(name), launched(UnitOptions::default()));
     }
     assert_eq!(places(&plan(&cluster)), [("a.service", "m2"), ("b.service", "m3"), ("c.service", "m1")]);
 }
@@ -152,7 +155,7 @@ fn units_of_a_gone_machine_move_and_those_that_cannot_wait() {
         cluster.units.insert(name.clone(), launched(conflicts("web@*.service")));
         cluster.schedule.insert(name, placed(on, n));
     }
-    cluster.units.insert(unit("free.service"), launched(Options::default()));
+    cluster.units.insert(unit("free.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("free.service"), placed("m3", 4));
     let actions = plan(&cluster);
     assert_eq!(places(&actions), [("free.service", "m1")]);
@@ -165,7 +168,7 @@ fn units_of_a_gone_machine_move_and_those_that_cannot_wait() {
     apply(&mut cluster, &actions, 10);
     assert_eq!(plan(&cluster), []);
 
-    // Another machine goes, without anything to move: the reason no longer names it.
+    // Another machine disappears, and the reason no longer names it.
     let mut fewer = cluster.clone();
     fewer.machines.remove(&machine("m1"));
     let actions = plan(&fewer);
@@ -174,8 +177,8 @@ fn units_of_a_gone_machine_move_and_those_that_cannot_wait() {
         "{actions:?}"
     );
 
-    // It comes back: its unit returns to it, and nothing else moves.
-    cluster.machines.insert(machine("m3"), Machine { hostname: "m3".into(), ..Machine::default() });
+    // The machine returns and gets its unit back; nothing else moves.
+    cluster.machines.insert(machine("m3"), MachineState { hostname: "m3".into(), ..MachineState::default() });
     assert_eq!(places(&plan(&cluster)), [("web@3.service", "m3")]);
     assert_eq!(plan(&cluster).len(), 1);
 }
@@ -183,25 +186,28 @@ fn units_of_a_gone_machine_move_and_those_that_cannot_wait() {
 #[test]
 fn nobody_is_buried_while_the_store_may_have_lost_them() {
     let mut cluster = cluster(&["m1"]);
-    cluster.may_bury = false;
-    cluster.units.insert(unit("a.service"), launched(Options::default()));
+    cluster.may_declare_dead = false;
+    cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("a.service"), placed("m2", 1));
     assert_eq!(plan(&cluster), []);
-    cluster.may_bury = true;
+    cluster.may_declare_dead = true;
     assert_eq!(places(&plan(&cluster)), [("a.service", "m1")]);
 }
 
 #[test]
 fn a_unit_that_nobody_wants_placed_is_forgotten_and_an_unreadable_one_is_left_alone() {
     let mut cluster = cluster(&["m1"]);
-    cluster.units.insert(unit("idle.service"), record(Desired::Inactive, Options::default()));
+    cluster.units.insert(unit("idle.service"), record(DesiredUnitState::Inactive, UnitOptions::default()));
     for name in ["idle.service", "destroyed.service", "broken.service"] {
         cluster.schedule.insert(unit(name), placed("m1", 1));
     }
     cluster.unreadable.insert(unit("broken.service"));
     assert_eq!(
         plan(&cluster),
-        [Action::Forget { unit: unit("destroyed.service") }, Action::Forget { unit: unit("idle.service") }]
+        [
+            PlacementAction::Forget { unit: unit("destroyed.service") },
+            PlacementAction::Forget { unit: unit("idle.service") }
+        ]
     );
 }
 
@@ -214,14 +220,16 @@ fn a_unit_leaves_a_machine_that_no_longer_suits_it() {
     cluster.schedule.insert(unit("a.service"), placed("m1", 1));
     let actions = plan(&cluster);
     assert_eq!(places(&actions), [("a.service", "m2")]);
-    assert!(matches!(&actions[0], Action::Place { reason, .. } if reason.starts_with("m1 lacks role=db;")));
+    assert!(
+        matches!(&actions[0], PlacementAction::Place { reason, .. } if reason.starts_with("m1 lacks role=db;"))
+    );
 }
 
 #[test]
 fn a_machine_that_leaves_gives_its_units_to_those_where_they_fit() {
     let mut cluster = cluster(&["m1", "m2"]);
     cluster.machines.get_mut(&machine("m1")).unwrap().leaving = true;
-    cluster.units.insert(unit("a.service"), launched(Options::default()));
+    cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("a.service"), placed("m1", 1));
     cluster.units.insert(unit("b.service"), launched(with_role("db")));
     cluster.machines.get_mut(&machine("m1")).unwrap().metadata.insert("role".into(), "db".into());
@@ -235,9 +243,9 @@ fn a_machine_that_leaves_gives_its_units_to_those_where_they_fit() {
 fn a_cordoned_machine_keeps_its_units_and_gets_no_new_ones() {
     let mut cluster = cluster(&["m1"]);
     cluster.machines.get_mut(&machine("m1")).unwrap().cordon = true;
-    cluster.units.insert(unit("a.service"), launched(Options::default()));
+    cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("a.service"), placed("m1", 1));
-    cluster.units.insert(unit("b.service"), launched(Options::default()));
+    cluster.units.insert(unit("b.service"), launched(UnitOptions::default()));
     assert_eq!(waits(&plan(&cluster)), ["b.service: m1 is cordoned"]);
     assert_eq!(plan(&cluster).len(), 1);
 }
@@ -245,19 +253,19 @@ fn a_cordoned_machine_keeps_its_units_and_gets_no_new_ones() {
 #[test]
 fn a_unit_follows_the_one_it_must_be_with_in_one_round() {
     let mut cluster = cluster(&["m1", "m2"]);
-    let with = Options { machine_of: vec![unit("z.service")], ..Options::default() };
+    let with = UnitOptions { machine_of: vec![unit("z.service")], ..UnitOptions::default() };
     cluster.units.insert(unit("a.service"), launched(with));
     assert_eq!(waits(&plan(&cluster)), ["a.service: z.service is placed nowhere"]);
-    cluster.units.insert(unit("z.service"), launched(Options::default()));
+    cluster.units.insert(unit("z.service"), launched(UnitOptions::default()));
     assert_eq!(places(&plan(&cluster)), [("z.service", "m1"), ("a.service", "m1")]);
 }
 
 #[test]
 fn a_unit_that_runs_somewhere_is_placed_there_even_if_loaded_more() {
     let mut cluster = cluster(&["m1", "m2"]);
-    cluster.units.insert(unit("b.service"), launched(Options::default()));
+    cluster.units.insert(unit("b.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("b.service"), placed("m2", 1));
-    cluster.units.insert(unit("a.service"), launched(Options::default()));
+    cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     cluster.running.insert(unit("a.service"), BTreeSet::from([machine("m2")]));
     assert_eq!(places(&plan(&cluster)), [("a.service", "m2")]);
 }
@@ -267,9 +275,9 @@ fn global_units_count_as_load_and_are_placed_by_nobody() {
     let mut cluster = cluster(&["m1", "m2"]);
     let m1 = cluster.machines.get_mut(&machine("m1")).unwrap();
     m1.metadata.insert("role".into(), "db".into());
-    let global = Options { global: true, ..with_role("db") };
+    let global = UnitOptions { global: true, ..with_role("db") };
     cluster.units.insert(unit("everywhere.service"), launched(global.clone()));
-    cluster.units.insert(unit("a.service"), launched(Options::default()));
+    cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     assert_eq!(places(&plan(&cluster)), [("a.service", "m2")]);
     cluster.machines.remove(&machine("m1"));
     assert_eq!(waits(&plan(&cluster)), ["everywhere.service: no machine has role=db"]);
@@ -278,10 +286,11 @@ fn global_units_count_as_load_and_are_placed_by_nobody() {
 #[test]
 fn a_replaced_unit_moves_to_another_machine() {
     let mut cluster = cluster(&["m1", "m2"]);
-    let replaces = Options { replaces: vec!["old*.service".into()], ..Options::default() };
-    let on_m1 = |options: Options| Options { machine_metadata: with_role("x").machine_metadata, ..options };
+    let replaces = UnitOptions { replaces: vec!["old*.service".into()], ..UnitOptions::default() };
+    let on_m1 =
+        |options: UnitOptions| UnitOptions { machine_metadata: with_role("x").machine_metadata, ..options };
     cluster.machines.get_mut(&machine("m1")).unwrap().metadata.insert("role".into(), "x".into());
-    cluster.units.insert(unit("old.service"), launched(Options::default()));
+    cluster.units.insert(unit("old.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("old.service"), placed("m1", 1));
     cluster.units.insert(unit("new.service"), launched(on_m1(replaces)));
     let actions = plan(&cluster);
@@ -293,14 +302,14 @@ fn a_replaced_unit_moves_to_another_machine() {
     assert_eq!(plan(&cluster), []);
 }
 
-fn with_taste(lines: &[(&str, &str)]) -> Options {
-    let mut options = Options::default();
-    lines.iter().for_each(|(option, value)| options.taste.take(option, value).unwrap());
+fn with_taste(lines: &[(&str, &str)]) -> UnitOptions {
+    let mut options = UnitOptions::default();
+    lines.iter().for_each(|(option, value)| options.taste.set_option(option, value).unwrap());
     options
 }
 
 /// Machines in racks: m1 and m2 in the first, m3 in the second, m4 in none.
-fn racks() -> Cluster {
+fn racks() -> ClusterState {
     let mut cluster = cluster(&["m1", "m2", "m3", "m4"]);
     for (name, rack) in [("m1", "a"), ("m2", "a"), ("m3", "b")] {
         cluster.machines.get_mut(&machine(name)).unwrap().metadata.insert("rack".into(), rack.into());
@@ -308,7 +317,7 @@ fn racks() -> Cluster {
     cluster
 }
 
-fn instances(cluster: &mut Cluster, count: usize, options: &Options) {
+fn instances(cluster: &mut ClusterState, count: usize, options: &UnitOptions) {
     for number in 1..=count {
         cluster.units.insert(unit(&format!("web@{number}.service")), launched(options.clone()));
     }
@@ -317,13 +326,13 @@ fn instances(cluster: &mut Cluster, count: usize, options: &Options) {
 #[test]
 fn instances_are_spread_over_the_values_of_a_key_and_then_over_machines() {
     let mut cluster = racks();
-    cluster.units.insert(unit("other.service"), launched(Options::default()));
+    cluster.units.insert(unit("other.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("other.service"), placed("m3", 1));
     instances(&mut cluster, 6, &with_taste(&[("Spread", "rack")]));
     let actions = plan(&cluster);
     let on: Vec<&str> = places(&actions).into_iter().map(|(_, machine)| machine).collect();
     assert_eq!(on, ["m1", "m4", "m3", "m2", "m4", "m3"]);
-    let Action::Place { reason, .. } = &actions[3] else { panic!("{actions:?}") };
+    let PlacementAction::Place { reason, .. } = &actions[3] else { panic!("{actions:?}") };
     assert_eq!(reason, "1 more in rack=a, least loaded (0)");
     apply(&mut cluster, &actions, 10);
     assert_eq!(plan(&cluster), []);
@@ -335,7 +344,7 @@ fn a_machine_that_is_liked_counts_as_having_fewer_units() {
     instances(&mut cluster, 4, &with_taste(&[("Prefer", "rack=b:2"), ("Avoid", "rack=a:1")]));
     let on: Vec<_> = places(&plan(&cluster)).into_iter().map(|(_, machine)| machine.to_string()).collect();
     assert_eq!(on, ["m3", "m3", "m3", "m4"]);
-    // Where it has to be comes first.
+    // Hard constraints take precedence over preferences.
     cluster.machines.get_mut(&machine("m3")).unwrap().cordon = true;
     assert_eq!(places(&plan(&cluster))[0].1, "m4");
 }
@@ -349,7 +358,7 @@ fn no_machine_has_more_instances_than_may_be_and_the_others_say_why_they_wait() 
     assert_eq!(waits(&actions), ["web@5.service: m1, m2 have 2 instances already"]);
     apply(&mut cluster, &actions, 10);
     assert_eq!(plan(&cluster), []);
-    // Fewer are allowed from now on: the latest go.
+    // After the limit is lowered, the newest placements are evicted.
     instances(&mut cluster, 5, &with_taste(&[("MaxPerMachine", "1")]));
     assert_eq!(waits(&plan(&cluster)).len(), 3);
 }
@@ -357,14 +366,14 @@ fn no_machine_has_more_instances_than_may_be_and_the_others_say_why_they_wait() 
 #[test]
 fn a_template_is_never_placed() {
     let mut cluster = cluster(&["m1"]);
-    cluster.units.insert(unit("web@.service"), launched(Options::default()));
+    cluster.units.insert(unit("web@.service"), launched(UnitOptions::default()));
     assert_eq!(plan(&cluster), []);
 }
 
 #[test]
 fn a_new_request_for_a_unit_that_waits_is_answered() {
     let mut cluster = cluster(&[]);
-    cluster.units.insert(unit("a.service"), launched(Options::default()));
+    cluster.units.insert(unit("a.service"), launched(UnitOptions::default()));
     let actions = plan(&cluster);
     apply(&mut cluster, &actions, 1);
     assert_eq!(plan(&cluster), []);
@@ -375,11 +384,11 @@ fn a_new_request_for_a_unit_that_waits_is_answered() {
 #[test]
 fn a_unit_that_has_finished_stays_where_it_was_and_is_started_nowhere_until_somebody_asks_again() {
     let mut cluster = cluster(&["m1", "m2"]);
-    cluster.units.insert(unit("job.service"), launched(Options::default()));
+    cluster.units.insert(unit("job.service"), launched(UnitOptions::default()));
     cluster.schedule.insert(unit("job.service"), placed("m1", 5));
     cluster.finished.insert(unit("job.service"), (machine("m1"), 1));
     let actions = plan(&cluster);
-    assert_eq!(actions, [Action::Finish { unit: unit("job.service") }]);
+    assert_eq!(actions, [PlacementAction::Finish { unit: unit("job.service") }]);
     apply(&mut cluster, &actions, 6);
     assert_eq!(plan(&cluster), []);
     // Its machine dies.
@@ -392,7 +401,7 @@ fn a_unit_that_has_finished_stays_where_it_was_and_is_started_nowhere_until_some
 
 #[test]
 fn a_finished_job_moves_with_its_timer_and_stays_finished() {
-    let events: [fn(&mut Cluster); 3] = [
+    let events: [fn(&mut ClusterState); 3] = [
         |cluster| drop(cluster.machines.remove(&machine("m1"))),
         |cluster| cluster.machines.get_mut(&machine("m1")).unwrap().drained = true,
         |cluster| cluster.machines.get_mut(&machine("m1")).unwrap().reboots = true,
@@ -401,7 +410,9 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
         for event in events {
             let mut cluster = cluster(&["m1", "m2"]);
             for (name, machine_of) in [(leader, vec![]), (follower, vec![unit(leader)])] {
-                cluster.units.insert(unit(name), launched(Options { machine_of, ..Options::default() }));
+                cluster
+                    .units
+                    .insert(unit(name), launched(UnitOptions { machine_of, ..UnitOptions::default() }));
                 cluster.schedule.insert(unit(name), placed("m1", 5));
             }
             cluster.finished.insert(unit("job.service"), (machine("m1"), 1));
@@ -409,7 +420,7 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
             let actions = plan(&cluster);
             assert_eq!((places(&actions), actions.len()), (vec![(leader, "m2"), (follower, "m2")], 2));
             for action in actions {
-                let (unit, record) = crate::schedule::placing::placement(action, &cluster, 6, "");
+                let (unit, record) = crate::schedule::placement::placement_record(action, &cluster, 6, "");
                 cluster.schedule.insert(unit, record.unwrap());
             }
             assert!(cluster.is_finished(&unit("job.service")));
@@ -423,14 +434,14 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
 #[test]
 fn a_unit_avoids_a_machine_that_has_refused_it() {
     let mut cluster = cluster(&["m1", "m2"]);
-    let failures = Failures::default().and(1, &machine("m1"));
+    let failures = FailureHistory::default().with_failure_on(1, &machine("m1"));
     for name in ["a.service", "b.service"] {
-        cluster.units.insert(unit(name), launched(Options::default()));
+        cluster.units.insert(unit(name), launched(UnitOptions::default()));
         cluster.schedule.insert(unit(name), ScheduleRecord { failures: failures.clone(), ..placed("m2", 5) });
         cluster.running.insert(unit(name), [machine("m2")].into());
     }
     assert_eq!(crate::schedule::balance::next_move(&cluster), None);
     cluster.machines.remove(&machine("m2"));
-    cluster.machines.insert(machine("m3"), Machine::default());
+    cluster.machines.insert(machine("m3"), MachineState::default());
     assert_eq!(places(&plan(&cluster)), [("a.service", "m3"), ("b.service", "m3")]);
 }

@@ -1,74 +1,71 @@
-//! Whose turn it is with a command that people run on many machines. Decides and never acts.
+//! Decides which machines execute a `muster run` command next. Does no I/O.
 //!
-//! Without care all machines begin at once. With care a machine is away while it is at it: budgets say how many of those may be, and the store
-//! keeps its quorum.
+//! A normal run starts on all machines at once. In a careful run, an executing machine counts as unavailable, so budgets
+//! and the store's quorum limit the concurrency.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use url::{Host, Url};
 
-use super::cluster::Cluster;
+use super::cluster::ClusterState;
 use crate::ids::MachineId;
-use crate::model::Moment;
-use crate::model::budget::{Budget, Cause, Slot, budget};
-use crate::model::run::{Call, Outcome, Progress, RunId, Turn};
+use crate::model::RecordTime;
+use crate::model::budget::{Budget, BudgetSlot, DisruptionCause, record_key};
+use crate::model::run::{ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress};
 
-/// What is known of runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Runs {
-    /// All of them, with how far they are.
-    pub all: BTreeMap<RunId, Progress>,
-    /// Which machines were called.
-    pub calls: BTreeMap<(MachineId, RunId), Call>,
-    /// Where the store's voting members are reached by clients; `None` while it does not say.
+pub struct RunsSnapshot {
+    pub all: BTreeMap<RunId, RunProgress>,
+    pub assignments: BTreeMap<(MachineId, RunId), RunAssignment>,
+    /// Client URLs of each voting store member; `None` if unknown.
     pub members: Option<Vec<Vec<String>>>,
-    /// The names of budgets.
+    /// Names of all existing budgets.
     pub budgets: BTreeSet<String>,
 }
 
-/// What is to be done for a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// It is this machine's turn.
-    Call(RunId, MachineId),
-    /// The machine is to end it.
+pub enum RunStep {
+    /// Instruct the machine to execute the run.
+    Assign(RunId, MachineId),
+    /// Instruct the machine to stop the command.
     Stop(RunId, MachineId),
-    /// The machine has done, or need not begin.
-    Recall(RunId, MachineId),
-    /// Note what came of it for a machine that does not say so itself.
-    GiveUp(RunId, MachineId, Outcome),
-    /// Note what keeps the next machine from its turn; `None`: nothing does.
-    Explain(RunId, Option<String>),
-    /// The machine says that it is at it, though it was given up.
-    Believe(RunId, MachineId),
-    /// The run says itself how many machines may be away, which everybody has to know before the first begins.
-    Open(RunId, Budget),
-    /// Nobody needs the run's budget any more.
-    Close(RunId),
+    /// Delete the assignment of a machine that has finished or need not start.
+    Unassign(RunId, MachineId),
+    /// Record an outcome for a machine that cannot report one.
+    Abandon(RunId, MachineId, ExecutionOutcome),
+    /// Record why the next machine cannot start; `None` clears the reason.
+    SetBlockedReason(RunId, Option<String>),
+    /// Undo `Abandon` for a machine that has returned and is still executing.
+    ClearAbandoned(RunId, MachineId),
+    /// Create the run's own budget, which must exist before the first machine starts.
+    CreateBudget(RunId, Budget),
+    /// Delete the budget of a finished or removed run.
+    DeleteBudget(RunId),
 }
 
-/// Which part of the store a step changes.
+/// The store directory that a [`RunStep`] writes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// What machines are to do.
-    Calls,
-    /// What is known of runs.
-    Notes,
-    /// Budgets.
+pub enum RunWriteTarget {
+    Assignments,
+    RunRecords,
     Budgets,
 }
 
-impl Step {
-    /// What is to be written where, with the time `now`; `None` removes the key.
-    pub fn into_write(self, now: Moment) -> (Place, String, Option<String>) {
-        let call = |stop| serde_json::to_string(&Call { stop }).ok();
+impl RunStep {
+    /// Returns the directory, key and value to write. A value of `None` deletes the key.
+    pub fn into_write(self, now: RecordTime) -> (RunWriteTarget, String, Option<String>) {
+        let call = |stop| serde_json::to_string(&RunAssignment { stop }).ok();
         match self {
-            Self::Call(run, machine) => (Place::Calls, run.call(&machine), call(false)),
-            Self::Stop(run, machine) => (Place::Calls, run.call(&machine), call(true)),
-            Self::Recall(run, machine) => (Place::Calls, run.call(&machine), None),
-            Self::GiveUp(run, machine, outcome) => {
+            Self::Assign(run, machine) => {
+                (RunWriteTarget::Assignments, run.assignment_key(&machine), call(false))
+            }
+            Self::Stop(run, machine) => {
+                (RunWriteTarget::Assignments, run.assignment_key(&machine), call(true))
+            }
+            Self::Unassign(run, machine) => (RunWriteTarget::Assignments, run.assignment_key(&machine), None),
+            Self::Abandon(run, machine, outcome) => {
                 let (boot_id, agent) = Default::default();
-                let turn = Turn {
+                let turn = ExecutionRecord {
                     boot_id,
                     agent,
                     since: now,
@@ -76,46 +73,61 @@ impl Step {
                     took: None,
                     last_words: Vec::new(),
                 };
-                (Place::Notes, run.given_up(&machine), serde_json::to_string(&turn).ok())
+                (
+                    RunWriteTarget::RunRecords,
+                    run.abandoned_execution_key(&machine),
+                    serde_json::to_string(&turn).ok(),
+                )
             }
-            // An empty one, for nobody removes what was never written.
-            Self::Explain(run, why) => (Place::Notes, run.obstacle(), Some(why.unwrap_or_default())),
-            Self::Believe(run, machine) => (Place::Notes, run.given_up(&machine), None),
-            Self::Open(run, own) => (Place::Budgets, budget(&run.budget()), serde_json::to_string(&own).ok()),
-            Self::Close(run) => (Place::Budgets, budget(&run.budget()), None),
+            // Clear with an empty value, because deleting fails if the key was never written.
+            Self::SetBlockedReason(run, why) => {
+                (RunWriteTarget::RunRecords, run.blocked_reason_key(), Some(why.unwrap_or_default()))
+            }
+            Self::ClearAbandoned(run, machine) => {
+                (RunWriteTarget::RunRecords, run.abandoned_execution_key(&machine), None)
+            }
+            Self::CreateBudget(run, own) => {
+                (RunWriteTarget::Budgets, record_key(&run.budget_name()), serde_json::to_string(&own).ok())
+            }
+            Self::DeleteBudget(run) => (RunWriteTarget::Budgets, record_key(&run.budget_name()), None),
         }
     }
 }
 
-impl Runs {
-    /// Whether a machine counts as away because a command runs there, or is about to.
+impl RunsSnapshot {
+    /// Returns whether a careful run is executing on, or assigned to, the machine.
     pub fn is_busy(&self, machine: &MachineId) -> bool {
         self.all.iter().filter(|(_, progress)| progress.run.careful).any(|(run, progress)| {
-            match progress.turns.get(machine) {
-                Some(turn) => !turn.is_over() || progress.doubtful.contains(machine),
-                None => self.calls.contains_key(&(machine.clone(), run.clone())),
+            match progress.executions.get(machine) {
+                Some(turn) => !turn.is_finished() || progress.abandoned_but_running.contains(machine),
+                None => self.assignments.contains_key(&(machine.clone(), run.clone())),
             }
         })
     }
 
-    /// Whether nothing is to be done for any of them.
-    pub fn are_over(&self) -> bool {
-        self.calls.is_empty() && self.all.values().all(Progress::is_over)
+    /// Returns whether all runs have ended and no assignment remains.
+    pub fn all_finished(&self) -> bool {
+        self.assignments.is_empty() && self.all.values().all(RunProgress::is_finished)
     }
 
-    /// Whether anybody has to know where the store's members are.
-    pub fn are_careful(&self) -> bool {
-        self.all.values().any(|progress| progress.run.careful && !progress.is_over())
+    /// Returns whether a careful run is in progress; its quorum check needs the member list.
+    pub fn needs_store_members(&self) -> bool {
+        self.all.values().any(|progress| progress.run.careful && !progress.is_finished())
     }
 }
 
-/// The slots that a machine needs for its turn: for itself, and for what runs there.
-pub fn price(cluster: &Cluster, run: &RunId, machine: &MachineId, now: Moment) -> Vec<Slot> {
+/// Returns the slots that a careful execution needs: one for the machine and one for each unit running on it.
+pub fn required_slots(
+    cluster: &ClusterState,
+    run: &RunId,
+    machine: &MachineId,
+    now: RecordTime,
+) -> Vec<BudgetSlot> {
     let units = cluster.running.iter().filter(|(_, machines)| machines.contains(machine));
     let all = units.map(|(unit, _)| unit.to_string()).chain([machine.to_string()]);
-    let slot = |what| Slot {
+    let slot = |what| BudgetSlot {
         what,
-        by: Cause::Run,
+        by: DisruptionCause::Run,
         machine: Some(machine.clone()),
         since: now,
         reason: format!("muster run {run}"),
@@ -123,32 +135,37 @@ pub fn price(cluster: &Cluster, run: &RunId, machine: &MachineId, now: Moment) -
     all.map(slot).collect()
 }
 
-/// What is to be done now, with the budgets that have to be written before. `take` takes the slots that a machine needs.
-pub fn steps(
-    cluster: &Cluster,
-    runs: &Runs,
+/// Returns the next steps, each with the budgets that must be written first. `take` reserves a machine's slots.
+pub fn plan_steps(
+    cluster: &ClusterState,
+    runs: &RunsSnapshot,
     mut take: impl FnMut(&RunId, &MachineId) -> Result<BTreeSet<String>, String>,
-) -> Vec<(Step, BTreeSet<String>)> {
+) -> Vec<(RunStep, BTreeSet<String>)> {
     let mut steps = Vec::new();
-    let mut order: Vec<(&RunId, &Progress)> = runs.all.iter().collect();
+    let mut order: Vec<(&RunId, &RunProgress)> = runs.all.iter().collect();
     order.sort_by_key(|(id, progress)| (progress.run.since, *id));
-    let mut quorum = Quorum::new(cluster, runs);
+    let mut quorum = QuorumCheck::new(cluster, runs);
     for (id, progress) in order {
-        steps.extend(under_way(cluster, runs, id, progress).into_iter().map(|step| (step, BTreeSet::new())));
-        let own =
-            progress.run.own_budget().filter(|_| !progress.is_over() && !runs.budgets.contains(&id.budget()));
+        steps.extend(
+            steps_in_progress(cluster, runs, id, progress).into_iter().map(|step| (step, BTreeSet::new())),
+        );
+        let own = progress
+            .run
+            .dedicated_budget()
+            .filter(|_| !progress.is_finished() && !runs.budgets.contains(&id.budget_name()));
         if let Some(own) = own {
-            steps.push((Step::Open(id.clone(), own), BTreeSet::new()));
+            steps.push((RunStep::CreateBudget(id.clone(), own), BTreeSet::new()));
             continue;
         }
         let mut obstacle = None;
-        let is_free = |machine: &&MachineId| !runs.calls.contains_key(&((*machine).clone(), id.clone()));
-        let waiting = progress.waiting().filter(is_free).filter(|_| !progress.is_closed());
+        let is_free =
+            |machine: &&MachineId| !runs.assignments.contains_key(&((*machine).clone(), id.clone()));
+        let waiting = progress.pending().filter(is_free).filter(|_| !progress.is_closed());
         for machine in waiting {
             let Some(present) = cluster.machines.get(machine) else {
-                if cluster.may_bury {
-                    let gone = Outcome::Refused("the machine has gone".into());
-                    steps.push((Step::GiveUp(id.clone(), machine.clone(), gone), BTreeSet::new()));
+                if cluster.may_declare_dead {
+                    let gone = ExecutionOutcome::Refused("the machine has gone".into());
+                    steps.push((RunStep::Abandon(id.clone(), machine.clone(), gone), BTreeSet::new()));
                 }
                 continue;
             };
@@ -157,83 +174,96 @@ pub fn steps(
             } else if present.agent_stopped {
                 Err(format!("the agent of {machine} does not run"))
             } else if progress.run.careful {
-                quorum.spares(machine).and_then(|()| take(id, machine))
+                quorum.check_without(machine).and_then(|()| take(id, machine))
             } else {
                 Ok(BTreeSet::new())
             };
             match may {
                 Ok(needed) => {
                     if progress.run.careful {
-                        quorum.away.insert(machine.clone());
+                        quorum.unavailable.insert(machine.clone());
                     }
-                    steps.push((Step::Call(id.clone(), machine.clone()), needed));
+                    steps.push((RunStep::Assign(id.clone(), machine.clone()), needed));
                 }
                 Err(why) => drop(obstacle.get_or_insert(why)),
             }
         }
-        if obstacle != progress.obstacle {
-            steps.push((Step::Explain(id.clone(), obstacle), BTreeSet::new()));
+        if obstacle != progress.blocked_reason {
+            steps.push((RunStep::SetBlockedReason(id.clone(), obstacle), BTreeSet::new()));
         }
     }
-    let orphans = runs.calls.keys().filter(|(_, run)| !runs.all.contains_key(run));
-    steps.extend(orphans.map(|(machine, run)| (Step::Recall(run.clone(), machine.clone()), BTreeSet::new())));
-    let own = runs.budgets.iter().filter_map(|name| RunId::of_budget(name));
-    let unneeded = own.filter(|id| runs.all.get(id).is_none_or(Progress::is_over));
-    steps.extend(unneeded.map(|id| (Step::Close(id), BTreeSet::new())));
+    let orphans = runs.assignments.keys().filter(|(_, run)| !runs.all.contains_key(run));
+    steps.extend(
+        orphans.map(|(machine, run)| (RunStep::Unassign(run.clone(), machine.clone()), BTreeSet::new())),
+    );
+    let own = runs.budgets.iter().filter_map(|name| RunId::from_budget_name(name));
+    let unneeded = own.filter(|id| runs.all.get(id).is_none_or(RunProgress::is_finished));
+    steps.extend(unneeded.map(|id| (RunStep::DeleteBudget(id), BTreeSet::new())));
     steps
 }
 
-/// What is to be done about machines that were called or are at it.
-fn under_way(cluster: &Cluster, runs: &Runs, id: &RunId, progress: &Progress) -> Vec<Step> {
+/// Returns the steps for machines that are already assigned or executing.
+fn steps_in_progress(
+    cluster: &ClusterState,
+    runs: &RunsSnapshot,
+    id: &RunId,
+    progress: &RunProgress,
+) -> Vec<RunStep> {
     let mut steps = Vec::new();
     for machine in &progress.run.machines {
-        let step = |step: fn(RunId, MachineId) -> Step| step(id.clone(), machine.clone());
-        let called = runs.calls.get(&(machine.clone(), id.clone()));
-        let has_gone = cluster.may_bury && !cluster.machines.contains_key(machine);
-        match progress.turns.get(machine) {
-            Some(_) if progress.doubtful.contains(machine) && cluster.machines.contains_key(machine) => {
-                steps.push(step(Step::Believe));
+        let step = |step: fn(RunId, MachineId) -> RunStep| step(id.clone(), machine.clone());
+        let called = runs.assignments.get(&(machine.clone(), id.clone()));
+        let has_gone = cluster.may_declare_dead && !cluster.machines.contains_key(machine);
+        match progress.executions.get(machine) {
+            Some(_)
+                if progress.abandoned_but_running.contains(machine)
+                    && cluster.machines.contains_key(machine) =>
+            {
+                steps.push(step(RunStep::ClearAbandoned));
             }
-            Some(turn) if turn.is_over() => steps.extend(called.map(|_| step(Step::Recall))),
+            Some(turn) if turn.is_finished() => steps.extend(called.map(|_| step(RunStep::Unassign))),
             Some(_) if has_gone => {
                 let why = "the machine has gone while it ran".into();
-                steps.push(Step::GiveUp(id.clone(), machine.clone(), Outcome::Unknown(why)));
+                steps.push(RunStep::Abandon(id.clone(), machine.clone(), ExecutionOutcome::Unknown(why)));
             }
             Some(_) if progress.run.stopped && !called.is_some_and(|call| call.stop) => {
-                steps.push(step(Step::Stop));
+                steps.push(step(RunStep::Stop));
             }
-            // It was given up, and recalled, and has come back.
-            Some(_) => steps.extend(called.is_none().then(|| step(Step::Call))),
-            None if progress.is_closed() || has_gone => steps.extend(called.map(|_| step(Step::Recall))),
+            // Assign the run again to an abandoned machine that has returned.
+            Some(_) => steps.extend(called.is_none().then(|| step(RunStep::Assign))),
+            None if progress.is_closed() || has_gone => steps.extend(called.map(|_| step(RunStep::Unassign))),
             None => {}
         }
     }
     steps
 }
 
-/// How many members the store can spare.
-struct Quorum<'a> {
-    cluster: &'a Cluster,
+/// Checks that careful runs leave the store a quorum.
+struct QuorumCheck<'a> {
+    cluster: &'a ClusterState,
     members: Option<&'a [Vec<String>]>,
-    /// Machines that are away, or about to be.
-    away: BTreeSet<MachineId>,
+    /// Machines that are unavailable or about to be.
+    unavailable: BTreeSet<MachineId>,
 }
 
-impl<'a> Quorum<'a> {
-    fn new(cluster: &'a Cluster, runs: &'a Runs) -> Self {
+impl<'a> QuorumCheck<'a> {
+    fn new(cluster: &'a ClusterState, runs: &'a RunsSnapshot) -> Self {
         let away = cluster.machines.keys().filter(|id| cluster.rebooting.contains(*id) || runs.is_busy(id));
-        Self { cluster, members: runs.members.as_deref(), away: away.cloned().collect() }
+        Self { cluster, members: runs.members.as_deref(), unavailable: away.cloned().collect() }
     }
 
-    /// Whether a machine may be away as well. Of one or two members one may: nobody else could ever do anything there.
-    fn spares(&self, machine: &MachineId) -> Result<(), String> {
+    /// Checks that the store keeps its quorum without `machine`. One member may always be down, or runs could never
+    /// proceed with one or two members.
+    fn check_without(&self, machine: &MachineId) -> Result<(), String> {
         let Some(members) = self.members else {
             return Err("the store does not say which members it has".into());
         };
         let home = |urls: &Vec<String>| {
             let mut machines = self.cluster.machines.iter();
             machines
-                .find(|(_, info)| urls.iter().any(|url| is_at(url, &info.hostname, &info.addresses)))
+                .find(|(_, info)| {
+                    urls.iter().any(|url| url_matches_machine(url, &info.hostname, &info.addresses))
+                })
                 .map(|(id, _)| id)
         };
         let homes: Vec<Option<&MachineId>> = members.iter().map(home).collect();
@@ -241,7 +271,7 @@ impl<'a> Quorum<'a> {
             return Ok(());
         }
         let is_away =
-            |home: &&Option<&MachineId>| home.is_none_or(|id| self.away.contains(id) || id == machine);
+            |home: &&Option<&MachineId>| home.is_none_or(|id| self.unavailable.contains(id) || id == machine);
         let away = homes.iter().filter(is_away).count();
         if away <= ((members.len().saturating_sub(1)) / 2).max(1) {
             return Ok(());
@@ -250,11 +280,11 @@ impl<'a> Quorum<'a> {
     }
 }
 
-/// Whether a URL leads to a machine with this name and these addresses.
-fn is_at(url: &str, hostname: &str, addresses: &[String]) -> bool {
+/// Returns whether the URL's host matches `hostname` or one of `addresses`.
+fn url_matches_machine(url: &str, hostname: &str, addresses: &[String]) -> bool {
     let Ok(url) = Url::parse(url) else { return false };
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    // Either may have its domain or not.
+    // Either name may be fully qualified.
     let name = |text: &str| text.split('.').next().unwrap_or_default().to_ascii_lowercase();
     let is_address = !matches!(url.host(), Some(Host::Domain(_)));
     addresses.iter().any(|address| address == host) || !is_address && name(host) == name(hostname)
@@ -263,30 +293,30 @@ fn is_at(url: &str, hostname: &str, addresses: &[String]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::budget::Limit;
-    use crate::model::run::Run;
-    use crate::schedule::Machine;
+    use crate::model::budget::MaxUnavailable;
+    use crate::model::run::RunRecord;
+    use crate::schedule::MachineState;
 
     fn id(name: &str) -> MachineId {
         name.parse().unwrap()
     }
 
-    fn now() -> Moment {
-        Moment::new("2026-01-31T12:00:00Z".parse().unwrap())
+    fn now() -> RecordTime {
+        RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap())
     }
 
     /// Four machines, the first three with a member of the store, and a run on all of them.
-    fn scene(careful: bool) -> (Cluster, Runs, RunId) {
-        let mut cluster = Cluster { may_bury: true, ..Cluster::default() };
+    fn scene(careful: bool) -> (ClusterState, RunsSnapshot, RunId) {
+        let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
         for name in ["m1", "m2", "m3", "m4"] {
-            let machine = Machine {
+            let machine = MachineState {
                 hostname: name.into(),
                 addresses: vec![format!("10.0.0.{}", &name[1..])],
-                ..Machine::default()
+                ..MachineState::default()
             };
             cluster.machines.insert(id(name), machine);
         }
-        let run = Run {
+        let run = RunRecord {
             command: vec!["true".into()],
             machines: cluster.machines.keys().cloned().collect(),
             since: now(),
@@ -302,13 +332,18 @@ mod tests {
         let run_id = RunId::new(1);
         let members = ["https://10.0.0.1:2379", "https://M2:2379", "https://10.0.0.3:2379"];
         let members = members.map(|url| vec!["https://127.0.0.1:2379".to_string(), url.into()]);
-        let progress = Progress { run, turns: BTreeMap::new(), obstacle: None, doubtful: BTreeSet::new() };
+        let progress = RunProgress {
+            run,
+            executions: BTreeMap::new(),
+            blocked_reason: None,
+            abandoned_but_running: BTreeSet::new(),
+        };
         let all = [(run_id.clone(), progress)].into();
-        (cluster, Runs { all, members: Some(members.into()), ..Runs::default() }, run_id)
+        (cluster, RunsSnapshot { all, members: Some(members.into()), ..RunsSnapshot::default() }, run_id)
     }
 
-    fn turn(outcome: Option<Outcome>) -> Turn {
-        Turn {
+    fn turn(outcome: Option<ExecutionOutcome>) -> ExecutionRecord {
+        ExecutionRecord {
             boot_id: "b".into(),
             agent: "a".into(),
             since: now(),
@@ -318,13 +353,13 @@ mod tests {
         }
     }
 
-    fn all_steps(cluster: &Cluster, runs: &Runs) -> Vec<Step> {
-        steps(cluster, runs, |_, _| Ok(BTreeSet::new())).into_iter().map(|(step, _)| step).collect()
+    fn all_steps(cluster: &ClusterState, runs: &RunsSnapshot) -> Vec<RunStep> {
+        plan_steps(cluster, runs, |_, _| Ok(BTreeSet::new())).into_iter().map(|(step, _)| step).collect()
     }
 
-    fn called(steps: &[Step]) -> Vec<String> {
-        let name = |step: &Step| match step {
-            Step::Call(_, machine) => Some(machine.to_string()),
+    fn called(steps: &[RunStep]) -> Vec<String> {
+        let name = |step: &RunStep| match step {
+            RunStep::Assign(_, machine) => Some(machine.to_string()),
             _ => None,
         };
         steps.iter().filter_map(name).collect()
@@ -338,15 +373,18 @@ mod tests {
         let steps = all_steps(&cluster, &runs);
         assert_eq!(called(&steps), ["m1", "m4"]);
         assert!(
-            matches!(steps.last(), Some(Step::Explain(_, Some(why))) if why.contains("quorum")),
+            matches!(steps.last(), Some(RunStep::SetBlockedReason(_, Some(why))) if why.contains("quorum")),
             "{steps:?}"
         );
-        runs.calls.insert((id("m1"), run.clone()), Call::default());
+        runs.assignments.insert((id("m1"), run.clone()), RunAssignment::default());
         assert!(runs.is_busy(&id("m1")) && !runs.is_busy(&id("m2")));
         assert_eq!(called(&all_steps(&cluster, &runs)), ["m4"]);
-        runs.all.get_mut(&run).unwrap().turns.insert(id("m1"), turn(Some(Outcome::Exited(0))));
+        runs.all.get_mut(&run).unwrap().executions.insert(id("m1"), turn(Some(ExecutionOutcome::Exited(0))));
         let steps = all_steps(&cluster, &runs);
-        assert!(steps.contains(&Step::Recall(run, id("m1"))) && called(&steps) == ["m2", "m4"], "{steps:?}");
+        assert!(
+            steps.contains(&RunStep::Unassign(run, id("m1"))) && called(&steps) == ["m2", "m4"],
+            "{steps:?}"
+        );
         runs.members = None;
         assert_eq!(called(&all_steps(&cluster, &runs)), Vec::<String>::new());
     }
@@ -355,16 +393,16 @@ mod tests {
     fn what_a_budget_does_not_allow_waits_and_says_why() {
         let (cluster, runs, run) = scene(true);
         let mut left = 1;
-        let steps = steps(&cluster, &runs, |_, _| {
+        let steps = plan_steps(&cluster, &runs, |_, _| {
             if left == 0 {
                 return Err("budget b: enough".into());
             }
             left -= 1;
             Ok(["b".to_string()].into())
         });
-        assert_eq!(steps[0], (Step::Call(run.clone(), id("m1")), ["b".to_string()].into()));
+        assert_eq!(steps[0], (RunStep::Assign(run.clone(), id("m1")), ["b".to_string()].into()));
         assert_eq!(steps.len(), 2);
-        assert!(matches!(&steps[1].0, Step::Explain(_, Some(_))));
+        assert!(matches!(&steps[1].0, RunStep::SetBlockedReason(_, Some(_))));
     }
 
     #[test]
@@ -372,17 +410,17 @@ mod tests {
         let (cluster, mut runs, run) = scene(false);
         let progress = runs.all.get_mut(&run).unwrap();
         progress.run.fail_fast = true;
-        progress.turns.insert(id("m1"), turn(Some(Outcome::Exited(1))));
-        progress.turns.insert(id("m2"), turn(None));
+        progress.executions.insert(id("m1"), turn(Some(ExecutionOutcome::Exited(1))));
+        progress.executions.insert(id("m2"), turn(None));
         for name in ["m2", "m3"] {
-            runs.calls.insert((id(name), run.clone()), Call::default());
+            runs.assignments.insert((id(name), run.clone()), RunAssignment::default());
         }
-        assert_eq!(all_steps(&cluster, &runs), [Step::Recall(run.clone(), id("m3"))]);
+        assert_eq!(all_steps(&cluster, &runs), [RunStep::Unassign(run.clone(), id("m3"))]);
         runs.all.get_mut(&run).unwrap().run.stopped = true;
         let steps = all_steps(&cluster, &runs);
-        assert!(steps.contains(&Step::Stop(run.clone(), id("m2"))), "{steps:?}");
-        runs.calls.insert((id("m2"), run.clone()), Call { stop: true });
-        assert!(!all_steps(&cluster, &runs).contains(&Step::Stop(run, id("m2"))));
+        assert!(steps.contains(&RunStep::Stop(run.clone(), id("m2"))), "{steps:?}");
+        runs.assignments.insert((id("m2"), run.clone()), RunAssignment { stop: true });
+        assert!(!all_steps(&cluster, &runs).contains(&RunStep::Stop(run, id("m2"))));
     }
 
     #[test]
@@ -390,10 +428,11 @@ mod tests {
         let (mut cluster, mut runs, run) = scene(false);
         cluster.machines.remove(&id("m1"));
         cluster.machines.remove(&id("m2"));
-        runs.all.get_mut(&run).unwrap().turns.insert(id("m1"), turn(None));
-        let gone = |steps: &[Step]| steps.iter().filter(|step| matches!(step, Step::GiveUp(..))).count();
+        runs.all.get_mut(&run).unwrap().executions.insert(id("m1"), turn(None));
+        let gone =
+            |steps: &[RunStep]| steps.iter().filter(|step| matches!(step, RunStep::Abandon(..))).count();
         assert_eq!(gone(&all_steps(&cluster, &runs)), 2);
-        cluster.may_bury = false;
+        cluster.may_declare_dead = false;
         assert_eq!(gone(&all_steps(&cluster, &runs)), 0);
     }
 
@@ -401,13 +440,13 @@ mod tests {
     fn a_machine_that_was_given_up_and_is_at_it_still_is_busy_until_it_has_done() {
         let (cluster, mut runs, run) = scene(true);
         let progress = runs.all.get_mut(&run).unwrap();
-        progress.turns.insert(id("m1"), turn(Some(Outcome::Unknown("gone".into()))));
-        progress.doubtful.insert(id("m1"));
+        progress.executions.insert(id("m1"), turn(Some(ExecutionOutcome::Unknown("gone".into()))));
+        progress.abandoned_but_running.insert(id("m1"));
         assert!(runs.is_busy(&id("m1")));
-        assert!(all_steps(&cluster, &runs).contains(&Step::Believe(run.clone(), id("m1"))));
+        assert!(all_steps(&cluster, &runs).contains(&RunStep::ClearAbandoned(run.clone(), id("m1"))));
         let progress = runs.all.get_mut(&run).unwrap();
-        progress.turns.insert(id("m1"), turn(None));
-        progress.doubtful.clear();
+        progress.executions.insert(id("m1"), turn(None));
+        progress.abandoned_but_running.clear();
         let steps = all_steps(&cluster, &runs);
         assert_eq!(
             called(&steps),
@@ -419,22 +458,25 @@ mod tests {
     #[test]
     fn nobody_begins_before_all_know_how_many_may_be_away() {
         let (cluster, mut runs, run) = scene(true);
-        runs.all.get_mut(&run).unwrap().run.max_away = Some(Limit::Count(1));
+        runs.all.get_mut(&run).unwrap().run.max_away = Some(MaxUnavailable::Count(1));
         let steps = all_steps(&cluster, &runs);
-        assert!(matches!(steps.as_slice(), [Step::Open(_, budget)] if budget.only.len() == 4), "{steps:?}");
-        runs.budgets.insert(run.budget());
+        assert!(
+            matches!(steps.as_slice(), [RunStep::CreateBudget(_, budget)] if budget.only.len() == 4),
+            "{steps:?}"
+        );
+        runs.budgets.insert(run.budget_name());
         assert_eq!(called(&all_steps(&cluster, &runs)), ["m1", "m4"]);
     }
 
     #[test]
     fn the_budget_of_a_run_goes_with_it() {
         let (cluster, mut runs, run) = scene(true);
-        runs.budgets = [run.budget(), "db".into(), RunId::new(9).budget()].into();
-        let closed = |runs: &Runs| {
+        runs.budgets = [run.budget_name(), "db".into(), RunId::new(9).budget_name()].into();
+        let closed = |runs: &RunsSnapshot| {
             let steps = all_steps(&cluster, runs).into_iter();
-            steps.filter(|step| matches!(step, Step::Close(_))).collect::<Vec<_>>()
+            steps.filter(|step| matches!(step, RunStep::DeleteBudget(_))).collect::<Vec<_>>()
         };
-        assert_eq!(closed(&runs), [Step::Close(RunId::new(9))]);
+        assert_eq!(closed(&runs), [RunStep::DeleteBudget(RunId::new(9))]);
         runs.all.get_mut(&run).unwrap().run.stopped = true;
         assert_eq!(closed(&runs).len(), 2);
     }

@@ -5,31 +5,31 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::lease::Held;
-use super::metrics::Metrics;
-use crate::claim::Standing;
-use crate::client::{Client, DeleteOptions, Mirror, PutOptions, Write};
-use crate::model::tree::File;
+use super::lease::LeaseReceiver;
+use super::metrics::EngineMetrics;
+use crate::claim::IdClaim;
+use crate::client::{Client, DeleteOptions, Mirror, PutOptions, WriteOp};
+use crate::model::tree::VersionedValue;
 
 /// Modification index of each key when a plan's input was read. A key without an entry did not exist.
 pub(super) type ReadIndexes = BTreeMap<String, u64>;
 
-pub(super) fn index_entry((key, file): (&String, &File)) -> (String, u64) {
+pub(super) fn index_entry((key, file): (&String, &VersionedValue)) -> (String, u64) {
     (key.clone(), file.modified_index)
 }
 
-pub(super) struct Writer {
+pub(super) struct EngineWriter {
     pub client: Client,
-    pub standing: Standing,
-    pub metrics: Arc<Metrics>,
-    pub held: Held,
-    /// The lease term in which the copies were opened. Another scheduler may write between two terms.
+    pub id_claim: IdClaim,
+    pub metrics: Arc<EngineMetrics>,
+    pub lease: LeaseReceiver,
+    /// The lease term in which the mirrors were opened. Another scheduler may write between two terms.
     pub term: u64,
     /// Highest index in a reply to a write; the lower bound for the generations of later placements.
-    pub floor: u64,
+    pub min_generation: u64,
 }
 
-impl Writer {
+impl EngineWriter {
     /// Sets each key, or deletes it for `None`, if its index is still the one in `seen`. Records successful
     /// writes in `copy` and `seen`, and returns for each write whether it succeeded.
     pub async fn write(
@@ -40,10 +40,10 @@ impl Writer {
     ) -> Vec<bool> {
         let mut done = vec![false; writes.len()];
         let leads = self
-            .held
+            .lease
             .borrow()
             .is_some_and(|tenure| tenure.term == self.term && tenure.until > Instant::now());
-        if !leads || !self.standing.holds() {
+        if !leads || !self.id_claim.is_valid() {
             return done;
         }
         let conditional = |(position, (key, value)): (usize, (String, Option<String>))| {
@@ -51,35 +51,37 @@ impl Writer {
             let prev_exist = prev_index.is_none().then_some(false);
             let write = match value {
                 Some(_) => {
-                    Write::Put(key, PutOptions { value, prev_index, prev_exist, ..Default::default() })
+                    WriteOp::Put(key, PutOptions { value, prev_index, prev_exist, ..Default::default() })
                 }
                 // A key that the plan did not see is never deleted.
-                None => {
-                    Write::Delete(key, DeleteOptions { prev_index: Some(prev_index?), ..Default::default() })
-                }
+                None => WriteOp::Delete(
+                    key,
+                    DeleteOptions { prev_index: Some(prev_index?), ..Default::default() },
+                ),
             };
             Some((position, write))
         };
-        let (positions, writes): (Vec<usize>, Vec<Write>) =
+        let (positions, writes): (Vec<usize>, Vec<WriteOp>) =
             writes.into_iter().enumerate().filter_map(conditional).unzip();
         let outcomes = self.client.write_all(&writes).await;
         for ((position, write), outcome) in positions.into_iter().zip(writes).zip(outcomes) {
             match outcome {
                 Ok(answer) => {
-                    self.floor = self.floor.max(answer.index).max(answer.node.modified_index);
-                    copy.absorb(&answer);
+                    self.min_generation =
+                        self.min_generation.max(answer.index).max(answer.node.modified_index);
+                    copy.apply_response(&answer);
                     match write {
-                        Write::Put(key, _) => seen.insert(key, answer.node.modified_index),
-                        Write::Delete(key, _) => seen.remove(&key),
+                        WriteOp::Put(key, _) => seen.insert(key, answer.node.modified_index),
+                        WriteOp::Delete(key, _) => seen.remove(&key),
                     };
                     done[position] = true;
                 }
                 // The plan is stale; the watch delivers the newer value.
                 Err(error) if error.is_compare_failed() || error.is_exists() || error.is_not_found() => {
-                    self.metrics.overtaken();
-                    tracing::debug!(%error, "overtaken");
+                    self.metrics.write_conflict();
+                    tracing::debug!(%error, "key changed since planning; planning again");
                 }
-                Err(error) => tracing::warn!(%error, "a decision cannot be written"),
+                Err(error) => tracing::warn!(%error, "cannot write a scheduling decision; planning again"),
             }
         }
         done

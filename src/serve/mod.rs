@@ -1,10 +1,10 @@
-//! HTTP of the helpers: small requests, small answers, with TLS where it is set. (The store's own server is `store::http`.)
+//! Small HTTP/1 server for the daemons, with optional TLS. The store has its own server in `store::http`.
 
-mod content;
-mod figures;
+mod body;
+mod metrics_text;
 
-pub use content::Content;
-pub use figures::{Figures, Kind};
+pub use body::HttpBody;
+pub use metrics_text::{MetricKind, MetricsText};
 
 use std::convert::Infallible;
 use std::io;
@@ -27,203 +27,184 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use url::Url;
 
-use crate::config::{Listener, ListenerTls};
+use crate::config::{ListenerKind, ListenerTls};
 use crate::trust::{self, Certificate, TrustError};
 
-/// Connections at a time; further ones wait to be accepted.
-const CONNECTIONS: usize = 4096;
-/// How many may wait to be accepted; the system allows as many at most (`net.core.somaxconn`).
+/// Limit on concurrent connections. Further ones wait in the backlog.
+const MAX_CONNECTIONS: usize = 4096;
+/// Listen backlog; the kernel caps it at `net.core.somaxconn`.
 const BACKLOG: u32 = 4096;
-/// How long the head of a request may take, also the first byte of the next one.
-const HEAD_LIMIT: Duration = Duration::from_secs(30);
-/// How long a body may take.
-const BODY_LIMIT: Duration = Duration::from_secs(10);
-/// How many bytes it may have.
-const BODY_BYTES: usize = 64 << 10;
-/// The same where bodies are whole unit files, and how many may come at a time then.
-const LARGE_BODY_BYTES: usize = 2 << 20;
-const FEW_CONNECTIONS: usize = 128;
-/// How long somebody may leave what they were sent unread, or a machine that is gone unacknowledged, before the connection ends (tcp(7),
-/// `TCP_USER_TIMEOUT`).
-const UNREAD_LIMIT: Duration = Duration::from_secs(60);
-/// Pause after no connection could be accepted, such as for want of open files.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Timeout for request headers, and for idle time between requests.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_BODY_BYTES: usize = 64 << 10;
+/// Limits for a server whose request bodies are whole unit files.
+const MAX_LARGE_BODY_BYTES: usize = 2 << 20;
+const MAX_LARGE_BODY_CONNECTIONS: usize = 128;
+/// A connection is closed when sent data stays unread or unacknowledged for this long (tcp(7)).
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay after a failed accept, for example when file descriptors are exhausted.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Where requests come in.
-pub struct Door {
-    ears: Ears,
-    /// Connections at a time.
-    places: usize,
-    /// Bytes that a body may have.
-    body: usize,
+pub struct HttpServer {
+    listener: ServerListener,
+    max_connections: usize,
+    max_body_bytes: usize,
 }
 
-enum Ears {
-    Network(TcpListener, Option<trust::Server>),
+enum ServerListener {
+    Network(TcpListener, Option<trust::TlsServer>),
     Socket(UnixListener),
 }
 
-/// Who is at the other end of a connection; an extension of each of its requests.
+/// The client of a connection. Attached to each request as an extension.
 #[derive(Clone, Debug)]
-pub enum Peer {
-    /// A process on this machine that was allowed to open the socket.
+pub enum HttpPeer {
+    /// A local process with permission to open the Unix socket.
     Socket,
-    /// Somebody on a network, with the certificate that was shown, where those name users.
+    /// A TCP client, with its certificate if the listener treats common names as user names.
     Network(Option<Arc<Certificate>>),
 }
 
-/// Why there is none.
 #[derive(Debug, thiserror::Error)]
-pub enum DoorError {
-    /// Nobody can listen there.
+pub enum HttpServerError {
     #[error("cannot listen on {url}: {cause}")]
-    Listen {
-        /// The URL that names the place.
-        url: Url,
-        /// What the system said.
-        cause: io::Error,
-    },
-    /// The certificate cannot be used.
+    Listen { url: Url, cause: io::Error },
     #[error("the certificate for {url} cannot be used: {cause}")]
-    Trust {
-        /// The URL at which it would be shown.
-        url: Url,
-        /// What is wrong with it.
-        cause: TrustError,
-    },
+    Trust { url: Url, cause: TrustError },
 }
 
-impl Door {
-    /// Listens where `url` says, with TLS if that begins with `https`.
-    ///
-    /// # Errors
-    /// See [`DoorError`].
-    pub async fn open(url: &Url, tls: Option<&ListenerTls>, listener: Listener) -> Result<Self, DoorError> {
+impl HttpServer {
+    /// Listens at `url`, with TLS if the scheme is `https`.
+    pub async fn bind(
+        url: &Url,
+        tls: Option<&ListenerTls>,
+        listener: ListenerKind,
+    ) -> Result<Self, HttpServerError> {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let tls = tls.filter(|_| url.scheme() == "https");
-        let server = tls.map(|tls| trust::Server::new(tls.clone(), listener, vec![host.into()])).transpose();
-        let server = server.map_err(|cause| DoorError::Trust { url: url.clone(), cause })?;
+        let server =
+            tls.map(|tls| trust::TlsServer::new(tls.clone(), listener, vec![host.into()])).transpose();
+        let server = server.map_err(|cause| HttpServerError::Trust { url: url.clone(), cause })?;
         let address = (host, url.port_or_known_default().unwrap_or_default());
         let listener = listen(address).await;
-        let listener = listener.map_err(|cause| DoorError::Listen { url: url.clone(), cause })?;
-        Ok(Self::new(Ears::Network(listener, server)))
+        let listener = listener.map_err(|cause| HttpServerError::Listen { url: url.clone(), cause })?;
+        Ok(Self::new(ServerListener::Network(listener, server)))
     }
 
-    /// Listens on a socket of this machine that somebody has made, such as systemd.
-    ///
-    /// # Errors
-    /// What the system says.
-    pub fn socket(listener: std::os::unix::net::UnixListener) -> io::Result<Self> {
+    /// Serves an existing Unix socket, such as one passed by systemd.
+    pub fn from_unix_listener(listener: std::os::unix::net::UnixListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
-        Ok(Self::new(Ears::Socket(UnixListener::from_std(listener)?)))
+        Ok(Self::new(ServerListener::Socket(UnixListener::from_std(listener)?)))
     }
 
-    fn new(ears: Ears) -> Self {
-        Self { ears, places: CONNECTIONS, body: BODY_BYTES }
+    fn new(ears: ServerListener) -> Self {
+        Self { listener: ears, max_connections: MAX_CONNECTIONS, max_body_bytes: MAX_BODY_BYTES }
     }
 
-    /// The same for fewer at a time, whose requests may be larger.
+    /// Raises the body size limit and lowers the connection limit.
     pub fn for_large_bodies(self) -> Self {
-        Self { places: FEW_CONNECTIONS, body: LARGE_BODY_BYTES, ..self }
+        Self { max_connections: MAX_LARGE_BODY_CONNECTIONS, max_body_bytes: MAX_LARGE_BODY_BYTES, ..self }
     }
 
-    /// Listens without TLS, for programs on this machine or on a network that is trusted.
-    ///
-    /// # Errors
-    /// What the system says.
-    pub async fn plain(address: SocketAddr) -> io::Result<Self> {
-        Ok(Self::new(Ears::Network(listen(address).await?, None)))
+    /// Listens without TLS, for local clients or a trusted network.
+    pub async fn bind_plaintext(address: SocketAddr) -> io::Result<Self> {
+        Ok(Self::new(ServerListener::Network(listen(address).await?, None)))
     }
 
-    /// Where it listens, with the port that the system has chosen if none was named.
-    ///
-    /// # Errors
-    /// The system does not say, or it is no address of a network.
+    /// Returns the bound address, including a port chosen by the kernel. Fails for a Unix socket.
     pub fn address(&self) -> io::Result<SocketAddr> {
-        match &self.ears {
-            Ears::Network(listener, _) => listener.local_addr(),
-            Ears::Socket(_) => Err(io::ErrorKind::Unsupported.into()),
+        match &self.listener {
+            ServerListener::Network(listener, _) => listener.local_addr(),
+            ServerListener::Socket(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
-    /// Answers requests until it is dropped. Bodies that are too long or take too long are answered here.
+    /// Serves requests until the future is dropped. Oversized or slow bodies are rejected without calling `answer`.
     pub async fn serve<F, A, C>(self, answer: F) -> Infallible
     where
         F: Fn(Request<Bytes>) -> A + Clone + Send + Sync + 'static,
         A: Future<Output = Response<C>> + Send + 'static,
-        C: Into<Content> + 'static,
+        C: Into<HttpBody> + 'static,
     {
-        let places = Arc::new(Semaphore::new(self.places));
+        let places = Arc::new(Semaphore::new(self.max_connections));
         let mut connections = JoinSet::new();
         loop {
-            // Never closed.
+            // The semaphore is never closed.
             let place = places.clone().acquire_owned().await;
             while connections.try_join_next().is_some() {}
-            match self.ears.accept().await {
+            match self.listener.accept().await {
                 Ok(arrival) => {
-                    let (answer, most) = (answer.clone(), self.body);
+                    let (answer, most) = (answer.clone(), self.max_body_bytes);
                     connections.spawn(async move {
-                        arrival.attend(most, answer).await;
+                        arrival.serve(most, answer).await;
                         drop(place);
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "no connection can be accepted");
-                    tokio::time::sleep(PAUSE).await;
+                    tracing::warn!(%error, "cannot accept HTTP connections; retrying");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
     }
 }
 
-/// A connection that has come in.
-enum Arrival {
-    Network(TcpStream, SocketAddr, Option<trust::Server>),
+enum AcceptedConnection {
+    Network(TcpStream, SocketAddr, Option<trust::TlsServer>),
     Socket(UnixStream),
 }
 
-impl Ears {
-    async fn accept(&self) -> io::Result<Arrival> {
+impl ServerListener {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         match self {
             Self::Network(listener, tls) => {
                 let (stream, from) = listener.accept().await?;
-                // It may be gone again already.
-                let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD_LIMIT));
-                Ok(Arrival::Network(stream, from, tls.clone()))
+                // This can fail if the client has already disconnected.
+                let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+                Ok(AcceptedConnection::Network(stream, from, tls.clone()))
             }
-            Self::Socket(listener) => Ok(Arrival::Socket(listener.accept().await?.0)),
+            Self::Socket(listener) => Ok(AcceptedConnection::Socket(listener.accept().await?.0)),
         }
     }
 }
 
-impl Arrival {
-    /// Serves the connection to its end.
-    async fn attend<F, A, C>(self, most: usize, answer: F)
+impl AcceptedConnection {
+    /// Performs the TLS handshake if needed, then serves the connection until it closes.
+    async fn serve<F, A, C>(self, most: usize, answer: F)
     where
         F: Fn(Request<Bytes>) -> A + Clone + Send + Sync + 'static,
         A: Future<Output = Response<C>> + Send + 'static,
-        C: Into<Content> + 'static,
+        C: Into<HttpBody> + 'static,
     {
         match self {
-            Self::Socket(stream) => keep(stream, Peer::Socket, most, answer).await,
-            Self::Network(stream, _, None) => keep(stream, Peer::Network(None), most, answer).await,
+            Self::Socket(stream) => serve_connection(stream, HttpPeer::Socket, most, answer).await,
+            Self::Network(stream, _, None) => {
+                serve_connection(stream, HttpPeer::Network(None), most, answer).await
+            }
             Self::Network(stream, from, Some(tls)) => match tls.accept(stream, from.ip()).await {
                 Ok(stream) => {
                     let certificate = stream.certificate().filter(|_| tls.names_users()).cloned();
                     let (reading, writing) = stream.into_split();
-                    keep(tokio::io::join(reading, writing), Peer::Network(certificate), most, answer).await;
+                    serve_connection(
+                        tokio::io::join(reading, writing),
+                        HttpPeer::Network(certificate),
+                        most,
+                        answer,
+                    )
+                    .await;
                 }
                 Err(error) => {
                     let why = trust::explain(&error).unwrap_or_else(|| error.to_string());
-                    tracing::warn!(%from, why, "client refused");
+                    tracing::warn!(%from, why, "client refused: TLS handshake with this daemon failed");
                 }
             },
         }
     }
 }
 
-/// As [`TcpListener::bind`], with room for as many as may come at once: whom the system turns away tries again after seconds, then minutes.
-/// Where there is no IPv6, all of its addresses are those of IPv4.
+/// Like [`TcpListener::bind`], but with a large backlog, because a dropped connection attempt is retried only after
+/// seconds or minutes. Falls back from `[::]` to `0.0.0.0` on hosts without IPv6.
 async fn listen(place: impl ToSocketAddrs) -> io::Result<TcpListener> {
     let mut last = None;
     let everywhere = |address: &SocketAddr| {
@@ -246,21 +227,21 @@ async fn listen(place: impl ToSocketAddrs) -> io::Result<TcpListener> {
     Err(last.unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "it has no address")))
 }
 
-/// Answers what comes over `stream`, whose bodies may have so many bytes at `most`.
-async fn keep<S, F, A, C>(stream: S, peer: Peer, most: usize, answer: F)
+/// Serves HTTP requests on `stream`, with bodies of up to `most` bytes.
+async fn serve_connection<S, F, A, C>(stream: S, peer: HttpPeer, most: usize, answer: F)
 where
     S: AsyncRead + AsyncWrite + Unpin,
     F: Fn(Request<Bytes>) -> A + Clone + Send + Sync + 'static,
     A: Future<Output = Response<C>> + Send + 'static,
-    C: Into<Content> + 'static,
+    C: Into<HttpBody> + 'static,
 {
     let service = service_fn(move |request: Request<Incoming>| {
         let (answer, peer) = (answer.clone(), peer.clone());
         async move {
             let (mut parts, body) = request.into_parts();
             parts.extensions.insert(peer);
-            let refuse = |status, why: &str| page(status, why).map(Content::from);
-            Ok::<_, Infallible>(match tokio::time::timeout(BODY_LIMIT, read(body, most)).await {
+            let refuse = |status, why: &str| text_response(status, why).map(HttpBody::from);
+            Ok::<_, Infallible>(match tokio::time::timeout(BODY_TIMEOUT, read_body(body, most)).await {
                 Ok(Some(bytes)) => answer(Request::from_parts(parts, bytes)).await.map(Into::into),
                 Ok(None) => refuse(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large or broke off\n"),
                 Err(_) => refuse(StatusCode::REQUEST_TIMEOUT, "the request took too long\n"),
@@ -268,14 +249,14 @@ where
         }
     });
     let mut server = http1::Builder::new();
-    server.timer(TokioTimer::new()).header_read_timeout(HEAD_LIMIT);
+    server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
-        tracing::debug!(%error, "a connection broke off");
+        tracing::debug!(%error, "HTTP connection ended with an error");
     }
 }
 
-/// The whole body; `None` if it is too large or breaks off.
-async fn read(mut body: Incoming, most: usize) -> Option<Bytes> {
+/// Reads the whole body. Returns `None` if it exceeds `most` bytes or the connection fails.
+async fn read_body(mut body: Incoming, most: usize) -> Option<Bytes> {
     let mut bytes = Vec::new();
     loop {
         let frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await;
@@ -294,17 +275,15 @@ async fn read(mut body: Incoming, most: usize) -> Option<Bytes> {
     }
 }
 
-/// An answer of plain text.
-pub fn page(status: StatusCode, text: impl Into<String>) -> Response<String> {
-    typed(status, "text/plain; charset=utf-8", text.into())
+pub fn text_response(status: StatusCode, text: impl Into<String>) -> Response<String> {
+    build_response(status, "text/plain; charset=utf-8", text.into())
 }
 
-/// An answer of JSON.
-pub fn json(status: StatusCode, document: &serde_json::Value) -> Response<String> {
-    typed(status, "application/json", document.to_string())
+pub fn json_response(status: StatusCode, document: &serde_json::Value) -> Response<String> {
+    build_response(status, "application/json", document.to_string())
 }
 
-fn typed(status: StatusCode, content: &'static str, body: String) -> Response<String> {
+fn build_response(status: StatusCode, content: &'static str, body: String) -> Response<String> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content));

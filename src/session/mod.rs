@@ -1,7 +1,8 @@
-//! Locks and elections for programs: a queue of keys that expire, of which the first hold the lock.
+//! Locks and leader election for applications, built on a queue of expiring keys.
 //!
-//! Every ticket is a key of its own in the order in which the store has taken it (`POST`), with a TTL that its owner refreshes. An owner that
-//! cannot refresh it ends its work before the key expires, and only then the next one comes first.
+//! Each contender creates a ticket: an in-order key (`POST`) whose TTL it keeps refreshing. The first tickets in the
+//! queue hold the lock. A holder that cannot refresh its ticket stops working before the key expires, and only then does
+//! the next ticket move up.
 
 pub mod queue;
 
@@ -11,157 +12,147 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::model::{self, LOCKS};
-use queue::{Place, Standing, Ticket, standing};
+use queue::{LockQueueEntry, LockTicket, QueuePosition, queue_position};
 
-/// Pause before a store that does not answer is asked again.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// What the store calls the end of a key.
+/// Event actions that remove a key.
 const REMOVALS: [&str; 3] = ["delete", "compareAndDelete", "expire"];
 
-/// Why a lock was not taken.
 #[derive(Debug, thiserror::Error)]
-pub enum SessionError {
-    /// The store refuses.
+pub enum LockSessionError {
     #[error("cannot take the lock: {0}")]
     Store(#[from] ClientError),
-    /// Others hold it with another number of slots.
+    /// An earlier contender uses the lock with a different number of slots.
     #[error("{hostname} (pid {pid}) holds or waits for this lock with {theirs} slots, not {ours}")]
-    Disagrees {
-        /// Its machine.
-        hostname: String,
-        /// Its process.
-        pid: u32,
-        /// How many slots it was told of.
-        theirs: u32,
-        /// How many we were.
-        ours: u32,
-    },
-    /// Others hold it.
+    SlotMismatch { hostname: String, pid: u32, theirs: u32, ours: u32 },
     #[error("the lock was not had in time")]
-    Late,
+    Timeout,
 }
 
-/// The ticket is not there any more.
-struct Gone;
+struct TicketMissing;
 
-/// How far a lock is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
-    /// It may expire, but not yet.
-    Near,
-    /// Somebody else may have it.
-    Certain,
+pub enum LockLoss {
+    /// Refreshes are failing, but the ticket has not expired yet.
+    MayExpire,
+    /// The ticket is gone, so another process may hold the lock.
+    Lost,
 }
 
-/// A ticket of ours.
-pub struct Session {
+/// This process's ticket in the queue of a lock.
+pub struct LockSession {
     client: Client,
-    folder: String,
+    dir: String,
     key: String,
     ttl: u64,
-    ticket: Ticket,
-    /// When the last request was sent that has refreshed it.
-    alive: Instant,
+    ticket: LockTicket,
+    /// Send time of the last successful refresh.
+    refreshed_at: Instant,
 }
 
-impl Session {
-    /// Gets in line for the lock `name`, with a ticket that expires `ttl` seconds after its last refresh. Who gives up should see it through
-    /// and leave: the ticket may be there already.
+impl LockSession {
+    /// Joins the queue of lock `name` with a ticket whose TTL is `ttl` seconds. Retries while the store is unavailable.
     ///
-    /// # Errors
-    /// `Store`; an outage is waited for.
-    pub async fn join(client: Client, name: &str, ticket: Ticket, ttl: u64) -> Result<Self, SessionError> {
+    /// Not cancel-safe, because the ticket may already exist. To give up, await the result and call `release`.
+    pub async fn enqueue(
+        client: Client,
+        name: &str,
+        ticket: LockTicket,
+        ttl: u64,
+    ) -> Result<Self, LockSessionError> {
         let mut session = Self {
             client,
-            folder: model::lock(name),
+            dir: model::lock_dir(name),
             key: String::new(),
             ttl,
             ticket,
-            alive: Instant::now(),
+            refreshed_at: Instant::now(),
         };
-        session.get_in_line().await?;
+        session.create_ticket().await?;
         Ok(session)
     }
 
-    async fn get_in_line(&mut self) -> Result<(), SessionError> {
+    async fn create_ticket(&mut self) -> Result<(), LockSessionError> {
         let text = serde_json::to_string(&self.ticket).unwrap_or_default();
         let mut is_told = false;
         loop {
             let alive = Instant::now();
-            let key = match self.client.post(&self.folder, &text, Some(self.ttl)).await {
+            let key = match self.client.post(&self.dir, &text, Some(self.ttl)).await {
                 Ok(answer) => answer.node.key,
-                // It may be there all the same.
-                Err(ClientError::UnknownOutcome { .. }) => match patiently(async || self.find().await).await?
-                {
-                    Some(key) => key,
-                    None => continue,
-                },
+                // The ticket may have been created anyway.
+                Err(ClientError::UnknownOutcome { .. }) => {
+                    match retry_while_unavailable(async || self.find().await).await? {
+                        Some(key) => key,
+                        None => continue,
+                    }
+                }
                 Err(error) if error.is_unavailable() => {
                     if !std::mem::replace(&mut is_told, true) {
-                        tracing::warn!("{error}; trying on");
+                        tracing::warn!(%error, "store unreachable; still trying to queue for the lock");
                     }
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             };
-            (self.key, self.alive) = (key, alive);
+            (self.key, self.refreshed_at) = (key, alive);
             return Ok(());
         }
     }
 
-    /// The key of the ticket, wherever it is.
+    /// Finds the key of this session's ticket by its nonce.
     async fn find(&self) -> Result<Option<String>, ClientError> {
-        let (queue, _) = read(&self.client, &self.folder).await?;
+        let (queue, _) = read_queue(&self.client, &self.dir).await?;
         Ok(queue.into_iter().find(|place| place.ticket.nonce == self.ticket.nonce).map(|place| place.key))
     }
 
-    /// Waits until the lock is held, and gives back the fencing token. `wait` is told who holds it, at each change. With `until` nobody is
-    /// waited for any longer than that, and a lock that is free is taken all the same. However long the store is away, it is waited for.
+    /// Waits for the lock and returns the fencing token. Calls `wait` with the current holders whenever the queue
+    /// changes.
     ///
-    /// # Errors
-    /// `Disagrees`, `Late`, `Store`.
+    /// `until` limits only the wait for other holders: a free lock is acquired even after the deadline, and store
+    /// outages are waited out.
     pub async fn acquire(
         &mut self,
         until: Option<Instant>,
-        mut wait: impl FnMut(&[Place]),
-    ) -> Result<u64, SessionError> {
+        mut wait: impl FnMut(&[LockQueueEntry]),
+    ) -> Result<u64, LockSessionError> {
         loop {
-            let (queue, index) = patiently(async || read(&self.client, &self.folder).await).await?;
-            match standing(&queue, &self.key) {
-                Standing::Holds(token) => {
-                    // The store may have been away for longer than the ticket had to live.
+            let (queue, index) =
+                retry_while_unavailable(async || read_queue(&self.client, &self.dir).await).await?;
+            match queue_position(&queue, &self.key) {
+                QueuePosition::Holding(token) => {
+                    // Refresh first, because a store outage may have outlasted the ticket's TTL.
                     let asked = Instant::now();
                     match self.refresh().await {
-                        Ok(()) if self.alive >= asked => return Ok(token),
-                        Ok(()) => sleep(PAUSE).await,
-                        Err(_) => self.get_in_line().await?,
+                        Ok(()) if self.refreshed_at >= asked => return Ok(token),
+                        Ok(()) => sleep(RETRY_DELAY).await,
+                        Err(_) => self.create_ticket().await?,
                     }
                     continue;
                 }
-                Standing::Waits(_) if until.is_some_and(|until| until <= Instant::now()) => {
-                    return Err(SessionError::Late);
+                QueuePosition::Waiting(_) if until.is_some_and(|until| until <= Instant::now()) => {
+                    return Err(LockSessionError::Timeout);
                 }
-                Standing::Waits(holders) => wait(holders),
-                // It has expired while the store could not be reached, or somebody has taken it away.
-                Standing::Gone => {
-                    self.get_in_line().await?;
+                QueuePosition::Waiting(holders) => wait(holders),
+                // The ticket expired during an outage or was deleted.
+                QueuePosition::Missing => {
+                    self.create_ticket().await?;
                     continue;
                 }
-                Standing::Disagrees(other) => {
+                QueuePosition::SlotMismatch(other) => {
                     let (hostname, pid) = (other.ticket.hostname.clone(), other.ticket.pid);
                     let (theirs, ours) = (other.ticket.slots, self.ticket.slots);
-                    return Err(SessionError::Disagrees { hostname, pid, theirs, ours });
+                    return Err(LockSessionError::SlotMismatch { hostname, pid, theirs, ours });
                 }
             }
-            let mut changes = self.client.watch(&self.folder, true, Some(index));
+            let mut changes = self.client.watch(&self.dir, true, Some(index));
             loop {
-                let pause = until.map_or(self.pause(), |until| {
-                    self.pause().min(until.saturating_duration_since(Instant::now()))
+                let pause = until.map_or(self.refresh_interval(), |until| {
+                    self.refresh_interval().min(until.saturating_duration_since(Instant::now()))
                 });
                 let is_over = timeout(pause, changes.next()).await.is_ok();
-                // One that has gone is found missing above.
+                // The outer loop recreates a missing ticket.
                 if self.refresh().await.is_err()
                     || is_over
                     || until.is_some_and(|until| until <= Instant::now())
@@ -172,12 +163,13 @@ impl Session {
         }
     }
 
-    /// Keeps the ticket alive and calls `alive` after each refresh. Returns once it may expire in two thirds of its TTL, or has gone.
-    pub async fn keep(&mut self, mut alive: impl FnMut()) -> Loss {
-        // Somebody may take the ticket away, or the whole store with it: that is not to be found out at the next refresh.
+    /// Refreshes the ticket periodically and calls `alive` after each success. Returns when the ticket is gone, or when
+    /// no refresh has succeeded for a third of the TTL.
+    pub async fn keep_alive(&mut self, mut alive: impl FnMut()) -> LockLoss {
+        // Watch the ticket to notice its deletion, or a replaced store, before the next refresh.
         let mut own = Some(self.client.watch(&self.key, false, None));
         loop {
-            let lost_at = self.alive + Duration::from_secs(self.ttl) / 3;
+            let lost_at = self.refreshed_at + Duration::from_secs(self.ttl) / 3;
             let news = async {
                 match &mut own {
                     Some(watch) => watch.next().await,
@@ -185,55 +177,52 @@ impl Session {
                 }
             };
             tokio::select! {
-                () = sleep(self.pause()) => {}
+                () = sleep(self.refresh_interval()) => {}
                 told = news => match told {
-                    Ok(event) if REMOVALS.contains(&event.action.as_str()) => return Loss::Certain,
+                    Ok(event) if REMOVALS.contains(&event.action.as_str()) => return LockLoss::Lost,
                     Ok(_) => {}
-                    Err(ClientError::Cleared { .. }) => own = Some(self.client.watch(&self.key, false, None)),
+                    Err(ClientError::HistoryCleared { .. }) => own = Some(self.client.watch(&self.key, false, None)),
                     Err(_) => own = None,
                 },
             }
             tokio::select! {
                 refreshed = self.refresh() => match refreshed {
-                    Ok(()) if self.alive + Duration::from_secs(self.ttl) / 3 > Instant::now() => alive(),
+                    Ok(()) if self.refreshed_at + Duration::from_secs(self.ttl) / 3 > Instant::now() => alive(),
                     Ok(()) => {}
-                    Err(_) => return Loss::Certain,
+                    Err(_) => return LockLoss::Lost,
                 },
-                () = sleep_until(lost_at) => return Loss::Near,
+                () = sleep_until(lost_at) => return LockLoss::MayExpire,
             }
         }
     }
 
-    /// Gives the lock back, or the place in the queue.
-    ///
-    /// # Errors
-    /// `Store`: it expires by itself then.
-    pub async fn leave(self) -> Result<(), SessionError> {
+    /// Releases the lock or leaves the queue. If this fails, the ticket expires with its TTL.
+    pub async fn release(self) -> Result<(), LockSessionError> {
         let mut key = Some(self.key.clone());
         while let Some(known) = key.take() {
             match self.client.delete(&known, &DeleteOptions::default()).await {
-                // It may have got in line again, and not have heard of that.
+                // The ticket may have been recreated under a key whose response was lost.
                 Err(error) if error.is_not_found() => key = self.find().await?,
                 outcome => drop(outcome?),
             }
         }
-        // The last one takes the folder with it; one that is not empty stays.
+        // Remove the lock's directory; this succeeds only if it is empty.
         let folder = DeleteOptions { dir: true, ..DeleteOptions::default() };
-        let _ = self.client.delete(&self.folder, &folder).await;
+        let _ = self.client.delete(&self.dir, &folder).await;
         Ok(())
     }
 
-    /// Until when nobody else holds the lock, whatever becomes of the store.
+    /// Returns the earliest time at which the ticket can expire.
     pub fn safe_until(&self) -> Instant {
-        self.alive + Duration::from_secs(self.ttl)
+        self.refreshed_at + Duration::from_secs(self.ttl)
     }
 
-    fn pause(&self) -> Duration {
+    fn refresh_interval(&self) -> Duration {
         Duration::from_secs(self.ttl) / 10
     }
 
-    /// Refreshes the ticket; no error if the store does not answer now.
-    async fn refresh(&mut self) -> Result<(), Gone> {
+    /// Refreshes the ticket. Fails only if the ticket is missing; other errors leave `refreshed_at` unchanged.
+    async fn refresh(&mut self) -> Result<(), TicketMissing> {
         let options = PutOptions {
             ttl: Some(self.ttl),
             refresh: true,
@@ -243,40 +232,34 @@ impl Session {
         let sent = Instant::now();
         match self.client.put(&self.key, &options).await {
             Ok(_) => {
-                self.alive = sent;
+                self.refreshed_at = sent;
                 Ok(())
             }
-            Err(error) if error.is_not_found() => Err(Gone),
+            Err(error) if error.is_not_found() => Err(TicketMissing),
             Err(_) => Ok(()),
         }
     }
 }
 
-/// Who holds a lock and who waits, in their order, and the store's index.
-///
-/// # Errors
-/// The store does not answer.
-pub async fn read(client: &Client, folder: &str) -> Result<(Vec<Place>, u64), ClientError> {
+/// Returns a lock's holders and waiters in queue order, and the store index.
+pub async fn read_queue(client: &Client, folder: &str) -> Result<(Vec<LockQueueEntry>, u64), ClientError> {
     let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
     let (nodes, index) = match client.get(folder, &options).await {
         Ok(answer) => (answer.node.nodes, answer.index),
         Err(error) if error.is_not_found() => (Vec::new(), error.api().map_or(0, |api| api.index)),
         Err(error) => return Err(error),
     };
-    let place = |node: crate::client::Node| {
+    let place = |node: crate::client::KeyNode| {
         let ticket = serde_json::from_str(node.value.as_deref()?).ok()?;
-        Some(Place { key: node.key, token: node.created_index, ticket })
+        Some(LockQueueEntry { key: node.key, token: node.created_index, ticket })
     };
-    let mut queue: Vec<Place> = nodes.into_iter().filter_map(place).collect();
+    let mut queue: Vec<LockQueueEntry> = nodes.into_iter().filter_map(place).collect();
     queue.sort_by_key(|place| place.token);
     Ok((queue, index))
 }
 
-/// The names of all locks that somebody holds.
-///
-/// # Errors
-/// The store does not answer.
-pub async fn names(client: &Client) -> Result<Vec<String>, ClientError> {
+/// Returns the names of all locks that have a directory in the store.
+pub async fn lock_names(client: &Client) -> Result<Vec<String>, ClientError> {
     match client.get(LOCKS, &GetOptions::linearizable()).await {
         Ok(answer) => {
             let names = answer
@@ -291,10 +274,10 @@ pub async fn names(client: &Client) -> Result<Vec<String>, ClientError> {
     }
 }
 
-async fn patiently<T>(ask: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
+async fn retry_while_unavailable<T>(ask: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
     loop {
         match ask().await {
-            Err(error) if error.is_unavailable() => sleep(PAUSE).await,
+            Err(error) if error.is_unavailable() => sleep(RETRY_DELAY).await,
             outcome => return outcome,
         }
     }

@@ -1,78 +1,78 @@
-//! Who holds a lock and who waits: those who came first, as many as there are slots. Decides on plain data.
+//! Lock queue logic, without I/O. With N slots, the first N tickets hold the lock.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::MachineId;
-use crate::model::Moment;
+use crate::model::RecordTime;
 
-/// `/muster/locks/NAME/…`: somebody who holds the lock, or waits for it.
+/// `/muster/locks/NAME/…`: a holder or waiter of a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ticket {
+pub struct LockTicket {
     /// The machine on which the command runs.
     pub machine: Option<MachineId>,
-    /// Its host name.
     pub hostname: String,
     /// The process that keeps the ticket alive.
     pub pid: u32,
-    /// Since when.
-    pub since: Moment,
-    /// How many may hold the lock at a time, as this one was told.
+    pub since: RecordTime,
+    /// Maximum number of concurrent holders, as configured for this contender.
     pub slots: u32,
-    /// What it tells others, such as where it is reached.
+    /// Value published to other clients, such as the holder's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// Tells it from all others.
+    /// Unique id by which the owner finds its ticket after a lost response.
     pub nonce: String,
 }
 
-/// A ticket in its place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Place {
-    /// Its key.
+pub struct LockQueueEntry {
     pub key: String,
-    /// The index at which it came: greater for everyone who holds the lock later, and so a fencing token.
+    /// Creation index of the key. It is higher for later holders, so it serves as a fencing token.
     pub token: u64,
-    /// What it says.
-    pub ticket: Ticket,
+    pub ticket: LockTicket,
 }
 
-/// How somebody stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing<'a> {
-    /// It holds the lock, with this fencing token.
-    Holds(u64),
-    /// These hold it.
-    Waits(&'a [Place]),
-    /// Others hold it by another number of slots: one of both is mistaken.
-    Disagrees(&'a Place),
-    /// Its ticket is not there: it has expired, or somebody has taken it away.
-    Gone,
+pub enum QueuePosition<'a> {
+    /// The ticket holds the lock, with this fencing token.
+    Holding(u64),
+    /// The ticket is waiting for these holders.
+    Waiting(&'a [LockQueueEntry]),
+    /// This earlier ticket specifies a different number of slots.
+    SlotMismatch(&'a LockQueueEntry),
+    /// The ticket has expired or was deleted.
+    Missing,
 }
 
-/// How the ticket under `key` stands in a queue that is sorted by tokens.
-pub fn standing<'a>(queue: &'a [Place], key: &str) -> Standing<'a> {
-    let Some(position) = queue.iter().position(|place| place.key == key) else { return Standing::Gone };
+/// Returns the position of the ticket at `key`. `queue` must be sorted by token.
+pub fn queue_position<'a>(queue: &'a [LockQueueEntry], key: &str) -> QueuePosition<'a> {
+    let Some(position) = queue.iter().position(|place| place.key == key) else {
+        return QueuePosition::Missing;
+    };
     let slots = queue[position].ticket.slots;
     if let Some(other) = queue[..position].iter().find(|place| place.ticket.slots != slots) {
-        return Standing::Disagrees(other);
+        return QueuePosition::SlotMismatch(other);
     }
     let slots = usize::try_from(slots).unwrap_or(usize::MAX);
-    if position < slots { Standing::Holds(queue[position].token) } else { Standing::Waits(&queue[..slots]) }
+    if position < slots {
+        QueuePosition::Holding(queue[position].token)
+    } else {
+        QueuePosition::Waiting(&queue[..slots])
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn queue(slots: &[u32]) -> Vec<Place> {
-        let place = |(at, slots): (usize, &u32)| Place {
+    fn queue(slots: &[u32]) -> Vec<LockQueueEntry> {
+        let place = |(at, slots): (usize, &u32)| LockQueueEntry {
             key: format!("k{at}"),
             token: at as u64 + 10,
-            ticket: Ticket {
+            ticket: LockTicket {
                 machine: None,
                 hostname: "h".into(),
                 pid: 1,
-                since: Moment::new("2026-01-31T12:00:00Z".parse().unwrap()),
+                since: RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap()),
                 slots: *slots,
                 value: None,
                 nonce: at.to_string(),
@@ -85,18 +85,18 @@ mod tests {
     fn who_came_first_holds_as_far_as_there_are_slots() {
         let queue = queue(&[2, 2, 2, 2]);
         assert_eq!(
-            (standing(&queue, "k0"), standing(&queue, "k1")),
-            (Standing::Holds(10), Standing::Holds(11))
+            (queue_position(&queue, "k0"), queue_position(&queue, "k1")),
+            (QueuePosition::Holding(10), QueuePosition::Holding(11))
         );
-        assert_eq!(standing(&queue, "k3"), Standing::Waits(&queue[..2]));
-        assert_eq!(standing(&queue[1..], "k2"), Standing::Holds(12), "the first has gone");
-        assert_eq!(standing(&queue, "k9"), Standing::Gone);
+        assert_eq!(queue_position(&queue, "k3"), QueuePosition::Waiting(&queue[..2]));
+        assert_eq!(queue_position(&queue[1..], "k2"), QueuePosition::Holding(12), "the first has gone");
+        assert_eq!(queue_position(&queue, "k9"), QueuePosition::Missing);
     }
 
     #[test]
     fn who_counts_otherwise_is_told_of_whom() {
         let queue = queue(&[1, 2]);
-        assert_eq!(standing(&queue, "k1"), Standing::Disagrees(&queue[0]));
-        assert_eq!(standing(&queue, "k0"), Standing::Holds(10));
+        assert_eq!(queue_position(&queue, "k1"), QueuePosition::SlotMismatch(&queue[0]));
+        assert_eq!(queue_position(&queue, "k0"), QueuePosition::Holding(10));
     }
 }

@@ -1,8 +1,8 @@
-//! Who has changed what, while access is controlled. A thread of its own writes it to the log, so that nobody waits for
-//! the journal.
+//! Audit log of changes made while auth is enabled. A dedicated thread writes it, so requests do not wait for the
+//! journal.
 //!
-//! What people do is never left out: a place for the line is taken before anything is changed, and whoever gets none is
-//! refused. Of all others so many lines are written in a second, and of the rest how many there were.
+//! Changes by human users are never dropped: a request reserves queue space first and is rejected if there is none.
+//! Other entries are rate-limited, and the dropped ones are counted.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,95 +14,93 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::config::AuditScope;
-use crate::model::rights::{MACHINE, STORE};
+use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 
-/// The target of the lines in the log, by which whoever sets the log up tells them from all others.
-pub const AUDIT: &str = "muster::audit";
+/// Tracing target of audit lines, by which the logger identifies them.
+pub const AUDIT_LOG_TARGET: &str = "muster::audit";
 
-/// Lines that may wait to be written, of people and of others. Each holds a key of at most 8 KiB.
-const WAITING: usize = 1024;
+/// Queue capacity, once for human users and once for other clients. Each line holds a key of at most 8 KiB.
+const MAX_QUEUED_LINES: usize = 1024;
 
-/// How long somebody's change waits for a place.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Time that a human user's request waits for queue space.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Lines of machines, store nodes and guests that are written in a second.
-const OTHERS_PER_SECOND: u64 = 100;
+/// Rate limit for lines about machines, store nodes, guests and denied requests.
+const MAX_OTHER_LINES_PER_SECOND: u64 = 100;
 
-/// How long the end of the node waits for the last lines.
-const LAST_LINES: Duration = Duration::from_secs(2);
+/// Time that shutdown waits for queued lines.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// What has become of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// It was done.
+pub enum AuditOutcome {
     Done,
-    /// A condition did not hold, or it makes no sense.
+    /// A precondition failed, or the request was invalid.
     Refused,
-    /// Whoever asked may not do that.
+    /// The client lacks permission.
     Denied,
-    /// It may have been done, or may still be: no answer came in time, or nobody waited for it.
+    /// The request timed out or the client disconnected; the change may still take effect.
     Unknown,
 }
 
-/// A request that was to change something. No value is in it.
+/// An audited request. Never contains a key's value.
 #[derive(Clone, Debug)]
-pub struct Entry {
-    /// The user; `None` for whoever does not say who they are.
+pub struct AuditEntry {
+    /// `None` for an anonymous client.
     pub user: Option<String>,
-    /// Where the request came from.
     pub from: SocketAddr,
-    /// Its method.
+    /// HTTP method.
     pub method: String,
-    /// What was to be done, in a word.
+    /// Short name of the operation, such as `set`.
     pub action: &'static str,
-    /// The key, or the page.
+    /// The key, or the URL path for other endpoints.
     pub key: String,
-    /// On what condition, by the names of its parameters; empty for none.
+    /// Names of the precondition parameters; empty if there are none.
     pub condition: &'static str,
-    /// What has become of it.
-    pub outcome: Outcome,
-    /// The store's index after it; 0 when it is not known.
+    pub outcome: AuditOutcome,
+    /// Store index after the request; 0 if unknown.
     pub index: u64,
 }
 
-/// Whether a user is a person, or a program that a person made a user for, rather than one of Muster's own.
-pub fn is_person(user: Option<&str>) -> bool {
-    user.is_some_and(|name| !name.starts_with(MACHINE) && !name.starts_with(STORE))
+/// Whether `user` is an account created by an operator, as opposed to a guest, a machine or a store node.
+pub fn is_human_user(user: Option<&str>) -> bool {
+    user.is_some_and(|name| !name.starts_with(MACHINE_USER_PREFIX) && !name.starts_with(STORE_USER_PREFIX))
 }
 
-/// The way to the log.
-pub struct Audit {
+pub struct AuditLog {
     scope: AuditScope,
-    lines: Sender<(Entry, OwnedSemaphorePermit)>,
-    people: Arc<Semaphore>,
-    others: Arc<Semaphore>,
-    left_out: Arc<AtomicU64>,
-    /// How long a person waits for a place.
-    patience: Duration,
+    lines: Sender<(AuditEntry, OwnedSemaphorePermit)>,
+    human_permits: Arc<Semaphore>,
+    other_permits: Arc<Semaphore>,
+    dropped: Arc<AtomicU64>,
+    queue_timeout: Duration,
 }
 
-/// No place for a line became free in time: the log takes none.
+/// No queue space became free in time, because the log is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stuck;
+pub struct AuditQueueFull;
 
-impl Audit {
-    /// Starts the thread that writes. It ends with the last clone of the store.
-    ///
-    /// # Errors
-    /// The system gives no thread.
+impl AuditLog {
+    /// Starts the writer thread, which exits when this value is dropped.
     pub fn start(scope: AuditScope) -> io::Result<Self> {
         let (lines, waiting) = mpsc::channel();
         let left_out = Arc::new(AtomicU64::new(0));
         let counted = left_out.clone();
-        crate::raft::spawn_essential_thread("audit", move || write(&waiting, &counted, tell))?;
-        let places = || Arc::new(Semaphore::new(WAITING));
-        Ok(Self { scope, lines, people: places(), others: places(), left_out, patience: PATIENCE })
+        crate::raft::spawn_essential_thread("audit", move || write(&waiting, &counted, log_entry))?;
+        let places = || Arc::new(Semaphore::new(MAX_QUEUED_LINES));
+        Ok(Self {
+            scope,
+            lines,
+            human_permits: places(),
+            other_permits: places(),
+            dropped: left_out,
+            queue_timeout: QUEUE_TIMEOUT,
+        })
     }
 
-    /// Whether a request is written down that is to change something, or only to keep a key alive.
-    pub fn wants(&self, refresh: bool) -> bool {
+    /// Whether the audit scope covers a change, or a TTL refresh if `refresh` is set.
+    pub fn should_log(&self, refresh: bool) -> bool {
         match self.scope {
             AuditScope::Off => false,
             AuditScope::Changes => !refresh,
@@ -110,56 +108,58 @@ impl Audit {
         }
     }
 
-    /// A place for a line. `None`: the line is one of those that are only counted.
-    ///
-    /// # Errors
-    /// `Stuck`, for people only.
-    pub async fn place(&self, is_persons: bool) -> Result<Option<OwnedSemaphorePermit>, Stuck> {
+    /// Reserves queue space for one line. If the queue is full, a human user waits and then fails. Other clients get
+    /// `None`, and their line is counted as dropped.
+    pub async fn reserve_line(
+        &self,
+        is_persons: bool,
+    ) -> Result<Option<OwnedSemaphorePermit>, AuditQueueFull> {
         if !is_persons {
-            let place = self.others.clone().try_acquire_owned().ok();
+            let place = self.other_permits.clone().try_acquire_owned().ok();
             if place.is_none() {
-                self.left_out.fetch_add(1, Ordering::Relaxed);
+                self.dropped.fetch_add(1, Ordering::Relaxed);
             }
             return Ok(place);
         }
-        match tokio::time::timeout(self.patience, self.people.clone().acquire_owned()).await {
+        match tokio::time::timeout(self.queue_timeout, self.human_permits.clone().acquire_owned()).await {
             Ok(Ok(place)) => Ok(Some(place)),
-            _ => Err(Stuck),
+            _ => Err(AuditQueueFull),
         }
     }
 
-    /// Has a line written.
-    pub fn write(&self, entry: Entry, place: OwnedSemaphorePermit) {
-        // The thread lasts as long as this.
+    /// Queues a line for the writer thread.
+    pub fn write(&self, entry: AuditEntry, place: OwnedSemaphorePermit) {
+        // The writer thread outlives `self`.
         let _ = self.lines.send((entry, place));
     }
 
-    /// Waits until all lines are written, for a moment.
-    pub async fn finish(&self) {
-        let all = u32::try_from(WAITING).unwrap_or(u32::MAX);
-        let written =
-            async { tokio::join!(self.people.acquire_many(all), self.others.acquire_many(all)).0.is_ok() };
-        if tokio::time::timeout(LAST_LINES, written).await.is_err() {
-            tracing::warn!("not everything that was to be written down of changes has reached the log");
+    /// Waits up to [`FLUSH_TIMEOUT`] until all queued lines are written.
+    pub async fn flush(&self) {
+        let all = u32::try_from(MAX_QUEUED_LINES).unwrap_or(u32::MAX);
+        let written = async {
+            tokio::join!(self.human_permits.acquire_many(all), self.other_permits.acquire_many(all)).0.is_ok()
+        };
+        if tokio::time::timeout(FLUSH_TIMEOUT, written).await.is_err() {
+            tracing::warn!("audit log not flushed before shutdown; entries may be lost");
         }
     }
 }
 
-/// What was written of others in the second that began at `since`.
-struct Second {
+/// Number of rate-limited lines written in the second that began at `since`.
+struct RateWindow {
     since: Instant,
     written: u64,
 }
 
-/// Hands lines to `tell` as they come.
+/// Main loop of the writer thread: applies the rate limit and passes entries and drop counts to `tell`.
 fn write(
-    lines: &Receiver<(Entry, OwnedSemaphorePermit)>,
+    lines: &Receiver<(AuditEntry, OwnedSemaphorePermit)>,
     left_out: &AtomicU64,
-    tell: impl Fn(Result<&Entry, u64>),
+    tell: impl Fn(Result<&AuditEntry, u64>),
 ) {
-    let mut second = Second { since: Instant::now(), written: 0 };
+    let mut second = RateWindow { since: Instant::now(), written: 0 };
     loop {
-        // Nothing wakes it while there is nothing to say.
+        // Wake up on a timer only if there is a drop count to report.
         let next = match left_out.load(Ordering::Relaxed) {
             0 => lines.recv().map_err(|_| RecvTimeoutError::Disconnected),
             _ => lines.recv_timeout(SECOND),
@@ -169,13 +169,15 @@ fn write(
             if count > 0 {
                 tell(Err(count));
             }
-            second = Second { since: Instant::now(), written: 0 };
+            second = RateWindow { since: Instant::now(), written: 0 };
         }
         match next {
-            Ok((entry, _place)) if is_person(entry.user.as_deref()) && entry.outcome != Outcome::Denied => {
+            Ok((entry, _place))
+                if is_human_user(entry.user.as_deref()) && entry.outcome != AuditOutcome::Denied =>
+            {
                 tell(Ok(&entry));
             }
-            Ok((entry, _place)) if second.written < OTHERS_PER_SECOND => {
+            Ok((entry, _place)) if second.written < MAX_OTHER_LINES_PER_SECOND => {
                 second.written += 1;
                 tell(Ok(&entry));
             }
@@ -188,13 +190,13 @@ fn write(
     }
 }
 
-/// Writes a line to the log, or how many were left out.
-fn tell(line: Result<&Entry, u64>) {
+/// Logs an entry, or for `Err` the number of dropped entries.
+fn log_entry(line: Result<&AuditEntry, u64>) {
     let entry = match line {
         Ok(entry) => entry,
         Err(count) => {
             tracing::warn!(
-                target: AUDIT,
+                target: AUDIT_LOG_TARGET,
                 MUSTER_AUDIT = 1,
                 MUSTER_AUDIT_LEFT_OUT = count,
                 "{count} changes by machines and guests, or denied ones, were too many to be written down"
@@ -202,17 +204,17 @@ fn tell(line: Result<&Entry, u64>) {
             return;
         }
     };
-    let Entry { user, from, method, action, key, condition, outcome, index } = entry;
+    let AuditEntry { user, from, method, action, key, condition, outcome, index } = entry;
     let outcome = match outcome {
-        Outcome::Done => "done",
-        Outcome::Refused => "refused",
-        Outcome::Denied => "denied",
-        Outcome::Unknown => "unknown",
+        AuditOutcome::Done => "done",
+        AuditOutcome::Refused => "refused",
+        AuditOutcome::Denied => "denied",
+        AuditOutcome::Unknown => "unknown",
     };
-    // What others choose must not look like lines of the log.
+    // Escape client input, so that it cannot forge log lines.
     let who = user.as_deref().unwrap_or("guest").escape_debug();
     tracing::info!(
-        target: AUDIT,
+        target: AUDIT_LOG_TARGET,
         MUSTER_AUDIT = 1,
         MUSTER_AUDIT_USER = user.as_deref(),
         MUSTER_AUDIT_FROM = %from.ip(),
@@ -233,23 +235,29 @@ mod tests {
 
     use super::*;
 
-    fn entry(user: Option<&str>, key: u64) -> Entry {
-        Entry {
+    fn entry(user: Option<&str>, key: u64) -> AuditEntry {
+        AuditEntry {
             user: user.map(Into::into),
             from: ([127, 0, 0, 1], 1).into(),
             method: "PUT".into(),
             action: "set",
             key: key.to_string(),
             condition: "",
-            outcome: Outcome::Done,
+            outcome: AuditOutcome::Done,
             index: key,
         }
     }
 
     #[test]
     fn muster_s_own_users_and_guests_are_no_people() {
-        assert!(is_person(Some("ann")) && is_person(Some("root")) && is_person(Some("machinery")));
-        assert!(!is_person(None) && !is_person(Some("machine:8cd4")) && !is_person(Some("store:8cd4")));
+        assert!(
+            is_human_user(Some("ann")) && is_human_user(Some("root")) && is_human_user(Some("machinery"))
+        );
+        assert!(
+            !is_human_user(None)
+                && !is_human_user(Some("machine:8cd4"))
+                && !is_human_user(Some("store:8cd4"))
+        );
     }
 
     #[test]
@@ -272,7 +280,7 @@ mod tests {
         let anns = told.iter().filter(|user| user.as_deref() == Some("ann")).count();
         assert_eq!(anns, 1000);
         let others = (told.len() - anns) as u64;
-        assert!((OTHERS_PER_SECOND..1000).contains(&others), "{others}");
+        assert!((MAX_OTHER_LINES_PER_SECOND..1000).contains(&others), "{others}");
         assert_eq!(others + counted.into_inner().unwrap(), 2007, "none is forgotten");
         assert_eq!(places.available_permits(), 3000);
     }
@@ -281,21 +289,21 @@ mod tests {
     async fn a_person_waits_for_a_place_and_is_refused_when_the_log_takes_nothing() {
         let (lines, _kept) = mpsc::channel();
         let places = || Arc::new(Semaphore::new(1));
-        let audit = Audit {
+        let audit = AuditLog {
             scope: AuditScope::Changes,
             lines,
-            people: places(),
-            others: places(),
-            left_out: Arc::default(),
-            patience: Duration::from_millis(10),
+            human_permits: places(),
+            other_permits: places(),
+            dropped: Arc::default(),
+            queue_timeout: Duration::from_millis(10),
         };
-        let place = audit.place(true).await.unwrap().expect("a place");
-        assert_eq!(audit.place(true).await.unwrap_err(), Stuck);
+        let place = audit.reserve_line(true).await.unwrap().expect("a place");
+        assert_eq!(audit.reserve_line(true).await.unwrap_err(), AuditQueueFull);
         drop(place);
-        assert!(audit.place(true).await.is_ok());
-        let _taken = audit.place(false).await.unwrap().expect("others have places of their own");
-        assert!(audit.place(false).await.unwrap().is_none());
-        assert_eq!(audit.left_out.load(Ordering::Relaxed), 1);
-        assert!(audit.wants(false) && !audit.wants(true));
+        assert!(audit.reserve_line(true).await.is_ok());
+        let _taken = audit.reserve_line(false).await.unwrap().expect("others have places of their own");
+        assert!(audit.reserve_line(false).await.unwrap().is_none());
+        assert_eq!(audit.dropped.load(Ordering::Relaxed), 1);
+        assert!(audit.should_log(false) && !audit.should_log(true));
     }
 }

@@ -1,5 +1,5 @@
-//! Looks after the certificates that a node shows: how long they are good for is told, and new ones are read when somebody
-//! says so. (They are read with the next handshake in any case.)
+//! Reports the remaining validity of the node's TLS certificates and reloads them on SIGHUP. The next handshake picks up
+//! new files in any case.
 
 use std::time::{Duration, Instant};
 
@@ -8,21 +8,23 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
-use crate::config::Listener;
+use crate::config::ListenerKind;
 use crate::trust;
 
-/// How often it is looked how long they are good for.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often it is said again that one ends soon.
-const SAY_EVERY: Duration = Duration::from_secs(86_400);
+const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// Goes on until `stop`. `left` is told the seconds by listener.
-pub async fn look_after(servers: Vec<(Listener, trust::Server)>, left: IntGaugeVec, stop: CancellationToken) {
+/// Runs until `stop`. Sets the gauge `left` to each listener's remaining certificate validity, in seconds.
+pub async fn watch_certificates(
+    servers: Vec<(ListenerKind, trust::TlsServer)>,
+    left: IntGaugeVec,
+    stop: CancellationToken,
+) {
     let mut hang_up = match signal(SignalKind::hangup()) {
         Ok(signals) => signals,
         Err(error) => {
-            tracing::warn!(%error, "SIGHUP does not have certificates read again; the next handshake does");
+            tracing::warn!(%error, "cannot handle SIGHUP; certificate expiry is not monitored, but handshakes still load new files");
             return;
         }
     };
@@ -32,21 +34,21 @@ pub async fn look_after(servers: Vec<(Listener, trust::Server)>, left: IntGaugeV
         for (listener, server) in &servers {
             server.refresh().await;
             let lifetime = server.lifetime();
-            left.with_label_values(&[listener.table()]).set(lifetime.left(now));
-            if lifetime.is_short(now) && said.is_none_or(|at| at.elapsed() >= SAY_EVERY) {
+            left.with_label_values(&[listener.table()]).set(lifetime.remaining_seconds(now));
+            if lifetime.is_expiring(now) && said.is_none_or(|at| at.elapsed() >= EXPIRY_WARNING_INTERVAL) {
                 said = Some(Instant::now());
-                let days = lifetime.left(now) / 86_400;
+                let days = lifetime.remaining_seconds(now) / 86_400;
                 tracing::warn!(
                     table = listener.table(),
                     days,
-                    "the certificate ends soon: replace its files"
+                    "TLS certificate expires soon; replace its files"
                 );
             }
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(LOOK_EVERY) => {}
-            _ = hang_up.recv() => tracing::info!("asked to read the certificates again"),
+            () = tokio::time::sleep(EXPIRY_CHECK_INTERVAL) => {}
+            _ = hang_up.recv() => tracing::info!("SIGHUP received; reloading TLS certificates"),
         }
     }
 }

@@ -1,35 +1,32 @@
-//! Why the store does not answer as asked.
+//! Errors of store requests.
 
-use crate::keyspace::Refusal;
+use crate::keyspace::CommandError;
 
-/// A request that the store could not carry out.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The keyspace refused it; nothing changed.
+    /// The keyspace rejected the request; nothing changed.
     #[error("{}", .0.error)]
-    Refused(Refusal),
+    Refused(CommandError),
     /// No leader with a quorum answered in time. A write may still take effect.
     #[error("request timed out")]
     TimedOut,
-    /// It could be done, and would do harm.
+    /// The request is unsafe or unsupported in the cluster's current state.
     #[error("{0}")]
-    Unwilling(String),
-    /// Nobody led until the time was up: nothing was proposed.
+    FailedPrecondition(String),
+    /// There was no leader before the deadline; nothing was proposed.
     #[error("no leader")]
     NoLeader,
-    /// So much waited that this was not taken up until the time was up: nothing was proposed.
+    /// The request was still queued at its deadline; nothing was proposed.
     #[error("too many requests")]
     Busy,
-    /// So many watches there are already that no more are taken.
     #[error("too many watches: {0} are on this node, and max_watchers allows no more")]
     TooManyWatches(u64),
-    /// This node is stopping.
     #[error("server stopped")]
     Stopping,
 }
 
-impl From<Refusal> for StoreError {
-    fn from(refusal: Refusal) -> Self {
+impl From<CommandError> for StoreError {
+    fn from(refusal: CommandError) -> Self {
         Self::Refused(refusal)
     }
 }

@@ -1,5 +1,4 @@
-//! The leader's duty towards keys with a lifetime: lets the cluster clock run, and proposes expiry when something is
-//! due. Followers only keep time.
+//! Key expiry. Only the leader advances the cluster clock and proposes `Expire` when a key is due.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +9,12 @@ use tokio_util::sync::CancellationToken;
 use super::Store;
 use crate::keyspace::Command;
 
-/// How often the leader looks; keys run out at most this much late, and the time of a proposal.
-const TICK: Duration = Duration::from_millis(50);
+/// Keys expire late by at most this interval plus the latency of one proposal.
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs until `stop`. The clock goes on while a proposal waits for its quorum.
+/// Runs until `stop`. Keeps advancing the clock while a proposal waits for the quorum.
 pub async fn run(store: Arc<Store>, stop: CancellationToken) {
-    let mut ticks = tokio::time::interval(TICK);
+    let mut ticks = tokio::time::interval(EXPIRY_POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut proposed: Option<JoinHandle<()>> = None;
     loop {
@@ -26,7 +25,7 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
         if !store.node().is_leader() {
             continue;
         }
-        let now = store.node().drive_clock();
+        let now = store.node().advance_clock();
         let due = store.node().state().read().keyspace.next_expiry().is_some_and(|due| due <= now);
         if due && proposed.as_ref().is_none_or(JoinHandle::is_finished) {
             proposed = Some(tokio::spawn(propose(store.clone())));
@@ -35,8 +34,8 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
 }
 
 async fn propose(store: Arc<Store>) {
-    let _guard = store.node().state().alarm().guard("key expiry");
+    let _guard = store.node().state().panic_signal().guard("key expiry");
     if let Err(error) = store.propose(Command::Expire).await {
-        tracing::debug!(%error, "expiry not proposed");
+        tracing::debug!(%error, "cannot propose key expiry; retrying");
     }
 }

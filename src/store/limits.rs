@@ -1,4 +1,4 @@
-//! What clients share: places for connections, room for large requests and answers.
+//! Limits on the resources that clients share: connections, and memory for large requests and responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,109 +6,99 @@ use std::time::Duration;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
-/// Open files that are kept for the log, for snapshots, for other members and for refusals.
-const OWN_FILES: u64 = 512;
+/// File descriptors reserved for the Raft log, snapshots, peers and refused connections.
+const RESERVED_FILES: u64 = 512;
 
-/// With fewer open files a node does not start: it keeps its own, and the least number of clients worth serving, which
-/// leaves half of an old default of 1024 for the latter.
-pub const LEAST_FILES: u64 = OWN_FILES + LEAST_CONNECTIONS;
+/// A node does not start with a lower open file limit. The traditional default of 1024 suffices and leaves half for
+/// clients.
+pub const MIN_OPEN_FILES: u64 = RESERVED_FILES + MIN_CLIENT_CONNECTIONS;
 
-/// Client connections that there must be room for.
-const LEAST_CONNECTIONS: u64 = 64;
+const MIN_CLIENT_CONNECTIONS: u64 = 64;
 
-/// Bytes of request bodies that may be in the making at a time, those of small ones left out.
-const BODY_BYTES: usize = 64 << 20;
+/// Memory budget for all large request bodies together.
+const MAX_BUFFERED_BODY_BYTES: usize = 64 << 20;
 
-/// A body up to this size takes no part in the limit on all of them.
+/// Bodies up to this size need no permit.
 pub const SMALL_BODY_BYTES: usize = 16 << 10;
 
-/// An answer up to this size is made at once, and takes no part in the limit on large ones.
-pub const SMALL_ANSWER_BYTES: usize = 64 << 10;
+/// Responses up to this size are rendered at once and need no permit.
+pub const SMALL_RESPONSE_BYTES: usize = 64 << 10;
 
-/// A larger one is made in pieces of about so many bytes, each when the client has taken the one before.
-pub const PIECE_BYTES: usize = 64 << 10;
+/// Approximate chunk size of a large response.
+pub const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
 
-/// Bytes that a large answer may take: a piece ends behind the node or the part of a value that reaches its size, whose
-/// bytes may be escaped by six.
-const LARGE_ANSWER_BYTES: u32 = 192 << 10;
+/// Memory charged per large response. It exceeds the chunk size, because the last node or value segment overshoots and
+/// escaping can expand it sixfold.
+const RESPONSE_PERMIT_BYTES: u32 = 192 << 10;
 
-/// Bytes that were overwritten or removed and may still be in memory for answers that are on their way, all of them
-/// together: those that began earlier are given up.
-pub const KEPT_BYTES: u64 = 512 << 20;
+/// Limit on the overwritten data that all responses in flight may pin. Beyond it the oldest responses are aborted.
+pub const MAX_RETAINED_BYTES: u64 = 512 << 20;
 
-/// Bytes of large answers that may be on their way.
-const LARGE_ANSWERS_BYTES: usize = 96 << 20;
+/// Memory budget for the chunks of all large responses in flight.
+const RESPONSE_BUDGET_BYTES: usize = 96 << 20;
 
-/// Connections that are being told that there are too many.
-const REFUSALS: usize = 128;
+/// Limit on connections that are concurrently sent a "too many connections" response.
+const MAX_REFUSED_CONNECTIONS: usize = 128;
 
-/// One of so many places is for those without a certificate, where everybody who belongs to the cluster has one.
-const STRANGERS_SHARE: usize = 2;
+/// If the cluster issues certificates, clients without one get the connection limit divided by this number.
+const ANONYMOUS_DIVISOR: usize = 2;
 
-/// How long a request waits for such room.
-const PATIENCE: Duration = Duration::from_secs(7);
+/// Time that a large request or response waits for memory.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// The process may open too few files to be of use.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this process may have {open_files} files open, and a node needs at least {LEAST_FILES}: raise LimitNOFILE= or \
+    "this process may have {open_files} files open, and a node needs at least {MIN_OPEN_FILES}: raise LimitNOFILE= or \
      ulimit -n"
 )]
 pub struct TooFewFiles {
-    /// How many it may.
+    /// The process's open file limit.
     pub open_files: u64,
 }
 
-/// The shared limits of one node.
 #[derive(Debug)]
-pub struct Limits {
+pub struct ClientLimits {
     connections: Arc<Semaphore>,
-    most_connections: usize,
-    strangers: Arc<Semaphore>,
+    max_connections: usize,
+    anonymous: Arc<Semaphore>,
     bodies: Arc<Semaphore>,
-    large_answers: Arc<Semaphore>,
+    large_responses: Arc<Semaphore>,
     refusals: Arc<Semaphore>,
 }
 
-/// The place that a new connection gets.
+/// Decides whether a new connection is served or refused.
 #[derive(Debug)]
-pub enum Place {
-    /// Among the clients.
-    Client(Room),
-    /// Among those that are told that there are too many.
-    Refusal(Room),
+pub enum ClientConnectionPermit {
+    /// The connection is served.
+    Client(ResourcePermit),
+    /// The connection only receives a "too many connections" response.
+    Refusal(ResourcePermit),
 }
 
-/// A place that is free again when this is dropped.
+/// A share of a limited resource, released on drop.
 #[derive(Debug)]
-pub struct Room(OwnedSemaphorePermit);
+pub struct ResourcePermit(OwnedSemaphorePermit);
 
-impl Room {
-    /// Takes in more of the same.
-    pub fn add(&mut self, more: Self) {
+impl ResourcePermit {
+    pub fn merge(&mut self, more: Self) {
         self.0.merge(more.0);
     }
 }
 
-impl Limits {
-    /// Limits for this process, which raises the number of files that it may have open as far as it can. To be asked for before
-    /// anything is opened that needs many.
-    ///
-    /// # Errors
-    /// As [`Limits::new`].
-    pub fn of_process(connections: usize) -> Result<Self, TooFewFiles> {
+impl ClientLimits {
+    /// Raises the process's open file limit as far as possible and derives the limits from it. Call this before opening
+    /// many files.
+    pub fn for_process(connections: usize) -> Result<Self, TooFewFiles> {
         Self::new(raise_open_files(), connections)
     }
 
-    /// Limits for a process that may have so many files open and is to serve at most so many connections.
-    ///
-    /// # Errors
-    /// Fewer open files than [`LEAST_FILES`].
+    /// Creates limits for up to `connections` clients, or fewer if `open_files` is too low. Fails below
+    /// [`MIN_OPEN_FILES`].
     pub fn new(open_files: u64, connections: usize) -> Result<Self, TooFewFiles> {
-        if open_files < LEAST_FILES {
+        if open_files < MIN_OPEN_FILES {
             return Err(TooFewFiles { open_files });
         }
-        let possible = usize::try_from(open_files - OWN_FILES).unwrap_or(usize::MAX);
+        let possible = usize::try_from(open_files - RESERVED_FILES).unwrap_or(usize::MAX);
         let most = connections.min(possible).min(Semaphore::MAX_PERMITS);
         if most < connections {
             tracing::warn!(
@@ -119,73 +109,75 @@ impl Limits {
         }
         Ok(Self {
             connections: Arc::new(Semaphore::new(most)),
-            most_connections: most,
-            strangers: Arc::new(Semaphore::new(most / STRANGERS_SHARE)),
-            bodies: Arc::new(Semaphore::new(BODY_BYTES)),
-            large_answers: Arc::new(Semaphore::new(LARGE_ANSWERS_BYTES)),
-            refusals: Arc::new(Semaphore::new(REFUSALS)),
+            max_connections: most,
+            anonymous: Arc::new(Semaphore::new(most / ANONYMOUS_DIVISOR)),
+            bodies: Arc::new(Semaphore::new(MAX_BUFFERED_BODY_BYTES)),
+            large_responses: Arc::new(Semaphore::new(RESPONSE_BUDGET_BYTES)),
+            refusals: Arc::new(Semaphore::new(MAX_REFUSED_CONNECTIONS)),
         })
     }
 
-    /// A place for one more connection: among the clients, or else where it is told that there are too many. Waits while
-    /// too many are being told.
-    pub async fn place(&self) -> Place {
-        let held = |permit: Result<_, AcquireError>| Room(permit.expect("the limits are never closed"));
+    /// Acquires a client permit, or else a refusal permit. Waits if both are exhausted.
+    pub async fn acquire_connection(&self) -> ClientConnectionPermit {
+        let held =
+            |permit: Result<_, AcquireError>| ResourcePermit(permit.expect("the limits are never closed"));
         tokio::select! {
             biased;
-            permit = self.connections.clone().acquire_owned() => Place::Client(held(permit)),
-            permit = self.refusals.clone().acquire_owned() => Place::Refusal(held(permit)),
+            permit = self.connections.clone().acquire_owned() => ClientConnectionPermit::Client(held(permit)),
+            permit = self.refusals.clone().acquire_owned() => ClientConnectionPermit::Refusal(held(permit)),
         }
     }
 
-    /// A place among those that have no certificate though the cluster has given some; `None` when there is none left.
-    pub fn stranger(&self) -> Option<Room> {
-        self.strangers.clone().try_acquire_owned().ok().map(Room)
+    /// Acquires the extra permit that a client without a certificate needs if the cluster issues certificates.
+    pub fn try_acquire_anonymous(&self) -> Option<ResourcePermit> {
+        self.anonymous.clone().try_acquire_owned().ok().map(ResourcePermit)
     }
 
-    /// How many connections there are, and how many there may be.
+    /// Returns the number of open connections and their limit.
     pub fn connections(&self) -> (usize, usize) {
-        (self.most_connections - self.connections.available_permits(), self.most_connections)
+        (self.max_connections - self.connections.available_permits(), self.max_connections)
     }
 
-    /// Room for so many bytes of a request's body that has none yet; `None` when there was none for too long.
-    pub async fn body(&self, bytes: usize) -> Option<Room> {
-        let bytes = u32::try_from(bytes.min(BODY_BYTES)).unwrap_or(u32::MAX);
-        within(self.bodies.clone().acquire_many_owned(bytes)).await
+    /// Reserves the first `bytes` of a request body; `None` after [`PERMIT_TIMEOUT`].
+    pub async fn acquire_body(&self, bytes: usize) -> Option<ResourcePermit> {
+        let bytes = u32::try_from(bytes.min(MAX_BUFFERED_BODY_BYTES)).unwrap_or(u32::MAX);
+        with_timeout(self.bodies.clone().acquire_many_owned(bytes)).await
     }
 
-    /// More room for a body that has some; `None` when there is none now.
-    pub fn more_of_body(&self, bytes: usize) -> Option<Room> {
+    /// Reserves more memory for a request body without waiting.
+    pub fn try_acquire_body(&self, bytes: usize) -> Option<ResourcePermit> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        self.bodies.clone().try_acquire_many_owned(bytes).ok().map(Room)
+        self.bodies.clone().try_acquire_many_owned(bytes).ok().map(ResourcePermit)
     }
 
-    /// How many bytes the bodies that are being read or used may take now.
+    /// Returns the memory currently reserved for request bodies.
     pub fn bodies_bytes(&self) -> usize {
-        BODY_BYTES - self.bodies.available_permits()
+        MAX_BUFFERED_BODY_BYTES - self.bodies.available_permits()
     }
 
-    /// Room for one more large answer; `None` when there is none now.
-    pub fn large_answer(&self) -> Option<Room> {
-        self.large_answers.clone().try_acquire_many_owned(LARGE_ANSWER_BYTES).ok().map(Room)
+    /// Reserves memory for a large response without waiting.
+    pub fn try_acquire_response(&self) -> Option<ResourcePermit> {
+        self.large_responses.clone().try_acquire_many_owned(RESPONSE_PERMIT_BYTES).ok().map(ResourcePermit)
     }
 
-    /// Room for one more large answer; `None` when there was none for too long.
-    pub async fn large_answer_in_time(&self) -> Option<Room> {
-        within(self.large_answers.clone().acquire_many_owned(LARGE_ANSWER_BYTES)).await
+    /// Reserves memory for a large response; `None` after [`PERMIT_TIMEOUT`].
+    pub async fn acquire_response(&self) -> Option<ResourcePermit> {
+        with_timeout(self.large_responses.clone().acquire_many_owned(RESPONSE_PERMIT_BYTES)).await
     }
 
-    /// How many large answers are on their way.
-    pub fn large_answers(&self) -> usize {
-        (LARGE_ANSWERS_BYTES - self.large_answers.available_permits()) / LARGE_ANSWER_BYTES as usize
+    /// Returns the number of large responses in flight.
+    pub fn large_responses(&self) -> usize {
+        (RESPONSE_BUDGET_BYTES - self.large_responses.available_permits()) / RESPONSE_PERMIT_BYTES as usize
     }
 }
 
-async fn within<E>(acquired: impl Future<Output = Result<OwnedSemaphorePermit, E>>) -> Option<Room> {
-    tokio::time::timeout(PATIENCE, acquired).await.ok()?.ok().map(Room)
+async fn with_timeout<E>(
+    acquired: impl Future<Output = Result<OwnedSemaphorePermit, E>>,
+) -> Option<ResourcePermit> {
+    tokio::time::timeout(PERMIT_TIMEOUT, acquired).await.ok()?.ok().map(ResourcePermit)
 }
 
-/// Lets the process open as many files as the system allows it, and says how many that are.
+/// Raises the soft open file limit to the hard limit and returns the limit in effect.
 fn raise_open_files() -> u64 {
     match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok((soft, hard)) if soft < hard => match setrlimit(Resource::RLIMIT_NOFILE, hard, hard) {
@@ -198,7 +190,7 @@ fn raise_open_files() -> u64 {
         Ok((soft, _)) => soft,
         Err(error) => {
             tracing::warn!(%error, "cannot read the limit of open files");
-            LEAST_FILES
+            MIN_OPEN_FILES
         }
     }
 }
@@ -211,43 +203,49 @@ mod tests {
 
     #[test]
     fn places_for_connections_are_limited_by_the_setting_and_by_open_files() {
-        assert_eq!(Limits::new(1000, 5000).unwrap().connections(), (0, 488));
-        let limits = Limits::new(100_000, 2).unwrap();
-        let places: Vec<Place> = (0..2 + REFUSALS).filter_map(|_| limits.place().now_or_never()).collect();
-        let clients = places.iter().filter(|place| matches!(place, Place::Client(_))).count();
-        assert_eq!((clients, places.len()), (2, 2 + REFUSALS));
+        assert_eq!(ClientLimits::new(1000, 5000).unwrap().connections(), (0, 488));
+        let limits = ClientLimits::new(100_000, 2).unwrap();
+        let places: Vec<ClientConnectionPermit> = (0..2 + MAX_REFUSED_CONNECTIONS)
+            .filter_map(|_| limits.acquire_connection().now_or_never())
+            .collect();
+        let clients =
+            places.iter().filter(|place| matches!(place, ClientConnectionPermit::Client(_))).count();
+        assert_eq!((clients, places.len()), (2, 2 + MAX_REFUSED_CONNECTIONS));
         assert_eq!(limits.connections(), (2, 2));
-        let stranger = limits.stranger();
-        assert!(stranger.is_some() && limits.stranger().is_none(), "half of the places");
-        assert!(limits.place().now_or_never().is_none(), "it waits, and is not just closed");
+        let stranger = limits.try_acquire_anonymous();
+        assert!(stranger.is_some() && limits.try_acquire_anonymous().is_none(), "half of the places");
+        assert!(limits.acquire_connection().now_or_never().is_none(), "it waits, and is not just closed");
         drop(places);
-        assert!(matches!(limits.place().now_or_never(), Some(Place::Client(_))));
+        assert!(matches!(
+            limits.acquire_connection().now_or_never(),
+            Some(ClientConnectionPermit::Client(_))
+        ));
     }
 
     #[test]
     fn a_node_needs_some_open_files() {
-        assert_eq!(Limits::new(LEAST_FILES - 1, 1).unwrap_err(), TooFewFiles { open_files: 575 });
-        assert_eq!(Limits::new(LEAST_FILES, 5000).unwrap().connections(), (0, 64));
+        assert_eq!(ClientLimits::new(MIN_OPEN_FILES - 1, 1).unwrap_err(), TooFewFiles { open_files: 575 });
+        assert_eq!(ClientLimits::new(MIN_OPEN_FILES, 5000).unwrap().connections(), (0, 64));
     }
 
     #[tokio::test]
     async fn a_body_waits_for_room() {
-        let limits = Limits::new(10_000, 10).unwrap();
-        let all = limits.body(usize::MAX).await;
-        assert!(all.is_some() && limits.body(1).now_or_never().is_none());
+        let limits = ClientLimits::new(10_000, 10).unwrap();
+        let all = limits.acquire_body(usize::MAX).await;
+        assert!(all.is_some() && limits.acquire_body(1).now_or_never().is_none());
         drop(all);
-        assert!(limits.body(1).await.is_some());
+        assert!(limits.acquire_body(1).await.is_some());
     }
 
     #[tokio::test]
     async fn large_answers_are_limited_by_what_they_may_take() {
-        let limits = Limits::new(10_000, 10).unwrap();
-        let most = LARGE_ANSWERS_BYTES / LARGE_ANSWER_BYTES as usize;
-        let mut all: Vec<_> = std::iter::from_fn(|| limits.large_answer()).collect();
-        assert_eq!((all.len(), limits.large_answers()), (most, most));
-        assert!(limits.large_answer_in_time().now_or_never().is_none());
+        let limits = ClientLimits::new(10_000, 10).unwrap();
+        let most = RESPONSE_BUDGET_BYTES / RESPONSE_PERMIT_BYTES as usize;
+        let mut all: Vec<_> = std::iter::from_fn(|| limits.try_acquire_response()).collect();
+        assert_eq!((all.len(), limits.large_responses()), (most, most));
+        assert!(limits.acquire_response().now_or_never().is_none());
         all.pop();
-        assert!(limits.large_answer_in_time().await.is_some());
-        assert_eq!(limits.large_answers(), most - 1);
+        assert!(limits.acquire_response().await.is_some());
+        assert_eq!(limits.large_responses(), most - 1);
     }
 }

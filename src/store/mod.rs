@@ -1,52 +1,58 @@
-//! The store of one node: writes go through the log, reads are as recent as they ask to be, watches never miss.
+//! A store node: serves the replicated keyspace to clients.
+//!
+//! - `run` starts and stops the node; `bootstrap` finds or creates its cluster.
+//! - Writes are batched into Raft log entries (`batcher`) and wait for their results (`pending`).
+//! - Reads (`get`) are local or linearizable (`read_barrier`).
+//! - Watches (`watch`) are served from the local state and never skip an event silently.
+//! - `http` is the client API; `admission` issues certificates.
 
 mod admission;
 pub mod audit;
 mod backup;
+mod batcher;
 mod bootstrap;
 mod certificates;
-mod doors;
+mod empty_dir_cleanup;
 mod error;
 mod expire;
+mod get;
 pub mod http;
-mod large_answer;
+mod large_response;
 mod limits;
+mod listeners;
 pub mod log_level;
 mod members;
 mod metrics;
-mod pace;
 mod passwords;
 mod pending;
-mod propose;
-mod reading;
-mod reads;
+mod read_barrier;
 mod run;
 mod run_error;
-mod threads;
-mod tidy;
+mod runtimes;
+mod stall_timeout;
 mod watch;
 
-pub use crate::client::{Member, MemberStatuses};
-pub use crate::keyspace::Counts;
-pub use crate::keyspace::backup::{
-    BackupError, Info as BackupInfo, Reader as BackupReader, Summary as BackupSummary,
-};
-pub use crate::raft::give_way;
-pub use backup::copy::{CopyError, copy};
+pub use crate::client::{MemberInfo, MemberStatuses};
+pub use crate::keyspace::KeyCounts;
+pub use crate::keyspace::backup::{BackupError, BackupInfo, BackupReader, BackupSummary};
+pub use crate::raft::lower_thread_priority;
+pub use backup::etcdctl_backup::{CopyDataDirError, copy_data_dir};
 pub use bootstrap::discovery::DiscoveryError;
-pub use bootstrap::found::{FoundError, Founded, found, read_backup, salvage};
+pub use bootstrap::offline_backup::{
+    OfflineBackupError, RestoredDataDir, backup_data_dir, read_backup, restore_data_dir,
+};
 pub use error::StoreError;
-pub use large_answer::{Body, LargeAnswer};
-pub use limits::{Limits, Room, TooFewFiles};
+pub use get::GetResponse;
+pub use large_response::{LargeResponse, ResponseContent};
+pub use limits::{ClientLimits, ResourcePermit, TooFewFiles};
 pub use members::list::{cluster_id, member_id};
-pub use passwords::{HashError, Passwords};
-pub use pending::Done;
-pub use reading::Found;
-pub use run::{Phase, run};
-pub use run_error::RunError;
-pub use threads::Threads;
-pub use watch::hub::{Extent, Interest, Subscription};
-pub use watch::mailbox::{End, Line, Told};
+pub use passwords::{HashError, PasswordHasher};
+pub use pending::ProposalResult;
+pub use run::{StoreNodePhase, run};
+pub use run_error::StoreNodeError;
+pub use runtimes::RuntimeHandles;
+pub use watch::event_queue::{EventText, QueuedEvent, WatchEndReason};
+pub use watch::hub::{Subscription, WatchMode, WatchRequest};
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -59,102 +65,96 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::wall_time;
 use crate::config::{AuditScope, AuthorityFiles, StoreSettings};
-use crate::keyspace::auth::Auth;
+use crate::keyspace::auth::AuthState;
 use crate::keyspace::batch::BatchError;
-use crate::keyspace::{Command, Counters, History, Refusal, Tally};
-use crate::raft::metrics::Counted;
-use crate::raft::{Node, Replica};
-use audit::Audit;
-use metrics::counters::Metrics;
-use pending::Pending;
+use crate::keyspace::{Command, CommandError, History, OperationCount, OperationCounters};
+use crate::raft::metrics::GaugeGuard;
+use crate::raft::{RaftNode, ReplicatedState};
+use audit::AuditLog;
+use metrics::counters::StoreMetrics;
+use pending::PendingBatches;
 
-/// How recent a read must be.
+/// Consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// It sees everything that was acknowledged anywhere before it began.
+    /// Sees every write that was acknowledged before the read began.
     Linearizable,
-    /// It sees what this node has; works without a quorum.
+    /// Sees this node's state, which may be stale. Works without a quorum.
     Local,
 }
 
-/// How long after its start a node does not answer from its own copy, unless it has found a leader.
-const CATCH_UP_LIMIT: Duration = Duration::from_secs(3);
+/// Time after startup during which local reads wait for the node to catch up with a leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Round trips added to [`CATCH_UP_LIMIT`], for connecting, an election and the first commit.
+/// Round trips added to [`CATCH_UP_TIMEOUT`], for connecting, an election and the first commit.
 const CATCH_UP_ROUND_TRIPS: u32 = 12;
 
-/// A node's store.
+/// Entry point for reads, writes and watches on one node.
 pub struct Store {
-    node: Arc<Node>,
-    pending: Arc<Pending>,
-    commands: propose::Queue,
-    reads: mpsc::Sender<reads::Waiter>,
+    node: Arc<RaftNode>,
+    pending: Arc<PendingBatches>,
+    commands: batcher::CommandQueue,
+    reads: mpsc::Sender<read_barrier::ReadWaiter>,
     name: String,
     started: (Timestamp, Instant),
-    limits: Limits,
-    passwords: Passwords,
-    gets: Gets,
-    copies: Arc<Semaphore>,
-    threads: Threads,
-    audit: Audit,
-    /// The cluster knows this member's name since this start.
+    limits: ClientLimits,
+    passwords: PasswordHasher,
+    gets: LocalReadCounters,
+    backup_permits: Arc<Semaphore>,
+    threads: RuntimeHandles,
+    audit: AuditLog,
+    /// Whether this member has published its attributes since it started.
     published: AtomicBool,
-    /// Tells of that.
+    /// Notified when `published` is set.
     publishing: Notify,
-    /// What certificates are signed with.
     authority: AuthorityFiles,
 }
 
-/// What a node's settings say of its store.
-struct Duties {
+struct StoreOptions {
     /// The member's name.
     name: String,
-    /// What certificates are signed with.
     authority: AuthorityFiles,
-    /// Whose changes are written down.
     audit: AuditScope,
 }
 
-impl Duties {
-    fn of(settings: &StoreSettings) -> Self {
+impl StoreOptions {
+    fn from_settings(settings: &StoreSettings) -> Self {
         let StoreSettings { name, authority, audit, .. } = settings;
         Self { name: name.clone(), authority: authority.clone(), audit: *audit }
     }
 }
 
-/// Reads that this node answered by itself.
-struct Gets {
+/// Counts of the reads served by this node; not replicated.
+struct LocalReadCounters {
     success: AtomicU64,
     fail: AtomicU64,
 }
 
 impl Store {
-    /// Takes up the work on `node` until `stop`. `pending` must be the observer that the node was started with.
-    ///
-    /// # Errors
-    /// The system gives no randomness.
+    /// Creates the store and starts its background tasks, which run until `stop`. `pending` must be the observer that
+    /// `node` was started with.
     fn start(
-        node: Arc<Node>,
-        pending: Arc<Pending>,
-        duties: Duties,
-        limits: Limits,
-        threads: Threads,
+        node: Arc<RaftNode>,
+        pending: Arc<PendingBatches>,
+        duties: StoreOptions,
+        limits: ClientLimits,
+        threads: RuntimeHandles,
         stop: &CancellationToken,
     ) -> io::Result<Arc<Self>> {
-        let Duties { name, authority, audit } = duties;
-        let commands = propose::Queue::start(node.clone(), pending.clone());
-        let (reads, read_queue) = mpsc::channel(reads::QUEUE_READS);
-        node.supervise("the read batcher", reads::run(node.clone(), read_queue));
+        let StoreOptions { name, authority, audit } = duties;
+        let commands = batcher::CommandQueue::start(node.clone(), pending.clone());
+        let (reads, read_queue) = mpsc::channel(read_barrier::MAX_QUEUED_READS);
+        node.supervise("the read batcher", read_barrier::run(node.clone(), read_queue));
         let started = (wall_time(), Instant::now());
-        // A new etcd has looked for its list of members in vain.
-        let gets = Gets { success: AtomicU64::new(0), fail: AtomicU64::new(1) };
-        let passwords = Passwords::new()?;
+        // etcd starts with one failed read, of its member list.
+        let gets = LocalReadCounters { success: AtomicU64::new(0), fail: AtomicU64::new(1) };
+        let passwords = PasswordHasher::new()?;
         {
-            // Under the lock, so that nothing newer can have been told before.
+            // Hold the lock, so that this cannot overwrite a newer auth state.
             let replica = node.state().read();
             pending.auth.send_replace(replica.keyspace.auth().clone());
         }
-        let copies = backup::live::slots();
+        let copies = backup::live::backup_permits();
         let store = Arc::new(Self {
             node,
             pending,
@@ -165,42 +165,42 @@ impl Store {
             limits,
             passwords,
             gets,
-            copies,
+            backup_permits: copies,
             threads,
-            audit: Audit::start(audit)?,
+            audit: AuditLog::start(audit)?,
             published: AtomicBool::new(false),
             publishing: Notify::new(),
             authority,
         });
         store.node.supervise("key expiry", expire::run(store.clone(), stop.clone()));
         store.node.supervise("the cluster version check", members::version::run(store.clone(), stop.clone()));
-        store.node.supervise("the removal of empty directories", tidy::run(store.clone(), stop.clone()));
+        store.node.supervise(
+            "the removal of empty directories",
+            empty_dir_cleanup::run(store.clone(), stop.clone()),
+        );
         Ok(store)
     }
 
-    /// The cluster knows this member's name and where it serves.
-    fn has_published(&self) {
+    fn mark_published(&self) {
         self.published.store(true, Ordering::Release);
         self.publishing.notify_waiters();
     }
 
-    /// Whether the cluster knows this member's name and where it serves; before that it is not ready.
+    /// Whether this member has published its name and client URLs since it started. The node is not ready until then.
     pub fn is_published(&self) -> bool {
         self.published.load(Ordering::Acquire)
     }
 
-    /// The raft member behind the store.
-    pub fn node(&self) -> &Arc<Node> {
+    /// Returns the underlying Raft node.
+    pub fn node(&self) -> &Arc<RaftNode> {
         &self.node
     }
 
-    /// Where its tasks run.
-    pub fn threads(&self) -> &Threads {
+    pub fn threads(&self) -> &RuntimeHandles {
         &self.threads
     }
 
-    /// Who has changed what.
-    pub fn audit(&self) -> &Audit {
+    pub fn audit(&self) -> &AuditLog {
         &self.audit
     }
 
@@ -209,29 +209,31 @@ impl Store {
         &self.name
     }
 
-    /// When the store started, by wall clock and by monotonic clock.
+    /// Returns the store's start time on the wall clock and on the monotonic clock.
     pub fn started(&self) -> (Timestamp, Instant) {
         self.started
     }
 
-    /// Every member of the cluster.
-    pub fn members(&self) -> Vec<Member> {
+    pub fn members(&self) -> Vec<MemberInfo> {
         members::list::list(&self.node)
     }
 
-    /// Has a command committed and applied, and tells what came of it.
+    /// Proposes a command and waits until it is applied.
     ///
     /// # Errors
-    /// `Refused`: nothing changed. `TimedOut`: it may still take effect. Otherwise it was not proposed.
-    pub async fn propose(&self, command: Command) -> Result<Done, StoreError> {
-        let reached = self.node.state().versions().reached();
-        if command.since() > reached {
-            let needed = command.since();
-            return Err(StoreError::Unwilling(BatchError::TooEarly { needed, cluster: reached }.to_string()));
+    /// After `Refused` nothing changed. After `TimedOut` the command may still take effect. After any other error it was
+    /// not proposed.
+    pub async fn propose(&self, command: Command) -> Result<ProposalResult, StoreError> {
+        let reached = self.node.state().cluster_version().current();
+        if command.min_version() > reached {
+            let needed = command.min_version();
+            return Err(StoreError::FailedPrecondition(
+                BatchError::ClusterVersionTooLow { needed, cluster: reached }.to_string(),
+            ));
         }
         let metrics = &self.pending.metrics;
-        // Also when nobody waits any more for what comes of it.
-        let waiting = Counted::new(&metrics.pending);
+        // The guard also decrements the gauge if the caller is cancelled.
+        let waiting = GaugeGuard::new(&metrics.pending);
         let result = self.commands.submit(command).await;
         drop(waiting);
         if !matches!(result, Ok(_) | Err(StoreError::Refused(_))) {
@@ -240,10 +242,10 @@ impl Store {
         result
     }
 
-    /// Waits until this node can be read as recently as asked.
+    /// Waits until the local state satisfies `consistency`.
     ///
     /// # Errors
-    /// `TimedOut` when there is no leader with a quorum.
+    /// `TimedOut` if there is no leader with a quorum.
     pub async fn wait_for(&self, consistency: Consistency) -> Result<(), StoreError> {
         if consistency == Consistency::Local {
             self.catch_up().await;
@@ -251,7 +253,7 @@ impl Store {
         }
         let (tell, told) = oneshot::channel();
         self.reads.send(tell).await.map_err(|_| StoreError::Stopping)?;
-        match tokio::time::timeout(reads::READ_TIMEOUT, told).await {
+        match tokio::time::timeout(read_barrier::READ_TIMEOUT, told).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => {
                 self.pending.metrics.reads_failed.inc();
@@ -260,7 +262,7 @@ impl Store {
         }
     }
 
-    /// Waits after a start until this node has again what it had before: only a leader says how much of the log counts.
+    /// Waits briefly after startup for the node to reapply its log, whose commit index it learns only from a leader.
     async fn catch_up(&self) {
         if self.is_published() {
             return;
@@ -268,93 +270,85 @@ impl Store {
         loop {
             let told = self.publishing.notified();
             // The round trip is not known at first, so the limit may grow.
-            let limit = CATCH_UP_LIMIT + self.node.timeouts().round_trip * CATCH_UP_ROUND_TRIPS;
+            let limit = CATCH_UP_TIMEOUT + self.node.timeouts().round_trip * CATCH_UP_ROUND_TRIPS;
             let left = limit.saturating_sub(self.started.1.elapsed());
-            // Without a majority there is nothing newer to be had.
+            // On timeout serve the local state; without a quorum nothing newer is available.
             if self.is_published() || left.is_zero() || tokio::time::timeout(left, told).await.is_ok() {
                 return;
             }
         }
     }
 
-    /// Accepts a watch.
+    /// Starts a watch.
     ///
     /// # Errors
-    /// `Refused` when the changes asked for are no longer kept, `TooManyWatches`.
-    pub fn watch(&self, interest: Interest) -> Result<Subscription, StoreError> {
+    /// `Refused` if the requested events have left the history, or `TooManyWatches`.
+    pub fn watch(&self, interest: WatchRequest) -> Result<Subscription, StoreError> {
         self.pending.metrics.watch_requests.inc();
         let (state, hub) = (self.node.state(), &self.pending.hub);
-        hub.subscribe(interest, || state.read(), past).map_err(|refused| self.not_watched(refused))
+        hub.subscribe(interest, || state.read(), history_and_index)
+            .map_err(|refused| self.watch_error(refused))
     }
 
-    /// Gives a watch that is behind more of what happened before it came.
-    ///
-    /// # Errors
-    /// What it has not heard is no longer kept.
-    pub fn advance(&self, subscription: &mut Subscription) -> Result<(), Refusal> {
+    /// Feeds a lagging watch its next events from the history. Fails if they have been dropped.
+    pub fn advance(&self, subscription: &mut Subscription) -> Result<(), CommandError> {
         let (state, hub) = (self.node.state(), &self.pending.hub);
-        hub.advance(subscription, || state.read(), past)
+        hub.advance(subscription, || state.read(), history_and_index)
     }
 
-    fn not_watched(&self, refused: watch::hub::Refused) -> StoreError {
+    fn watch_error(&self, refused: watch::hub::SubscribeError) -> StoreError {
         match refused {
-            watch::hub::Refused::Cleared(refusal) => StoreError::Refused(refusal),
-            watch::hub::Refused::Full(count) => {
+            watch::hub::SubscribeError::Cleared(refusal) => StoreError::Refused(refusal),
+            watch::hub::SubscribeError::Full(count) => {
                 self.pending.metrics.watches_refused.inc();
                 StoreError::TooManyWatches(count)
             }
         }
     }
 
-    /// Users and roles as applied here, and when they change. The changes that are told to a watcher come after this.
-    pub fn auth(&self) -> watched::Receiver<Arc<Auth>> {
+    /// Subscribes to the locally applied users and roles. An update is visible here before any later event reaches a
+    /// watcher.
+    pub fn auth(&self) -> watched::Receiver<Arc<AuthState>> {
         self.pending.auth.subscribe()
     }
 
-    /// Hashes and checks passwords.
-    pub fn passwords(&self) -> &Passwords {
+    pub fn passwords(&self) -> &PasswordHasher {
         &self.passwords
     }
 
-    /// Counts reads that were not made by [`Store::get`], as etcd counts what it looks up in its store for itself.
-    pub fn count_gets(&self, gets: Tally) {
+    /// Adds reads to the store statistics, including the internal lookups that etcd would count.
+    pub fn count_gets(&self, gets: OperationCount) {
         self.gets.success.fetch_add(gets.success, Ordering::Relaxed);
         self.gets.fail.fetch_add(gets.fail, Ordering::Relaxed);
     }
 
-    /// How many operations were applied and answered here.
-    pub fn counters(&self) -> Counters {
+    /// Returns the replicated operation counts plus this node's reads.
+    pub fn counters(&self) -> OperationCounters {
         let mut counters = *self.node.state().read().keyspace.counters();
         counters.gets.success += self.gets.success.load(Ordering::Relaxed);
         counters.gets.fail += self.gets.fail.load(Ordering::Relaxed);
         counters
     }
 
-    /// How many watchers wait on this node.
+    /// Returns the number of watchers registered on this node.
     pub fn watchers(&self) -> u64 {
         self.pending.hub.watchers()
     }
 
-    /// How things stand and what has happened, in Prometheus's text format. Reads the disk.
-    ///
-    /// # Errors
-    /// The disk fails; in words.
+    /// Returns all metrics in Prometheus's text format. Blocks on disk I/O.
     fn metrics_text(&self) -> Result<Vec<u8>, String> {
-        self.pending.metrics.gauges.text(self)
+        self.pending.metrics.gauges.scrape(self)
     }
 
-    /// What is told to Prometheus.
-    fn metrics(&self) -> &Metrics {
+    fn metrics(&self) -> &StoreMetrics {
         &self.pending.metrics
     }
 
-    /// What clients share.
-    pub fn limits(&self) -> &Limits {
+    pub fn limits(&self) -> &ClientLimits {
         &self.limits
     }
 }
 
-/// What watches see of the replica: its history and its index.
-fn past<'a>(replica: &'a RwLockReadGuard<'_, Replica>) -> (&'a History, u64) {
+fn history_and_index<'a>(replica: &'a RwLockReadGuard<'_, ReplicatedState>) -> (&'a History, u64) {
     (replica.keyspace.history(), replica.keyspace.index())
 }

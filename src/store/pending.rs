@@ -1,5 +1,4 @@
-//! Where requests meet their results: batches that this node proposed wait here until they are applied, and watchers
-//! are told.
+//! Observes applied log entries: returns results to the batches that this node proposed, and passes events to watchers.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,61 +7,55 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{oneshot, watch};
 
 use super::StoreError;
-use super::metrics::counters::Metrics;
-use super::watch::fanout::{Batch, Fanout};
-use super::watch::hub::Hub;
-use crate::keyspace::auth::{Auth, AuthError, Reply};
-use crate::keyspace::{Applied, Event};
-use crate::raft::{Observer, Outcome, Ticket};
+use super::metrics::counters::StoreMetrics;
+use super::watch::fanout::{EventBatch, Fanout};
+use super::watch::hub::WatcherHub;
+use crate::keyspace::auth::{AuthChange, AuthError, AuthState};
+use crate::keyspace::{AppliedCommand, KeyspaceEvent};
+use crate::raft::{AppliedBatch, ApplyObserver, BatchId};
 
-/// What a client is told about a command that was applied.
+/// Result of an applied command, with its position in the Raft log.
 #[derive(Clone, Debug)]
-pub struct Done {
-    /// The change, for commands that make one.
-    pub event: Option<Arc<Event>>,
-    /// The store's index afterwards.
+pub struct ProposalResult {
+    /// The event, if the command changed a key.
+    pub event: Option<Arc<KeyspaceEvent>>,
+    /// Store index after the command.
     pub index: u64,
-    /// Where in raft's log it stands.
     pub raft_index: u64,
-    /// Raft's term.
     pub raft_term: u64,
-    /// What came of a change of users and roles.
-    pub auth: Option<Box<Result<Reply, AuthError>>>,
+    /// The result, if the command was an auth command.
+    pub auth: Option<Box<Result<AuthChange, AuthError>>>,
 }
 
-/// What came of a batch: of each of its commands, in order.
-pub type Results = Result<Vec<Result<Done, StoreError>>, Leaderless>;
+/// One result per command of a batch, in order.
+pub type BatchResults = Result<Vec<Result<ProposalResult, StoreError>>, NotProposed>;
 
 /// There was no leader, and the batch was never proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leaderless;
+pub struct NotProposed;
 
-/// The waiting batches and the hub.
+/// Batches that wait to be applied, and the other consumers of applied entries.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingBatches {
     node: u64,
-    session: u64,
-    waiting: Mutex<HashMap<u64, oneshot::Sender<Results>>>,
-    /// The watchers.
-    pub hub: Arc<Hub>,
-    /// Users and roles as applied here. Whoever is told of a change has been told of earlier changes of these.
-    pub auth: watch::Sender<Arc<Auth>>,
+    start_epoch: u64,
+    waiting: Mutex<HashMap<u64, oneshot::Sender<BatchResults>>>,
+    pub hub: Arc<WatcherHub>,
+    /// Locally applied users and roles. Updated before later events reach watchers.
+    pub auth: watch::Sender<Arc<AuthState>>,
     fanout: Fanout,
-    /// What is told to Prometheus.
-    pub metrics: Arc<Metrics>,
+    pub metrics: Arc<StoreMetrics>,
 }
 
-impl Pending {
-    /// Nothing is pending yet in run `session` of member `node`, at which up to `watchers` may wait.
-    ///
-    /// # Errors
-    /// The system has no thread left.
-    pub fn new(node: u64, session: u64, watchers: u64, metrics: Arc<Metrics>) -> io::Result<Self> {
-        let hub = Arc::new(Hub::new(watchers));
+impl PendingBatches {
+    /// Creates the observer for member `node` in start epoch `session`, and starts the fan-out thread. `watchers` limits
+    /// the number of watches.
+    pub fn new(node: u64, session: u64, watchers: u64, metrics: Arc<StoreMetrics>) -> io::Result<Self> {
+        let hub = Arc::new(WatcherHub::new(watchers));
         let fanout = Fanout::start(hub.clone(), metrics.clone())?;
         Ok(Self {
             node,
-            session,
+            start_epoch: session,
             waiting: Mutex::default(),
             hub,
             auth: watch::Sender::default(),
@@ -71,53 +64,53 @@ impl Pending {
         })
     }
 
-    /// Opens a batch whose results go to `waiter`.
-    pub fn open(&self, seq: u64, waiter: oneshot::Sender<Results>) -> Ticket {
+    /// Registers `waiter` for the results of batch `seq` and returns the batch id.
+    pub fn register(&self, seq: u64, waiter: oneshot::Sender<BatchResults>) -> BatchId {
         self.waiting.lock().expect("pending batches lock poisoned").insert(seq, waiter);
-        Ticket { node: self.node, session: self.session, seq }
+        BatchId { node: self.node, session: self.start_epoch, seq }
     }
 
-    /// Gives up a batch. The waiter is told when it was `leaderless`, and so never proposed; else it is dropped, which
-    /// it reads as an unknown outcome.
-    pub fn give_up(&self, ticket: Ticket, leaderless: bool) {
+    /// Stops waiting for a batch. If `leaderless`, the waiter gets [`NotProposed`]. Otherwise it is dropped, which
+    /// signals an unknown outcome.
+    pub fn abandon(&self, ticket: BatchId, leaderless: bool) {
         if let Some(waiter) = self.take(ticket)
             && leaderless
         {
-            // It may have gone.
-            let _ = waiter.send(Err(Leaderless));
+            // The receiver may have been dropped.
+            let _ = waiter.send(Err(NotProposed));
         }
     }
 
-    fn take(&self, ticket: Ticket) -> Option<oneshot::Sender<Results>> {
-        if (ticket.node, ticket.session) != (self.node, self.session) {
+    fn take(&self, ticket: BatchId) -> Option<oneshot::Sender<BatchResults>> {
+        if (ticket.node, ticket.session) != (self.node, self.start_epoch) {
             return None;
         }
         self.waiting.lock().expect("pending batches lock poisoned").remove(&ticket.seq)
     }
 }
 
-impl Observer for Pending {
-    fn applied(&self, outcome: Outcome) {
+impl ApplyObserver for PendingBatches {
+    fn applied(&self, outcome: AppliedBatch) {
         let good = outcome.results.iter().map(Result::is_ok);
         self.metrics.applied(outcome.commands.iter().zip(good), &outcome.changes);
-        // Before the changes that follow, so that nobody hears of what he may no longer see.
+        // Update auth first, so that no watcher gets an event it may no longer read.
         if let Some(auth) = outcome.auth {
             self.auth.send_replace(auth);
         }
-        self.fanout.tell(Batch { changes: outcome.changes, replaced_after: outcome.replaced_after });
-        let Some(waiter) = self.take(outcome.ticket) else { return };
+        self.fanout.send(EventBatch { changes: outcome.changes, replaced_after: outcome.replaced_after });
+        let Some(waiter) = self.take(outcome.batch_id) else { return };
         let (raft_index, raft_term) = (outcome.log_id.index, **outcome.log_id.committed_leader_id());
         let results = outcome.results.into_iter().map(|result| {
             result.map_err(StoreError::Refused).map(|applied| {
-                let Applied { event, index, auth } = applied;
-                Done { event, index, raft_index, raft_term, auth }
+                let AppliedCommand { event, index, auth } = applied;
+                ProposalResult { event, index, raft_index, raft_term, auth }
             })
         });
-        // The batch may have been given up.
+        // The batch may have been abandoned.
         let _ = waiter.send(Ok(results.collect()));
     }
 
-    fn replaced(&self, auth: Arc<Auth>, index: u64) {
+    fn replaced(&self, auth: Arc<AuthState>, index: u64) {
         self.auth.send_replace(auth);
         self.fanout.replaced(index);
     }

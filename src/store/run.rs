@@ -1,4 +1,4 @@
-//! A store node from its settings to its end: bind, start, publish, serve, drain.
+//! Lifecycle of a store node: bind, start, publish, serve, drain.
 
 use std::io;
 use std::sync::Arc;
@@ -10,34 +10,36 @@ use tokio_util::task::TaskTracker;
 use super::bootstrap::discovery;
 use super::bootstrap::join;
 use super::certificates;
-use super::doors::{Doors, hand_to};
 use super::http;
-use super::limits::Limits;
-use super::metrics::counters::Metrics;
-use super::pending::Pending;
-use super::run_error::{RunError, ended};
-use super::threads::Threads;
-use super::{Duties, Store, StoreError};
-use crate::config::{Bootstrap, StoreSettings};
-use crate::format::highest;
-use crate::keyspace::{Command, KeyError, MemberError, Memory};
-use crate::raft::{self, Candidate, Dialer, EnterError, Node, Refusal, Storage, Tuning};
+use super::limits::ClientLimits;
+use super::listeners::{StoreListeners, move_to_runtime};
+use super::metrics::counters::StoreMetrics;
+use super::pending::PendingBatches;
+use super::run_error::{StoreNodeError, rejection_error};
+use super::runtimes::RuntimeHandles;
+use super::{Store, StoreError, StoreOptions};
+use crate::config::{BootstrapMethod, StoreSettings};
+use crate::format::max_supported_version;
+use crate::keyspace::{Command, HistoryLimits, KeyError, MemberError};
+use crate::raft::{
+    self, BootstrapConfig, Dialer, RaftBootstrapError, RaftNode, RaftSettings, RejectionReason, Storage,
+};
 
 /// How long a stopping leader waits for another to take over.
-const HAND_OVER_LIMIT: Duration = Duration::from_secs(3);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often it is said again what a starting node waits for.
-const SAY_EVERY: Duration = Duration::from_secs(30);
+/// Interval at which a starting node logs again that it has no leader.
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long open requests have to finish when the node stops.
-const DRAIN_LIMIT: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval at which a serving node checks whether it still has a leader.
 const PHASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// State of a node that listens and has opened its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub enum StoreNodePhase {
     /// A new member waits for the cluster that it joins or bootstraps.
     Joining,
     /// The node knows no leader that has a quorum.
@@ -46,7 +48,7 @@ pub enum Phase {
     Serving,
 }
 
-impl Phase {
+impl StoreNodePhase {
     /// The line that `systemctl status` shows.
     pub fn status(self) -> &'static str {
         match self {
@@ -57,24 +59,21 @@ impl Phase {
     }
 }
 
-/// Runs a node until `stop`, and calls `report` at each change of its phase. The first call waits for no other member.
+/// Runs a node until `stop` and calls `report` on each phase change. The first call does not wait for other members.
 ///
-/// Raft's tasks run where this runs, best on one thread: they hand much over to each other and do little work. The rest
-/// runs on `threads`.
-///
-/// # Errors
-/// See [`RunError`].
+/// Raft's tasks run on the caller's runtime. A single thread suits them best, because they exchange many messages and do
+/// little work. All other tasks run on `threads`.
 pub async fn run(
     settings: StoreSettings,
-    limits: Limits,
-    threads: &Threads,
+    limits: ClientLimits,
+    threads: &RuntimeHandles,
     stop: CancellationToken,
-    report: fn(Phase),
-) -> Result<(), RunError> {
-    let doors = Doors::open(&settings).await?;
+    report: fn(StoreNodePhase),
+) -> Result<(), StoreNodeError> {
+    let doors = StoreListeners::open(&settings).await?;
     let (pending, node, run) = tokio::select! {
         started = start(&settings, &doors, report) => started?,
-        // It may be waiting for a cluster to join or for other first members.
+        // Startup can wait indefinitely for other members.
         () = stop.cancelled() => return Ok(()),
     };
     let id = node.identity().clone();
@@ -87,97 +86,97 @@ pub async fn run(
         tasks.spawn(raft::serve(node.clone(), listener, inner_stop.clone()));
     }
     let store = {
-        // Its tasks work for the clients.
+        // Spawn the store's tasks on the client runtime.
         let _entered = threads.clients.enter();
-        let duties = Duties::of(&settings);
+        let duties = StoreOptions::from_settings(&settings);
         Store::start(node.clone(), pending, duties, limits, threads.clone(), &inner_stop)
-            .map_err(|cause| RunError::Failed(cause.to_string()))?
+            .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?
     };
     if !doors.certificates.is_empty() {
         let left = store.metrics().http.certificate_seconds.clone();
-        let check = certificates::look_after(doors.certificates, left, inner_stop.clone());
+        let check = certificates::watch_certificates(doors.certificates, left, inner_stop.clone());
         node.supervise("the certificate check", check);
     }
     let client_stop = CancellationToken::new();
     let connections = TaskTracker::new();
     for (listener, tls) in doors.clients {
-        let listener =
-            hand_to(listener, &threads.clients).map_err(|cause| RunError::Failed(cause.to_string()))?;
+        let listener = move_to_runtime(listener, &threads.clients)
+            .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?;
         let serving = http::serve(store.clone(), listener, tls, client_stop.clone(), connections.clone());
         connections.spawn_on(serving, &threads.clients);
     }
 
     let serve = async {
-        report(Phase::NoLeader);
+        report(StoreNodePhase::NoLeader);
         publish(&store, &settings, run).await?;
-        store.has_published();
-        announce(&settings, id.cluster);
+        store.mark_published();
+        log_ready(&settings, id.cluster);
         report_phases(&node, report).await
     };
     let result = tokio::select! {
         result = serve => result,
-        needed = node.state().versions().needed() => Err(RunError::Outgrown { needed, can: highest() }),
-        reason = node.failed() => Err(RunError::Failed(reason)),
-        noted = node.dismissed() => {
+        needed = node.state().cluster_version().wait_until_unsupported() => Err(StoreNodeError::VersionTooOld { needed, can: max_supported_version() }),
+        reason = node.failed() => Err(StoreNodeError::Failed(reason)),
+        noted = node.wait_until_rejected() => {
             let folder = settings.data_dir.display().to_string();
             Err(match noted {
-                Ok(why) => ended(id.member, folder, why),
-                Err(cause) => RunError::Data { folder, cause },
+                Ok(why) => rejection_error(id.member, folder, why),
+                Err(cause) => StoreNodeError::DataDir { folder, cause },
             })
         }
         () = stop.cancelled() => Ok(()),
     };
 
-    wind_down(&node, result.is_ok(), &client_stop, &connections).await;
-    store.audit().finish().await;
-    end_peers(&inner_stop, &tasks).await;
+    drain(&node, result.is_ok(), &client_stop, &connections).await;
+    store.audit().flush().await;
+    stop_peers(&inner_stop, &tasks).await;
     node.stop().await;
     result
 }
 
 /// Reports that the node serves, and from then on whenever it loses or regains its leader.
-async fn report_phases(node: &Node, report: fn(Phase)) -> ! {
+async fn report_phases(node: &RaftNode, report: fn(StoreNodePhase)) -> ! {
     let wait_until = async |has_leader: bool| {
         while node.acting_leader().is_some() != has_leader {
             tokio::time::sleep(PHASE_POLL_INTERVAL).await;
         }
     };
     loop {
-        report(Phase::Serving);
+        report(StoreNodePhase::Serving);
         wait_until(false).await;
         tracing::warn!(
             "no leader with a quorum; reads and writes fail until a majority of members reach each other"
         );
-        report(Phase::NoLeader);
+        report(StoreNodePhase::NoLeader);
         wait_until(true).await;
         tracing::info!("quorum restored");
     }
 }
 
-/// Hands leadership over when all is `well`, then ends the connections of clients, which may finish what they are at.
-async fn wind_down(node: &Node, well: bool, client_stop: &CancellationToken, connections: &TaskTracker) {
+/// Transfers leadership if the shutdown is clean (`well`), then lets client connections finish their current requests.
+async fn drain(node: &RaftNode, well: bool, client_stop: &CancellationToken, connections: &TaskTracker) {
     if well && node.is_leader() && node.members().len() > 1 {
-        let handed = node.hand_over(node.timeouts().extend(HAND_OVER_LIMIT)).await;
-        tracing::info!(handed, "leadership handed over");
+        let handed = node.hand_over(node.timeouts().extend(LEADER_TRANSFER_TIMEOUT)).await;
+        tracing::info!(handed, "attempted leadership transfer before shutdown");
     }
     client_stop.cancel();
     connections.close();
-    if tokio::time::timeout(DRAIN_LIMIT, connections.wait()).await.is_err() {
-        tracing::warn!(open = connections.len(), "connections still open at the end of the drain");
+    if tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
+        tracing::warn!(open = connections.len(), "client connections still open at shutdown");
     }
 }
 
-/// Ends what serves members and clients in the background, and waits until the peer port and its connections have ended.
-async fn end_peers(stop: &CancellationToken, tasks: &TaskTracker) {
+/// Cancels the background tasks and waits for the peer listeners and their connections to close.
+async fn stop_peers(stop: &CancellationToken, tasks: &TaskTracker) {
     stop.cancel();
     tasks.close();
-    if tokio::time::timeout(DRAIN_LIMIT, tasks.wait()).await.is_err() {
-        tracing::warn!(open = tasks.len(), "connections of members still open at the end");
+    if tokio::time::timeout(DRAIN_TIMEOUT, tasks.wait()).await.is_err() {
+        tracing::warn!(open = tasks.len(), "peer connections still open at shutdown");
     }
 }
 
-/// Says in etcd's words, for which scripts wait, that the node serves.
-fn announce(settings: &StoreSettings, cluster: u64) {
+/// Logs etcd's readiness lines, which scripts wait for.
+fn log_ready(settings: &StoreSettings, cluster: u64) {
     let urls = settings.advertise_client.join(" ");
     tracing::info!("published {{Name:{} ClientURLs:[{urls}]}} to cluster {cluster:x}", settings.name);
     tracing::info!("enabled capabilities for version {}", http::ETCD_CAPABILITIES);
@@ -186,101 +185,109 @@ fn announce(settings: &StoreSettings, cluster: u64) {
 
 async fn start(
     settings: &StoreSettings,
-    doors: &Doors,
-    report: fn(Phase),
-) -> Result<(Arc<Pending>, Arc<Node>, u64), RunError> {
+    doors: &StoreListeners,
+    report: fn(StoreNodePhase),
+) -> Result<(Arc<PendingBatches>, Arc<RaftNode>, u64), StoreNodeError> {
     let unusable =
-        |cause: io::Error| RunError::Data { folder: settings.data_dir.display().to_string(), cause };
+        |cause: io::Error| StoreNodeError::DataDir { folder: settings.data_dir.display().to_string(), cause };
     let folder = settings.data_dir.clone();
     if folder.join("member").join("wal").exists() {
-        return Err(RunError::Foreign { folder: folder.display().to_string() });
+        return Err(StoreNodeError::EtcdData { folder: folder.display().to_string() });
     }
-    let open = move || raft::refuse_full_disk(&folder).and_then(|()| Storage::open(&folder));
+    let open = move || raft::check_free_space(&folder).and_then(|()| Storage::open(&folder));
     let opened = tokio::task::spawn_blocking(open).await;
     let mut storage = opened.map_err(io::Error::other).and_then(|opened| opened).map_err(unusable)?;
     if settings.force_new_cluster {
-        tracing::warn!(
-            "starting a cluster of this node alone; take --force-new-cluster away for the next start"
-        );
+        tracing::warn!("starting a single-member cluster; remove --force-new-cluster before the next start");
         storage.force_new_cluster(&settings.advertise_peer).map_err(unusable)?;
     }
-    if storage.admission.is_none() {
-        report(Phase::Joining);
+    if storage.join_record.is_none() {
+        report(StoreNodePhase::Joining);
     }
-    let member = admit(settings, &mut storage, doors).await?;
-    let run = storage.run;
-    let metrics = Metrics::new(storage.metrics().registry()).map_err(io::Error::other).map_err(unusable)?;
-    let pending = Pending::new(member, run, settings.max_watchers, metrics);
+    let member = ensure_joined(settings, &mut storage, doors).await?;
+    let run = storage.start_epoch;
+    let metrics =
+        StoreMetrics::new(storage.metrics().registry()).map_err(io::Error::other).map_err(unusable)?;
+    let pending = PendingBatches::new(member, run, settings.max_watchers, metrics);
     let pending = pending.map(Arc::new).map_err(unusable)?;
-    let tuning = Tuning {
-        heartbeat: settings.heartbeat,
-        election: settings.election,
+    let tuning = RaftSettings {
+        heartbeat_interval: settings.heartbeat_interval,
+        election_timeout: settings.election_timeout,
         snapshot_count: settings.snapshot_count,
-        history: Memory { events: settings.history_events, bytes: settings.history_bytes },
+        history: HistoryLimits { events: settings.history_events, bytes: settings.history_bytes },
         dialer: doors.dialer.clone(),
     };
-    let node = Node::start(storage, &tuning, pending.clone()).await.map_err(unusable)?;
+    let node = RaftNode::start(storage, &tuning, pending.clone()).await.map_err(unusable)?;
     Ok((pending, node, run))
 }
 
-/// Who this node is; returns once it may take part in raft, which may take any time.
-async fn admit(settings: &StoreSettings, storage: &mut Storage, doors: &Doors) -> Result<u64, RunError> {
+/// Joins or bootstraps the cluster if necessary and returns the member id. May wait indefinitely.
+async fn ensure_joined(
+    settings: &StoreSettings,
+    storage: &mut Storage,
+    doors: &StoreListeners,
+) -> Result<u64, StoreNodeError> {
     let folder = || settings.data_dir.display().to_string();
-    let known = storage.admission.as_ref().map(|admission| admission.identity.member);
-    if let (Some(why), Some(member)) = (storage.dismissed, known) {
-        return Err(ended(member, folder(), why));
+    let known = storage.join_record.as_ref().map(|admission| admission.identity.member);
+    if let (Some(why), Some(member)) = (storage.rejection, known) {
+        return Err(rejection_error(member, folder(), why));
     }
     if let Some(member) = known {
-        if settings.bootstrap != Bootstrap::Listed {
-            tracing::info!("there is data already: discovery is not asked");
+        if settings.bootstrap != BootstrapMethod::Static {
+            tracing::info!("skipping discovery: this node is already a member");
         }
         return Ok(member);
     }
-    let candidate = candidate(settings, storage, &doors.dialer).await?;
+    let candidate = member_config(settings, storage, &doors.dialer).await?;
     let member = candidate.identity.member;
-    let admission = raft::enter(storage, &doors.peers, candidate).await.map_err(|error| match error {
-        EnterError::Lost(_) => RunError::Lost(error),
-        EnterError::Removed(member) => RunError::Removed { member, folder: folder() },
-        EnterError::Disk(cause) => RunError::Data { folder: folder(), cause },
-        error => RunError::Enter(error),
-    })?;
+    let admission =
+        raft::join_or_bootstrap(storage, &doors.peers, candidate).await.map_err(|error| match error {
+            RaftBootstrapError::DataDirLost(_) => StoreNodeError::DataLost(error),
+            RaftBootstrapError::Removed(member) => StoreNodeError::Removed { member, folder: folder() },
+            RaftBootstrapError::Disk(cause) => StoreNodeError::DataDir { folder: folder(), cause },
+            error => StoreNodeError::Enter(error),
+        })?;
     let admitted = admission.identity.member;
     if admitted != member {
-        tracing::info!(member = format!("{admitted:x}"), "added to the cluster anew, as another member");
+        tracing::info!(member = format!("{admitted:x}"), "joined the cluster with a new member id");
     }
-    storage.admit(admission).map_err(|cause| RunError::Data { folder: folder(), cause })?;
+    storage
+        .save_join_record(admission)
+        .map_err(|cause| StoreNodeError::DataDir { folder: folder(), cause })?;
     Ok(admitted)
 }
 
-/// Who a node is that has not taken part yet, and whom it asks.
-async fn candidate(
+/// Determines the identity and peers of a node that has not joined its cluster yet.
+async fn member_config(
     settings: &StoreSettings,
     storage: &Storage,
     dialer: &Dialer,
-) -> Result<Candidate, RunError> {
+) -> Result<BootstrapConfig, StoreNodeError> {
     if let Some(identity) = &storage.identity {
-        // The folder was made from a backup.
+        // The data directory was restored from a backup.
         let members = storage.members();
-        let members = members
-            .map_err(|cause| RunError::Data { folder: settings.data_dir.display().to_string(), cause })?;
-        return Ok(join::candidate(settings, dialer, identity.clone(), members, true));
+        let members = members.map_err(|cause| StoreNodeError::DataDir {
+            folder: settings.data_dir.display().to_string(),
+            cause,
+        })?;
+        return Ok(join::member_config(settings, dialer, identity.clone(), members, true));
     }
     let settings = &discovery::resolve(settings).await?;
-    if settings.found_cluster && settings.join.is_none() {
-        return Ok(join::found(settings, dialer));
+    if settings.is_new_cluster && settings.join.is_none() {
+        return Ok(join::initial_member_config(settings, dialer));
     }
-    Ok(join::newcomer(settings, dialer).await?)
+    Ok(join::joining_member_config(settings, dialer).await?)
 }
 
-/// Makes folder, run, name and client URLs known to the cluster; waits for a leader as long as it takes.
-async fn publish(store: &Store, settings: &StoreSettings, run: u64) -> Result<(), RunError> {
+/// Publishes this member's data directory id, start epoch and attributes. Waits indefinitely for a leader.
+async fn publish(store: &Store, settings: &StoreSettings, run: u64) -> Result<(), StoreNodeError> {
     let id = store.node().identity().member;
-    let folder = store.node().folder();
+    let folder = store.node().data_dir_id();
     let published = Command::Publish {
         id,
         name: settings.name.clone(),
         client_urls: settings.advertise_client.clone(),
-        version: highest(),
+        version: max_supported_version(),
         #[cfg(debug_assertions)]
         remark: crate::format::remark("published"),
     };
@@ -291,22 +298,27 @@ async fn publish(store: &Store, settings: &StoreSettings, run: u64) -> Result<()
             match store.propose(command.clone()).await {
                 Ok(_) => break,
                 Err(StoreError::Refused(refusal)) => {
-                    if refusal.error == KeyError::Member(MemberError::OtherFolder) {
-                        return Err(ended(id, settings.data_dir.display().to_string(), Refusal::OtherFolder));
+                    if refusal.error == KeyError::Member(MemberError::OtherDataDir) {
+                        return Err(rejection_error(
+                            id,
+                            settings.data_dir.display().to_string(),
+                            RejectionReason::OtherFolder,
+                        ));
                     }
-                    // Whoever was removed hears of it otherwise.
+                    // A removed member learns of its removal separately.
                     break;
                 }
                 Err(StoreError::TimedOut | StoreError::NoLeader | StoreError::Busy) => {
-                    let waiting = store.node().waits_for();
-                    let news =
-                        said.as_ref().is_none_or(|(what, at)| *what != waiting || at.elapsed() >= SAY_EVERY);
+                    let waiting = store.node().waiting_reason();
+                    let news = said
+                        .as_ref()
+                        .is_none_or(|(what, at)| *what != waiting || at.elapsed() >= WAIT_LOG_INTERVAL);
                     if news {
-                        tracing::info!("waiting for a leader: {waiting}");
+                        tracing::info!(reason = %waiting, "waiting for a leader");
                         said = Some((waiting, Instant::now()));
                     }
                 }
-                Err(error) => return Err(RunError::Failed(error.to_string())),
+                Err(error) => return Err(StoreNodeError::Failed(error.to_string())),
             }
         }
     }

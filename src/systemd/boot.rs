@@ -1,28 +1,24 @@
-//! Which boot this is.
+//! Identifies the current boot.
 
 use std::io;
 
-/// Where the kernel tells it.
-pub const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+pub const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
-/// What our services are told by systemd: `Environment=MUSTER_BOOT_ID=%b`.
-const VARIABLE: &str = "MUSTER_BOOT_ID";
+/// Set in Muster's unit files by `Environment=MUSTER_BOOT_ID=%b`.
+const BOOT_ID_VARIABLE: &str = "MUSTER_BOOT_ID";
 
-/// The id of this boot, in the kernel's form.
+/// Returns the boot id in the kernel's dashed format.
 ///
-/// A locked up service has a /proc of its own, and if the machine is a container, that shows the boot of the container's
-/// host. So systemd's word goes first, where there is one.
-///
-/// # Errors
-/// The file [`BOOT_ID`] cannot be read.
+/// Prefers the value from systemd: in a container, a sandboxed service has its own /proc, which shows the host's boot
+/// id.
 pub fn boot_id() -> io::Result<String> {
-    if let Some(id) = std::env::var(VARIABLE).ok().and_then(|id| dashed(&id)) {
+    if let Some(id) = std::env::var(BOOT_ID_VARIABLE).ok().and_then(|id| dashed(&id)) {
         return Ok(id);
     }
-    Ok(std::fs::read_to_string(BOOT_ID)?.trim().into())
+    Ok(std::fs::read_to_string(BOOT_ID_PATH)?.trim().into())
 }
 
-/// An id of 32 hexadecimal digits, as systemd writes it, in the kernel's form.
+/// Converts systemd's 32 hexadecimal digits to the kernel's dashed format.
 fn dashed(id: &str) -> Option<String> {
     let whole = id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     whole.then(|| format!("{}-{}-{}-{}-{}", &id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]))
@@ -43,7 +39,7 @@ mod tests {
 
     #[test]
     fn without_systemds_word_it_is_the_kernels() {
-        let kernels = std::fs::read_to_string(BOOT_ID).unwrap();
+        let kernels = std::fs::read_to_string(BOOT_ID_PATH).unwrap();
         assert_eq!(boot_id().unwrap(), kernels.trim());
     }
 }

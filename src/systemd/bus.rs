@@ -1,4 +1,4 @@
-//! The connection to the system bus: opened when first needed, and again when the bus went away.
+//! The system bus connection, opened on first use and again after a disconnect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,32 +9,29 @@ use zbus::{Connection, DynamicType, wire::DynamicDeserialize};
 
 use super::BusError;
 
-/// How long one method call may take. Jobs are not calls: they take as long as they take.
+/// Timeout of one method call. It does not limit the job that a call starts.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many answers are waited for at a time. dbus-daemon refuses calls of whoever waits for more than 128 (`max_replies_per_connection` of
-/// the system bus, dbus-daemon(1)).
-const CALLS: usize = 64;
+/// Stays below the system bus's limit of 128 pending calls (`max_replies_per_connection` in dbus-daemon(1)).
+const MAX_CONCURRENT_CALLS: usize = 64;
 
-/// Places for calls under way. All of the process share them, as they share its connection.
-static PLACES: Semaphore = Semaphore::const_new(CALLS);
+/// Limits pending calls across the whole process.
+static CALL_PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_CALLS);
 
 /// Handle of the system bus; cheap to clone, all clones share one connection.
 #[derive(Clone, Debug, Default)]
 pub struct Bus {
-    /// Where it listens; the system's own place if that is not said.
+    /// D-Bus address; `None` for the default system bus.
     address: Option<Arc<str>>,
     current: Arc<Mutex<Option<Connection>>>,
 }
 
-/// One object's interface on the bus: whom a call goes to.
+/// Destination of a D-Bus call.
 #[derive(Clone, Copy, Debug)]
-pub struct Object<'a> {
+pub struct BusObject<'a> {
     /// The service's well-known name.
     pub service: &'a str,
-    /// The object's path.
     pub path: &'a str,
-    /// The interface.
     pub interface: &'a str,
 }
 
@@ -44,15 +41,12 @@ impl Bus {
         Self::default()
     }
 
-    /// A bus that listens elsewhere, such as that of a container: `unix:path=…`, as in D-Bus's specification.
+    /// Uses the bus at a D-Bus address such as `unix:path=…`, for example in a container.
     pub fn at(address: &str) -> Self {
         Self { address: Some(address.into()), ..Self::default() }
     }
 
-    /// A live connection: the present one, or a new one if there is none or the bus has closed it.
-    ///
-    /// # Errors
-    /// [`BusError::Unreachable`]: no bus listens.
+    /// Returns the open connection, or connects if there is none.
     pub async fn connection(&self) -> Result<Connection, BusError> {
         let mut current = self.current.lock().await;
         if let Some(connection) = current.as_ref().filter(|c| !c.is_closed()) {
@@ -71,11 +65,11 @@ impl Bus {
         Ok(connection)
     }
 
-    /// Calls `method` of `object` and hands its answer to `read`.
+    /// Calls a method and deserializes the reply.
     ///
     /// # Errors
-    /// [`BusError::Refused`] if the other side said no, [`BusError::Call`] if the answer is missing or malformed.
-    pub async fn call<B, R>(&self, object: Object<'_>, method: &str, body: &B) -> Result<R, BusError>
+    /// [`BusError::Refused`] for an error reply from the service, [`BusError::Call`] for a missing or malformed reply.
+    pub async fn call<B, R>(&self, object: BusObject<'_>, method: &str, body: &B) -> Result<R, BusError>
     where
         B: Serialize + DynamicType,
         R: for<'d> DynamicDeserialize<'d>,
@@ -88,12 +82,12 @@ impl Bus {
     ///
     /// # Errors
     /// As [`Bus::call`]; also if the property has another type.
-    pub async fn property<T>(&self, object: Object<'_>, name: &str) -> Result<T, BusError>
+    pub async fn property<T>(&self, object: BusObject<'_>, name: &str) -> Result<T, BusError>
     where
         T: TryFrom<zbus::OwnedVariant>,
         T::Error: Into<zbus::Error>,
     {
-        let properties = Object { interface: "org.freedesktop.DBus.Properties", ..object };
+        let properties = BusObject { interface: "org.freedesktop.DBus.Properties", ..object };
         let connection = self.connection().await?;
         let what = format!("reading {name} of {}", object.path);
         let body = (object.interface, name);
@@ -105,7 +99,7 @@ impl Bus {
 /// Calls a method over one given connection; `what` names the call in errors.
 pub(super) async fn call_on<B, R>(
     connection: &Connection,
-    object: Object<'_>,
+    object: BusObject<'_>,
     method: &str,
     what: &str,
     body: &B,
@@ -114,34 +108,36 @@ where
     B: Serialize + DynamicType,
     R: for<'d> DynamicDeserialize<'d>,
 {
-    // Never closed.
-    let _place = PLACES.acquire().await;
+    // Cannot fail: the semaphore is never closed.
+    let _place = CALL_PERMITS.acquire().await;
     let answer = connection
         .call_method(Some(object.service), object.path, Some(object.interface), method, body)
         .await
-        .map_err(|cause| failure(what, cause))?;
+        .map_err(|cause| classify_error(what, cause))?;
     answer.body().deserialize().map_err(|cause| BusError::Call { what: what.into(), cause })
 }
 
-/// Errors by which the bus, not the other side, says that there will be no answer (D-Bus specification): the other one has left it, as
-/// systemd does for a moment when it executes itself anew.
-const UNANSWERED: [&str; 6] =
+/// Errors by which the bus reports that the service will not reply (D-Bus specification), as happens while systemd
+/// re-executes.
+const NO_REPLY_ERRORS: [&str; 6] =
     ["Disconnected", "NameHasNoOwner", "NoReply", "ServiceUnknown", "TimedOut", "Timeout"];
 
 fn is_unanswered(name: &str) -> bool {
-    name.strip_prefix("org.freedesktop.DBus.Error.").is_some_and(|name| UNANSWERED.contains(&name))
+    name.strip_prefix("org.freedesktop.DBus.Error.").is_some_and(|name| NO_REPLY_ERRORS.contains(&name))
 }
 
-/// By this the bus says that somebody has too much under way, which passes.
-const TOO_MUCH: &str = "org.freedesktop.DBus.Error.LimitsExceeded";
+/// Transient error of the bus: the caller has too many pending calls.
+const LIMITS_EXCEEDED: &str = "org.freedesktop.DBus.Error.LimitsExceeded";
 
-/// Tells an answer of "no" from a call that went wrong.
-fn failure(what: &str, cause: zbus::Error) -> BusError {
+/// Classifies a zbus error as a refusal, a lost connection or a failed call.
+fn classify_error(what: &str, cause: zbus::Error) -> BusError {
     match cause {
-        zbus::Error::MethodError(ref name, ..) if name.as_str() == TOO_MUCH => {
+        zbus::Error::MethodError(ref name, ..) if name.as_str() == LIMITS_EXCEEDED => {
             BusError::Call { what: what.into(), cause }
         }
-        zbus::Error::MethodError(name, ..) if is_unanswered(&name) => BusError::Lost { what: what.into() },
+        zbus::Error::MethodError(name, ..) if is_unanswered(&name) => {
+            BusError::ConnectionLost { what: what.into() }
+        }
         zbus::Error::MethodError(name, message, _) => BusError::Refused {
             what: what.into(),
             name: name.to_string(),
@@ -150,7 +146,7 @@ fn failure(what: &str, cause: zbus::Error) -> BusError {
         zbus::Error::FDO(error) if !matches!(*error, zbus::fdo::Error::ZBus(_)) => {
             use zbus::DBusError;
             if is_unanswered(&error.name()) {
-                return BusError::Lost { what: what.into() };
+                return BusError::ConnectionLost { what: what.into() };
             }
             BusError::Refused {
                 what: what.into(),

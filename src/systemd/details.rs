@@ -1,16 +1,19 @@
-//! What systemd says of units: a row for each, and what must be asked of each by itself.
+//! Builds unit statuses from `ListUnitsByNames` and per-unit properties.
 
-use super::bus::Object;
-use super::systemd1::{Row, SERVICE, Systemd1, UNIT, names};
+use super::bus::BusObject;
+use super::systemd1::{SERVICE, Systemd1, SystemdUnitRow, UNIT, names};
 use super::{BusError, UnitStatus};
 use crate::ids::UnitName;
 
 impl Systemd1 {
-    /// What systemd says of many units at once, beside templates, which it knows only by their files.
-    pub(super) async fn rows(&self, units: &[UnitName]) -> Result<(Vec<UnitStatus>, Vec<Row>), BusError> {
+    /// Lists `units`. Templates have no state in systemd, so they are returned separately with a placeholder status.
+    pub(super) async fn list_units(
+        &self,
+        units: &[UnitName],
+    ) -> Result<(Vec<UnitStatus>, Vec<SystemdUnitRow>), BusError> {
         let (templates, units): (Vec<UnitName>, Vec<UnitName>) =
             units.iter().cloned().partition(UnitName::is_template);
-        let template = |unit| UnitStatus { load: "loaded".into(), ..UnitStatus::nothing(unit) };
+        let template = |unit| UnitStatus { load: "loaded".into(), ..UnitStatus::not_found(unit) };
         let templates = templates.into_iter().map(template).collect();
         if units.is_empty() {
             return Ok((templates, Vec::new()));
@@ -27,8 +30,11 @@ impl Systemd1 {
 
     /// Lists `units` and replaces each primary name by the requested one. Rows are matched by position, so this returns
     /// `None` if systemd skipped a name as invalid.
-    async fn rows_by_requested_name(&self, units: &[UnitName]) -> Result<Option<Vec<Row>>, BusError> {
-        let mut rows: Vec<Row> = self.ask("ListUnitsByNames", "", &names(units)).await?;
+    async fn rows_by_requested_name(
+        &self,
+        units: &[UnitName],
+    ) -> Result<Option<Vec<SystemdUnitRow>>, BusError> {
+        let mut rows: Vec<SystemdUnitRow> = self.call_manager("ListUnitsByNames", "", &names(units)).await?;
         if rows.len() != units.len() {
             return Ok(None);
         }
@@ -38,18 +44,18 @@ impl Systemd1 {
         Ok(Some(rows))
     }
 
-    /// The details of a unit that `ListUnitsByNames` does not tell.
-    pub(super) async fn detailed(&self, row: Row) -> Result<Option<UnitStatus>, BusError> {
+    /// Completes a row with the properties that `ListUnitsByNames` omits.
+    pub(super) async fn full_status(&self, row: SystemdUnitRow) -> Result<Option<UnitStatus>, BusError> {
         let (name, _, load, active, sub, _, path, ..) = row;
         let Ok(name) = name.parse::<UnitName>() else { return Ok(None) };
-        let object = |interface| Object { service: SERVICE, path: path.as_str(), interface };
+        let object = |interface| BusObject { service: SERVICE, path: path.as_str(), interface };
         let unit = object(UNIT);
         let (since_us, fragment, drop_ins) = tokio::try_join!(
             self.bus.property(unit, "StateChangeTimestamp"),
             self.bus.property(unit, "FragmentPath"),
             self.bus.property(unit, "DropInPaths"),
         )?;
-        let nothing = UnitStatus::nothing(name);
+        let nothing = UnitStatus::not_found(name);
         let mut status = UnitStatus { load, active, sub, since_us, fragment, drop_ins, ..nothing };
         if status.load != "loaded" {
             return Ok(Some(status));
@@ -70,7 +76,7 @@ impl Systemd1 {
                         self.bus.property(service, "RemainAfterExit"),
                     )?;
                     status.finished = ended != 0;
-                    status.is_forgotten_work = !remains && since_us == 0;
+                    status.is_unloaded_oneshot = !remains && since_us == 0;
                 }
             }
             if status.active == "failed" {
@@ -79,22 +85,22 @@ impl Systemd1 {
             status.result = result;
         }
         if has_ended {
-            status.unmet = self.unmet(unit).await?;
+            status.failed_condition = self.failed_condition(unit).await?;
         }
         Ok(Some(status))
     }
 
-    /// The condition that has kept a unit from starting the last time; empty if none did.
-    async fn unmet(&self, unit: Object<'_>) -> Result<String, BusError> {
+    /// Returns the condition that prevented the last start, or an empty string.
+    async fn failed_condition(&self, unit: BusObject<'_>) -> Result<String, BusError> {
         if self.bus.property(unit, "ConditionResult").await? {
             return Ok(String::new());
         }
-        // systemd says so also before it has looked.
+        // `ConditionResult` is also false before the first evaluation.
         let looked: u64 = self.bus.property(unit, "ConditionTimestampMonotonic").await?;
         if looked == 0 {
             return Ok(String::new());
         }
-        // Of each its kind, whether one of those that trigger, whether negated, its parameter, and how it was: negative if it failed.
+        // Fields: type, is triggering, is negated, parameter, state (negative if failed).
         let all: Vec<(String, bool, bool, String, i32)> = self.bus.property(unit, "Conditions").await?;
         let unmet = all.into_iter().find(|(.., state)| *state < 0);
         Ok(unmet.map_or_else(

@@ -1,5 +1,5 @@
-//! A service manager in memory, for tests and for `muster demo`: units "run" as soon as they are started, unless the test scripts a
-//! failure. It records every call in order.
+//! An in-memory service manager for tests and `muster demo`. Starts succeed at once unless a failure is scripted. Calls
+//! are recorded in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -9,88 +9,89 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, broadcast};
 
-use super::{BusError, CHANGE_QUEUE, JobResult, Manager, Origin, Queued, SelfReport, UnitChange, UnitStatus};
+use super::{
+    BusError, CHANGE_QUEUE_LEN, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, UnitChange,
+    UnitOrigin, UnitStatus,
+};
 use crate::ids::UnitName;
 
-/// Handle of a manager in memory; clones share one state, so that a test keeps one and hands one away.
+/// Clones share their state, so a test can inspect the manager that it gave to an agent.
 #[derive(Clone)]
-pub struct Fake {
-    state: Arc<Mutex<State>>,
+pub struct FakeSystemd {
+    state: Arc<Mutex<FakeSystemdState>>,
     changes: broadcast::Sender<UnitChange>,
     released: Arc<Notify>,
 }
 
 #[derive(Default)]
-struct State {
+struct FakeSystemdState {
     linked: BTreeMap<UnitName, PathBuf>,
     units: BTreeMap<UnitName, UnitStatus>,
     fail_start: BTreeSet<UnitName>,
     refuse_start: BTreeMap<UnitName, String>,
     slow: BTreeSet<UnitName>,
-    hosts: BTreeMap<UnitName, Origin>,
+    host_units: BTreeMap<UnitName, UnitOrigin>,
     refuse_reload: Option<String>,
     refuse_origins: Option<String>,
     refuse_status: Option<String>,
     panic_in: Option<&'static str>,
     hidden: BTreeSet<UnitName>,
     kept: BTreeSet<UnitName>,
-    searched: Vec<PathBuf>,
+    unit_path: Vec<PathBuf>,
     calls: Vec<String>,
     next_pid: u32,
-    /// When units were last heard of that never changed, in microseconds since 1970.
-    born_us: u64,
+    /// Base of the state change timestamps, in Unix microseconds.
+    epoch_us: u64,
 }
 
-impl Default for Fake {
+impl Default for FakeSystemd {
     fn default() -> Self {
-        let (changes, _) = broadcast::channel(CHANGE_QUEUE);
+        let (changes, _) = broadcast::channel(CHANGE_QUEUE_LEN);
         Self { state: Arc::default(), changes, released: Arc::default() }
     }
 }
 
-impl Fake {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl FakeSystemd {
+    fn state(&self) -> MutexGuard<'_, FakeSystemdState> {
         self.state.lock().expect("fake systemd lock poisoned")
     }
 
-    /// A manager whose units change from a moment on, in microseconds since 1970.
-    pub fn born(at_us: u64) -> Self {
+    /// Creates a manager whose timestamps count from `at_us`, in Unix microseconds.
+    pub fn starting_at(at_us: u64) -> Self {
         let fake = Self::default();
-        fake.state().born_us = at_us;
+        fake.state().epoch_us = at_us;
         fake
     }
 
-    /// Every call so far, such as `start web.service`.
+    /// Returns the recorded calls, such as `start web.service`.
     pub fn calls(&self) -> Vec<String> {
         self.state().calls.clone()
     }
 
-    /// Forgets the calls so far.
     pub fn clear_calls(&self) {
         self.state().calls.clear();
     }
 
-    /// Lets every start of `unit` fail from now on.
+    /// Makes every later start job of `unit` fail.
     pub fn fail_start(&self, unit: &UnitName) {
         self.state().fail_start.insert(unit.clone());
     }
 
-    /// Lets systemd refuse every start of `unit` from now on, with `message`.
+    /// Rejects every later start of `unit` with `message`.
     pub fn refuse_start(&self, unit: &UnitName, message: &str) {
         self.state().refuse_start.insert(unit.clone(), message.into());
     }
 
-    /// Lets the host have `unit` itself, as `origin` says.
-    pub fn give_host(&self, unit: &UnitName, origin: Origin) {
-        self.state().hosts.insert(unit.clone(), origin);
+    pub fn add_host_unit(&self, unit: &UnitName, origin: UnitOrigin) {
+        self.state().host_units.insert(unit.clone(), origin);
     }
 
-    /// Lets systemd refuse to read its files, with this message, until it is taken back.
+    /// Fails daemon-reloads with `message`, until called with `None`.
     pub fn refuse_reload(&self, message: Option<&str>) {
         self.state().refuse_reload = message.map(Into::into);
     }
 
-    /// Lets systemd refuse to tell where units come from, with this message, until it is taken back.
+    /// Fails `origins` queries with `message`, until called with `None`.
     pub fn refuse_origins(&self, message: Option<&str>) {
         self.state().refuse_origins = message.map(Into::into);
     }
@@ -110,39 +111,37 @@ impl Fake {
         assert!(scripted.is_none(), "scripted panic in {method}");
     }
 
-    /// Lets systemd remember that there is no `unit` until it reads its files.
+    /// Makes starts of `unit` fail with `NoSuchUnit` until the next daemon-reload.
     pub fn hide(&self, unit: &UnitName) {
         self.state().hidden.insert(unit.clone());
     }
 
-    /// Lets systemd keep `unit` in memory without its file until it reads its files, as it does while another unit names it.
-    pub fn keep(&self, unit: &UnitName) {
+    /// Keeps `unit` loaded without its file until the next daemon-reload, as if another unit referred to it.
+    pub fn keep_loaded(&self, unit: &UnitName) {
         self.state().kept.insert(unit.clone());
     }
 
-    /// Lets systemd look for units' files in `folders`.
-    pub fn search(&self, folders: &[PathBuf]) {
-        self.state().searched = folders.into();
+    pub fn set_unit_path(&self, folders: &[PathBuf]) {
+        self.state().unit_path = folders.into();
     }
 
-    /// Lets jobs of `unit` hang until [`Fake::release`].
+    /// Blocks the jobs of `unit` until [`Self::release`].
     pub fn hang(&self, unit: &UnitName) {
         self.state().slow.insert(unit.clone());
     }
 
-    /// Ends the hanging of all jobs.
+    /// Unblocks all jobs.
     pub fn release(&self) {
         self.state().slow.clear();
         self.released.notify_waiters();
     }
 
-    /// What `systemctl stop` or a crash does: `unit` gets this active state behind the agent's back.
-    pub fn set(&self, unit: &UnitName, active: &str) {
+    /// Changes a unit's active state without the agent, as `systemctl stop` or a crash would.
+    pub fn set_active_state(&self, unit: &UnitName, active: &str) {
         self.state().enter(unit, active);
         let _ = self.changes.send(UnitChange::Unit(unit.clone()));
     }
 
-    /// The present state of one unit.
     pub fn get(&self, unit: &UnitName) -> Option<UnitStatus> {
         self.state().units.get(unit).cloned()
     }
@@ -162,7 +161,7 @@ impl Fake {
     }
 }
 
-impl State {
+impl FakeSystemdState {
     fn finish(&mut self, verb: &str, unit: &UnitName) -> Result<JobResult, BusError> {
         if verb == "stop" {
             self.enter(unit, "inactive");
@@ -199,7 +198,7 @@ impl State {
             "failed" => ("failed", "exit-code"),
             _ => ("dead", "success"),
         };
-        let since_us = self.units.get(unit).map_or(self.born_us, |status| status.since_us) + 1_000_000;
+        let since_us = self.units.get(unit).map_or(self.epoch_us, |status| status.since_us) + 1_000_000;
         let status = UnitStatus {
             load: if self.linked.contains_key(unit) { "loaded" } else { "not-found" }.into(),
             active: active.into(),
@@ -207,7 +206,7 @@ impl State {
             result: result.into(),
             main_pid,
             since_us,
-            ..UnitStatus::nothing(unit.clone())
+            ..UnitStatus::not_found(unit.clone())
         };
         self.units.insert(unit.clone(), status);
     }
@@ -217,11 +216,11 @@ fn failure(what: &str, message: String) -> BusError {
     BusError::Refused { what: what.into(), name: "org.freedesktop.DBus.Error.Failed".into(), message }
 }
 
-impl Manager for Fake {
+impl ServiceManager for FakeSystemd {
     fn start<'a>(
         &'a self,
         unit: &'a UnitName,
-        queued: Queued<'a>,
+        queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
         self.panic_if_scripted("start");
         queued();
@@ -231,7 +230,7 @@ impl Manager for Fake {
     fn restart<'a>(
         &'a self,
         unit: &'a UnitName,
-        queued: Queued<'a>,
+        queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
         queued();
         self.job("restart", unit).boxed()
@@ -316,9 +315,9 @@ impl Manager for Fake {
         .boxed()
     }
 
-    fn self_report<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Result<SelfReport, BusError>> {
+    fn self_report<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Result<ServiceNotifyState, BusError>> {
         self.panic_if_scripted("self_report");
-        async { Ok(SelfReport::default()) }.boxed()
+        async { Ok(ServiceNotifyState::default()) }.boxed()
     }
 
     fn brief_status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>> {
@@ -334,7 +333,7 @@ impl Manager for Fake {
             let of = |unit: &UnitName| {
                 let linked = state.linked.contains_key(unit);
                 let mut status =
-                    state.units.get(unit).cloned().unwrap_or_else(|| UnitStatus::nothing(unit.clone()));
+                    state.units.get(unit).cloned().unwrap_or_else(|| UnitStatus::not_found(unit.clone()));
                 status.load = if linked { "loaded" } else { "not-found" }.into();
                 status
             };
@@ -343,7 +342,7 @@ impl Manager for Fake {
         .boxed()
     }
 
-    fn origins<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<Origin>, BusError>> {
+    fn origins<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>> {
         async move {
             let state = self.state();
             if let Some(message) = &state.refuse_origins {
@@ -351,19 +350,19 @@ impl Manager for Fake {
             }
             let free = |unit: &UnitName| {
                 let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
-                Origin { id, load, fragment: String::new(), active }
+                UnitOrigin { id, load, fragment: String::new(), active }
             };
-            let of = |unit: &UnitName| state.hosts.get(unit).cloned().unwrap_or_else(|| free(unit));
+            let of = |unit: &UnitName| state.host_units.get(unit).cloned().unwrap_or_else(|| free(unit));
             Ok(units.iter().map(of).collect())
         }
         .boxed()
     }
 
     fn unit_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>> {
-        async { Ok(self.state().searched.clone()) }.boxed()
+        async { Ok(self.state().unit_path.clone()) }.boxed()
     }
 
-    fn unread<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
+    fn needing_reload<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
         async {
             let state = self.state();
             let is_unread =

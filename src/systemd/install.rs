@@ -1,34 +1,28 @@
-//! Which of Muster's own units start at boot.
+//! Enables and disables Muster's own units.
 
-use super::bus::Object;
+use super::bus::BusObject;
 use super::{Bus, BusError};
 use crate::ids::UnitName;
 
-const MANAGER: Object<'static> = Object {
+const MANAGER: BusObject<'static> = BusObject {
     service: "org.freedesktop.systemd1",
     path: "/org/freedesktop/systemd1",
     interface: "org.freedesktop.systemd1.Manager",
 };
 
-/// What systemd answers: kind of change, file, link target.
+/// Reply entries: kind of change, file, link target.
 type FileChanges = Vec<(String, String, String)>;
 
-/// Has `units` start at every boot, as `systemctl enable --no-reload` does.
-///
-/// # Errors
-/// There is no such unit, or systemd cannot be reached.
+/// Enables `units` persistently, like `systemctl enable --no-reload`.
 pub async fn enable(bus: &Bus, units: &[UnitName]) -> Result<(), BusError> {
     let names: Vec<&str> = units.iter().map(UnitName::as_str).collect();
-    // For good, and over links that are there.
+    // Arguments: runtime = false, force = true.
     let body = (&names, false, true);
     let _: (bool, FileChanges) = bus.call(MANAGER, "EnableUnitFiles", &body).await?;
     Ok(())
 }
 
-/// Has `units` not start at boot any more, as `systemctl disable --no-reload` does.
-///
-/// # Errors
-/// systemd cannot be reached.
+/// Disables `units`, like `systemctl disable --no-reload`.
 pub async fn disable(bus: &Bus, units: &[UnitName]) -> Result<(), BusError> {
     let names: Vec<&str> = units.iter().map(UnitName::as_str).collect();
     let _: FileChanges = bus.call(MANAGER, "DisableUnitFiles", &(&names, false)).await?;

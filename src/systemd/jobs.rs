@@ -1,6 +1,6 @@
-//! Who waits for which of systemd's jobs.
+//! Delivers the results of systemd jobs to the tasks that wait for them.
 //!
-//! A job may end before the answer that names it was read; so the last results are kept for those who ask late.
+//! A job can end before the reply with its path is read, so recent results are kept.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,39 +9,39 @@ use tokio::sync::oneshot;
 
 use super::JobResult;
 
-/// How many results are kept for those who ask late: many times what ends between an answer and its reading.
-const RECENT: usize = 4096;
+/// Far more than the number of jobs that can end between a reply's arrival and its processing.
+const MAX_RECENT_RESULTS: usize = 4096;
 
-/// Handle of the book of jobs; cheap to clone.
+/// Shared table of job results and waiters; cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct Jobs(Arc<Mutex<Book>>);
+pub(super) struct JobTracker(Arc<Mutex<JobTable>>);
 
 #[derive(Default)]
-struct Book {
-    /// Counts the connections lost: a job of an earlier era will never be heard of.
-    era: u64,
+struct JobTable {
+    /// Incremented on each lost connection. Results of jobs from an earlier epoch never arrive.
+    connection_epoch: u64,
     waiting: BTreeMap<String, Vec<oneshot::Sender<JobResult>>>,
     recent: VecDeque<(String, JobResult)>,
 }
 
-impl Jobs {
-    fn book(&self) -> MutexGuard<'_, Book> {
+impl JobTracker {
+    fn table(&self) -> MutexGuard<'_, JobTable> {
         self.0.lock().expect("jobs lock poisoned")
     }
 
-    /// To be read before a job is asked for.
-    pub fn era(&self) -> u64 {
-        self.book().era
+    /// Read this before requesting a job, and pass it to [`Self::result_of`].
+    pub fn connection_epoch(&self) -> u64 {
+        self.table().connection_epoch
     }
 
-    /// Waits for the end of a job that was asked for in `era`. `None`: the connection was lost meanwhile.
+    /// Waits for a job requested in the connection epoch `era`. Returns `None` if the connection has been lost since.
     pub async fn result_of(&self, job: &str, era: u64) -> Option<JobResult> {
         let end = {
-            let mut book = self.book();
+            let mut book = self.table();
             if let Some((_, result)) = book.recent.iter().rev().find(|(ended, _)| ended == job) {
                 return Some(result.clone());
             }
-            if book.era != era {
+            if book.connection_epoch != era {
                 return None;
             }
             let (sender, receiver) = oneshot::channel();
@@ -51,26 +51,26 @@ impl Jobs {
         end.await.ok()
     }
 
-    /// A job has ended.
+    /// Stores a job's result and wakes its waiters.
     pub fn ended(&self, job: &str, result: JobResult) {
         let waiting = {
-            let mut book = self.book();
-            if book.recent.len() == RECENT {
+            let mut book = self.table();
+            if book.recent.len() == MAX_RECENT_RESULTS {
                 book.recent.pop_front();
             }
             book.recent.push_back((job.into(), result.clone()));
             book.waiting.remove(job).unwrap_or_default()
         };
         for waiter in waiting {
-            // Whoever asked may have gone.
+            // The waiter may have been dropped.
             let _ = waiter.send(result.clone());
         }
     }
 
-    /// The connection is lost: nobody will hear of the jobs under way.
-    pub fn lose_all(&self) {
-        let mut book = self.book();
-        book.era += 1;
+    /// Fails all waiters and starts a new connection epoch.
+    pub fn connection_lost(&self) {
+        let mut book = self.table();
+        book.connection_epoch += 1;
         book.waiting.clear();
         book.recent.clear();
     }
@@ -83,16 +83,16 @@ mod tests {
 
     #[test]
     fn a_job_that_ended_before_anyone_asked_is_known() {
-        let jobs = Jobs::default();
-        let era = jobs.era();
+        let jobs = JobTracker::default();
+        let era = jobs.connection_epoch();
         jobs.ended("/job/1", JobResult::Done);
         assert_eq!(jobs.result_of("/job/1", era).now_or_never(), Some(Some(JobResult::Done)));
     }
 
     #[tokio::test]
     async fn those_who_wait_are_told() {
-        let jobs = Jobs::default();
-        let era = jobs.era();
+        let jobs = JobTracker::default();
+        let era = jobs.connection_epoch();
         let (one, two, ()) =
             tokio::join!(jobs.result_of("/job/7", era), jobs.result_of("/job/7", era), async {
                 jobs.ended("/job/7", JobResult::Failed);
@@ -102,9 +102,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_lost_connection_ends_the_waiting() {
-        let jobs = Jobs::default();
-        let era = jobs.era();
-        let (result, ()) = tokio::join!(jobs.result_of("/job/7", era), async { jobs.lose_all() });
+        let jobs = JobTracker::default();
+        let era = jobs.connection_epoch();
+        let (result, ()) = tokio::join!(jobs.result_of("/job/7", era), async { jobs.connection_lost() });
         assert_eq!(result, None);
         assert_eq!(jobs.result_of("/job/8", era).now_or_never(), Some(None));
     }

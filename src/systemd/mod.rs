@@ -1,8 +1,11 @@
-//! systemd, as the rest of Muster sees it: start and stop units, link their files, hear what changes.
+//! Interface to systemd, logind and the journal. Only this module uses `zbus`.
 //!
-//! This folder is the only place that names `zbus`. Everything above holds a [`Systemd`] handle, behind which stands
-//! the real manager ([`systemd1`]) or, in tests and in `muster demo`, one in memory ([`fake`]). Facts come from systemd's D-Bus
-//! documentation, org.freedesktop.systemd1(5).
+//! - [`Systemd`] starts, stops, links and watches units. It wraps the real manager ([`systemd1`]) or, in tests and
+//!   `muster demo`, [`fake`].
+//! - [`transient`] and [`persistent_run`] run commands as transient units.
+//! - [`systemctl`] inspects and kills units without the bus.
+//!
+//! The D-Bus API is documented in org.freedesktop.systemd1(5).
 
 mod aliases;
 mod boot;
@@ -16,10 +19,10 @@ mod links;
 pub mod login1;
 pub mod notify;
 mod path;
-pub mod plain;
+pub mod persistent_run;
 pub mod sockets;
+pub mod systemctl;
 pub mod systemd1;
-pub mod task;
 pub mod transient;
 pub mod userspace;
 pub mod watchdog;
@@ -31,33 +34,30 @@ use futures_util::future::BoxFuture;
 use tokio::sync::broadcast;
 
 use crate::ids::UnitName;
-pub use boot::{BOOT_ID, boot_id};
+pub use boot::{BOOT_ID_PATH, boot_id};
 pub use bus::Bus;
 
-/// How many changes a slow listener may fall behind; then it is told to look at everything again.
-pub const CHANGE_QUEUE: usize = 4096;
+/// Number of changes that a receiver may lag behind before it must reread all units.
+pub const CHANGE_QUEUE_LEN: usize = 4096;
 
-/// How a job of systemd's ended (the `result` of its signal `JobRemoved`).
+/// The `result` argument of systemd's `JobRemoved` signal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobResult {
-    /// What was asked for is the case now.
     Done,
-    /// Another job took its place, or somebody cancelled it.
+    /// The job was cancelled or replaced by another.
     Canceled,
-    /// The job's time limit passed.
     Timeout,
     /// The unit failed.
     Failed,
     /// A unit that this one depends on failed.
     Dependency,
-    /// There was nothing to do in the unit's present state.
+    /// The job did not apply to the unit's current state.
     Skipped,
-    /// A word that later systemd versions may add.
+    /// Any other result, such as one from a later systemd version.
     Other(String),
 }
 
 impl JobResult {
-    /// Reads systemd's word.
     pub fn parse(word: &str) -> Self {
         match word {
             "done" => Self::Done,
@@ -70,7 +70,6 @@ impl JobResult {
         }
     }
 
-    /// systemd's word for it.
     pub fn as_str(&self) -> &str {
         match self {
             Self::Done => "done",
@@ -84,7 +83,7 @@ impl JobResult {
     }
 }
 
-/// What systemd says of one unit.
+/// A unit's state as reported by systemd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnitStatus {
     /// The name used in the request, which may be an alias.
@@ -93,31 +92,29 @@ pub struct UnitStatus {
     pub load: String,
     /// Active state: `active`, `inactive`, `failed`, `activating`, …
     pub active: String,
-    /// The state of its kind, such as `running` or `dead`.
+    /// Sub-state, such as `running` or `dead`.
     pub sub: String,
     /// How a service's last run ended: `success`, `exit-code`, `signal`, …; empty for other kinds of units.
     pub result: String,
-    /// A service's main process, if it has one now.
     pub main_pid: Option<u32>,
-    /// When the state changed last, in microseconds since 1970; 0 if it never did.
+    /// Time of the last state change in Unix microseconds; 0 if there was none.
     pub since_us: u64,
-    /// It is a service of the type `oneshot` that has ended successfully.
+    /// The unit is a `oneshot` service that has exited successfully.
     pub finished: bool,
-    /// It is such a service, which ends by itself, and systemd has forgotten whether it ever ran.
-    pub is_forgotten_work: bool,
-    /// The exit status or the signal of its main process, if that has failed.
+    /// The unit is a `oneshot` service without `RemainAfterExit=`, and systemd has no record of whether it ran.
+    pub is_unloaded_oneshot: bool,
+    /// Exit status or signal of the main process, if the service has failed.
     pub exit: Option<i32>,
-    /// The `Condition…=` that has kept it from starting the last time; empty if none did.
-    pub unmet: String,
-    /// The file that defines it; empty if none does.
+    /// The `Condition…=` that prevented the last start; empty if none did.
+    pub failed_condition: String,
+    /// Path of the unit file; empty if there is none.
     pub fragment: String,
-    /// The files that complete or change that.
+    /// Paths of the drop-in files.
     pub drop_ins: Vec<String>,
 }
 
 impl UnitStatus {
-    /// What is said of a unit that there is not.
-    pub fn nothing(name: UnitName) -> Self {
+    pub fn not_found(name: UnitName) -> Self {
         Self {
             name,
             load: "not-found".into(),
@@ -127,79 +124,74 @@ impl UnitStatus {
             main_pid: None,
             since_us: 0,
             finished: false,
-            is_forgotten_work: false,
+            is_unloaded_oneshot: false,
             exit: None,
-            unmet: String::new(),
+            failed_condition: String::new(),
             fragment: String::new(),
             drop_ins: Vec::new(),
         }
     }
 
-    /// Whether something of the unit runs, or is about to run or to stop.
-    pub fn is_up(&self) -> bool {
+    /// Returns whether the unit is running, starting or stopping.
+    pub fn is_running(&self) -> bool {
         !matches!(self.active.as_str(), "inactive" | "failed")
     }
 }
 
-/// What a service itself has told systemd (sd_notify(3)).
+/// State that a service has reported through sd_notify(3).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SelfReport {
-    /// When the last `WATCHDOG=1` came, by the clock of [`plain::now_us`]; 0 if none did.
+pub struct ServiceNotifyState {
+    /// Time of the last `WATCHDOG=1` on the monotonic clock; 0 if there was none.
     pub watchdog_us: u64,
-    /// How long it may be silent by its `WatchdogSec=`, in microseconds; 0 if that is not set.
+    /// `WatchdogSec=` in microseconds; 0 if unset.
     pub watchdog_limit_us: u64,
-    /// Its `STATUS=`.
+    /// The last `STATUS=` text.
     pub status: String,
 }
 
-/// What systemd says of a name: which unit that is, and where it comes from.
+/// The unit and unit file that systemd resolves a name to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Origin {
-    /// The unit's own name: another than the one asked for if that is an alias.
+pub struct UnitOrigin {
+    /// The primary name, which differs from the requested name for an alias.
     pub id: String,
     /// Load state: `loaded`, `not-found`, `masked`, …
     pub load: String,
-    /// The file that defines it; empty if none does.
+    /// Path of the unit file; empty if there is none.
     pub fragment: String,
     /// Active state.
     pub active: String,
 }
 
-/// Something changed in systemd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UnitChange {
-    /// This unit's state may be another now.
+    /// This unit's state may have changed.
     Unit(UnitName),
-    /// Any unit's state may be another now: systemd reloaded its files, or the connection to it is new.
+    /// Any unit may have changed, after a daemon-reload or a reconnect.
     Everything,
 }
 
-/// Why systemd did not do what was asked.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum BusError {
     /// No connection to the system bus.
     #[error("the system bus cannot be reached")]
     Unreachable {
-        /// What the D-Bus library said.
         #[source]
         cause: zbus::Error,
     },
-    /// The other side answered with an error.
+    /// The service replied with an error.
     #[error("{what} was refused: {message}")]
     Refused {
-        /// What was asked, such as `StartUnit web.service`.
+        /// The request, such as `StartUnit web.service`.
         what: String,
         /// The D-Bus error's name, such as `org.freedesktop.systemd1.NoSuchUnit`.
         name: String,
-        /// The error's text.
         message: String,
     },
-    /// The call failed on its way, or its answer makes no sense.
+    /// The call failed in transit, or its reply is malformed.
     #[error("{what} failed")]
     Call {
-        /// What was asked.
+        /// Description of the request.
         what: String,
-        /// What the D-Bus library said.
         #[source]
         cause: zbus::Error,
     },
@@ -210,123 +202,120 @@ pub enum BusError {
         action: &'static str,
         /// The link or its directory.
         path: PathBuf,
-        /// The operating system's error.
         #[source]
         cause: Arc<std::io::Error>,
     },
-    /// No connection for a while, or it was lost before the job ended; the job itself goes on.
+    /// The connection was unavailable, or was lost before the job ended. A queued job continues.
     #[error("{what}: the connection to systemd was lost")]
-    Lost {
-        /// What was asked.
+    ConnectionLost {
+        /// Description of the request.
         what: String,
     },
 }
 
 impl BusError {
-    /// Whether systemd itself said no, so that asking again makes no difference.
+    /// Returns whether systemd rejected the request, so that a retry would not help.
     pub fn is_refusal(&self) -> bool {
         matches!(self, Self::Refused { .. })
     }
 
-    /// Whether units of that kind, or without a setting for it, have no such job.
+    /// Returns whether the unit does not support the job type, such as a reload without `ExecReload=`.
     pub fn is_not_applicable(&self) -> bool {
         matches!(self, Self::Refused { name, .. } if name == "org.freedesktop.systemd1.JobTypeNotApplicable")
     }
 
-    /// Whether the answer was that systemd knows no such unit.
     pub fn is_no_such_unit(&self) -> bool {
         matches!(self, Self::Refused { name, .. } if name == "org.freedesktop.systemd1.NoSuchUnit")
     }
 }
 
-/// Is called once systemd has taken a job, which it carries out from then on, whatever becomes of us.
-pub type Queued<'a> = &'a (dyn Fn() + Send + Sync);
+/// Called once systemd has queued a job. From then on the job runs even if this process exits.
+pub type JobQueuedCallback<'a> = &'a (dyn Fn() + Send + Sync);
 
-/// What a service manager does for the agent. Every method may be called concurrently.
-pub trait Manager: Send + Sync {
+/// The service manager operations that the agent uses. All methods may be called concurrently.
+pub trait ServiceManager: Send + Sync {
     /// Starts a unit (mode `replace`) and resolves when the job has ended.
     fn start<'a>(
         &'a self,
         unit: &'a UnitName,
-        queued: Queued<'a>,
+        queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>>;
 
     /// Restarts a unit (mode `replace`), or starts it if it does not run, and resolves when the job has ended.
     fn restart<'a>(
         &'a self,
         unit: &'a UnitName,
-        queued: Queued<'a>,
+        queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>>;
 
-    /// Has a unit read its configuration again, and resolves when the job has ended.
+    /// Reloads a unit and resolves when the job has ended.
     fn reload_unit<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<JobResult, BusError>>;
 
-    /// Stops a unit (mode `replace`) and resolves when the job has ended. A unit that is not loaded is stopped.
+    /// Stops a unit (mode `replace`) and resolves when the job has ended. Succeeds if the unit is not loaded.
     fn stop<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<JobResult, BusError>>;
 
-    /// The last lines that a unit has written to the journal in this boot, the oldest first.
+    /// Returns a unit's last journal lines of this boot, oldest first.
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>>;
 
-    /// Has units be started as their `[Install]` sections say, until the next reboot. [`Manager::unlink`] takes it back.
-    /// Ignores `Also=`: each cluster unit is enabled by its own file, and host units stay unchanged.
+    /// Enables unit files until the next reboot; [`Self::unlink`] undoes this. Ignores `Also=`: each cluster unit is
+    /// enabled by its own file, and host units stay unchanged.
     fn enable<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>>;
 
-    /// Makes unit files outside the search path known until the next reboot, over whatever stood there.
-    /// [`Manager::reload`] afterwards.
+    /// Links unit files into the search path until the next reboot, replacing existing links. Loaded units need a
+    /// [`Self::reload`] afterwards.
     fn link<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>>;
 
-    /// Takes back what [`Manager::link`] did. [`Manager::reload`] afterwards.
+    /// Undoes [`Self::link`]. Units that stay loaded need a [`Self::reload`] afterwards.
     fn unlink<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<(), BusError>>;
 
-    /// Reads all unit files again.
+    /// Runs a daemon-reload.
     fn reload(&self) -> BoxFuture<'_, Result<(), BusError>>;
 
-    /// Forgets that a unit failed. No error if there is no such unit.
+    /// Clears a unit's failed state. Succeeds if the unit does not exist.
     fn reset_failed<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<(), BusError>>;
 
-    /// What a service itself has told systemd, as it is now: no signal tells of changes.
-    fn self_report<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<SelfReport, BusError>>;
+    /// Reads a service's sd_notify(3) state. It must be polled, because no signal announces changes.
+    fn self_report<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<ServiceNotifyState, BusError>>;
 
-    /// The present state of each of `units`; one that does not exist has the load state `not-found`.
+    /// Returns the status of each unit. Unknown units have the load state `not-found`.
     fn status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>>;
 
-    /// The same with no more than load, active and sub state, which costs one question for all.
+    /// Like [`Self::status`], but reads only the load, active and sub states, in one call.
     fn brief_status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>>;
 
-    /// Where each of `units` comes from, in their order.
-    fn origins<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<Origin>, BusError>>;
+    /// Resolves each name to its unit and file, in the order of `units`.
+    fn origins<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>>;
 
-    /// The folders in which systemd looks for units' files, generators' output among them.
+    /// Returns the unit search path, including generator output directories.
     fn unit_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>>;
 
-    /// Those of `units` whose files have changed since systemd has read them.
-    fn unread<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>>;
+    /// Returns the units whose files have changed since systemd loaded them.
+    fn needing_reload<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>>;
 
     /// The system's state: `running`, `degraded`, `starting`, `stopping`, …
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>>;
 
-    /// Changes from now on. A receiver that lags must look at everything again.
+    /// Subscribes to unit changes. A receiver that lags must reread all units.
     fn changes(&self) -> broadcast::Receiver<UnitChange>;
 }
 
 /// Handle of a service manager; cheap to clone.
 #[derive(Clone)]
-pub struct Systemd(Arc<dyn Manager>);
+pub struct Systemd(Arc<dyn ServiceManager>);
 
 impl Systemd {
-    /// Wraps any manager.
-    pub fn new(manager: impl Manager + 'static) -> Self {
+    pub fn new(manager: impl ServiceManager + 'static) -> Self {
         Self(Arc::new(manager))
     }
 
-    /// Whether the machine is going down, or its user space is. False if systemd does not say.
+    /// Returns whether a shutdown or soft-reboot is in progress; false if systemd does not respond.
     pub async fn is_shutting_down(&self) -> bool {
         self.system_state().await.is_ok_and(|state| state == "stopping")
     }
 }
 
 impl std::ops::Deref for Systemd {
-    type Target = dyn Manager;
+    type Target = dyn ServiceManager;
 
     fn deref(&self) -> &Self::Target {
         &*self.0

@@ -1,42 +1,42 @@
-//! Messages to the systemd that started us (sd_notify(3)). Without one, every function here does nothing.
+//! sd_notify(3) messages. All functions do nothing unless systemd started this process.
 
 use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-/// The daemon serves now.
+/// Sends `READY=1`.
 pub fn ready() {
     send(&[NotifyState::Ready]);
 }
 
-/// One line for `systemctl status`.
+/// Sets the line shown by `systemctl status`.
 pub fn status(line: &str) {
     send(&[NotifyState::Status(line)]);
 }
 
-/// The daemon is on its way out.
+/// Sends `STOPPING=1`.
 pub fn stopping() {
     send(&[NotifyState::Stopping]);
 }
 
-/// Asks systemd to wait `more` from now before it calls a start or stop too slow.
+/// Extends the start or stop timeout to `more` from now.
 pub fn extend_timeout(more: Duration) {
     send(&[NotifyState::ExtendTimeoutUsec(u32::try_from(more.as_micros()).unwrap_or(u32::MAX))]);
 }
 
-/// The daemon is alive. To be called at [`watchdog_period`].
+/// Sends `WATCHDOG=1`. Call it every [`watchdog_period`].
 pub fn watchdog() {
     send(&[NotifyState::Watchdog]);
 }
 
-/// How often [`watchdog`] should be called: half of the unit's `WatchdogSec=`, or never.
+/// Returns half of `WatchdogSec=`, or `None` if the watchdog is disabled.
 pub fn watchdog_period() -> Option<Duration> {
     sd_notify::watchdog_enabled().map(|limit| limit / 2)
 }
 
-/// A message that systemd does not get is worth a line in the log and nothing more.
+/// Failures are only logged.
 fn send(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::debug!(%error, "systemd was not notified");
+        tracing::debug!(%error, "cannot send an sd_notify message");
     }
 }

@@ -3,10 +3,9 @@
 
 use crate::ids::UnitName;
 
-/// Where units' objects live.
 pub const UNIT_PREFIX: &str = "/org/freedesktop/systemd1/unit";
 
-/// The unit whose object has this path, if it is one and has a name that Muster knows.
+/// Decodes an object path. Returns `None` unless it holds a valid unit name.
 pub fn unit_of(path: &str) -> Option<UnitName> {
     let escaped = path.strip_prefix(UNIT_PREFIX)?.strip_prefix('/')?;
     let mut bytes = Vec::with_capacity(escaped.len());

@@ -1,14 +1,14 @@
-//! Sockets that systemd has made for us (sd_listen_fds(3)).
+//! Socket activation (sd_listen_fds(3)).
 
 use std::io;
 use std::os::unix::net::UnixListener;
 
 use listenfd::ListenFd;
 
-/// The sockets of this machine on which systemd has us listen; none if it has not started us for that. To be asked once.
+/// Takes the Unix listeners passed by systemd, if any. Call it only once.
 ///
 /// # Errors
-/// It has handed over something else.
+/// A passed descriptor is not a Unix stream socket.
 pub fn inherited() -> io::Result<Vec<UnixListener>> {
     let mut handed = ListenFd::from_env();
     let all = (0..handed.len()).map(|place| handed.take_unix_listener(place));

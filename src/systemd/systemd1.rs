@@ -1,7 +1,7 @@
-//! The real manager: `org.freedesktop.systemd1` over the system bus.
+//! The real service manager: `org.freedesktop.systemd1` on the system bus.
 //!
-//! A task of its own listens to systemd's signals for as long as the handle lives, over as many connections as it
-//! takes. It must never wait: a stalled listener would hold up every answer on the connection.
+//! A background task receives systemd's signals and reconnects as needed. It must never block, because that would stall
+//! all replies on the connection.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
@@ -16,22 +16,22 @@ use tokio_util::task::AbortOnDropHandle;
 use zbus::{Connection, DynamicType, MatchRule, MessageStream, OwnedObjectPath, wire::DynamicDeserialize};
 
 use super::aliases::Aliases;
-use super::bus::{CALL_TIMEOUT, Object, call_on};
-use super::jobs::Jobs;
+use super::bus::{BusObject, CALL_TIMEOUT, call_on};
+use super::jobs::JobTracker;
 use super::links::{self, RUNTIME_DIRECTORY};
 use super::{
-    Bus, BusError, CHANGE_QUEUE, JobResult, Manager, Origin, Queued, SelfReport, Systemd, UnitChange,
-    UnitStatus, path,
+    Bus, BusError, CHANGE_QUEUE_LEN, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState,
+    Systemd, UnitChange, UnitOrigin, UnitStatus, path,
 };
 use crate::ids::UnitName;
 
 /// One row of `ListUnitsByNames`: name, description, load, active and sub state, the unit it follows, path, job id,
 /// job type, job path.
-pub(super) type Row =
+pub(super) type SystemdUnitRow =
     (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
 
 pub(super) const SERVICE: &str = "org.freedesktop.systemd1";
-pub(super) const MANAGER: Object<'static> = Object {
+pub(super) const MANAGER: BusObject<'static> = BusObject {
     service: SERVICE,
     path: "/org/freedesktop/systemd1",
     interface: "org.freedesktop.systemd1.Manager",
@@ -39,50 +39,51 @@ pub(super) const MANAGER: Object<'static> = Object {
 pub(super) const UNIT: &str = "org.freedesktop.systemd1.Unit";
 const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
 
-/// Pauses between attempts to reach the bus again.
-const RETRY_FIRST: Duration = Duration::from_millis(100);
-const RETRY_MOST: Duration = Duration::from_secs(5);
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(100);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct Systemd1 {
     pub(super) bus: Bus,
     pub(super) aliases: Aliases,
-    jobs: Jobs,
-    /// The connection whose signals are listened to; jobs are asked for over no other.
-    heard: watch::Receiver<Option<Connection>>,
+    jobs: JobTracker,
+    /// The connection subscribed to signals. Jobs must be requested on it, or their results could be missed.
+    subscribed: watch::Receiver<Option<Connection>>,
     changes: broadcast::Sender<UnitChange>,
-    /// Units that systemd keeps in memory for us, with how their last run went: by itself it forgets those that have ended.
-    kept: Mutex<BTreeSet<UnitName>>,
+    /// Units pinned with `RefUnit`, so that systemd keeps their result after they exit.
+    referenced: Mutex<BTreeSet<UnitName>>,
     _listener: AbortOnDropHandle<()>,
 }
 
-/// Connects to systemd over `bus` and listens to it from now on. Must be called inside a tokio runtime.
+/// Connects to systemd and subscribes to its signals. Must be called inside a tokio runtime.
 ///
 /// # Errors
-/// The bus or systemd cannot be reached. Once connected, the handle repairs its connection by itself.
+/// The first connection fails. Later disconnects are repaired automatically.
 pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
-    let jobs = Jobs::default();
-    let (changes, _) = broadcast::channel(CHANGE_QUEUE);
-    let first = Signals::subscribe(&bus).await?;
+    let jobs = JobTracker::default();
+    let (changes, _) = broadcast::channel(CHANGE_QUEUE_LEN);
+    let first = SystemdSignals::subscribe(&bus).await?;
     let (hear, heard) = watch::channel(Some(first.connection.clone()));
     let aliases = Aliases::default();
     let listener = listen(bus.clone(), first, hear, jobs.clone(), aliases.clone(), changes.clone());
     let listener = AbortOnDropHandle::new(tokio::spawn(listener));
     let kept = Mutex::default();
-    Ok(Systemd::new(Systemd1 { bus, aliases, jobs, heard, changes, kept, _listener: listener }))
+    Ok(Systemd::new(Systemd1 {
+        bus,
+        aliases,
+        jobs,
+        subscribed: heard,
+        changes,
+        referenced: kept,
+        _listener: listener,
+    }))
 }
 
-/// The system's state, for those who want to know nothing else: see [`Manager::system_state`].
-///
-/// # Errors
-/// The bus or systemd cannot be reached.
+/// Reads the `SystemState` property without subscribing to signals.
 pub async fn system_state(bus: &Bus) -> Result<String, BusError> {
     bus.property(MANAGER, "SystemState").await
 }
 
-/// systemd's version.
-///
-/// # Errors
-/// The bus or systemd cannot be reached.
+/// Returns systemd's major version, or 0 if it cannot be parsed.
 pub async fn version(bus: &Bus) -> Result<u32, BusError> {
     let text: String = bus.property(MANAGER, "Version").await?;
     // Such as `252.39-1~deb12u2`, or `v257`.
@@ -95,18 +96,18 @@ pub async fn version(bus: &Bus) -> Result<u32, BusError> {
 /// # Errors
 /// The bus or systemd cannot be reached.
 pub async fn active(bus: &Bus, units: &[&str]) -> Result<BTreeSet<String>, BusError> {
-    let rows: Vec<Row> = bus.call(MANAGER, "ListUnitsByNames", &units).await?;
+    let rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsByNames", &units).await?;
     let active = units.iter().zip(rows).filter(|(_, (_, _, _, state, ..))| state == "active");
     Ok(active.map(|(name, _)| name.to_string()).collect())
 }
 
-/// What one connection says, subscribed to before it is asked for anything.
-struct Signals {
+/// A connection and its signal streams, which are subscribed before any request is sent.
+struct SystemdSignals {
     connection: Connection,
     stream: stream::SelectAll<MessageStream>,
 }
 
-impl Signals {
+impl SystemdSignals {
     async fn subscribe(bus: &Bus) -> Result<Self, BusError> {
         let connection = bus.connection().await?;
         let signal = || MatchRule::builder().msg_type(zbus::message::Type::Signal);
@@ -125,7 +126,7 @@ impl Signals {
         let mut all = stream::SelectAll::new();
         for rule in rules {
             let rule = rule.map_err(failed)?;
-            let queue = std::num::NonZeroUsize::new(CHANGE_QUEUE);
+            let queue = std::num::NonZeroUsize::new(CHANGE_QUEUE_LEN);
             all.push(MessageStream::for_match_rule(rule, &connection, queue).await.map_err(failed)?);
         }
         subscribe(&connection).await?;
@@ -133,7 +134,7 @@ impl Signals {
     }
 }
 
-/// Asks systemd to send signals to this connection at all.
+/// Calls `Subscribe`, without which systemd sends no signals.
 pub(super) async fn subscribe(connection: &Connection) -> Result<(), BusError> {
     match call_on(connection, MANAGER, "Subscribe", "Subscribe", &()).await {
         Err(BusError::Refused { name, .. }) if name == "org.freedesktop.systemd1.AlreadySubscribed" => Ok(()),
@@ -141,12 +142,12 @@ pub(super) async fn subscribe(connection: &Connection) -> Result<(), BusError> {
     }
 }
 
-/// Hands signals on, over one connection after the other, for ever.
+/// Forwards signals forever, reconnecting as needed.
 async fn listen(
     bus: Bus,
-    first: Signals,
+    first: SystemdSignals,
     hear: watch::Sender<Option<Connection>>,
-    jobs: Jobs,
+    jobs: JobTracker,
     aliases: Aliases,
     changes: broadcast::Sender<UnitChange>,
 ) {
@@ -161,15 +162,15 @@ async fn listen(
         }
         tracing::warn!("lost the connection to the system bus");
         hear.send_replace(None);
-        jobs.lose_all();
-        let mut pause = RETRY_FIRST;
+        jobs.connection_lost();
+        let mut pause = MIN_RECONNECT_DELAY;
         signals = loop {
-            match Signals::subscribe(&bus).await {
+            match SystemdSignals::subscribe(&bus).await {
                 Ok(signals) => break signals,
-                Err(error) => tracing::debug!(%error, "no connection to systemd yet"),
+                Err(error) => tracing::debug!(%error, "cannot reconnect to systemd; retrying"),
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MOST);
+            pause = (pause * 2).min(MAX_RECONNECT_DELAY);
         };
         tracing::info!("connected to the system bus again");
         hear.send_replace(Some(signals.connection.clone()));
@@ -177,10 +178,10 @@ async fn listen(
     }
 }
 
-/// Hands one connection's signals on until its stream ends.
+/// Forwards one connection's signals until its stream ends.
 async fn relay(
-    signals: &mut Signals,
-    jobs: &Jobs,
+    signals: &mut SystemdSignals,
+    jobs: &JobTracker,
     aliases: &Aliases,
     changes: &broadcast::Sender<UnitChange>,
 ) {
@@ -192,119 +193,124 @@ async fn relay(
             "PropertiesChanged" => {
                 header.path().and_then(|p| path::unit_of(p.as_str())).map(UnitChange::Unit)
             }
-            // Sent with true before and with false after all unit files are read again.
+            // The argument is true before a daemon-reload and false after it.
             "Reloading" => {
                 matches!(message.body().deserialize(), Ok(false)).then_some(UnitChange::Everything)
             }
             "NameOwnerChanged" => owner_changed(&message, signals.connection.clone(), jobs),
-            // UnitNew and UnitRemoved come of our own questions too: heeding them would never end.
+            // Our own queries cause UnitNew and UnitRemoved, so reacting to them would loop.
             _ => None,
         };
         if let Some(UnitChange::Unit(unit)) = &change {
             aliases.of(unit).into_iter().for_each(|alias| drop(changes.send(UnitChange::Unit(alias))));
         }
         if let Some(change) = change {
-            // Nobody may be listening at the moment.
+            // There may be no receivers.
             let _ = changes.send(change);
         }
     }
 }
 
-fn job_removed(message: &zbus::Message, jobs: &Jobs) -> Option<UnitChange> {
+fn job_removed(message: &zbus::Message, jobs: &JobTracker) -> Option<UnitChange> {
     let body = message.body();
     let (_, job, unit, result): (u32, OwnedObjectPath, String, String) = body.deserialize().ok()?;
     jobs.ended(job.as_str(), JobResult::parse(&result));
     unit.parse().ok().map(UnitChange::Unit)
 }
 
-/// systemd left the bus or came (back) to it, as it does when it re-executes itself.
-fn owner_changed(message: &zbus::Message, connection: Connection, jobs: &Jobs) -> Option<UnitChange> {
+/// Handles systemd leaving or rejoining the bus, as it does when it re-executes.
+fn owner_changed(message: &zbus::Message, connection: Connection, jobs: &JobTracker) -> Option<UnitChange> {
     let body = message.body();
     let (_, _, new): (String, String, String) = body.deserialize().ok()?;
     if new.is_empty() {
-        jobs.lose_all();
+        jobs.connection_lost();
         return None;
     }
-    // In a task: waiting for the answer here would keep it from arriving.
+    // Spawn a task: blocking the signal listener would keep the reply from arriving.
     tokio::spawn(async move {
         if let Err(error) = subscribe(&connection).await {
-            tracing::warn!(%error, "systemd is back on the bus but does not take the subscription");
+            tracing::warn!(%error, "cannot subscribe after systemd restarted; unit changes may be missed");
         }
     });
     Some(UnitChange::Everything)
 }
 
 impl Systemd1 {
-    pub(super) async fn ask<B, R>(&self, method: &str, about: &str, body: &B) -> Result<R, BusError>
+    pub(super) async fn call_manager<B, R>(&self, method: &str, about: &str, body: &B) -> Result<R, BusError>
     where
         B: serde::Serialize + DynamicType,
         R: for<'d> DynamicDeserialize<'d>,
     {
         let what = format!("{method} {about}");
-        let connection = self.connection().await.ok_or_else(|| BusError::Lost { what: what.clone() })?;
+        let connection =
+            self.connection().await.ok_or_else(|| BusError::ConnectionLost { what: what.clone() })?;
         call_on(&connection, MANAGER, method, what.trim_end(), body).await
     }
 
-    /// A connection that is listened to; waits a while for one.
+    /// Waits up to [`CALL_TIMEOUT`] for a subscribed connection.
     async fn connection(&self) -> Option<Connection> {
-        let mut heard = self.heard.clone();
+        let mut heard = self.subscribed.clone();
         let ready = tokio::time::timeout(CALL_TIMEOUT, heard.wait_for(Option::is_some)).await;
         ready.ok()?.ok()?.clone()
     }
 
-    async fn job(&self, method: &str, unit: &UnitName, queued: Queued<'_>) -> Result<JobResult, BusError> {
-        let era = self.jobs.era();
+    async fn job(
+        &self,
+        method: &str,
+        unit: &UnitName,
+        queued: JobQueuedCallback<'_>,
+    ) -> Result<JobResult, BusError> {
+        let era = self.jobs.connection_epoch();
         let body = (unit.as_str(), "replace");
-        let job: OwnedObjectPath = self.ask(method, unit.as_str(), &body).await?;
+        let job: OwnedObjectPath = self.call_manager(method, unit.as_str(), &body).await?;
         queued();
         let ended = self.jobs.result_of(job.as_str(), era);
-        ended.await.ok_or_else(|| BusError::Lost { what: format!("{method} {unit}") })
+        ended.await.ok_or_else(|| BusError::ConnectionLost { what: format!("{method} {unit}") })
     }
 
-    /// Has systemd remember how a unit fares, as long as this connection lives. Without that only less is known of it.
-    async fn keep(&self, unit: &UnitName) {
-        if self.kept.lock().expect("kept units lock poisoned").insert(unit.clone())
-            && let Err(error) = self.ask::<_, ()>("RefUnit", unit.as_str(), &unit.as_str()).await
+    /// Keeps a unit loaded for the lifetime of the connection. A failure only costs status details.
+    async fn ref_unit(&self, unit: &UnitName) {
+        if self.referenced.lock().expect("kept units lock poisoned").insert(unit.clone())
+            && let Err(error) = self.call_manager::<_, ()>("RefUnit", unit.as_str(), &unit.as_str()).await
         {
-            tracing::debug!(%unit, %error, "systemd may forget it");
-            self.kept.lock().expect("kept units lock poisoned").remove(unit);
+            tracing::debug!(%unit, %error, "RefUnit failed; the unit's result may be lost when it exits");
+            self.referenced.lock().expect("kept units lock poisoned").remove(unit);
         }
     }
 
-    /// The reverse.
-    async fn let_go(&self, unit: &UnitName) {
-        if self.kept.lock().expect("kept units lock poisoned").remove(unit) {
-            // Another connection may have had it, which is gone.
-            let _ = self.ask::<_, ()>("UnrefUnit", unit.as_str(), &unit.as_str()).await;
+    async fn unref_unit(&self, unit: &UnitName) {
+        if self.referenced.lock().expect("kept units lock poisoned").remove(unit) {
+            // Fails if the reference belonged to an earlier connection.
+            let _ = self.call_manager::<_, ()>("UnrefUnit", unit.as_str(), &unit.as_str()).await;
         }
     }
 
-    /// Loads a unit and reads properties that all kinds of units have.
-    async fn loaded(&self, unit: &UnitName) -> Result<OwnedObjectPath, BusError> {
-        self.ask("LoadUnit", unit.as_str(), &unit.as_str()).await
+    /// Loads a unit and returns its object path.
+    async fn load_unit(&self, unit: &UnitName) -> Result<OwnedObjectPath, BusError> {
+        self.call_manager("LoadUnit", unit.as_str(), &unit.as_str()).await
     }
 
-    async fn origin(&self, unit: &UnitName) -> Result<Origin, BusError> {
+    async fn origin(&self, unit: &UnitName) -> Result<UnitOrigin, BusError> {
         let nothing = || {
             let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
-            Ok(Origin { id, load, fragment: String::new(), active })
+            Ok(UnitOrigin { id, load, fragment: String::new(), active })
         };
         if unit.is_template() {
             return nothing();
         }
-        let path = match self.loaded(unit).await {
+        let path = match self.load_unit(unit).await {
             Ok(path) => path,
             Err(error) if error.is_no_such_unit() => return nothing(),
             Err(error) => return Err(error),
         };
-        let object = Object { service: SERVICE, path: path.as_str(), interface: UNIT };
+        let object = BusObject { service: SERVICE, path: path.as_str(), interface: UNIT };
         let (id, load, fragment, active) = tokio::try_join!(
             self.bus.property(object, "Id"),
             self.bus.property(object, "LoadState"),
             self.bus.property(object, "FragmentPath"),
             self.bus.property(object, "ActiveState"),
         )?;
-        Ok(Origin { id, load, fragment, active })
+        Ok(UnitOrigin { id, load, fragment, active })
     }
 }
 
@@ -315,14 +321,14 @@ pub(super) fn names(units: &[UnitName]) -> Vec<&str> {
 /// Reply of `EnableUnitFiles`: kind of change, file, link target.
 type FileChanges = Vec<(String, String, String)>;
 
-impl Manager for Systemd1 {
+impl ServiceManager for Systemd1 {
     fn start<'a>(
         &'a self,
         unit: &'a UnitName,
-        queued: Queued<'a>,
+        queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
         async move {
-            self.keep(unit).await;
+            self.ref_unit(unit).await;
             self.job("StartUnit", unit, queued).await
         }
         .boxed()
@@ -331,7 +337,7 @@ impl Manager for Systemd1 {
     fn restart<'a>(
         &'a self,
         unit: &'a UnitName,
-        queued: Queued<'a>,
+        queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
         self.job("RestartUnit", unit, queued).boxed()
     }
@@ -358,9 +364,9 @@ impl Manager for Systemd1 {
         async move {
             let paths: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
             let about = paths.join(" ");
-            // Over nothing that is there.
+            // Arguments: runtime = true, force = false.
             let (_, changes): (bool, FileChanges) =
-                self.ask("EnableUnitFiles", &about, &(&paths, true, false)).await?;
+                self.call_manager("EnableUnitFiles", &about, &(&paths, true, false)).await?;
             changes.iter().filter(|(kind, ..)| kind == "symlink").try_for_each(|(_, link, target)| {
                 links::correct(Path::new(RUNTIME_DIRECTORY), files, Path::new(link), Path::new(target))
             })
@@ -376,14 +382,14 @@ impl Manager for Systemd1 {
     fn unlink<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<(), BusError>> {
         async move {
             links::remove(Path::new(RUNTIME_DIRECTORY), units)?;
-            futures_util::future::join_all(units.iter().map(|unit| self.let_go(unit))).await;
+            futures_util::future::join_all(units.iter().map(|unit| self.unref_unit(unit))).await;
             Ok(())
         }
         .boxed()
     }
 
     fn reload(&self) -> BoxFuture<'_, Result<(), BusError>> {
-        self.ask("Reload", "", &()).boxed()
+        self.call_manager("Reload", "", &()).boxed()
     }
 
     fn reset_failed<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<(), BusError>> {
@@ -391,7 +397,7 @@ impl Manager for Systemd1 {
             if unit.is_template() {
                 return Ok(());
             }
-            match self.ask("ResetFailedUnit", unit.as_str(), &unit.as_str()).await {
+            match self.call_manager("ResetFailedUnit", unit.as_str(), &unit.as_str()).await {
                 Err(error) if error.is_no_such_unit() => Ok(()),
                 other => other,
             }
@@ -401,43 +407,43 @@ impl Manager for Systemd1 {
 
     fn status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>> {
         async move {
-            let (mut all, rows) = self.rows(units).await?;
-            let details = rows.into_iter().map(|row| self.detailed(row));
+            let (mut all, rows) = self.list_units(units).await?;
+            let details = rows.into_iter().map(|row| self.full_status(row));
             all.extend(futures_util::future::try_join_all(details).await?.into_iter().flatten());
             Ok(all)
         }
         .boxed()
     }
 
-    fn self_report<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<SelfReport, BusError>> {
+    fn self_report<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<ServiceNotifyState, BusError>> {
         async move {
-            let path = self.loaded(unit).await?;
+            let path = self.load_unit(unit).await?;
             let interface = "org.freedesktop.systemd1.Service";
-            let service = Object { service: SERVICE, path: path.as_str(), interface };
+            let service = BusObject { service: SERVICE, path: path.as_str(), interface };
             let (watchdog_us, watchdog_limit_us, status) = tokio::try_join!(
                 self.bus.property(service, "WatchdogTimestampMonotonic"),
                 self.bus.property(service, "WatchdogUSec"),
                 self.bus.property(service, "StatusText"),
             )?;
-            // Later versions say so of one that has none.
+            // Newer systemd versions report a disabled watchdog as `u64::MAX`.
             let watchdog_limit_us = if watchdog_limit_us == u64::MAX { 0 } else { watchdog_limit_us };
-            Ok(SelfReport { watchdog_us, watchdog_limit_us, status })
+            Ok(ServiceNotifyState { watchdog_us, watchdog_limit_us, status })
         }
         .boxed()
     }
 
     fn brief_status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>> {
         async move {
-            let (mut all, rows) = self.rows(units).await?;
+            let (mut all, rows) = self.list_units(units).await?;
             all.extend(rows.into_iter().filter_map(|(name, _, load, active, sub, ..)| {
-                Some(UnitStatus { load, active, sub, ..UnitStatus::nothing(name.parse().ok()?) })
+                Some(UnitStatus { load, active, sub, ..UnitStatus::not_found(name.parse().ok()?) })
             }));
             Ok(all)
         }
         .boxed()
     }
 
-    fn origins<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<Origin>, BusError>> {
+    fn origins<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>> {
         futures_util::future::try_join_all(units.iter().map(|unit| self.origin(unit))).boxed()
     }
 
@@ -449,13 +455,13 @@ impl Manager for Systemd1 {
         .boxed()
     }
 
-    fn unread<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
+    fn needing_reload<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
         async move {
-            // Of most of those that have gone nothing is left to ask about.
-            let (_, rows) = self.rows(units).await?;
+            // Most removed units are already unloaded and need no property query.
+            let (_, rows) = self.list_units(units).await?;
             let there = rows.into_iter().filter(|(_, _, load, ..)| load != "not-found");
             let told = there.map(|(name, .., path, _, _, _)| async move {
-                let object = Object { service: SERVICE, path: path.as_str(), interface: UNIT };
+                let object = BusObject { service: SERVICE, path: path.as_str(), interface: UNIT };
                 let unread: bool = self.bus.property(object, "NeedDaemonReload").await?;
                 Ok::<_, BusError>(name.parse().ok().filter(|_| unread))
             });

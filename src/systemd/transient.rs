@@ -1,8 +1,8 @@
-//! Commands of people that a daemon runs for them: hooks, probes, checks.
+//! Runs user commands, such as hooks and health checks, on behalf of a daemon.
 //!
-//! Each is a transient unit of its own, started by systemd: it has none of the daemon's rights, memory and open files, and
-//! none of its locks; it ends with all that it has started; what it prints is in the journal under its unit's name.
-//! (What a person runs at a terminal stays a child of that terminal.)
+//! Each command is a transient unit, so it inherits none of the daemon's privileges, sandbox, memory or open files. Its
+//! children end with it, and its output goes to the journal under the unit's name. Commands run from a terminal stay
+//! child processes instead.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,88 +14,85 @@ use futures_util::StreamExt;
 use zbus::wire::Variant;
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
-use super::bus::{Object, call_on};
+use super::bus::{BusObject, call_on};
 use super::systemd1::{MANAGER, SERVICE, subscribe};
-use super::{Bus, BusError, CHANGE_QUEUE, JobResult};
+use super::{Bus, BusError, CHANGE_QUEUE_LEN, JobResult};
 
-/// What is to be run.
 #[derive(Clone, Debug)]
-pub struct Command {
-    /// What it is for, in lower-case letters: part of the unit's name, `muster-run-PURPOSE-…`.
+pub struct TransientCommand {
+    /// Lower-case word for the unit name, `muster-run-PURPOSE-…`.
     pub purpose: &'static str,
-    /// The program, by its whole path, and its arguments. Nothing in them is replaced, and no shell looks at them.
-    pub words: Vec<String>,
-    /// Variables beside those that systemd gives to every service.
+    /// Absolute program path and arguments. No shell or variable expansion is applied.
+    pub argv: Vec<String>,
+    /// Variables added to systemd's default environment.
     pub environment: BTreeMap<String, String>,
-    /// Whom it runs as; root if nobody is named.
+    /// Defaults to root.
     pub user: Option<String>,
-    /// Where it runs; `/` if nothing is named.
-    pub folder: Option<PathBuf>,
-    /// How long it may take; it is ended then, with all that it has started.
-    pub limit: Duration,
+    /// Defaults to `/`.
+    pub working_dir: Option<PathBuf>,
+    /// Time after which the command and its children are killed.
+    pub timeout: Duration,
 }
 
-/// How a command ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// With this exit status. Those from 200 are systemd's own, when it could not start the program (203: there is none;
-    /// 217: no such user): systemd.exec(5).
+pub enum TransientOutcome {
+    /// Exit status. systemd uses 200 and above if it cannot start the program, such as 203 for a missing program and 217
+    /// for an unknown user (systemd.exec(5)).
     Exited(i32),
-    /// By this signal.
+    /// Number of the signal that killed the command.
     Killed(i32),
-    /// It took longer than its limit.
     TimedOut,
-    /// systemd did not run it to its end: what became of its job, or of the service.
-    BrokenOff(String),
+    /// The command did not run to completion. Holds systemd's job or service result.
+    Interrupted(String),
 }
 
-/// What the command did, for people: "… ended with status 1".
-impl fmt::Display for Outcome {
+/// Formats a phrase such as "ended with status 1".
+impl fmt::Display for TransientOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exited(status) => write!(f, "ended with status {status}"),
             Self::Killed(signal) => write!(f, "was ended by signal {signal}"),
             Self::TimedOut => f.write_str("took too long"),
-            Self::BrokenOff(how) => write!(f, "was broken off: {how}"),
+            Self::Interrupted(how) => write!(f, "was broken off: {how}"),
         }
     }
 }
 
-/// Runs `command` and waits for its end. It goes on to its end or its limit when the caller does not wait that long.
+/// Runs `command` and waits for it to exit. Dropping the future does not stop the command.
 ///
 /// # Errors
-/// systemd cannot be reached or refuses the unit, such as one without a program; or the connection was lost meanwhile.
-pub async fn run(bus: &Bus, command: &Command) -> Result<Outcome, BusError> {
+/// systemd is unreachable or refuses the unit, or the connection is lost.
+pub async fn run(bus: &Bus, command: &TransientCommand) -> Result<TransientOutcome, BusError> {
     let (bus, command) = (bus.clone(), command.clone());
-    // Not its arguments: they are nobody else's business.
-    let what = format!("running {}", command.words.first().map_or("nothing", String::as_str));
-    // systemd keeps the unit until it is let go, also when nobody waits for its end any longer.
+    // Omit the arguments, which may be confidential.
+    let what = format!("running {}", command.argv.first().map_or("nothing", String::as_str));
+    // Spawn a task, so that the unit is released even if the caller is cancelled.
     let running = tokio::spawn(run_to_end(bus, command, what.clone()));
-    running.await.unwrap_or(Err(BusError::Lost { what }))
+    running.await.unwrap_or(Err(BusError::ConnectionLost { what }))
 }
 
-async fn run_to_end(bus: Bus, command: Command, what: String) -> Result<Outcome, BusError> {
+async fn run_to_end(bus: Bus, command: TransientCommand, what: String) -> Result<TransientOutcome, BusError> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let unit = format!("muster-run-{}-{}-{count}.service", command.purpose, std::process::id());
     let connection = bus.connection().await?;
     let job = start(&connection, &unit, &what, &command).await?;
-    let result = job.ok_or(BusError::Lost { what })?;
+    let result = job.ok_or(BusError::ConnectionLost { what })?;
     let outcome = match result {
         JobResult::Done | JobResult::Failed | JobResult::Timeout => outcome(&bus, &connection, &unit).await,
-        other => Ok(Outcome::BrokenOff(other.as_str().into())),
+        other => Ok(TransientOutcome::Interrupted(other.as_str().into())),
     };
-    // Nobody else needs it: systemd forgets it.
+    // Let systemd unload the unit.
     call_on::<_, ()>(&connection, MANAGER, "UnrefUnit", "UnrefUnit", &unit.as_str()).await?;
     outcome
 }
 
-/// Starts the unit and waits for the end of that, which is the end of the command. `None`: the connection was lost.
+/// Starts the unit and waits for the job, which ends when the command exits. Returns `None` if the connection is lost.
 async fn start(
     connection: &Connection,
     unit: &str,
     what: &str,
-    command: &Command,
+    command: &TransientCommand,
 ) -> Result<Option<JobResult>, BusError> {
     let failed = |cause| BusError::Call { what: what.into(), cause };
     let rule = MatchRule::builder()
@@ -106,13 +103,13 @@ async fn start(
         .member("JobRemoved")
         .build()
         .map_err(failed)?;
-    let queue = std::num::NonZeroUsize::new(CHANGE_QUEUE);
-    // Before it is asked for: the job may end before the answer that names it is read.
+    let queue = std::num::NonZeroUsize::new(CHANGE_QUEUE_LEN);
+    // Subscribe first: the job may end before the reply with its path is read.
     let mut ends = MessageStream::for_match_rule(rule, connection, queue).await.map_err(failed)?;
     subscribe(connection).await?;
     let others: Vec<(&str, Vec<(&str, Variant<'_>)>)> = Vec::new();
     let mut all = properties(command);
-    // It is kept for as long as this connection wants to know how it ended, and no longer.
+    // Keep the unit loaded only while this connection holds a reference.
     all.extend([("AddRef", Variant::from(true)), ("CollectMode", Variant::from("inactive-or-failed"))]);
     let body = (unit, "fail", all, others);
     let job: OwnedObjectPath = call_on(connection, MANAGER, "StartTransientUnit", what, &body).await?;
@@ -127,39 +124,43 @@ async fn start(
     Ok(None)
 }
 
-/// The unit's properties, as in systemd.service(5) and systemd.exec(5), without what says for how long systemd remembers it.
-pub(super) fn properties(command: &Command) -> Vec<(&'static str, Variant<'static>)> {
-    let words = command.words.clone();
+/// Returns the unit's properties (systemd.service(5), systemd.exec(5)), except those that control when it is unloaded.
+pub(super) fn properties(command: &TransientCommand) -> Vec<(&'static str, Variant<'static>)> {
+    let words = command.argv.clone();
     let program = words.first().cloned().unwrap_or_default();
     let environment: Vec<String> =
         command.environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let limit = u64::try_from(command.limit.as_micros()).unwrap_or(u64::MAX);
+    let limit = u64::try_from(command.timeout.as_micros()).unwrap_or(u64::MAX);
     let mut all = vec![
         ("Description", Variant::from(format!("Command of Muster's ({})", command.purpose))),
-        // Started is then the same as ended.
+        // The start job then ends when the command exits.
         ("Type", Variant::from("oneshot")),
-        // Unlike in a unit file, a $ is a $.
+        // Pass `$` literally.
         ("ExecStartEx", Variant::from(vec![(program, words, vec!["no-env-expand"])])),
         ("Environment", Variant::from(environment)),
         ("TimeoutStartUSec", Variant::from(limit)),
     ];
     all.extend(command.user.clone().map(|user| ("User", Variant::from(user))));
-    let folder = command.folder.as_ref().map(|folder| folder.display().to_string());
+    let folder = command.working_dir.as_ref().map(|folder| folder.display().to_string());
     all.extend(folder.map(|folder| ("WorkingDirectory", Variant::from(folder))));
     all
 }
 
-/// How the service of a job that has ended fared.
-pub(super) async fn outcome(bus: &Bus, connection: &Connection, unit: &str) -> Result<Outcome, BusError> {
+/// Reads the outcome of a service whose start job has ended.
+pub(super) async fn outcome(
+    bus: &Bus,
+    connection: &Connection,
+    unit: &str,
+) -> Result<TransientOutcome, BusError> {
     let path: OwnedObjectPath = call_on(connection, MANAGER, "GetUnit", "GetUnit", &unit).await?;
     let service =
-        Object { service: SERVICE, path: path.as_str(), interface: "org.freedesktop.systemd1.Service" };
+        BusObject { service: SERVICE, path: path.as_str(), interface: "org.freedesktop.systemd1.Service" };
     let result: String = bus.property(service, "Result").await?;
     let status: i32 = bus.property(service, "ExecMainStatus").await?;
     Ok(match result.as_str() {
-        "success" | "exit-code" => Outcome::Exited(status),
-        "signal" | "core-dump" => Outcome::Killed(status),
-        "timeout" => Outcome::TimedOut,
-        _ => Outcome::BrokenOff(result),
+        "success" | "exit-code" => TransientOutcome::Exited(status),
+        "signal" | "core-dump" => TransientOutcome::Killed(status),
+        "timeout" => TransientOutcome::TimedOut,
+        _ => TransientOutcome::Interrupted(result),
     })
 }

@@ -1,6 +1,6 @@
 //! The start time of user space, which reveals a soft-reboot: the boot id stays the same.
 
-use super::bus::Object;
+use super::bus::BusObject;
 use super::{Bus, BusError, systemd1};
 
 /// Returns when user space last started, in microseconds of the monotonic clock. A soft-reboot changes the value.
@@ -13,9 +13,9 @@ pub async fn userspace_start(bus: &Bus) -> Result<u64, BusError> {
 }
 
 /// systemd 254 and 255 keep the manager's timestamps across a soft-reboot, but reach `sysinit.target` again.
-fn userspace_start_property(version: u32) -> (Object<'static>, &'static str) {
+fn userspace_start_property(version: u32) -> (BusObject<'static>, &'static str) {
     let path = "/org/freedesktop/systemd1/unit/sysinit_2etarget";
-    let sysinit = Object { path, interface: systemd1::UNIT, ..systemd1::MANAGER };
+    let sysinit = BusObject { path, interface: systemd1::UNIT, ..systemd1::MANAGER };
     match version {
         254 | 255 => (sysinit, "ActiveEnterTimestampMonotonic"),
         _ => (systemd1::MANAGER, "UserspaceTimestampMonotonic"),

@@ -1,21 +1,21 @@
-//! Proves to systemd that the daemon's threads turn, for `WatchdogSec=` of its unit: one that hangs is restarted.
+//! Pings systemd's watchdog (`WatchdogSec=`), so that a hung daemon is restarted.
 //!
-//! What is proven is that threads take up new work, and nothing else. A slow disk, a store that is away or a lost quorum make
-//! tasks wait, not threads; restarting would help none of them.
+//! A ping proves only that the runtimes still run new tasks. A slow disk, a store outage or a lost quorum does not stop
+//! the pings, because a restart would not help.
 
 use tokio::runtime::Handle;
 
 use super::notify;
 
-/// Tells systemd that the daemon is alive, as long as this runtime and all `others` take up work. Never ends; does
-/// nothing where no watchdog waits for it.
+/// Pings the watchdog while this runtime and all `others` are responsive. Never returns; does nothing if the watchdog is
+/// disabled.
 pub async fn keep_alive(others: Vec<Handle>) {
     let Some(period) = notify::watchdog_period() else { return std::future::pending().await };
     #[cfg(debug_assertions)]
-    faults::hang_when_told(&others);
+    faults::hang_on_signal(&others);
     loop {
         for other in &others {
-            // Done once a thread of it was free. One that shuts down has no work to hang in.
+            // Completes once that runtime has a free thread. An error means that it is shutting down, not hung.
             let _ = other.spawn(std::future::ready(())).await;
         }
         notify::watchdog();
@@ -23,7 +23,7 @@ pub async fn keep_alive(others: Vec<Handle>) {
     }
 }
 
-/// Hangs for tests. Not there in release builds.
+/// Fault injection for tests; absent from release builds.
 #[cfg(debug_assertions)]
 mod faults {
     use std::time::Duration;
@@ -31,8 +31,8 @@ mod faults {
     use tokio::runtime::Handle;
     use tokio::signal::unix::{SignalKind, signal};
 
-    /// With `MUSTER_TEST_HANG` set, SIGUSR1 hangs this runtime for good and SIGUSR2 the first of the `others`.
-    pub fn hang_when_told(others: &[Handle]) {
+    /// If `MUSTER_TEST_HANG` is set, SIGUSR1 permanently blocks this runtime and SIGUSR2 the first of `others`.
+    pub fn hang_on_signal(others: &[Handle]) {
         if std::env::var_os("MUSTER_TEST_HANG").is_none() {
             return;
         }

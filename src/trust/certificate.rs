@@ -1,4 +1,4 @@
-//! What a certificate says of its owner.
+//! Parses the X.509 certificate fields that Muster uses.
 
 use sha2::{Digest, Sha256};
 use x509_parser::extensions::GeneralName;
@@ -6,39 +6,34 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{TrustError, pem};
 
-/// What a certificate says of its owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// The subject's common name: in a store that controls access, a user.
+    /// Subject common name, which access control uses as the user name.
     pub common_name: Option<String>,
-    /// The subject's organizational unit: the admission in certificates of the cluster's own authority.
-    pub unit: Option<String>,
-    /// The common name of who has signed it.
+    /// Holds the admission id in certificates from the cluster's CA.
+    pub organizational_unit: Option<String>,
+    /// Common name of the issuer.
     pub issuer: Option<String>,
-    /// Its number, in hexadecimal digits.
+    /// Serial number in hex.
     pub serial: String,
-    /// Which key it is for: [`key_id`] of that.
-    pub key: String,
-    /// Host names that it is for.
+    /// Hash of the public key; see [`key_id`].
+    pub key_id: String,
     pub dns_names: Vec<String>,
-    /// Addresses that it is for.
+    /// IP addresses among the subject alternative names.
     pub addresses: Vec<std::net::IpAddr>,
-    /// Seconds since 1970 from which on it is valid.
+    /// Start of validity, in Unix seconds.
     pub not_before: i64,
-    /// Seconds since 1970 until which it is valid.
+    /// End of validity, in Unix seconds.
     pub not_after: i64,
 }
 
-/// By what a public key is known: half of the SHA-256 of its bits in a certificate, in hexadecimal digits.
+/// Returns the first 16 bytes of the public key's SHA-256, in hex.
 pub(in crate::trust) fn key_id(bits: &[u8]) -> String {
     Sha256::digest(bits).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Certificate {
-    /// Reads a certificate, DER.
-    ///
-    /// # Errors
-    /// It is none.
+    /// Parses a DER certificate without verifying it.
     pub fn read(der: &[u8]) -> Result<Self, TrustError> {
         let (_, parsed) =
             X509Certificate::from_der(der).map_err(|error| TrustError::Certificate(error.to_string()))?;
@@ -47,12 +42,12 @@ impl Certificate {
             attribute.and_then(|attribute| attribute.as_str().ok()).map(str::to_string)
         };
         let mut this = Self {
-            // Of several Go takes the last one.
+            // Like Go, use the last of several common names.
             common_name: text(subject.iter_common_name().last()),
-            unit: text(subject.iter_organizational_unit().next()),
+            organizational_unit: text(subject.iter_organizational_unit().next()),
             issuer: text(parsed.issuer().iter_common_name().last()),
             serial: parsed.raw_serial().iter().map(|byte| format!("{byte:02x}")).collect(),
-            key: key_id(&parsed.public_key().subject_public_key.data),
+            key_id: key_id(&parsed.public_key().subject_public_key.data),
             dns_names: Vec::new(),
             addresses: Vec::new(),
             not_before: parsed.validity().not_before.timestamp(),
@@ -69,28 +64,25 @@ impl Certificate {
         Ok(this)
     }
 
-    /// Reads the first certificate in a text, PEM.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Parses the first certificate in a PEM text.
     pub fn read_pem(text: &str) -> Result<Self, TrustError> {
         let all = pem::certificates(text).unwrap_or_default();
         let first = all.first().ok_or_else(|| TrustError::Certificate("there is none in the text".into()))?;
         Self::read(first)
     }
 
-    /// Reads all certificates in a text, PEM; none when one of them cannot be read.
+    /// Parses all certificates in a PEM text. Returns none if any is malformed.
     pub fn read_all(text: &str) -> Vec<Self> {
         let all = pem::certificates(text).unwrap_or_default();
         all.iter().map(|der| Self::read(der)).collect::<Result<_, _>>().unwrap_or_default()
     }
 
-    /// Whether it is not valid any more at `now`, in seconds since 1970.
-    pub fn has_ended(&self, now: i64) -> bool {
+    /// `now` is in Unix seconds.
+    pub fn is_expired(&self, now: i64) -> bool {
         now > self.not_after
     }
 
-    /// Whether it is for a host name, as Go compares them: a `*` stands for the first label.
+    /// Whether a DNS name in the certificate matches `host`. As in Go, `*` matches only the first label.
     pub fn is_for_host(&self, host: &str) -> bool {
         let host = host.trim_end_matches('.');
         self.dns_names.iter().any(|name| match (name.strip_prefix("*."), host.split_once('.')) {
@@ -130,10 +122,10 @@ mod tests {
         let made = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
         let read = Certificate::read(made.der()).unwrap();
         assert_eq!(read.common_name.as_deref(), Some("machine:07"));
-        assert_eq!((read.unit.as_deref(), &*read.serial), (Some("00ff"), "01ab"));
+        assert_eq!((read.organizational_unit.as_deref(), &*read.serial), (Some("00ff"), "01ab"));
         assert_eq!(read.addresses, ["10.0.0.1".parse::<std::net::IpAddr>().unwrap(), "::1".parse().unwrap()]);
         assert_eq!(read.not_after - read.not_before, 86_400);
-        assert!(!read.has_ended(read.not_after) && read.has_ended(read.not_after + 1));
+        assert!(!read.is_expired(read.not_after) && read.is_expired(read.not_after + 1));
         for (host, is) in [
             ("a.example", true),
             ("A.Example.", true),

@@ -1,52 +1,34 @@
-//! Why certificates cannot be used.
+//! Errors in loading certificates and configuring TLS.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
-    /// A file cannot be read.
-    #[error("cannot read {}: {cause}{}", path.display(), advice(cause))]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        cause: io::Error,
-    },
-    /// A file does not hold what it should.
+    #[error("cannot read {}: {cause}{}", path.display(), permission_hint(cause))]
+    Read { path: PathBuf, cause: io::Error },
     #[error("{} {message}", path.display())]
-    Content {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        message: String,
-    },
-    /// A certificate cannot be read, or is not for what it is to be used for.
+    InvalidFile { path: PathBuf, message: String },
     #[error("bad certificate: {0}")]
     Certificate(String),
-    /// A cipher suite that is not known.
     #[error("there is no cipher suite \"{name}\"; those that can be had are {}", known.join(", "))]
-    Suite {
-        /// Its name.
+    UnknownCipherSuite {
         name: String,
-        /// The names of those that are.
+        /// Names of the supported cipher suites.
         known: Vec<&'static str>,
     },
-    /// What was read does not fit together.
     #[error("TLS cannot be set up: {0}")]
     Setup(String),
 }
 
 impl TrustError {
-    /// For a file that cannot be read.
+    /// Returns a `map_err` adapter for I/O errors on `path`.
     pub fn read(path: &std::path::Path) -> impl Fn(io::Error) -> Self + '_ {
         |cause| Self::Read { path: path.to_path_buf(), cause }
     }
 
-    /// For a file that does not hold what it should.
-    pub fn content(path: &std::path::Path, message: impl std::fmt::Display) -> Self {
-        Self::Content { path: path.to_path_buf(), message: message.to_string() }
+    pub fn invalid_file(path: &std::path::Path, message: impl std::fmt::Display) -> Self {
+        Self::InvalidFile { path: path.to_path_buf(), message: message.to_string() }
     }
 }
 
@@ -56,8 +38,7 @@ impl From<rustls::Error> for TrustError {
     }
 }
 
-/// What to do about a file that cannot be read, if that is known.
-fn advice(cause: &io::Error) -> &'static str {
+fn permission_hint(cause: &io::Error) -> &'static str {
     match cause.kind() {
         io::ErrorKind::PermissionDenied => {
             " (do this as its owner, or name files of your own: --cert, --key)"

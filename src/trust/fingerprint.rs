@@ -1,4 +1,4 @@
-//! A certificate's name for those who have not seen it yet: the SHA-256 of it.
+//! SHA-256 fingerprints of certificates.
 
 use std::fmt;
 
@@ -13,24 +13,23 @@ use super::pem;
 pub struct Fingerprint(pub [u8; 32]);
 
 impl Fingerprint {
-    /// That of `certificate`.
     pub fn of(certificate: &CertificateDer<'_>) -> Self {
         Self(Sha256::digest(certificate).into())
     }
 
-    /// That of the first certificate in `text`, PEM; `None` when there is none.
+    /// Returns the fingerprint of the first certificate in a PEM text.
     pub fn first(text: &str) -> Option<Self> {
         pem::certificates(text)?.first().map(Self::of)
     }
 
-    /// Those of all certificates in `text`, PEM, in their order; none when one cannot be read.
+    /// Returns the fingerprints of all certificates in a PEM text, in order; none if the PEM is malformed.
     pub fn all(text: &str) -> Vec<Self> {
         pem::certificates(text).unwrap_or_default().iter().map(Self::of).collect()
     }
 
-    /// The certificate with this name among those in `text`, both PEM.
+    /// Returns the certificate in `text` that has this fingerprint. Input and output are PEM.
     pub fn find(&self, text: &str) -> Option<String> {
-        pem::certificates(text)?.iter().find(|certificate| Self::of(certificate) == *self).map(pem::text)
+        pem::certificates(text)?.iter().find(|certificate| Self::of(certificate) == *self).map(pem::encode)
     }
 }
 

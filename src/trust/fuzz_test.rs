@@ -1,4 +1,4 @@
-//! Join tokens, and what is signed, see [`crate::fuzzing`].
+//! Fuzz targets for join tokens and signing requests; see [`crate::fuzzing`].
 
 use std::net::IpAddr;
 
@@ -7,36 +7,35 @@ use jiff::Timestamp;
 use rcgen::{KeyPair, SigningKey};
 
 use super::Certificate;
-use super::authority::{Authority, Key, SigningRequest, Subject};
-use super::token::{Token, encode};
-use crate::ids::Admission;
+use super::authority::{CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest};
+use super::token::{ParsedJoinToken, encode};
+use crate::ids::AdmissionId;
 
 pub use super::tls::fuzz_test::{certificate, revocation_list};
 
-/// The authority of the known inputs, good for a hundred years.
+/// CA of the fuzz corpus, valid for a hundred years.
 pub const AUTHORITY: &str = include_str!("../../tests/data/tls/authority.pem");
 
 const KEY: &str = include_str!("../../tests/data/tls/authority.key");
 
-/// When the known inputs are looked at, in seconds since 1970: the first of January 2027.
+/// Fixed verification time in Unix seconds: 1 January 2027.
 pub const NOW: i64 = 1_798_761_600;
 
-/// What signs as the authority does.
+/// Signs arbitrary content with the test CA's key.
 pub struct Signer(KeyPair);
 
 impl Signer {
-    /// With the authority's key.
     pub fn of_authority() -> Self {
         Self(KeyPair::from_pem(KEY).expect("a key"))
     }
 
-    /// A certificate, a request or a list with this content (DER), signed.
+    /// Signs the DER body of a certificate, signing request or CRL.
     pub fn sign(&self, content: &[u8]) -> Vec<u8> {
         sealed(content, &self.0.sign(content).expect("a key can sign"))
     }
 }
 
-/// What is signed, and a signature by ECDSA with SHA-256, which may be wrong.
+/// Wraps `content` and an unchecked ECDSA-SHA256 `signature` in DER.
 pub fn sealed(content: &[u8], signature: &[u8]) -> Vec<u8> {
     const ALGORITHM: &[u8] = &[0x30, 10, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
     let bits = tagged(3, &[&[0], signature].concat());
@@ -50,14 +49,14 @@ fn tagged(tag: u8, content: &[u8]) -> Vec<u8> {
     [head, content].concat()
 }
 
-/// A token as somebody types it; or what is in it, with the right checksum, when that is no text.
+/// Parses ASCII input as a token. Other input is first encoded as a token with a valid checksum.
 pub fn token(input: &[u8]) {
     let text = match std::str::from_utf8(input) {
         Ok(text) if text.is_ascii() => text.to_string(),
         _ => format!("muster1_{}", encode(&[input, &crc32fast::hash(input).to_be_bytes()].concat())),
     };
-    let Ok(token) = text.parse::<Token>() else { return };
-    assert!((1..=super::token::MOST_ADDRESSES).contains(&token.addresses().len()));
+    let Ok(token) = text.parse::<ParsedJoinToken>() else { return };
+    assert!((1..=super::token::MAX_TOKEN_ADDRESSES).contains(&token.addresses().len()));
     assert_eq!(token.reveal().parse().as_ref(), Ok(&token));
     for address in token.addresses() {
         let url = url::Url::parse(&format!("https://{address}/")).map(|url| url.port_or_known_default());
@@ -65,11 +64,12 @@ pub fn token(input: &[u8]) {
     }
 }
 
-/// A request in PEM; or what is in one (DER), with the right signature. Whatever it asks for, only its addresses count.
+/// Fuzzes a PEM signing request, or a DER body that gets a valid signature. Of the requested names, only IP addresses
+/// may reach the certificate.
 pub fn signing_request(input: &[u8]) {
     thread_local! {
-        static SIGNER: (Signer, Authority) =
-            (Signer::of_authority(), Authority::read(AUTHORITY, &[Key::read(KEY).expect("a key")]).expect("an authority"));
+        static SIGNER: (Signer, CertificateAuthority) =
+            (Signer::of_authority(), CertificateAuthority::read(AUTHORITY, &[PrivateKey::read(KEY).expect("a key")]).expect("an authority"));
     }
     SIGNER.with(|(signer, authority)| {
         let text = match input.starts_with(b"-----") {
@@ -81,12 +81,13 @@ pub fn signing_request(input: &[u8]) {
         };
         let Ok(request) = SigningRequest::read(&text) else { return };
         let id = "8cd4acaff41c4de68c0a81e5d0070daa".parse().expect("a machine's id");
-        let subject = Subject::Store { id, hostname: "m1".into(), addresses: request.addresses().to_vec() };
+        let subject =
+            CertificateSubject::Store { id, hostname: "m1".into(), addresses: request.addresses().to_vec() };
         let now = Timestamp::from_second(NOW).expect("a time");
-        let signed = authority.sign(&request, &subject, &Admission::new(7), now).expect("it is good");
+        let signed = authority.sign(&request, &subject, &AdmissionId::new(7), now).expect("it is good");
         let signed = Certificate::read_pem(&signed).expect("a certificate");
         assert_eq!(signed.common_name, subject.common_name().ok());
-        assert_eq!(signed.unit.as_deref(), Some("0000000000000007"));
+        assert_eq!(signed.organizational_unit.as_deref(), Some("0000000000000007"));
         assert_eq!(signed.dns_names, ["store.muster.internal", "localhost", "m1"]);
         let asked = |address: &IpAddr| address.is_loopback() || request.addresses().contains(address);
         assert!(signed.addresses.iter().all(asked), "{:?}", signed.addresses);

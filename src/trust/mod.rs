@@ -1,11 +1,10 @@
-//! Who is at the other end of a connection, and that nobody else listens. `rustls` and what makes and reads certificates are
-//! named nowhere else.
+//! Authentication and encryption of connections. Only this module uses `rustls` and the certificate crates.
 //!
-//! | | what it is about |
+//! | module | contents |
 //! |---|---|
-//! | [`authority`] | the cluster's own authority: its key, what it signs and for whom |
-//! | [`token`] | the words by which machines join |
-//! | `tls` | both sides of a handshake, for every listener and every client |
+//! | [`authority`] | the cluster's certificate authority, keys and subjects |
+//! | [`token`] | join tokens |
+//! | `tls` | TLS for all listeners and clients |
 
 pub mod authority;
 mod certificate;
@@ -20,5 +19,6 @@ pub mod token;
 pub use certificate::Certificate;
 pub use error::TrustError;
 pub use tls::{
-    Client, Lifetime, ReadHalf, Server, Stream, TLS_BEGINS, WriteHalf, explain, is_shut_out, part,
+    MaybeTlsStream, ReadHalf, TLS_HANDSHAKE_RECORD, TlsClient, TlsServer, ValidityPeriod, WriteHalf, explain,
+    is_client_certificate_rejected, send_and_close,
 };

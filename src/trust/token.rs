@@ -1,9 +1,7 @@
-//! Join tokens: one word that a person copies from one machine to the next. It says where the cluster is, by which
-//! certificate to know it, and a secret that lets one in.
+//! Join tokens, which an operator copies to a new machine.
 //!
-//! The word is `muster1_` and 5 bits a character (the digits and letters but for i, l, o and u, in either case), of:
-//! the certificate's SHA-256, the secret, the addresses, and a checksum over everything, so that a mistake in copying is
-//! told at once. Another form has another number before the underscore.
+//! A token is `muster1_` followed by case-insensitive Crockford base32 of the CA fingerprint, the secret, the cluster's
+//! addresses and a CRC-32 that detects copying mistakes. The digit in the prefix is the format version.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,176 +11,157 @@ use sha2::{Digest, Sha256};
 
 use super::fingerprint::Fingerprint;
 
-/// What every token of this form begins with.
 const PREFIX: &str = "muster1_";
 
-/// What tokens of all forms begin with.
+/// Prefix shared by all token format versions.
 const ANY_PREFIX: &str = "muster";
 
-/// Most addresses in a token.
-pub const MOST_ADDRESSES: usize = 5;
+pub const MAX_TOKEN_ADDRESSES: usize = 5;
 
-/// Longest name of a host, in bytes (RFC 1035).
-const LONGEST_HOST: usize = 253;
+/// Limit from RFC 1035.
+const MAX_HOSTNAME_BYTES: usize = 253;
 
-/// Longest text that is looked at, in characters: that of five names as long as can be, and some spaces.
-const LONGEST_TEXT: usize = 3 << 10;
+/// Enough for five host names of maximum length and some white space.
+const MAX_TOKEN_BYTES: usize = 3 << 10;
 
-/// Crockford's digits: none that looks like another.
+/// Crockford's base32 alphabet, which avoids look-alike characters.
 const DIGITS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 
 const SECRET_BYTES: usize = 16;
 
-/// The secret of a token: whoever knows it may join. It is shown nowhere but in the token.
+/// Secret that authorizes joining the cluster. Displayed only as part of the token.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret([u8; SECRET_BYTES]);
+pub struct JoinSecret([u8; SECRET_BYTES]);
 
-/// Where a node of the store is reached by clients.
+/// Client address of a store node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address {
-    /// The machine.
-    pub host: Host,
-    /// The port.
+pub struct TokenAddress {
+    pub host: TokenHost,
     pub port: u16,
 }
 
-/// A machine's address or name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Host {
-    /// An IPv4 or IPv6 address.
+pub enum TokenHost {
     Ip(IpAddr),
-    /// A name that the resolver knows, in lower case.
+    /// A lower-case DNS name.
     Name(String),
 }
 
-/// A token, taken apart.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Token {
-    /// Where the cluster is: at least one, at most five.
-    addresses: Vec<Address>,
-    /// The authority that vouches for whoever answers there.
+pub struct ParsedJoinToken {
+    /// Between one and [`MAX_TOKEN_ADDRESSES`] store addresses.
+    addresses: Vec<TokenAddress>,
+    /// Fingerprint of the CA that the store's certificates must chain to.
     pub authority: Fingerprint,
-    /// What lets one in.
-    pub secret: Secret,
+    pub secret: JoinSecret,
 }
 
-/// Why a text is no token, or no token can be made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It is something else.
     #[error("this is no join token: one begins with \"{PREFIX}\" (muster token create prints one)")]
-    Other,
-    /// Another version of Muster has made it.
+    NotAToken,
     #[error(
         "this token was made by another version of Muster, whose tokens this one cannot read: install that version here"
     )]
-    Form,
-    /// Something was left out or mistyped.
+    UnsupportedVersion,
+    /// The token is truncated or mistyped.
     #[error("the token is not complete or has a mistake in it: copy it again, all of it")]
     Damaged,
-    /// A token without an address, or with too many.
-    #[error("a token has 1 to {MOST_ADDRESSES} addresses, not {0}")]
+    #[error("a token has 1 to {MAX_TOKEN_ADDRESSES} addresses, not {0}")]
     Addresses(usize),
-    /// A host that is neither an address nor a name.
     #[error("\"{0}\" is neither an address nor the name of a host")]
     Host(String),
 }
 
-impl Secret {
-    /// A new one: 128 bits that nobody can guess.
-    ///
-    /// # Errors
-    /// The system gives no random bytes.
-    pub fn draw() -> Result<Self, getrandom::Error> {
+impl JoinSecret {
+    /// Generates a random 128-bit secret.
+    pub fn generate() -> Result<Self, getrandom::Error> {
         let mut bytes = [0; SECRET_BYTES];
         getrandom::fill(&mut bytes)?;
         Ok(Self(bytes))
     }
 
-    /// The SHA-256 in hexadecimal, which is all that the cluster keeps of it. A secret of 128 random bits needs no
-    /// slower hash.
+    /// Returns the SHA-256 in hex, the only form that the cluster stores. 128 random bits need no slow password hash.
     pub fn hash(&self) -> String {
         Sha256::digest(self.0).iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// The secret as it is told to the cluster.
+    /// Returns the secret in base32, as sent in a join request.
     pub fn reveal(&self) -> String {
         encode(&self.0)
     }
 
-    /// Reads what [`Secret::reveal`] has written.
+    /// Parses the output of [`JoinSecret::reveal`].
     pub fn read(text: &str) -> Option<Self> {
         let bytes = decode(text)?;
         bytes.try_into().ok().map(Self)
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for JoinSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(…)")
     }
 }
 
-impl Address {
-    /// The address of `host`, which is an IPv4 or IPv6 address (in brackets or not) or a name.
-    ///
-    /// # Errors
-    /// It is none of them.
+impl TokenAddress {
+    /// `host` must be a DNS name or an IP address, with or without brackets.
     pub fn new(host: &str, port: u16) -> Result<Self, TokenError> {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         if let Ok(ip) = bare.parse() {
-            return Ok(Self { host: Host::Ip(ip), port });
+            return Ok(Self { host: TokenHost::Ip(ip), port });
         }
         let known = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-        if host.is_empty() || host.len() > LONGEST_HOST || !host.bytes().all(known) {
+        if host.is_empty() || host.len() > MAX_HOSTNAME_BYTES || !host.bytes().all(known) {
             return Err(TokenError::Host(host.into()));
         }
-        Ok(Self { host: Host::Name(host.to_ascii_lowercase()), port })
+        Ok(Self { host: TokenHost::Name(host.to_ascii_lowercase()), port })
     }
 }
 
-/// As it stands in a URL.
-impl fmt::Display for Address {
+/// Formats the address as `host:port` for use in a URL.
+impl fmt::Display for TokenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.host {
-            Host::Ip(IpAddr::V6(ip)) => write!(f, "[{ip}]:{}", self.port),
-            Host::Ip(IpAddr::V4(ip)) => write!(f, "{ip}:{}", self.port),
-            Host::Name(name) => write!(f, "{name}:{}", self.port),
+            TokenHost::Ip(IpAddr::V6(ip)) => write!(f, "[{ip}]:{}", self.port),
+            TokenHost::Ip(IpAddr::V4(ip)) => write!(f, "{ip}:{}", self.port),
+            TokenHost::Name(name) => write!(f, "{name}:{}", self.port),
         }
     }
 }
 
-impl Token {
-    /// The token for a cluster at `addresses`.
-    ///
-    /// # Errors
-    /// There is none of them, or there are too many.
-    pub fn new(addresses: Vec<Address>, authority: Fingerprint, secret: Secret) -> Result<Self, TokenError> {
-        if addresses.is_empty() || addresses.len() > MOST_ADDRESSES {
+impl ParsedJoinToken {
+    /// Fails unless there are between one and [`MAX_TOKEN_ADDRESSES`] addresses.
+    pub fn new(
+        addresses: Vec<TokenAddress>,
+        authority: Fingerprint,
+        secret: JoinSecret,
+    ) -> Result<Self, TokenError> {
+        if addresses.is_empty() || addresses.len() > MAX_TOKEN_ADDRESSES {
             return Err(TokenError::Addresses(addresses.len()));
         }
         Ok(Self { addresses, authority, secret })
     }
 
-    /// Where the cluster is; at least one.
-    pub fn addresses(&self) -> &[Address] {
+    /// Returns at least one address.
+    pub fn addresses(&self) -> &[TokenAddress] {
         &self.addresses
     }
 
-    /// The word: a secret.
+    /// Returns the token text, which contains the secret.
     pub fn reveal(&self) -> String {
         let mut bytes = [&self.authority.0[..], &self.secret.0].concat();
-        for Address { host, port } in &self.addresses {
+        for TokenAddress { host, port } in &self.addresses {
             match host {
-                Host::Ip(IpAddr::V4(ip)) => {
+                TokenHost::Ip(IpAddr::V4(ip)) => {
                     bytes.push(0);
                     bytes.extend(ip.octets());
                 }
-                Host::Ip(IpAddr::V6(ip)) => {
+                TokenHost::Ip(IpAddr::V6(ip)) => {
                     bytes.push(1);
                     bytes.extend(ip.octets());
                 }
-                Host::Name(name) => {
+                TokenHost::Name(name) => {
                     bytes.push(2);
                     bytes.extend(u8::try_from(name.len()));
                     bytes.extend(name.as_bytes());
@@ -195,61 +174,65 @@ impl Token {
     }
 }
 
-impl FromStr for Token {
+impl FromStr for ParsedJoinToken {
     type Err = TokenError;
 
-    /// Spaces and line feeds do not count: long words are broken when they are sent.
+    /// Ignores white space, because long tokens often get wrapped in transit.
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        if text.len() > LONGEST_TEXT {
-            return Err(TokenError::Other);
+        if text.len() > MAX_TOKEN_BYTES {
+            return Err(TokenError::NotAToken);
         }
         let word: String =
             text.chars().filter(|c| !c.is_whitespace()).map(|c| c.to_ascii_lowercase()).collect();
         let Some(digits) = word.strip_prefix(PREFIX) else {
             let number = word.strip_prefix(ANY_PREFIX).and_then(|rest| rest.split_once('_'));
             let newer = number.is_some_and(|(number, _)| number.parse::<u16>().is_ok());
-            return Err(if newer { TokenError::Form } else { TokenError::Other });
+            return Err(if newer { TokenError::UnsupportedVersion } else { TokenError::NotAToken });
         };
         let bytes = decode(digits).ok_or(TokenError::Damaged)?;
         let (content, check) = bytes.split_last_chunk::<4>().ok_or(TokenError::Damaged)?;
         if crc32fast::hash(content) != u32::from_be_bytes(*check) {
             return Err(TokenError::Damaged);
         }
-        take_apart(content).ok_or(TokenError::Damaged)
+        parse_content(content).ok_or(TokenError::Damaged)
     }
 }
 
-/// Reads what is under the checksum.
-fn take_apart(bytes: &[u8]) -> Option<Token> {
+/// Parses the decoded token bytes, without the checksum.
+fn parse_content(bytes: &[u8]) -> Option<ParsedJoinToken> {
     let (authority, rest) = bytes.split_first_chunk()?;
     let (secret, mut rest) = rest.split_first_chunk()?;
     let mut addresses = Vec::new();
     while !rest.is_empty() {
-        let (host, after) = take_host(rest)?;
+        let (host, after) = parse_host(rest)?;
         let (port, after) = after.split_first_chunk()?;
-        addresses.push(Address { host, port: u16::from_be_bytes(*port) });
+        addresses.push(TokenAddress { host, port: u16::from_be_bytes(*port) });
         rest = after;
     }
-    Token::new(addresses, Fingerprint(*authority), Secret(*secret)).ok()
+    ParsedJoinToken::new(addresses, Fingerprint(*authority), JoinSecret(*secret)).ok()
 }
 
-fn take_host(bytes: &[u8]) -> Option<(Host, &[u8])> {
+fn parse_host(bytes: &[u8]) -> Option<(TokenHost, &[u8])> {
     let (kind, rest) = bytes.split_first()?;
     match kind {
-        0 => rest.split_first_chunk::<4>().map(|(ip, rest)| (Host::Ip(Ipv4Addr::from(*ip).into()), rest)),
-        1 => rest.split_first_chunk::<16>().map(|(ip, rest)| (Host::Ip(Ipv6Addr::from(*ip).into()), rest)),
+        0 => {
+            rest.split_first_chunk::<4>().map(|(ip, rest)| (TokenHost::Ip(Ipv4Addr::from(*ip).into()), rest))
+        }
+        1 => {
+            rest.split_first_chunk::<16>().map(|(ip, rest)| (TokenHost::Ip(Ipv6Addr::from(*ip).into()), rest))
+        }
         2 => {
             let (length, rest) = rest.split_first()?;
             let (name, rest) = rest.split_at_checked(usize::from(*length))?;
-            // What a token may not be made with is not taken from one.
-            let Address { host, .. } = Address::new(std::str::from_utf8(name).ok()?, 0).ok()?;
-            matches!(host, Host::Name(_)).then_some((host, rest))
+            // Apply the same validation as when a token is created.
+            let TokenAddress { host, .. } = TokenAddress::new(std::str::from_utf8(name).ok()?, 0).ok()?;
+            matches!(host, TokenHost::Name(_)).then_some((host, rest))
         }
         _ => None,
     }
 }
 
-/// 5 bits a character; the last one is filled up with zeros.
+/// Encodes `bytes` in base32, padding the last character with zero bits.
 pub(super) fn encode(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() * 8 / 5 + 1);
     let (mut held, mut bits) = (0_u32, 0);
@@ -267,7 +250,7 @@ pub(super) fn encode(bytes: &[u8]) -> String {
     text
 }
 
-/// Reads what [`encode`] has written, and nothing else.
+/// Decodes base32, accepting only the canonical form that [`encode`] produces.
 fn decode(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
     let (mut held, mut bits) = (0_u32, 0);
@@ -280,7 +263,7 @@ fn decode(text: &str) -> Option<Vec<u8>> {
         }
         held &= 255;
     }
-    // Less than a character is left over, and nothing stands in it.
+    // The padding must be fewer than five bits, all zero.
     (bits < 5 && held & ((1 << bits) - 1) == 0).then_some(bytes)
 }
 
@@ -290,33 +273,33 @@ mod tests {
 
     use super::*;
 
-    fn token(hosts: &[&str]) -> Token {
-        let addresses = hosts.iter().map(|host| Address::new(host, 2379).unwrap()).collect();
-        Token::new(addresses, Fingerprint([7; 32]), Secret([9; 16])).unwrap()
+    fn token(hosts: &[&str]) -> ParsedJoinToken {
+        let addresses = hosts.iter().map(|host| TokenAddress::new(host, 2379).unwrap()).collect();
+        ParsedJoinToken::new(addresses, Fingerprint([7; 32]), JoinSecret([9; 16])).unwrap()
     }
 
-    fn address() -> impl Strategy<Value = Address> {
+    fn address() -> impl Strategy<Value = TokenAddress> {
         let host = prop_oneof![
-            any::<u32>().prop_map(|ip| Host::Ip(Ipv4Addr::from(ip).into())),
-            any::<u128>().prop_map(|ip| Host::Ip(Ipv6Addr::from(ip).into())),
-            "[a-z][a-z0-9.-]{0,200}".prop_map(Host::Name),
+            any::<u32>().prop_map(|ip| TokenHost::Ip(Ipv4Addr::from(ip).into())),
+            any::<u128>().prop_map(|ip| TokenHost::Ip(Ipv6Addr::from(ip).into())),
+            "[a-z][a-z0-9.-]{0,200}".prop_map(TokenHost::Name),
         ];
-        (host, any::<u16>()).prop_map(|(host, port)| Address { host, port })
+        (host, any::<u16>()).prop_map(|(host, port)| TokenAddress { host, port })
     }
 
     proptest! {
         #[test]
         fn a_token_is_read_as_it_was_made(
-            addresses in prop::collection::vec(address(), 1..=MOST_ADDRESSES),
+            addresses in prop::collection::vec(address(), 1..=MAX_TOKEN_ADDRESSES),
             authority: [u8; 32],
             secret: [u8; 16],
         ) {
-            let token = Token::new(addresses, Fingerprint(authority), Secret(secret)).unwrap();
+            let token = ParsedJoinToken::new(addresses, Fingerprint(authority), JoinSecret(secret)).unwrap();
             let word = token.reveal();
-            prop_assert!(word.len() <= LONGEST_TEXT);
+            prop_assert!(word.len() <= MAX_TOKEN_BYTES);
             prop_assert_eq!(word.parse(), Ok(token.clone()));
             prop_assert_eq!(word.to_uppercase().parse(), Ok(token.clone()));
-            prop_assert_eq!(Secret::read(&token.secret.reveal()), Some(token.secret));
+            prop_assert_eq!(JoinSecret::read(&token.secret.reveal()), Some(token.secret));
         }
 
         #[test]
@@ -325,21 +308,21 @@ mod tests {
             let mut word = token.reveal().into_bytes();
             let place = PREFIX.len() + at % (word.len() - PREFIX.len());
             let before = std::mem::replace(&mut word[place], DIGITS[digit]);
-            let read = String::from_utf8(word).unwrap().parse::<Token>();
+            let read = String::from_utf8(word).unwrap().parse::<ParsedJoinToken>();
             prop_assert_eq!(read, if before == DIGITS[digit] { Ok(token) } else { Err(TokenError::Damaged) });
         }
 
         #[test]
         fn no_text_is_too_strange(text in "(muster1_)?\\PC{0,300}", digits in "muster1_[0-9a-hjkmnp-tv-z]{0,300}") {
-            let _ = text.parse::<Token>();
-            let _ = digits.parse::<Token>();
-            let _ = Secret::read(&text);
+            let _ = text.parse::<ParsedJoinToken>();
+            let _ = digits.parse::<ParsedJoinToken>();
+            let _ = JoinSecret::read(&text);
         }
 
         #[test]
         fn no_content_is_too_strange(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let content = [&bytes[..], &crc32fast::hash(&bytes).to_be_bytes()].concat();
-            if let Ok(token) = format!("{PREFIX}{}", encode(&content)).parse::<Token>() {
+            if let Ok(token) = format!("{PREFIX}{}", encode(&content)).parse::<ParsedJoinToken>() {
                 prop_assert_eq!(token.reveal().parse(), Ok(token));
             }
         }
@@ -348,24 +331,27 @@ mod tests {
     #[test]
     fn what_is_missing_or_wrong_is_said() {
         let word = token(&["10.0.0.1", "fd00::1", "[::1]", "Store.example.com"]).reveal();
-        assert_eq!(word[..word.len() - 1].parse::<Token>(), Err(TokenError::Damaged));
-        assert_eq!("muster2_abc".parse::<Token>(), Err(TokenError::Form));
+        assert_eq!(word[..word.len() - 1].parse::<ParsedJoinToken>(), Err(TokenError::Damaged));
+        assert_eq!("muster2_abc".parse::<ParsedJoinToken>(), Err(TokenError::UnsupportedVersion));
         for other in ["", "muster", "muster_", "10.0.0.1", &"x".repeat(9000)] {
-            assert_eq!(other.parse::<Token>(), Err(TokenError::Other), "{other}");
+            assert_eq!(other.parse::<ParsedJoinToken>(), Err(TokenError::NotAToken), "{other}");
         }
         let (first, second) = word.split_at(40);
-        assert!(format!(" {first}\r\n  {second}\n").parse::<Token>().is_ok(), "a broken line is no mistake");
+        assert!(
+            format!(" {first}\r\n  {second}\n").parse::<ParsedJoinToken>().is_ok(),
+            "a broken line is no mistake"
+        );
         assert_eq!(
-            Token::new(Vec::new(), Fingerprint([0; 32]), Secret([0; 16])),
+            ParsedJoinToken::new(Vec::new(), Fingerprint([0; 32]), JoinSecret([0; 16])),
             Err(TokenError::Addresses(0))
         );
-        assert!(matches!(Address::new("a b", 1), Err(TokenError::Host(_))));
+        assert!(matches!(TokenAddress::new("a b", 1), Err(TokenError::Host(_))));
     }
 
     #[test]
     fn addresses_are_written_as_in_urls() {
         let token = token(&["10.0.0.1", "fd00::1", "Store.example.com"]);
-        let shown: Vec<String> = token.addresses().iter().map(Address::to_string).collect();
+        let shown: Vec<String> = token.addresses().iter().map(TokenAddress::to_string).collect();
         assert_eq!(shown, ["10.0.0.1:2379", "[fd00::1]:2379", "store.example.com:2379"]);
     }
 

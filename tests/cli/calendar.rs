@@ -4,7 +4,7 @@ use std::process::Command;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use muster::model::calendar::Calendar;
+use muster::model::calendar::CalendarSpec;
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
@@ -90,7 +90,7 @@ fn windows_open_when_systemds_timers_elapse() {
         let text = format!("{weekday}{date}{hour}:{minute}");
         let after = Timestamp::from_second(from).expect("a time");
         let known = TimeZone::get(zone).expect("a zone");
-        let calendar = Calendar::parse(&text, known, |_| None).expect("an expression");
+        let calendar = CalendarSpec::parse(&text, known, |_| None).expect("an expression");
         let ours: Vec<Timestamp> =
             std::iter::successors(calendar.next(after), |last| calendar.next(*last)).take(12).collect();
         let theirs = of_systemd(zone, &text, after, 12).expect("systemd accepts it");
@@ -118,7 +118,7 @@ fn component(min: u32, max: u32) -> impl Strategy<Value = String> {
 /// Compares the next times of an expression in UTC. Returns false if systemd refuses it.
 fn compare(text: &str, after: Timestamp) -> bool {
     let Some(theirs) = of_systemd("UTC", text, after, 12) else { return false };
-    let calendar: Calendar = text.parse().expect("systemd accepts it");
+    let calendar: CalendarSpec = text.parse().expect("systemd accepts it");
     let ours: Vec<_> =
         std::iter::successors(calendar.next(after), |last| calendar.next(*last)).take(12).collect();
     assert_eq!(ours, theirs, "{text} after {after}");

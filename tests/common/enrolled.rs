@@ -8,12 +8,19 @@ use std::time::Duration;
 
 use muster::client::{Client, PutOptions};
 use muster::clock::wall_time;
-use muster::enrollment::{EnrollmentError, File, Folder, Rotation, collect_keys, keep_current, names};
-use muster::ids::{Admission, MachineId};
-use muster::model::Moment;
-use muster::model::certificate::{self, AUTHORITY, Admitted, Holding, KEPT_SECONDS, Trusted};
-use muster::model::rights;
-use muster::trust::authority::{Authority, Key, LIFETIME, SigningRequest, Subject};
+use muster::enrollment::{
+    CaRotation, EnrollmentDir, EnrollmentError, EnrollmentFile, fetch_ca_keys, fingerprint_strings,
+    sync_certificates,
+};
+use muster::ids::{AdmissionId, MachineId};
+use muster::model::RecordTime;
+use muster::model::builtin_roles;
+use muster::model::certificate::{
+    self, ADMISSION_TTL_SECONDS, AUTHORITY, AdmissionRecord, AuthorityRecord, HeldAuthorities,
+};
+use muster::trust::authority::{
+    CERTIFICATE_LIFETIME, CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest,
+};
 use url::Url;
 
 use super::daemon::Daemon;
@@ -23,14 +30,14 @@ use super::ports::free_ports;
 pub struct Enrolled {
     pub machines: Vec<Machine>,
     /// Of all certificates at the beginning.
-    pub authority: Authority,
+    pub authority: CertificateAuthority,
     place: tempfile::TempDir,
 }
 
 /// One machine.
 pub struct Machine {
     pub id: MachineId,
-    pub folder: Folder,
+    pub folder: EnrollmentDir,
     pub url: Url,
     /// Its node, while that runs.
     pub node: Option<Daemon>,
@@ -42,20 +49,20 @@ impl Enrolled {
     /// and `muster join` would have.
     pub async fn start(count: usize, age: u64) -> Self {
         let place = tempfile::tempdir().expect("a folder");
-        let authority = Authority::create(days_ago(age)).expect("an authority");
+        let authority = CertificateAuthority::create(days_ago(age)).expect("an authority");
         let ports = free_ports(2 * count);
         let machine = |i: usize| Machine {
             id: format!("{i:x}").repeat(32).parse().expect("an id"),
-            folder: Folder::at(place.path().join(format!("m{i}"))),
+            folder: EnrollmentDir::at(place.path().join(format!("m{i}"))),
             url: format!("https://127.0.0.1:{}", ports[i]).parse().expect("a URL"),
             node: None,
             peer: format!("https://127.0.0.1:{}", ports[count + i]),
         };
         let mut cluster = Self { machines: (0..count).map(machine).collect(), authority, place };
         for machine in &cluster.machines {
-            machine.folder.write(File::Authority, cluster.authority.pem()).expect("a file");
-            let keys = Key::read_all(&cluster.authority.key_pem()).expect("a key");
-            machine.folder.keep_authority_keys(&keys).expect("a file");
+            machine.folder.write(EnrollmentFile::Authority, cluster.authority.pem()).expect("a file");
+            let keys = PrivateKey::read_all(&cluster.authority.key_pem()).expect("a key");
+            machine.folder.save_authority_keys(&keys).expect("a file");
         }
         cluster.sign_all(0);
         cluster.launch(None);
@@ -68,12 +75,18 @@ impl Enrolled {
         for (i, machine) in self.machines.iter().enumerate() {
             let id = machine.id.clone();
             let subjects = [
-                (File::Machine, Subject::Machine(id.clone())),
-                (File::Store, Subject::Store { id, hostname: String::new(), addresses: vec![] }),
-                (File::Root, Subject::Root),
+                (EnrollmentFile::Machine, CertificateSubject::Machine(id.clone())),
+                (
+                    EnrollmentFile::Store,
+                    CertificateSubject::Store { id, hostname: String::new(), addresses: vec![] },
+                ),
+                (EnrollmentFile::Root, CertificateSubject::Root),
             ];
             for (file, subject) in subjects {
-                let request = machine.folder.key(file.key()).and_then(|key| Ok(key.request(&[])?));
+                let request = machine
+                    .folder
+                    .load_or_create_key(file.key())
+                    .and_then(|key| Ok(key.signing_request(&[])?));
                 let request = SigningRequest::read(&request.expect("a request")).expect("a request");
                 let signed = self.authority.sign(&request, &subject, &admission(i), days_ago(ago));
                 machine.folder.write(file, &signed.expect("a certificate")).expect("a file");
@@ -107,27 +120,38 @@ impl Enrolled {
             machine.node.as_mut().expect("it runs").wait_until_said("ready to serve client requests");
         }
         let client = self.client(0);
-        let certificates = self.machines[0].folder.read(File::Authority).expect("a file").expect("a file");
-        let now = Moment::new(wall_time());
-        put(&client, AUTHORITY, &Trusted { certificates, since: now, change: None }, None).await;
+        let certificates =
+            self.machines[0].folder.read(EnrollmentFile::Authority).expect("a file").expect("a file");
+        let now = RecordTime::new(wall_time());
+        put(&client, AUTHORITY, &AuthorityRecord { certificates, since: now, change: None }, None).await;
         for (i, machine) in self.machines.iter().enumerate() {
             let id = &machine.id;
-            let admitted = Admitted {
-                names: vec![rights::machine_name(id), rights::store_name(id), rights::ROOT.into()],
+            let admitted = AdmissionRecord {
+                names: vec![
+                    builtin_roles::machine_user_name(id),
+                    builtin_roles::store_user_name(id),
+                    builtin_roles::ROOT.into(),
+                ],
                 keys: None,
                 machine: Some(id.clone()),
                 hostname: format!("m{i}"),
                 since: now,
-                until: Moment::new(wall_time() + LIFETIME),
-                holds: Holding::default(),
+                until: RecordTime::new(wall_time() + CERTIFICATE_LIFETIME),
+                holds: HeldAuthorities::default(),
             };
-            put(&client, &certificate::admission(&admission(i)), &admitted, Some(KEPT_SECONDS)).await;
+            put(
+                &client,
+                &certificate::admission_record_key(&admission(i)),
+                &admitted,
+                Some(ADMISSION_TTL_SECONDS),
+            )
+            .await;
             client.ensure_machine(id).await.expect("a user");
             client.ensure_store_node(id).await.expect("a user");
         }
         client.ensure_shared_roles().await.expect("roles");
-        client.ensure_user(rights::ROOT, &[rights::ROOT.into()]).await.expect("a user");
-        client.control_access(true).await.expect("access control");
+        client.ensure_user(builtin_roles::ROOT, &[builtin_roles::ROOT.into()]).await.expect("a user");
+        client.set_auth_enabled(true).await.expect("access control");
     }
 
     /// Where all nodes serve.
@@ -138,32 +162,36 @@ impl Enrolled {
     /// What root's commands are on a machine.
     pub fn client(&self, machine: usize) -> Client {
         let folder = &self.machines[machine].folder;
-        Client::new(&folder.access(self.urls(), Some(File::Root))).expect("a client")
+        Client::new(&folder.client_settings(self.urls(), Some(EnrollmentFile::Root))).expect("a client")
     }
 
     /// `muster cert rotate-ca` on a machine.
-    pub fn rotation(&self, machine: usize) -> Rotation {
-        Rotation::new(self.client(machine), self.machines[machine].folder.clone())
+    pub fn rotation(&self, machine: usize) -> CaRotation {
+        CaRotation::new(self.client(machine), self.machines[machine].folder.clone())
     }
 
     /// What the agent of a machine does when it hears of a change.
     pub async fn follow(&self, machine: usize) -> Result<(), EnrollmentError> {
         let (folder, urls) = (&self.machines[machine].folder, self.urls());
         let here: [IpAddr; 0] = [];
-        keep_current(folder, &urls, "", &here, wall_time()).await?;
+        sync_certificates(folder, &urls, "", &here, wall_time()).await?;
         let _alone = folder.lock_keys()?;
         let trusted = self.client(machine).trusted_certificates().await?;
         let members = self.client(machine).members().await?;
-        let (keys, missing) = collect_keys(folder, &trusted, &members).await?;
-        let node = Client::new(&folder.access(urls, Some(File::Store)))?;
-        node.tell_holding(&Holding { keys: Some(names(&keys)), ..Holding::default() }).await?;
+        let (keys, missing) = fetch_ca_keys(folder, &trusted, &members).await?;
+        let node = Client::new(&folder.client_settings(urls, Some(EnrollmentFile::Store)))?;
+        node.report_authorities(&HeldAuthorities {
+            keys: Some(fingerprint_strings(&keys)),
+            ..HeldAuthorities::default()
+        })
+        .await?;
         missing.map_or(Ok(()), Err)
     }
 }
 
 /// Under what a machine was admitted.
-pub fn admission(machine: usize) -> Admission {
-    Admission::new(0xa0 + machine as u64)
+pub fn admission(machine: usize) -> AdmissionId {
+    AdmissionId::new(0xa0 + machine as u64)
 }
 
 async fn put(client: &Client, key: &str, value: &impl serde::Serialize, ttl: Option<u64>) {
@@ -206,9 +234,9 @@ fn node(place: &Path, machine: &Machine, i: usize, all: &str) -> Command {
     ["LISTEN_CLIENT_URLS", "ADVERTISE_CLIENT_URLS"].iter().for_each(|name| set(name, url));
     ["LISTEN_PEER_URLS", "INITIAL_ADVERTISE_PEER_URLS"].iter().for_each(|name| set(name, peer));
     for table in ["TLS", "PEER_TLS"] {
-        set(&format!("{table}_CERT_FILE"), &path(folder.path(File::Store)));
-        set(&format!("{table}_KEY_FILE"), &path(folder.path(File::StoreKey)));
-        set(&format!("{table}_TRUSTED_CA_FILE"), &path(folder.path(File::Authority)));
+        set(&format!("{table}_CERT_FILE"), &path(folder.path(EnrollmentFile::Store)));
+        set(&format!("{table}_KEY_FILE"), &path(folder.path(EnrollmentFile::StoreKey)));
+        set(&format!("{table}_TRUSTED_CA_FILE"), &path(folder.path(EnrollmentFile::Authority)));
     }
     set("TLS_CLIENT_CERT_AUTH", "optional");
     set("TLS_RENEWAL_GRACE", "60days");
@@ -216,8 +244,8 @@ fn node(place: &Path, machine: &Machine, i: usize, all: &str) -> Command {
     set("PEER_TLS_SERVER_NAME", "store.muster.internal");
     set("PEER_TLS_ALLOWED_HOSTNAME", "store.muster.internal");
     set("PEER_TLS_SKIP_CLIENT_SAN_VERIFICATION", "true");
-    set("AUTHORITY_CERT_FILE", &path(folder.path(File::Authority)));
-    set("AUTHORITY_KEY_FILE", &path(folder.path(File::AuthorityKey)));
+    set("AUTHORITY_CERT_FILE", &path(folder.path(EnrollmentFile::Authority)));
+    set("AUTHORITY_KEY_FILE", &path(folder.path(EnrollmentFile::AuthorityKey)));
     command.arg("store").env("MUSTER_CONFIG", place);
     command
 }

@@ -8,11 +8,11 @@ use muster::client::{Client, GetOptions, PutOptions};
 use muster::config::{AgentFragment, AgentSettings, ClientSettings};
 use muster::ids::UnitName;
 use muster::model::machine::MachineInfo;
-use muster::model::options::Options;
-use muster::model::unit::{Desired, ScheduleRecord, UnitRecord, UnitState};
+use muster::model::options::UnitOptions;
+use muster::model::unit::{DesiredUnitState, ScheduleRecord, UnitRecord, UnitState};
 use muster::model::{self, unitfile};
 use muster::systemd::Systemd;
-use muster::systemd::fake::Fake;
+use muster::systemd::fake::FakeSystemd;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +24,7 @@ pub struct Machine {
     pub name: String,
     pub boot: String,
     pub disk: tempfile::TempDir,
-    pub systemd: Fake,
+    pub systemd: FakeSystemd,
     pub agent: Option<(CancellationToken, JoinHandle<Result<(), AgentError>>)>,
 }
 
@@ -35,7 +35,7 @@ impl Machine {
             name: name.into(),
             boot: format!("boot-of-{name}"),
             disk,
-            systemd: Fake::default(),
+            systemd: FakeSystemd::default(),
             agent: None,
         }
     }
@@ -59,7 +59,7 @@ impl Machine {
             (client_with(url, LIMIT), Systemd::new(self.systemd.clone()), CancellationToken::new());
         let ending = stop.clone();
         let run = async move {
-            agent::run(&settings, client, systemd, info, agent::Metrics::new().expect("figures"), ending)
+            agent::run(&settings, client, systemd, info, agent::AgentMetrics::new().expect("figures"), ending)
                 .await
         };
         self.agent = Some((stop, spawn_local(run)));
@@ -105,11 +105,11 @@ pub fn client_with(url: &str, request_timeout: Duration) -> Client {
 }
 
 /// Stores a unit's text and what is wanted of it.
-pub async fn want(client: &Client, unit: &str, text: &str, desired: Desired, generation: u64) {
+pub async fn want(client: &Client, unit: &str, text: &str, desired: DesiredUnitState, generation: u64) {
     let (unit, hash) = (name(unit), unitfile::hash(text));
     let put = |value: String| PutOptions { value: Some(value), ..Default::default() };
-    client.put(&model::file(&hash), &put(text.into())).await.expect("a text");
-    let options = Options::read(&unit, text).expect("options");
+    client.put(&model::unit_file_key(&hash), &put(text.into())).await.expect("a text");
+    let options = UnitOptions::parse(&unit, text).expect("options");
     let record = UnitRecord {
         hash,
         options,
@@ -122,11 +122,11 @@ pub async fn want(client: &Client, unit: &str, text: &str, desired: Desired, gen
         scale: None,
     };
     let value = serde_json::to_string(&record).expect("a record");
-    client.put(&model::unit(&unit), &put(value)).await.expect("a record");
+    client.put(&model::unit_record_key(&unit), &put(value)).await.expect("a record");
 }
 
 pub async fn launch(client: &Client, unit: &str, text: &str) {
-    want(client, unit, text, Desired::Launched, 1).await;
+    want(client, unit, text, DesiredUnitState::Launched, 1).await;
 }
 
 pub async fn read<T: serde::de::DeserializeOwned>(client: &Client, key: &str) -> Option<T> {
@@ -135,11 +135,11 @@ pub async fn read<T: serde::de::DeserializeOwned>(client: &Client, key: &str) ->
 }
 
 pub async fn schedule(client: &Client, unit: &str) -> Option<ScheduleRecord> {
-    read(client, &model::schedule(&name(unit))).await
+    read(client, &model::placement_key(&name(unit))).await
 }
 
 pub async fn state(client: &Client, machine: &str, unit: &str) -> Option<UnitState> {
-    read(client, &model::machine_unit(&machine.parse().expect("an id"), &name(unit))).await
+    read(client, &model::unit_state_key(&machine.parse().expect("an id"), &name(unit))).await
 }
 
 /// Waits until `holds`, and says how long that took.

@@ -12,15 +12,15 @@ use muster::client::{Client, GetOptions};
 use muster::config::{ClientFragment, ClientSettings, RebootdFragment, RebootdSettings};
 use muster::ids::MachineId;
 use muster::model::REBOOT;
-use muster::model::reboot::{Group, Method, Request};
-use muster::reboot::host::Host;
-use muster::reboot::lock::Lock;
-use muster::reboot::method::Able;
-use muster::reboot::overview::Overview;
-use muster::reboot::records::Records;
-use muster::reboot::{Driver, RebootError};
+use muster::model::reboot::{RebootGroup, RebootMethod, RebootRequest};
+use muster::reboot::host::RebootHost;
+use muster::reboot::lock::RebootLock;
+use muster::reboot::method::RebootCapabilities;
+use muster::reboot::overview::RebootGroupStatus;
+use muster::reboot::records::RebootRecords;
+use muster::reboot::{RebootCoordinator, RebootError};
 use muster::systemd::BusError;
-use muster::systemd::transient::Outcome as Ended;
+use muster::systemd::transient::TransientOutcome as Ended;
 use tokio::task::JoinSet;
 
 use super::etcd::Etcd;
@@ -69,7 +69,7 @@ pub struct Machine {
     /// Who does so only when it is about to.
     pub comes_late: Mutex<Option<String>>,
     /// A lock that goes to another machine as soon as this one looks how its system is.
-    pub loses: Mutex<Option<Lock>>,
+    pub loses: Mutex<Option<RebootLock>>,
     /// A file that does not outlive a reboot.
     pub run_file: Mutex<Option<PathBuf>>,
     /// What somebody's commands end with, by what they are for.
@@ -114,7 +114,7 @@ impl Machine {
 /// One boot of a machine.
 pub struct Boot(pub Arc<Machine>);
 
-impl Host for Boot {
+impl RebootHost for Boot {
     fn boot_id(&self) -> Result<String, RebootError> {
         Ok(format!("boot-{}", self.0.boots()))
     }
@@ -141,7 +141,7 @@ impl Host for Boot {
         Ok(self.0.inhibitors.lock().expect("the inhibitors").clone())
     }
 
-    async fn userspace(&self) -> Result<u64, RebootError> {
+    async fn userspace_start_us(&self) -> Result<u64, RebootError> {
         Ok(self.0.boots() as u64)
     }
 
@@ -149,12 +149,12 @@ impl Host for Boot {
         Ok(*self.0.up_since.lock().expect("the time"))
     }
 
-    async fn rivals(&self) -> Vec<String> {
+    async fn other_reboot_managers(&self) -> Vec<String> {
         self.0.rivals.lock().expect("the others").clone()
     }
 
-    async fn able(&self) -> Able {
-        Able::default()
+    async fn capabilities(&self) -> RebootCapabilities {
+        RebootCapabilities::default()
     }
 
     async fn users(&self) -> Result<BTreeSet<String>, RebootError> {
@@ -172,7 +172,7 @@ impl Host for Boot {
         Ok(Ended::Exited(status.unwrap_or_default()))
     }
 
-    async fn leave(&self, _: Method) -> Result<(), RebootError> {
+    async fn shut_down(&self, _: RebootMethod) -> Result<(), RebootError> {
         let mut inhibitors = self.0.inhibitors.lock().expect("the inhibitors");
         inhibitors.extend(self.0.comes_late.lock().expect("the late one").take());
         if !inhibitors.is_empty() {
@@ -190,7 +190,12 @@ impl Host for Boot {
 /// Boot after boot of one machine.
 pub async fn live(machine: Arc<Machine>, site: Arc<Site>, client: Client, settings: RebootdSettings) {
     loop {
-        let driver = Driver::new(client.clone(), Boot(machine.clone()), machine.id.clone(), settings.clone());
+        let driver = RebootCoordinator::new(
+            client.clone(),
+            Boot(machine.clone()),
+            machine.id.clone(),
+            settings.clone(),
+        );
         tokio::select! {
             ended = driver.run() => panic!("{}: {ended:?}", machine.id),
             () = machine.down.notified() => {}
@@ -211,8 +216,8 @@ pub async fn live(machine: Arc<Machine>, site: Arc<Site>, client: Client, settin
 }
 
 pub async fn ask(client: &Client, machine: &MachineId) {
-    let records = Records::new(client.clone(), Group::default());
-    let request = Request { reason: "test".into(), ..Request::default() };
+    let records = RebootRecords::new(client.clone(), RebootGroup::default());
+    let request = RebootRequest { reason: "test".into(), ..RebootRequest::default() };
     records.put_request(machine, &request).await.expect("a request");
 }
 
@@ -231,12 +236,12 @@ impl Story {
         Some(Self { client: client(&etcd), machine: Machine::new("m1"), tasks: JoinSet::new(), etcd })
     }
 
-    pub fn lock(&self) -> Lock {
-        Lock::new(self.client.clone(), &Group::default())
+    pub fn lock(&self) -> RebootLock {
+        RebootLock::new(self.client.clone(), &RebootGroup::default())
     }
 
-    pub fn records(&self) -> Records {
-        Records::new(self.client.clone(), Group::default())
+    pub fn records(&self) -> RebootRecords {
+        RebootRecords::new(self.client.clone(), RebootGroup::default())
     }
 
     /// The machine's coordinator runs from now on, boot after boot.
@@ -250,7 +255,7 @@ impl Story {
         ask(&self.client, &self.machine.id).await;
     }
 
-    pub async fn until(&self, what: &str, wanted: impl Fn(&Overview) -> bool) -> Overview {
+    pub async fn until(&self, what: &str, wanted: impl Fn(&RebootGroupStatus) -> bool) -> RebootGroupStatus {
         until(&self.client, what, wanted).await
     }
 
@@ -261,7 +266,11 @@ impl Story {
 }
 
 /// Waits until what `wanted` says of the overview holds.
-pub async fn until(client: &Client, what: &str, wanted: impl Fn(&Overview) -> bool) -> Overview {
+pub async fn until(
+    client: &Client,
+    what: &str,
+    wanted: impl Fn(&RebootGroupStatus) -> bool,
+) -> RebootGroupStatus {
     let mut last = None;
     let look = async {
         loop {
@@ -269,7 +278,8 @@ pub async fn until(client: &Client, what: &str, wanted: impl Fn(&Overview) -> bo
                 Ok(answer) => answer.index,
                 Err(error) => error.api().expect("the store answers").index,
             };
-            let overview = Overview::read(client, &Group::default()).await.expect("an overview");
+            let overview =
+                RebootGroupStatus::read(client, &RebootGroup::default()).await.expect("an overview");
             if wanted(&overview) {
                 return overview;
             }
@@ -283,6 +293,6 @@ pub async fn until(client: &Client, what: &str, wanted: impl Fn(&Overview) -> bo
 }
 
 /// Whether a machine on its way says what it waits for.
-pub fn does_not_get_on(overview: &Overview) -> bool {
+pub fn does_not_get_on(overview: &RebootGroupStatus) -> bool {
     overview.machines.iter().any(|line| line.phase != "requested" && line.waits_for.is_some())
 }

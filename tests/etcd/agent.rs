@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use common::machines::*;
 use common::relay::{Act, Relay};
 use muster::agent::AgentError;
-use muster::client::{DeleteOptions, GetOptions, Node, PutOptions};
-use muster::model::machine::{MachineInfo, Refusal};
-use muster::model::unit::{Desired, UnitRecord};
+use muster::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
+use muster::model::machine::{MachineInfo, RefusedMachineRecord};
+use muster::model::unit::{DesiredUnitState, UnitRecord};
 use muster::model::{self, unitfile};
-use muster::systemd::{Origin, Systemd};
+use muster::systemd::{Systemd, UnitOrigin};
 
 #[test]
 fn units_spread_move_when_a_machine_dies_and_wait_with_a_reason() {
@@ -100,12 +100,12 @@ fn a_unit_that_hangs_or_fails_holds_up_nobody_and_one_stopped_by_hand_is_not_fou
         machine.systemd.release();
         until("the unit that hung", async || machine.active("hangs.service")).await;
 
-        machine.systemd.set(&name("works.service"), "inactive");
+        machine.systemd.set_active_state(&name("works.service"), "inactive");
         until("what was done by hand", async || {
             state(&client, "m1", "works.service").await.is_some_and(|state| state.active == "inactive")
         })
         .await;
-        want(&client, "works.service", PLAIN, Desired::Launched, 2).await;
+        want(&client, "works.service", PLAIN, DesiredUnitState::Launched, 2).await;
         until("the unit, asked for again", async || machine.active("works.service")).await;
         let starts = machine.systemd.calls().iter().filter(|call| *call == "start works.service").count();
         assert_eq!(starts, 2);
@@ -135,7 +135,7 @@ fn a_second_machine_with_the_same_id_touches_nothing_and_is_named_to_those_who_l
             assert!(error.to_string().contains("in use by the living machine twin"), "{error}");
             assert_eq!(two.systemd.calls(), Vec::<String>::new());
             let note = format!("/muster/refused/twin/another-{round}");
-            assert_eq!(read::<Refusal>(&client, &note).await.expect("a note").hostname, "twin");
+            assert_eq!(read::<RefusedMachineRecord>(&client, &note).await.expect("a note").hostname, "twin");
         }
         assert_eq!(present(&client, "twin").await.expect("the first"), before);
         assert!(one.active("a.service"));
@@ -215,7 +215,7 @@ fn a_machine_stays_present_while_the_states_of_many_units_are_published_slowly()
             let all = GetOptions::linearizable();
             let states = client.get("/muster/machines/m1/units", &all).await;
             let active =
-                |node: &Node| node.value.as_deref().is_some_and(|v| v.contains("\"active\":\"active\""));
+                |node: &KeyNode| node.value.as_deref().is_some_and(|v| v.contains("\"active\":\"active\""));
             states.is_ok_and(|states| states.node.nodes.iter().filter(|node| active(node)).count() == 100)
         })
         .await;
@@ -227,8 +227,8 @@ fn a_machine_stays_present_while_the_states_of_many_units_are_published_slowly()
 fn a_unit_whose_name_the_host_has_or_needs_is_refused_with_a_reason_and_the_hosts_own_is_left_alone() {
     with_a_machine(async |_etcd, machine, client| {
         let (id, fragment) = ("host.service".into(), "/usr/lib/systemd/system/host.service".into());
-        let origin = Origin { id, load: "loaded".into(), fragment, active: "active".into() };
-        machine.systemd.give_host(&name("host.service"), origin);
+        let origin = UnitOrigin { id, load: "loaded".into(), fragment, active: "active".into() };
+        machine.systemd.add_host_unit(&name("host.service"), origin);
         for (unit, why) in [
             (
                 "host.service",
@@ -262,7 +262,7 @@ fn files_that_systemd_does_not_read_are_a_failure_of_their_units_and_read_before
         until("the unit", async || machine.active("a.service")).await;
         machine.systemd.clear_calls();
         machine.systemd.refuse_reload(Some("no space in /run"));
-        want(&client, "a.service", SHY, Desired::Launched, 2).await;
+        want(&client, "a.service", SHY, DesiredUnitState::Launched, 2).await;
         until("the failure", async || {
             state(&client, "m1", "a.service").await.is_some_and(|state| {
                 state.problem.contains("did not read its files") && state.problem.contains("no space in /run")
@@ -280,7 +280,7 @@ fn files_that_systemd_does_not_read_are_a_failure_of_their_units_and_read_before
         .await;
 
         // Nor is a unit gone before systemd has forgotten it.
-        machine.systemd.keep(&name("a.service"));
+        machine.systemd.keep_loaded(&name("a.service"));
         machine.systemd.refuse_reload(Some("no space in /run"));
         client.delete("/muster/units/a.service", &DeleteOptions::default()).await.expect("a removal");
         until("the failure", async || {
@@ -299,7 +299,7 @@ fn a_name_is_looked_at_again_when_systemd_reads_its_files() {
         std::fs::create_dir(&folder).expect("a folder");
         let file = folder.join("web.service");
         std::fs::write(&file, PLAIN).expect("a file");
-        machine.systemd.search(&[folder]);
+        machine.systemd.set_unit_path(&[folder]);
         launch(&client, "web.service", PLAIN).await;
         until("the refusal", async || {
             let refused = state(&client, "m1", "web.service").await;
@@ -313,12 +313,12 @@ fn a_name_is_looked_at_again_when_systemd_reads_its_files() {
         until("the unit", async || machine.active("web.service")).await;
 
         // Nor does a name stay free that was.
-        let (text, record) = (format!("{PLAIN}# late\n"), model::unit(&name("late.service")));
-        want(&client, "late.service", &text, Desired::Inactive, 1).await;
-        let key = model::file(&unitfile::hash(&text));
+        let (text, record) = (format!("{PLAIN}# late\n"), model::unit_record_key(&name("late.service")));
+        want(&client, "late.service", &text, DesiredUnitState::Inactive, 1).await;
+        let key = model::unit_file_key(&unitfile::hash(&text));
         client.delete(&key, &DeleteOptions::default()).await.expect("a removal");
         let mut wanted: UnitRecord = read(&client, &record).await.expect("a record");
-        (wanted.desired, wanted.generation) = (Desired::Launched, 2);
+        (wanted.desired, wanted.generation) = (DesiredUnitState::Launched, 2);
         let put = |value: String| PutOptions { value: Some(value), ..Default::default() };
         client.put(&record, &put(serde_json::to_string(&wanted).expect("a record"))).await.expect("a record");
         until("the agent to miss the text", async || {
@@ -326,8 +326,8 @@ fn a_name_is_looked_at_again_when_systemd_reads_its_files() {
         })
         .await;
         let (id, fragment) = ("late.service".into(), "/etc/systemd/system/late.service".into());
-        let origin = Origin { id, load: "loaded".into(), fragment, active: "active".into() };
-        machine.systemd.give_host(&name("late.service"), origin);
+        let origin = UnitOrigin { id, load: "loaded".into(), fragment, active: "active".into() };
+        machine.systemd.add_host_unit(&name("late.service"), origin);
         Systemd::new(machine.systemd.clone()).reload().await.expect("nothing refuses it");
         client.put(&key, &put(text)).await.expect("a text");
         until("the refusal", async || state(&client, "m1", "late.service").await.is_some_and(|s| s.refused))
@@ -341,9 +341,9 @@ fn a_name_is_looked_at_again_when_systemd_reads_its_files() {
 fn while_systemd_does_not_tell_whose_a_name_is_nothing_of_the_hosts_own_unit_is_published() {
     with_a_machine(async |_etcd, machine, client| {
         let (id, fragment) = ("host.service".into(), "/etc/systemd/system/host.service".into());
-        let origin = Origin { id, load: "loaded".into(), fragment, active: "active".into() };
-        machine.systemd.give_host(&name("host.service"), origin);
-        machine.systemd.set(&name("host.service"), "active");
+        let origin = UnitOrigin { id, load: "loaded".into(), fragment, active: "active".into() };
+        machine.systemd.add_host_unit(&name("host.service"), origin);
+        machine.systemd.set_active_state(&name("host.service"), "active");
         machine.systemd.refuse_origins(Some("too busy"));
         launch(&client, "host.service", PLAIN).await;
         let mut told = None;

@@ -5,13 +5,13 @@ use crate::common;
 use std::time::Duration;
 
 use common::etcd::Etcd;
-use muster::client::{Client, ClientError, DeleteOptions, Event, GetOptions, PutOptions, Watch};
-use muster::config::{ClientFragment, ClientSettings, Span};
+use muster::client::{Client, ClientError, DeleteOptions, GetOptions, KeyWatch, PutOptions, WatchEvent};
+use muster::config::{ClientFragment, ClientSettings, HumanDuration};
 
 fn client(endpoints: &[&str]) -> Client {
     let fragment = ClientFragment {
         endpoints: Some(endpoints.iter().map(|url| url.to_string()).collect()),
-        request_timeout: Some(Span(Duration::from_secs(5))),
+        request_timeout: Some(HumanDuration(Duration::from_secs(5))),
         ..ClientFragment::default()
     };
     Client::new(&ClientSettings::try_from(fragment).expect("good settings")).expect("a client")
@@ -21,7 +21,7 @@ fn value(text: &str) -> PutOptions {
     PutOptions { value: Some(text.into()), ..PutOptions::default() }
 }
 
-async fn soon(watch: &mut Watch) -> Event {
+async fn soon(watch: &mut KeyWatch) -> WatchEvent {
     tokio::time::timeout(Duration::from_secs(20), watch.next())
         .await
         .expect("an event in time")
@@ -203,7 +203,7 @@ async fn a_watch_whose_history_is_gone_says_so() {
     let error =
         tokio::time::timeout(Duration::from_secs(20), watch.next()).await.expect("soon").expect_err("gone");
     assert!(
-        matches!(&error, ClientError::Cleared { refusal } if refusal.code == 401 && refusal.index > 1000)
+        matches!(&error, ClientError::HistoryCleared { refusal } if refusal.code == 401 && refusal.index > 1000)
     );
 }
 
@@ -221,7 +221,7 @@ async fn a_watch_on_a_store_that_was_set_up_anew_says_so() {
     etcd.restart_empty();
     let error =
         tokio::time::timeout(Duration::from_secs(20), watch.next()).await.expect("soon").expect_err("gone");
-    assert!(matches!(&error, ClientError::Cleared { .. }), "{error}");
+    assert!(matches!(&error, ClientError::HistoryCleared { .. }), "{error}");
 }
 
 #[tokio::test]

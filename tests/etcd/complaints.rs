@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use common::machines::*;
 use common::relay::{Act, Relay};
-use muster::client::{DeleteOptions, GetOptions, Node, PutOptions};
+use muster::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
 use muster::model::machine::MachineInfo;
-use muster::model::unit::Desired;
+use muster::model::unit::DesiredUnitState;
 use muster::model::{self, BALANCE_REQUEST};
 
 /// 7: restarting or reconfiguring fleetd killed all units of its host (fleet#1086, #1470).
@@ -95,7 +95,7 @@ fn stopped_means_loaded_and_destroyed_means_gone() {
         let generation = schedule(&client, "a.service").await.expect("a placement").generation;
         assert!(token.contains(&format!("MUSTER_GENERATION={generation}\n")), "{token}");
 
-        want(&client, "a.service", PLAIN, Desired::Loaded, 2).await;
+        want(&client, "a.service", PLAIN, DesiredUnitState::Loaded, 2).await;
         until("the stop", async || state(&client, "m1", "a.service").await.is_some_and(|s| s.request == 2))
             .await;
         assert!(!machine.active("a.service") && file.exists());
@@ -169,7 +169,8 @@ fn a_unit_gets_another_text_where_it_is() {
         until("the unit", async || machines.iter().any(|machine| machine.active("a.service"))).await;
         let home = machines.iter().position(|machine| machine.active("a.service")).expect("a machine");
         let placed = schedule(&client, "a.service").await.expect("a placement");
-        want(&client, "a.service", "[Service]\nExecStart=/bin/sleep 1d\n", Desired::Launched, 2).await;
+        want(&client, "a.service", "[Service]\nExecStart=/bin/sleep 1d\n", DesiredUnitState::Launched, 2)
+            .await;
         until("the new text", async || {
             let state = state(&client, &machines[home].name, "a.service").await;
             state.is_some_and(|state| state.request == 2 && state.active == "active")
@@ -195,7 +196,7 @@ fn what_no_machine_can_run_says_why_at_once() {
 }
 
 /// How many units are said to be active below a node.
-fn active(node: &Node) -> usize {
+fn active(node: &KeyNode) -> usize {
     let here = node.value.as_deref().is_some_and(|value| value.contains(r#""active":"active""#));
     usize::from(here) + node.nodes.iter().map(active).sum::<usize>()
 }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use common::etcd::Etcd;
 use common::http::{Answer, Connection};
 use common::machines::*;
-use muster::agent::api::Api;
+use muster::agent::api::AgentApi;
 use muster::client::{Client, PutOptions};
 use muster::config::{ClientFragment, ClientSettings};
-use muster::serve::Door;
+use muster::serve::HttpServer;
 use serde_json::{Value, json};
 use tokio::task::{spawn_blocking, spawn_local};
 
@@ -21,8 +21,8 @@ async fn serve(etcd: &Etcd) -> String {
     let fragment = ClientFragment { endpoints: Some(vec![etcd.url()]), ..ClientFragment::default() };
     let settings = ClientSettings::try_from(fragment).expect("good settings");
     let client = Client::new(&settings).expect("a client");
-    let api = Arc::new(Api::new(client, settings, None).expect("an API"));
-    let door = Door::plain("127.0.0.1:0".parse().expect("an address")).await.expect("a door");
+    let api = Arc::new(AgentApi::new(client, settings, None).expect("an API"));
+    let door = HttpServer::bind_plaintext("127.0.0.1:0".parse().expect("an address")).await.expect("a door");
     let url = format!("http://{}", door.address().expect("its address"));
     spawn_local(api.serve(door));
     url

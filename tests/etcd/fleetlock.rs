@@ -13,22 +13,27 @@ use common::reboot::*;
 use common::relay::{Act, Relay};
 use muster::client::PutOptions;
 use muster::config::RebootdSettings;
-use muster::model::Moment;
-use muster::model::reboot::{Group, Holder, Pause, Phase};
-use muster::reboot::Driver;
-use muster::reboot::fleetlock::{Caller, Refusal};
+use muster::model::RecordTime;
+use muster::model::reboot::{RebootGroup, RebootPause, RebootPhase, RebootRecord};
+use muster::reboot::RebootCoordinator;
+use muster::reboot::fleetlock::{FleetLockClient, FleetLockError};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 /// The server on the story's machine.
-fn server(story: &Story, settings: RebootdSettings) -> Driver<Boot> {
-    Driver::new(story.client.clone(), Boot(story.machine.clone()), story.machine.id.clone(), settings)
+fn server(story: &Story, settings: RebootdSettings) -> RebootCoordinator<Boot> {
+    RebootCoordinator::new(
+        story.client.clone(),
+        Boot(story.machine.clone()),
+        story.machine.id.clone(),
+        settings,
+    )
 }
 
-fn caller(name: &str) -> Caller {
-    Caller { id: id(name), group: Group::default() }
+fn caller(name: &str) -> FleetLockClient {
+    FleetLockClient { id: id(name), group: RebootGroup::default() }
 }
 
 async fn holds(story: &Story, name: &str) -> bool {
@@ -36,13 +41,13 @@ async fn holds(story: &Story, name: &str) -> bool {
 }
 
 /// What was refused has left nothing behind.
-async fn assert_refused(story: &Story, outcome: Result<(), Refusal>, why: &str) {
+async fn assert_refused(story: &Story, outcome: Result<(), FleetLockError>, why: &str) {
     let refusal = outcome.expect_err("it is refused");
     assert!(refusal.status == 423 && refusal.value.contains(why), "{refusal:?}");
     story.until("as before", |overview| overview.machines.is_empty() && overview.available == 1).await;
 }
 
-fn is_ready(overview: &muster::reboot::overview::Overview) -> bool {
+fn is_ready(overview: &muster::reboot::overview::RebootGroupStatus) -> bool {
     overview.machines.iter().any(|line| line.phase == "leaving" && line.holds)
 }
 
@@ -62,7 +67,7 @@ async fn the_machine_itself_goes_the_whole_way_and_the_program_that_asked_reboot
     *story.machine.comes_up.lock().expect("the state") = "degraded";
     story.machine.down.notify_one();
     story.until("back", |overview| overview.machines.iter().any(|line| line.phase == "checking")).await;
-    server.take_back(&caller("m1")).await.expect("an answer");
+    server.release_grant(&caller("m1")).await.expect("an answer");
     assert!(holds(&story, "m1").await);
     story.machine.says("running");
     story.until_done(2).await;
@@ -76,7 +81,7 @@ async fn who_asked_and_has_thought_better_of_it_leaves_nothing() {
     let server = server(&story, settings());
     for _ in 0..3 {
         server.grant(&caller("m1")).await.expect("a free lock");
-        server.take_back(&caller("m1")).await.expect("an answer");
+        server.release_grant(&caller("m1")).await.expect("an answer");
         assert!(!holds(&story, "m1").await);
     }
     story.until_done(1).await;
@@ -113,7 +118,11 @@ async fn a_coordinator_that_starts_anew_keeps_what_was_granted() {
     first.abort();
     let _ = first.await;
     // Its time is over, but it has been told that it may go.
-    let pause = Pause { since: Moment::new(jiff::Timestamp::now()), reason: "holidays".into(), until: None };
+    let pause = RebootPause {
+        since: RecordTime::new(jiff::Timestamp::now()),
+        reason: "holidays".into(),
+        until: None,
+    };
     story.records().put_pause(None, &pause).await.expect("a pause");
     let second = live();
     let seen = machine.looks.load(Ordering::SeqCst);
@@ -144,7 +153,11 @@ async fn what_holds_reboots_back_holds_back_those_of_others_too() {
     *machine.inhibitors.lock().expect("the inhibitors") = vec!["apt is at work".into()];
     assert_refused(&story, server.grant(&caller("m1")).await, "apt is at work").await;
     machine.inhibitors.lock().expect("the inhibitors").clear();
-    let pause = Pause { since: Moment::new(jiff::Timestamp::now()), reason: "holidays".into(), until: None };
+    let pause = RebootPause {
+        since: RecordTime::new(jiff::Timestamp::now()),
+        reason: "holidays".into(),
+        until: None,
+    };
     story.records().put_pause(None, &pause).await.expect("a pause");
     for name in ["m1", "m2"] {
         assert_refused(&story, server.grant(&caller(name)).await, "holidays").await;
@@ -157,7 +170,7 @@ async fn what_holds_reboots_back_holds_back_those_of_others_too() {
     story.records().remove_pause(None).await.expect("no pause");
     for name in ["m1", "m2"] {
         server.grant(&caller(name)).await.expect("a free lock");
-        server.take_back(&caller(name)).await.expect("an answer");
+        server.release_grant(&caller(name)).await.expect("an answer");
     }
 }
 
@@ -167,23 +180,23 @@ async fn a_lock_that_a_person_or_the_machines_own_coordinator_holds_stays_where_
     story.live(settings());
     let server = server(&story, settings());
     story.lock().acquire(&id("m1")).await.expect("a free lock");
-    server.take_back(&caller("m1")).await.expect("an answer");
+    server.release_grant(&caller("m1")).await.expect("an answer");
     assert!(holds(&story, "m1").await, "a person has taken it");
     story.lock().release(&id("m1")).await.expect("a lock");
 
     story.lock().acquire(&id("m2")).await.expect("a free lock");
-    let mut holder = Holder::new(Moment::new(jiff::Timestamp::now()), "b".into(), "kernel".into());
-    (holder.phase, holder.took_lock) = (Phase::Checking, true);
-    story.records().put_holder(&id("m2"), &holder).await.expect("a record");
-    server.take_back(&caller("m2")).await.expect("an answer");
+    let mut holder = RebootRecord::new(RecordTime::new(jiff::Timestamp::now()), "b".into(), "kernel".into());
+    (holder.phase, holder.took_lock) = (RebootPhase::Checking, true);
+    story.records().put_reboot(&id("m2"), &holder).await.expect("a record");
+    server.release_grant(&caller("m2")).await.expect("an answer");
     assert!(holds(&story, "m2").await);
     // What it has found taken it does not give back, so the program has to ask again.
     holder.took_lock = false;
-    story.records().put_holder(&id("m2"), &holder).await.expect("a record");
-    let refusal = server.take_back(&caller("m2")).await.expect_err("not yet");
+    story.records().put_reboot(&id("m2"), &holder).await.expect("a record");
+    let refusal = server.release_grant(&caller("m2")).await.expect_err("not yet");
     assert!(refusal.status == 423 && refusal.value.contains("kernel"), "{refusal:?}");
-    story.records().remove_holder(&id("m2")).await.expect("no record");
-    server.take_back(&caller("m2")).await.expect("an answer");
+    story.records().remove_reboot(&id("m2")).await.expect("no record");
+    server.release_grant(&caller("m2")).await.expect("an answer");
     assert!(!holds(&story, "m2").await);
 }
 
@@ -215,7 +228,7 @@ async fn a_client_that_goes_away_leaves_nothing() {
     story.client.put("/muster/schedule/web.service", &placed).await.expect("a record");
     story.live(settings());
     let (server, caller) = (server(&story, settings()), caller("m1"));
-    let is_draining = |overview: &muster::reboot::overview::Overview| {
+    let is_draining = |overview: &muster::reboot::overview::RebootGroupStatus| {
         overview.machines.iter().any(|line| line.phase == "draining")
     };
     tokio::select! {
@@ -235,7 +248,7 @@ async fn a_machine_without_an_agent_is_known_by_the_name_that_zincati_gives_it()
     story.lock().acquire(&machine).await.expect("a free lock");
     let zincati = caller("975228d46dc94622b9bbe16671e2b58d");
     server.grant(&zincati).await.expect("it has the slot");
-    server.take_back(&zincati).await.expect("an answer");
+    server.release_grant(&zincati).await.expect("an answer");
     assert_eq!(story.lock().read().await.expect("the lock").semaphore.available(), 1);
 }
 
@@ -277,7 +290,7 @@ async fn thousands_that_ask_at_once_for_one_slot_are_all_answered() {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_muster"));
     command.args(["--endpoints", &story.etcd.url(), "rebootd", "--machine", "m1"]);
     let mut daemon = Daemon::start(command.env("MUSTER_CONFIG", &config), &folder.path().join("said"));
-    daemon.wait_until_said("FleetLock is served");
+    daemon.wait_until_said("starting the FleetLock server");
 
     for _ in 0..2 {
         let all = tokio::time::timeout(LIMIT, async {
@@ -316,10 +329,10 @@ async fn a_refused_client_loses_its_slot_unless_its_own_rebootd_holds_it() {
     let server = server(&story, settings());
     server.grant(&caller("m2")).await.expect("a free lock");
     server.grant(&caller("m2")).await.expect("the lock is recursive");
-    let since = Moment::new(jiff::Timestamp::now());
+    let since = RecordTime::new(jiff::Timestamp::now());
     story
         .records()
-        .put_pause(None, &Pause { since, reason: "holidays".into(), until: None })
+        .put_pause(None, &RebootPause { since, reason: "holidays".into(), until: None })
         .await
         .expect("a pause");
     assert_refused(&story, server.grant(&caller("m2")).await, "holidays").await;
@@ -327,7 +340,7 @@ async fn a_refused_client_loses_its_slot_unless_its_own_rebootd_holds_it() {
     story.lock().acquire(&id("m2")).await.expect("a free lock");
     story
         .records()
-        .put_holder(&id("m2"), &Holder::new(since, "b".into(), "kernel".into()))
+        .put_reboot(&id("m2"), &RebootRecord::new(since, "b".into(), "kernel".into()))
         .await
         .expect("a record");
     server.grant(&caller("m2")).await.expect_err("its rebootd is rebooting it");

@@ -7,14 +7,14 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use common::etcd::Etcd;
-use muster::client::{Client, GetOptions, Watch};
+use muster::client::{Client, GetOptions, KeyWatch};
 use muster::config::{ClientFragment, ClientSettings};
 use muster::heartbeat::list::list;
-use muster::heartbeat::pulse::{Beaten, Pulse};
-use muster::heartbeat::tracker::{BeatChange, What};
+use muster::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
+use muster::heartbeat::tracker::{HeartbeatChange, HeartbeatEvent};
 use muster::heartbeat::watch::watch;
 use muster::model::HEARTBEATS;
-use muster::model::beat::{Beat, BeatName, Source};
+use muster::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, HeartbeatSource};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -25,31 +25,31 @@ fn client(etcd: &Etcd) -> Client {
     Client::new(&ClientSettings::try_from(fragment).expect("good settings")).expect("a client")
 }
 
-fn pulse(client: &Client, ttl: u64) -> Pulse {
+fn pulse(client: &Client, ttl: u64) -> HeartbeatSender {
     let machine = "m1".parse().expect("an id");
-    Pulse::new(client.clone(), &name("web"), &machine, ttl, Source::Beat)
+    HeartbeatSender::new(client.clone(), &name("web"), &machine, ttl, HeartbeatSource::Beat)
 }
 
-fn name(text: &str) -> BeatName {
+fn name(text: &str) -> HeartbeatName {
     text.parse().expect("a name")
 }
 
-async fn next(events: &mut Watch) -> String {
+async fn next(events: &mut KeyWatch) -> String {
     let event = tokio::time::timeout(LIMIT, events.next()).await.expect("an event in time");
     event.expect("an event").action
 }
 
-async fn beat_value(client: &Client) -> Beat {
+async fn beat_value(client: &Client) -> HeartbeatRecord {
     let answer = client.get("/muster/heartbeats/web/m1", &GetOptions::linearizable()).await.expect("the key");
     serde_json::from_str(answer.node.value.as_deref().expect("a value")).expect("a beat")
 }
 
 /// What a watcher is told, as it is told.
-fn told(client: &Client) -> (mpsc::UnboundedReceiver<What>, JoinHandle<()>) {
+fn told(client: &Client) -> (mpsc::UnboundedReceiver<HeartbeatEvent>, JoinHandle<()>) {
     let (sender, receiver) = mpsc::unbounded_channel();
     let client = client.clone();
     let task = tokio::spawn(async move {
-        let tell = |change: BeatChange| {
+        let tell = |change: HeartbeatChange| {
             sender.send(change.event).expect("the test listens");
             std::future::ready(Ok::<_, Infallible>(()))
         };
@@ -60,7 +60,7 @@ fn told(client: &Client) -> (mpsc::UnboundedReceiver<What>, JoinHandle<()>) {
     (receiver, task)
 }
 
-async fn hear(told: &mut mpsc::UnboundedReceiver<What>) -> What {
+async fn hear(told: &mut mpsc::UnboundedReceiver<HeartbeatEvent>) -> HeartbeatEvent {
     tokio::time::timeout(LIMIT, told.recv()).await.expect("news in time").expect("the watcher lives")
 }
 
@@ -69,11 +69,11 @@ async fn a_heartbeat_of_five_seconds_expires_between_five_and_six_seconds_after_
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
     let pulse = pulse(&client, 5);
-    assert_eq!(pulse.beat().await.expect("the first beat"), Beaten::Began);
+    assert_eq!(pulse.beat().await.expect("the first beat"), HeartbeatOutcome::Created);
     let mut events = client.watch(HEARTBEATS, true, None);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let before = Instant::now();
-    assert_eq!(pulse.beat().await.expect("the last beat"), Beaten::Refreshed);
+    assert_eq!(pulse.beat().await.expect("the last beat"), HeartbeatOutcome::Refreshed);
     let after = Instant::now();
     assert_eq!(next(&mut events).await, "expire");
     assert!(before.elapsed() >= Duration::from_secs(5), "after {:?}", before.elapsed());
@@ -84,7 +84,7 @@ async fn a_heartbeat_of_five_seconds_expires_between_five_and_six_seconds_after_
 async fn a_beat_wakes_no_watcher_and_keeps_the_value() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
-    let first = pulse(&client, 20).of_process(Some(7));
+    let first = pulse(&client, 20).with_pid(Some(7));
     first.beat().await.expect("the first beat");
     let since = beat_value(&client).await;
     let index = list(&client, None).await.expect("a list").index;
@@ -97,8 +97,8 @@ async fn a_beat_wakes_no_watcher_and_keeps_the_value() {
     assert_eq!(next(&mut events).await, "compareAndSwap");
     assert_eq!((since.ttl, since.pid), (20, Some(7)));
     let now = beat_value(&client).await;
-    assert_eq!((now.ttl, now.pid, now.source), (30, None, Source::Beat));
-    let lines = list(&client, Some("web")).await.expect("a list").lines;
+    assert_eq!((now.ttl, now.pid, now.source), (30, None, HeartbeatSource::Beat));
+    let lines = list(&client, Some("web")).await.expect("a list").heartbeats;
     assert_eq!((lines.len(), lines[0].state), (1, "alive"));
     assert!(lines[0].left.is_some_and(|left| (28..=30).contains(&left)));
 }
@@ -110,11 +110,11 @@ async fn watchers_tell_lost_from_stopped_and_hear_who_is_back() {
     let pulse = pulse(&client, 1);
     pulse.beat().await.expect("a beat");
     let (mut told, watcher) = told(&client);
-    assert_eq!(hear(&mut told).await, What::Lost);
+    assert_eq!(hear(&mut told).await, HeartbeatEvent::Lost);
     pulse.beat().await.expect("a beat");
-    assert_eq!(hear(&mut told).await, What::Back);
+    assert_eq!(hear(&mut told).await, HeartbeatEvent::Back);
     pulse.stop().await.expect("an end");
-    assert_eq!(hear(&mut told).await, What::Stopped);
+    assert_eq!(hear(&mut told).await, HeartbeatEvent::Stopped);
     pulse.stop().await.expect("a repeated end");
     watcher.abort();
 }
@@ -127,14 +127,20 @@ async fn a_watcher_outlives_the_store_and_learns_what_it_missed() {
     lasting.beat().await.expect("a beat");
     let (mut told, watcher) = told(&client);
     // The watcher has seen it once this is heard.
-    let other = Pulse::new(client.clone(), &name("other"), &"m1".parse().expect("an id"), 1, Source::Beat);
+    let other = HeartbeatSender::new(
+        client.clone(),
+        &name("other"),
+        &"m1".parse().expect("an id"),
+        1,
+        HeartbeatSource::Beat,
+    );
     other.beat().await.expect("a beat");
-    assert_eq!(hear(&mut told).await, What::Lost);
+    assert_eq!(hear(&mut told).await, HeartbeatEvent::Lost);
     etcd.kill();
     etcd.restart_empty();
-    assert_eq!(hear(&mut told).await, What::Lost);
+    assert_eq!(hear(&mut told).await, HeartbeatEvent::Lost);
     lasting.beat().await.expect("a beat");
-    assert_eq!(hear(&mut told).await, What::Back);
+    assert_eq!(hear(&mut told).await, HeartbeatEvent::Back);
     watcher.abort();
 }
 
@@ -151,7 +157,7 @@ fn muster(etcd: &Etcd, arguments: &[&str]) -> Output {
 async fn a_command_that_succeeds_has_stopped_and_one_that_fails_runs_out() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
-    let beats = async || list(&client, None).await.expect("a list").lines;
+    let beats = async || list(&client, None).await.expect("a list").heartbeats;
 
     // The command itself waits for its own heartbeat.
     let alive = format!(
@@ -166,7 +172,10 @@ async fn a_command_that_succeeds_has_stopped_and_one_that_fails_runs_out() {
     assert_eq!(beats().await, []);
     assert_eq!(run("3"), Some(3));
     let left = beats().await;
-    assert_eq!((left.len(), left[0].beat.as_ref().map(|beat| beat.source)), (1, Some(Source::Command)));
+    assert_eq!(
+        (left.len(), left[0].beat.as_ref().map(|beat| beat.source)),
+        (1, Some(HeartbeatSource::Command))
+    );
     assert_eq!(run("0"), Some(0));
     assert_eq!(muster(&etcd, &["--machine", "m1", "--", "/no/such/program"]).status.code(), Some(127));
 }

@@ -6,9 +6,9 @@ use common::etcd::Etcd;
 use common::http::{Answer, Connection};
 use common::reboot::{client_of, id};
 use common::store::Cluster;
-use muster::model::reboot::Group;
-use muster::reboot::lock::Lock;
-use muster::reboot::semaphore::Outcome;
+use muster::model::reboot::RebootGroup;
+use muster::reboot::lock::RebootLock;
+use muster::reboot::semaphore::SemaphoreChange;
 use serde_json::Value;
 
 const KEY: &str = "/v2/keys/coreos.com/updateengine/rebootlock/semaphore";
@@ -61,7 +61,7 @@ impl Locksmith {
 /// A machine with locksmith and one with Muster take turns.
 async fn take_turns(url: &str) {
     let mut locksmith = Locksmith::connect(url);
-    let ours = Lock::new(client_of(url), &Group::default());
+    let ours = RebootLock::new(client_of(url), &RebootGroup::default());
     assert_eq!(locksmith.put("prevExist=false", NOBODY), (201, None));
     assert_eq!(locksmith.put("prevExist=false", NOBODY), (412, Some(105)), "every start of it tries");
 
@@ -73,7 +73,7 @@ async fn take_turns(url: &str) {
 
     let (_, index) = locksmith.get();
     assert_eq!(locksmith.put(&format!("prevIndex={index}"), NOBODY_AGAIN), (200, None));
-    assert_eq!(ours.acquire(&id("b")).await.expect("it is free").outcome, Outcome::Made);
+    assert_eq!(ours.acquire(&id("b")).await.expect("it is free").outcome, SemaphoreChange::Changed);
     assert_eq!(
         locksmith.put(&format!("prevIndex={}", index + 1), ITSELF),
         (412, Some(101)),

@@ -14,22 +14,24 @@ use common::relay::{Act, Relay};
 use common::store::{Cluster, Node};
 use jiff::Timestamp;
 use muster::client::{Client, DeleteOptions, GetOptions, PutOptions};
-use muster::config::{RebootdSettings, Strategy};
-use muster::model::Moment;
-use muster::model::machine::Refusal;
-use muster::model::reboot::{Fingerprint, Group, Holder, Method, Pause, Phase, Request};
-use muster::model::window::Window;
-use muster::reboot::lock::Lock;
-use muster::reboot::overview::Overview;
-use muster::reboot::records::Records;
-use muster::reboot::semaphore::Outcome;
-use muster::reboot::{Driver, RebootError};
+use muster::config::{RebootStrategy, RebootdSettings};
+use muster::model::RecordTime;
+use muster::model::machine::RefusedMachineRecord;
+use muster::model::reboot::{
+    RebootGroup, RebootMethod, RebootPause, RebootPhase, RebootRecord, RebootRequest, TriggerFingerprint,
+};
+use muster::model::window::TimeWindow;
+use muster::reboot::lock::RebootLock;
+use muster::reboot::overview::RebootGroupStatus;
+use muster::reboot::records::RebootRecords;
+use muster::reboot::semaphore::SemaphoreChange;
+use muster::reboot::{RebootCoordinator, RebootError};
 use tokio::task::JoinSet;
 
 #[tokio::test]
 async fn no_slot_is_given_twice_however_many_ask_at_once() {
     let Some(etcd) = Etcd::start() else { return };
-    let lock = Lock::new(client(&etcd), &Group::default());
+    let lock = RebootLock::new(client(&etcd), &RebootGroup::default());
     lock.set_max(2).await.expect("a maximum of two");
     let (inside, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let mut tasks = JoinSet::new();
@@ -56,15 +58,15 @@ async fn no_slot_is_given_twice_however_many_ask_at_once() {
 async fn the_document_is_the_one_that_locksmiths_clients_read_and_write() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
-    let lock = Lock::new(client.clone(), &Group::default());
+    let lock = RebootLock::new(client.clone(), &RebootGroup::default());
     let key = "/coreos.com/updateengine/rebootlock/semaphore";
     let null = PutOptions {
         value: Some(r#"{"semaphore":1,"max":1,"holders":null}"#.into()),
         ..PutOptions::default()
     };
     client.put(key, &null).await.expect("as locksmith creates it");
-    assert_eq!(lock.acquire(&id("b")).await.expect("free").outcome, Outcome::Made);
-    assert_eq!(lock.acquire(&id("b")).await.expect("a repeat").outcome, Outcome::None);
+    assert_eq!(lock.acquire(&id("b")).await.expect("free").outcome, SemaphoreChange::Changed);
+    assert_eq!(lock.acquire(&id("b")).await.expect("a repeat").outcome, SemaphoreChange::Unchanged);
     let value = client.get(key, &GetOptions::linearizable()).await.expect("the document").node.value;
     assert_eq!(value.as_deref(), Some(r#"{"semaphore":0,"max":1,"holders":["b"]}"#));
     assert!(lock.acquire(&id("a")).await.expect_err("full").to_string().contains("taken"));
@@ -114,12 +116,12 @@ async fn a_machine_that_is_not_well_keeps_the_lock_and_says_why() {
 }
 
 /// A machine on its way that has come to `phase` in its first boot.
-fn on_its_way(phase: Phase) -> Holder {
-    Holder {
+fn on_its_way(phase: RebootPhase) -> RebootRecord {
+    RebootRecord {
         phase,
         took_lock: true,
         system_before: Some("running".into()),
-        ..Holder::new(
+        ..RebootRecord::new(
             serde_json::from_str("\"2026-01-31T12:00:00Z\"").expect("a time"),
             "boot-1".into(),
             "test".into(),
@@ -132,27 +134,27 @@ async fn a_coordinator_that_starts_anew_in_any_phase_goes_on_where_it_was() {
     let Some(mut story) = Story::begin() else { return };
     let (lock, records) = (story.lock(), story.records());
     for phase in [
-        Phase::WaitingForWindow,
-        Phase::WaitingForLock,
-        Phase::Draining,
-        Phase::Leaving,
-        Phase::Back,
-        Phase::Checking,
-        Phase::Releasing,
+        RebootPhase::WaitingForWindow,
+        RebootPhase::WaitingForLock,
+        RebootPhase::Draining,
+        RebootPhase::Leaving,
+        RebootPhase::Back,
+        RebootPhase::Checking,
+        RebootPhase::Releasing,
     ] {
         story.machine = Machine::new("m1");
         let id = story.machine.id.clone();
         story.ask().await;
         let request_index = records.request(&id).await.expect("the request").0.map(|(_, index)| index);
-        if phase >= Phase::Draining {
+        if phase >= RebootPhase::Draining {
             lock.acquire(&id).await.expect("a free lock");
         }
-        let holder = Holder { request_index, ..on_its_way(phase) };
-        records.put_holder(&id, &holder).await.expect("a record");
+        let holder = RebootRecord { request_index, ..on_its_way(phase) };
+        records.put_reboot(&id, &holder).await.expect("a record");
         story.live(settings());
         let free = story.until("free", |overview| overview.machines.is_empty()).await;
         assert_eq!(free.available, 1, "{phase}");
-        let reboots = usize::from(phase <= Phase::Leaving);
+        let reboots = usize::from(phase <= RebootPhase::Leaving);
         assert_eq!(story.machine.boots() - 1, reboots, "reboots after a start in {phase}");
         story.tasks.shutdown().await;
     }
@@ -164,14 +166,14 @@ async fn a_reboot_can_be_taken_back_while_the_machine_waits_for_the_quorum_just_
     let (id, records) = (story.machine.id.clone(), story.records());
     story.lock().acquire(&id).await.expect("a free lock");
     story.ask().await;
-    let holder = Holder { signs: vec![sign()], ..on_its_way(Phase::Leaving) };
-    records.put_holder(&id, &holder).await.expect("a record");
+    let holder = RebootRecord { signs: vec![sign()], ..on_its_way(RebootPhase::Leaving) };
+    records.put_reboot(&id, &holder).await.expect("a record");
     story.live(RebootdSettings { keep_quorum: true, ..settings() });
     let seen = story.until("waiting", does_not_get_on).await;
     assert_eq!((seen.machines[0].phase.as_str(), seen.available), ("leaving", 0));
     records.remove_request(&id, None).await.expect("the request");
     story.until_done(1).await;
-    assert_eq!(records.answered(&id).await.expect("a look"), None, "no reboot has answered the file");
+    assert_eq!(records.handled_triggers(&id).await.expect("a look"), None, "no reboot has answered the file");
 }
 
 #[tokio::test]
@@ -180,10 +182,10 @@ async fn a_machine_whose_lock_is_taken_away_just_before_it_leaves_waits_for_it_a
     let id = story.machine.id.clone();
     story.lock().acquire(&id).await.expect("a free lock");
     story.ask().await;
-    story.records().put_holder(&id, &on_its_way(Phase::Leaving)).await.expect("a record");
+    story.records().put_reboot(&id, &on_its_way(RebootPhase::Leaving)).await.expect("a record");
     *story.machine.loses.lock().expect("the lock") = Some(story.lock());
     story.live(settings());
-    let waits = |overview: &Overview| {
+    let waits = |overview: &RebootGroupStatus| {
         overview.machines.iter().any(|line| line.phase == "waiting-for-lock" && line.waits_for.is_some())
     };
     story.until("waiting", waits).await;
@@ -195,7 +197,7 @@ async fn a_machine_that_is_going_down_keeps_the_lock_though_nobody_wants_its_reb
     let Some(mut story) = Story::begin() else { return };
     let id = story.machine.id.clone();
     story.lock().acquire(&id).await.expect("a free lock");
-    story.records().put_holder(&id, &on_its_way(Phase::Leaving)).await.expect("a record");
+    story.records().put_reboot(&id, &on_its_way(RebootPhase::Leaving)).await.expect("a record");
     // The coordinator before this one has asked logind.
     story.machine.says("stopping");
     story.live(settings());
@@ -218,7 +220,8 @@ async fn a_coordinator_that_cannot_write_the_groups_document_at_its_start_tries_
     story.client = direct;
     let document = async {
         loop {
-            let found = story.client.get(&Group::default().semaphore(), &GetOptions::linearizable()).await;
+            let found =
+                story.client.get(&RebootGroup::default().semaphore_key(), &GetOptions::linearizable()).await;
             match found {
                 Ok(answer) => return answer.node.value,
                 Err(error) => assert!(error.is_not_found(), "{error}"),
@@ -255,7 +258,7 @@ async fn a_request_that_is_taken_back_while_others_hold_the_lock_leaves_nothing(
     story.ask().await;
     let waiting = story.until("waiting", does_not_get_on).await;
     assert_eq!(waiting.machines[1].waits_for.as_deref(), Some("the lock is taken: 1 of at most 1, by other"));
-    let request = Group::default().request(&story.machine.id);
+    let request = RebootGroup::default().request_key(&story.machine.id);
     story.client.delete(&request, &DeleteOptions::default()).await.expect("the request");
     let left = story.until("withdrawn", |overview| overview.machines.len() == 1).await;
     assert_eq!(left.machines[0].machine, id("other"));
@@ -315,7 +318,7 @@ async fn a_machine_that_somebody_keeps_from_going_down_waits_without_the_lock_an
 #[tokio::test]
 async fn a_machine_that_cannot_go_down_as_it_is_set_waits_without_the_lock_and_says_why() {
     let Some(mut story) = Story::begin() else { return };
-    story.live(RebootdSettings { method: Some(Method::SoftReboot), ..settings() });
+    story.live(RebootdSettings { method: Some(RebootMethod::SoftReboot), ..settings() });
     story.ask().await;
     until_it_waits_for(&story, "this machine's systemd knows no soft-reboots").await;
     assert_eq!(story.machine.boots(), 1);
@@ -333,7 +336,7 @@ async fn a_machine_that_has_yet_to_hear_that_its_unit_has_another_place_does_not
     put("/muster/schedule/web.service", r#"{"machine":"m2","generation":8,"reason":"","since":""}"#).await;
     story.live(settings());
     story.ask().await;
-    let waits = |overview: &Overview| {
+    let waits = |overview: &RebootGroupStatus| {
         let line = overview.machines.first();
         line.and_then(|line| line.waits_for.as_deref()) == Some("until these run elsewhere: web.service")
     };
@@ -347,39 +350,45 @@ async fn a_machine_that_has_yet_to_hear_that_its_unit_has_another_place_does_not
 #[tokio::test]
 async fn a_machine_that_is_of_another_group_now_leaves_nothing_in_the_one_before() {
     let Some(mut story) = Story::begin() else { return };
-    let old: Group = "web servers/a".parse().expect("a group");
+    let old: RebootGroup = "web servers/a".parse().expect("a group");
     let (lock, records) =
-        (Lock::new(story.client.clone(), &old), Records::new(story.client.clone(), old.clone()));
+        (RebootLock::new(story.client.clone(), &old), RebootRecords::new(story.client.clone(), old.clone()));
     story.machine.says("starting");
     story.live(RebootdSettings { group: old, ..settings() });
     let look = async || while records.members().await.expect("the members").is_empty() {};
     tokio::time::timeout(LIMIT, look()).await.expect("it introduces itself");
     story.tasks.shutdown().await;
     lock.acquire(&story.machine.id).await.expect("a free lock");
-    records.put_holder(&story.machine.id, &on_its_way(Phase::Draining)).await.expect("a record");
-    let request = Request { reason: "kernel".into(), ..Request::default() };
+    records.put_reboot(&story.machine.id, &on_its_way(RebootPhase::Draining)).await.expect("a record");
+    let request = RebootRequest { reason: "kernel".into(), ..RebootRequest::default() };
     records.put_request(&story.machine.id, &request).await.expect("a request");
     story.live(settings());
-    let comes_along =
-        |overview: &Overview| overview.machines.iter().any(|line| line.reason.as_deref() == Some("kernel"));
+    let comes_along = |overview: &RebootGroupStatus| {
+        overview.machines.iter().any(|line| line.reason.as_deref() == Some("kernel"))
+    };
     story.until("asked in the new one", comes_along).await;
     story.machine.says("running");
     story.until_done(2).await;
     assert_eq!(lock.read().await.expect("the lock").semaphore.available(), 1);
     assert!(records.members().await.expect("the members").is_empty());
-    assert!(records.holders().await.expect("the records").is_empty());
+    assert!(records.reboots().await.expect("the records").is_empty());
 }
 
 #[tokio::test]
 async fn a_reboot_is_finished_in_the_group_in_which_it_began() {
     let Some(mut story) = Story::begin() else { return };
-    let old: Group = "blue".parse().expect("a group");
+    let old: RebootGroup = "blue".parse().expect("a group");
     let (lock, records) =
-        (Lock::new(story.client.clone(), &old), Records::new(story.client.clone(), old.clone()));
+        (RebootLock::new(story.client.clone(), &old), RebootRecords::new(story.client.clone(), old.clone()));
     lock.acquire(&story.machine.id).await.expect("a free lock");
-    records.put_holder(&story.machine.id, &on_its_way(Phase::Checking)).await.expect("a record");
+    records.put_reboot(&story.machine.id, &on_its_way(RebootPhase::Checking)).await.expect("a record");
     let driver = |settings| {
-        Driver::new(story.client.clone(), Boot(story.machine.clone()), story.machine.id.clone(), settings)
+        RebootCoordinator::new(
+            story.client.clone(),
+            Boot(story.machine.clone()),
+            story.machine.id.clone(),
+            settings,
+        )
     };
     let said = driver(settings()).run().await.map(drop).expect_err("it is at it");
     assert!(matches!(said, RebootError::Unfinished(ref group) if *group == old), "{said}");
@@ -394,7 +403,8 @@ async fn a_reboot_is_finished_in_the_group_in_which_it_began() {
 #[tokio::test]
 async fn a_lock_that_a_person_takes_while_the_machine_waits_stays_theirs() {
     let Some(mut story) = Story::begin() else { return };
-    let pause = Pause { since: Moment::new(Timestamp::now()), reason: "holidays".into(), until: None };
+    let pause =
+        RebootPause { since: RecordTime::new(Timestamp::now()), reason: "holidays".into(), until: None };
     story.records().put_pause(None, &pause).await.expect("a pause");
     story.live(settings());
     for boots in [1, 2] {
@@ -406,7 +416,8 @@ async fn a_lock_that_a_person_takes_while_the_machine_waits_stays_theirs() {
         } else {
             story.records().remove_pause(None).await.expect("no pause");
         }
-        let is_over = |overview: &Overview| overview.machines.iter().all(|line| line.phase == "locked");
+        let is_over =
+            |overview: &RebootGroupStatus| overview.machines.iter().all(|line| line.phase == "locked");
         story.until("over", |overview| is_over(overview) && story.machine.boots() == boots).await;
         assert!(story.lock().read().await.expect("the lock").semaphore.holds(&story.machine.id));
         story.lock().release(&story.machine.id).await.expect("a lock");
@@ -419,7 +430,8 @@ async fn a_machine_that_was_not_well_before_need_not_be_after_whoever_reboots_it
     for place in [&story.machine.system, &story.machine.comes_up] {
         *place.lock().expect("the state") = "degraded";
     }
-    let pause = Pause { since: Moment::new(Timestamp::now()), reason: "holidays".into(), until: None };
+    let pause =
+        RebootPause { since: RecordTime::new(Timestamp::now()), reason: "holidays".into(), until: None };
     story.records().put_pause(None, &pause).await.expect("a pause");
     story.live(settings());
     story.ask().await;
@@ -441,7 +453,7 @@ async fn a_reboot_for_a_machine_that_is_kept_from_going_down_can_be_taken_back()
 }
 
 /// Whether the only machine is one whose file is not obeyed, for a reason that `why` names.
-fn is_not_obeyed(overview: &Overview, why: &str) -> bool {
+fn is_not_obeyed(overview: &RebootGroupStatus, why: &str) -> bool {
     let line = overview.machines.first().filter(|line| line.phase == "answered");
     line.and_then(|line| line.waits_for.as_deref()).is_some_and(|says| says.contains(why))
 }
@@ -449,13 +461,13 @@ fn is_not_obeyed(overview: &Overview, why: &str) -> bool {
 const STAYS: &str = "req exists (please), and did before the reboot for it";
 const EARLY: &str = "less than an hour after";
 
-fn sign() -> Fingerprint {
-    Fingerprint { content: "x".into(), modified: 1 }
+fn sign() -> TriggerFingerprint {
+    TriggerFingerprint { content: "x".into(), modified: 1 }
 }
 
 /// Settings of a machine that obeys a file.
 fn with_sign(sentinel: &std::path::Path) -> RebootdSettings {
-    RebootdSettings { strategy: Strategy::Lock, sentinels: vec![sentinel.into()], ..settings() }
+    RebootdSettings { strategy: RebootStrategy::Lock, sentinels: vec![sentinel.into()], ..settings() }
 }
 
 #[tokio::test]
@@ -504,7 +516,7 @@ async fn a_machine_reboots_once_when_its_time_has_come_and_not_for_one_before_th
     let soon = Timestamp::now() + Duration::from_secs(3);
     let text = soon.strftime("%Y-%m-%d %H:%M:%S UTC").to_string();
     let scheduled = |text: &str| RebootdSettings {
-        strategy: Strategy::Lock,
+        strategy: RebootStrategy::Lock,
         schedule: Some(text.parse().expect("an expression")),
         ..settings()
     };
@@ -559,8 +571,8 @@ async fn with_auto_a_machine_stays_if_all_that_was_replaced_has_been_started_ane
 }
 
 /// The line of the story's machine, once it is in this phase and waits for something that `why` names.
-async fn until_it_says(story: &Story, phase: &str, why: &str) -> Overview {
-    let says = |overview: &Overview| {
+async fn until_it_says(story: &Story, phase: &str, why: &str) -> RebootGroupStatus {
+    let says = |overview: &RebootGroupStatus| {
         let line = overview.machines.iter().find(|line| line.machine == story.machine.id);
         line.is_some_and(|line| {
             line.phase == phase && line.waits_for.as_deref().is_some_and(|says| says.contains(why))
@@ -575,7 +587,7 @@ async fn nothing_reboots_by_itself_unless_somebody_has_said_so() {
     let run = tempfile::tempdir().expect("a folder");
     let sentinel = run.path().join("reboot-required");
     std::fs::write(&sentinel, "").expect("the file");
-    story.live(RebootdSettings { strategy: Strategy::Off, ..with_sign(&sentinel) });
+    story.live(RebootdSettings { strategy: RebootStrategy::Off, ..with_sign(&sentinel) });
     // What is asked for by hand comes later, and is done.
     story.ask().await;
     story.until_done(2).await;
@@ -586,12 +598,12 @@ async fn nothing_reboots_by_itself_unless_somebody_has_said_so() {
 async fn a_machine_waits_for_its_window_without_the_lock_unless_it_is_to_go_now() {
     let Some(mut story) = Story::begin() else { return };
     let start = "2199-12-31".parse().expect("a calendar expression");
-    let windows = vec![Window { start, length: Duration::from_secs(60) }];
+    let windows = vec![TimeWindow { start, length: Duration::from_secs(60) }];
     story.live(RebootdSettings { windows, ..settings() });
     story.ask().await;
     let seen = until_it_says(&story, "waiting-for-window", "opens at 2199-12-31T00:00:00Z").await;
     assert_eq!((seen.available, story.machine.boots()), (1, 1));
-    let request = Request { reason: "at once".into(), now: true, ..Request::default() };
+    let request = RebootRequest { reason: "at once".into(), now: true, ..RebootRequest::default() };
     story.records().put_request(&story.machine.id, &request).await.expect("a request");
     story.until_done(2).await;
 }
@@ -653,8 +665,12 @@ async fn nobody_else_goes_while_a_machine_has_not_become_well() {
     let Some(mut story) = Story::begin() else { return };
     story.lock().set_max(5).await.expect("room for all");
     story.lock().acquire(&id("sick")).await.expect("a slot");
-    let sick = Holder { stuck: true, waits_for: Some("it is sick".into()), ..on_its_way(Phase::Checking) };
-    story.records().put_holder(&id("sick"), &sick).await.expect("a record");
+    let sick = RebootRecord {
+        stuck: true,
+        waits_for: Some("it is sick".into()),
+        ..on_its_way(RebootPhase::Checking)
+    };
+    story.records().put_reboot(&id("sick"), &sick).await.expect("a record");
     story.live(settings());
     story.ask().await;
     until_it_says(&story, "waiting-for-lock", "the roll-out has stopped at sick: it is sick").await;
@@ -707,22 +723,24 @@ async fn a_coordinator_whose_machine_id_is_anothers_takes_neither_its_record_nor
     // The first is in the middle of a reboot's checks.
     let (lock, records, machine) = (story.lock(), story.records(), story.machine.clone());
     lock.acquire(&machine.id).await.expect("a free lock");
-    let holder: Holder = serde_json::from_str(
+    let holder: RebootRecord = serde_json::from_str(
         r#"{"since":"2026-01-31T12:00:00Z","boot_id":"another","reason":"kernel","phase":"checking"}"#,
     )
     .expect("a record");
-    let written = records.put_holder(&machine.id, &holder).await.expect("the record");
+    let written = records.put_reboot(&machine.id, &holder).await.expect("the record");
     story.ask().await;
 
-    let second = Driver::new(story.client.clone(), Boot(machine.clone()), machine.id.clone(), settings());
+    let second =
+        RebootCoordinator::new(story.client.clone(), Boot(machine.clone()), machine.id.clone(), settings());
     let ended = tokio::time::timeout(LIMIT, second.run()).await.expect("an end");
     assert!(matches!(ended, Err(RebootError::Duplicate(_))), "{ended:?}");
-    assert_eq!(records.holder(&machine.id).await.expect("the record"), Some((holder, written)));
+    assert_eq!(records.reboot(&machine.id).await.expect("the record"), Some((holder, written)));
     assert!(lock.read().await.expect("the lock").semaphore.holds(&machine.id));
     assert!(records.request(&machine.id).await.expect("the request").0.is_some());
     let note =
         story.client.get("/muster/refused/m1/boot-1", &GetOptions::linearizable()).await.expect("a note");
-    let note: Refusal = serde_json::from_str(&note.node.value.unwrap_or_default()).expect("a refusal");
+    let note: RefusedMachineRecord =
+        serde_json::from_str(&note.node.value.unwrap_or_default()).expect("a refusal");
     assert_eq!(note.hostname, "host-m1");
     alive.abort();
 }
@@ -802,7 +820,9 @@ async fn who_waits_for_a_reboot_is_told_whether_there_was_one() {
         tokio::task::spawn_blocking(move || run(command))
     };
     let is_asked = |reason: &'static str| {
-        move |overview: &Overview| overview.machines.iter().any(|line| line.reason.as_deref() == Some(reason))
+        move |overview: &RebootGroupStatus| {
+            overview.machines.iter().any(|line| line.reason.as_deref() == Some(reason))
+        }
     };
     let waiting = by_hand("first");
     let asked = story.until("asked", is_asked("first")).await;
@@ -825,9 +845,9 @@ async fn who_waits_for_a_reboot_is_told_whether_there_was_one() {
 async fn a_machine_that_loses_the_lock_too_late_is_told_of() {
     let Some(story) = Story::begin() else { return };
     announce(&story.client, "m1", 60).await;
-    for (phase, late) in [(Phase::Leaving, true), (Phase::Draining, false)] {
+    for (phase, late) in [(RebootPhase::Leaving, true), (RebootPhase::Draining, false)] {
         story.lock().acquire(&story.machine.id).await.expect("a free lock");
-        story.records().put_holder(&story.machine.id, &on_its_way(phase)).await.expect("a record");
+        story.records().put_reboot(&story.machine.id, &on_its_way(phase)).await.expect("a record");
         let (code, said) = on_the_command_line(&story, &["unlock", "m1"]);
         assert_eq!((code, said.contains("it reboots without the lock")), (Some(0), late), "{phase}: {said}");
     }
@@ -901,8 +921,8 @@ async fn a_machine_that_rewrites_its_record_during_a_slow_shutdown_keeps_its_pla
         members().await.iter().all(|m| !m.client_urls.is_empty())
     })
     .await;
-    let lock = Lock::new(client.clone(), &Group::default());
-    let records = Records::new(client.clone(), Group::default());
+    let lock = RebootLock::new(client.clone(), &RebootGroup::default());
+    let records = RebootRecords::new(client.clone(), RebootGroup::default());
     lock.set_max(2).await.expect("two slots");
     let (slow, next) = (Machine::new("slow"), Machine::new("next"));
     for (machine, node) in [(&slow, "n1"), (&next, "n0")] {
@@ -910,7 +930,7 @@ async fn a_machine_that_rewrites_its_record_during_a_slow_shutdown_keeps_its_pla
         ask(&client, &machine.id).await;
         lock.acquire(&machine.id).await.expect("a slot");
         records
-            .put_holder(&machine.id, &Holder { member, ..on_its_way(Phase::Leaving) })
+            .put_reboot(&machine.id, &RebootRecord { member, ..on_its_way(RebootPhase::Leaving) })
             .await
             .expect("a record");
     }
@@ -927,7 +947,7 @@ async fn a_machine_that_rewrites_its_record_during_a_slow_shutdown_keeps_its_pla
 
     // The coordinator rewrites the record and requests the shutdown. Its member keeps answering.
     slow.says("stopping");
-    let driver = Driver::new(client.clone(), Boot(slow.clone()), slow.id.clone(), settings());
+    let driver = RebootCoordinator::new(client.clone(), Boot(slow.clone()), slow.id.clone(), settings());
     tokio::select! {
         ended = driver.run() => panic!("{ended:?}"),
         requested = tokio::time::timeout(LIMIT, slow.down.notified()) => requested.expect("a shutdown"),
@@ -939,7 +959,7 @@ async fn a_machine_that_rewrites_its_record_during_a_slow_shutdown_keeps_its_pla
     .await;
     assert_eq!(next.boots(), 1, "two of three members were down");
 
-    records.remove_holder(&slow.id).await.expect("the record");
+    records.remove_reboot(&slow.id).await.expect("the record");
     lock.release(&slow.id).await.expect("the slot");
     until(&client, "rebooted in its turn", |_| next.boots() == 2).await;
 }
@@ -976,7 +996,7 @@ fn hook_runs(story: &Story, directory: &str) -> usize {
 async fn an_aborted_reboot_runs_the_post_hooks_once() {
     let Some(mut story) = Story::begin() else { return };
     let (hooks, records, m1) = (hook_pair(), story.records(), id("m1"));
-    let pause = Pause { since: Moment::new(Timestamp::now()), reason: "test".into(), until: None };
+    let pause = RebootPause { since: RecordTime::new(Timestamp::now()), reason: "test".into(), until: None };
     records.put_pause(None, &pause).await.expect("a pause");
     for (cause, requested, locked) in
         [("cancel", false, true), ("pause", true, true), ("unlock", true, false)]
@@ -989,7 +1009,7 @@ async fn an_aborted_reboot_runs_the_post_hooks_once() {
             story.lock().acquire(&m1).await.expect("a free lock");
         }
         records
-            .put_holder(&m1, &Holder { pre_hooks_started: true, ..on_its_way(Phase::Leaving) })
+            .put_reboot(&m1, &RebootRecord { pre_hooks_started: true, ..on_its_way(RebootPhase::Leaving) })
             .await
             .expect("a record");
         story.live(RebootdSettings { hooks: hooks.path().into(), ..settings() });
@@ -1024,15 +1044,19 @@ async fn a_second_attempt_to_leave_records_the_userspace_start_again() {
     let (m1, records) = (id("m1"), story.records());
     story.ask().await;
     records
-        .put_holder(&m1, &Holder { method: Some(Method::Reboot), ..on_its_way(Phase::WaitingForLock) })
+        .put_reboot(
+            &m1,
+            &RebootRecord { method: Some(RebootMethod::Reboot), ..on_its_way(RebootPhase::WaitingForLock) },
+        )
         .await
         .expect("a record");
-    let driver = Driver::new(story.client.clone(), Boot(story.machine.clone()), m1.clone(), settings());
+    let driver =
+        RebootCoordinator::new(story.client.clone(), Boot(story.machine.clone()), m1.clone(), settings());
     tokio::select! {
         ended = driver.run() => panic!("{ended:?}"),
         requested = tokio::time::timeout(LIMIT, story.machine.down.notified()) => requested.expect("a shutdown"),
     }
-    assert_eq!(records.holder(&m1).await.expect("a read").expect("a record").0.userspace, Some(1));
+    assert_eq!(records.reboot(&m1).await.expect("a read").expect("a record").0.userspace, Some(1));
 }
 
 #[tokio::test]
@@ -1042,9 +1066,9 @@ async fn a_required_reboot_is_reported_when_the_strategy_is_off() {
     let sentinel = run.path().join("reboot-required");
     std::fs::write(sentinel.with_extension("pkgs"), "libc6\ndbus\nlibc6\n").expect("the list");
     std::fs::write(&sentinel, "").expect("the file");
-    story.live(RebootdSettings { strategy: Strategy::Off, ..with_sign(&sentinel) });
+    story.live(RebootdSettings { strategy: RebootStrategy::Off, ..with_sign(&sentinel) });
     let seen = story.until("required", |seen| !seen.required.is_empty()).await;
-    let metrics = muster::reboot::metrics::text(&seen, &id("m1"), true, Timestamp::now());
+    let metrics = muster::reboot::metrics::render(&seen, &id("m1"), true, Timestamp::now());
     assert!(metrics.contains("muster_reboot_required{group=\"default\"} 1"), "{metrics}");
     let (_, status) = on_the_command_line(&story, &["status"]);
     assert!(status.contains("m1 needs a reboot") && status.contains("exists (libc6 dbus)"), "{status}");

@@ -13,29 +13,29 @@ use std::time::{Duration, Instant};
 
 use common::reboot::{Machine, live};
 use common::store::Cluster;
-use muster::agent::api::Api;
-use muster::agent::{certificates, guard};
+use muster::agent::api::AgentApi;
+use muster::agent::{certificates, lease_guard};
 use muster::claim;
-use muster::client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions, Right};
+use muster::client::{Client, DeleteOptions, GetOptions, Mirror, PermissionKind, PutOptions};
 use muster::config::{
     AgentFragment, AgentSettings, ClientFragment, ClientSettings, RebootdFragment, RebootdSettings,
 };
 use muster::heartbeat::list::list;
-use muster::heartbeat::pulse::Pulse;
+use muster::heartbeat::sender::HeartbeatSender;
 use muster::ids::{MachineId, UnitName};
-use muster::model::beat::Source;
-use muster::model::machine::{MachineInfo, Refusal};
-use muster::model::options::Options;
-use muster::model::reboot::{Group, Request};
-use muster::model::rights::{self, Role};
+use muster::model::builtin_roles::{self, BuiltinRole};
+use muster::model::heartbeat_record::HeartbeatSource;
+use muster::model::machine::{MachineInfo, RefusedMachineRecord};
+use muster::model::options::UnitOptions;
+use muster::model::reboot::{RebootGroup, RebootRequest};
 use muster::model::run::RunId;
-use muster::model::unit::{Desired, UnitRecord};
-use muster::model::{self, BALANCE_REQUEST, BARRED, ENGINE_LEASE, unitfile};
-use muster::reboot::overview::Overview;
-use muster::reboot::records::Records;
-use muster::serve::Door;
+use muster::model::unit::{DesiredUnitState, UnitRecord};
+use muster::model::{self, BALANCE_REQUEST, ENGINE_LEASE, REVOCATIONS, unitfile};
+use muster::reboot::overview::RebootGroupStatus;
+use muster::reboot::records::RebootRecords;
+use muster::serve::HttpServer;
 use muster::systemd::Systemd;
-use muster::systemd::fake::Fake;
+use muster::systemd::fake::FakeSystemd;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
@@ -93,26 +93,29 @@ impl Log {
 
 /// The machine is of one group after the other, and each time has a reason to reboot.
 async fn live_in_groups(root: &Client, client: &Client, sentinel: PathBuf) {
-    let is_spared = |all: &Overview| all.machines.iter().all(|m| !m.is_under_way());
-    let waits = |all: &Overview| {
+    let is_spared = |all: &RebootGroupStatus| all.machines.iter().all(|m| !m.is_pending());
+    let waits = |all: &RebootGroupStatus| {
         all.machines.iter().any(|m| m.waits_for.as_ref().is_some_and(|why| why.contains("quorum")))
     };
-    for (name, is_over) in
-        [("members", &waits as &dyn Fn(&Overview) -> bool), ("db", &is_spared), ("default", &is_spared)]
-    {
-        let group: Group = name.parse().expect("a group");
-        let records = Records::new(root.clone(), group.clone());
+    for (name, is_over) in [
+        ("members", &waits as &dyn Fn(&RebootGroupStatus) -> bool),
+        ("db", &is_spared),
+        ("default", &is_spared),
+    ] {
+        let group: RebootGroup = name.parse().expect("a group");
+        let records = RebootRecords::new(root.clone(), group.clone());
         let settings = match name {
             "default" => rebootd(name, Some(sentinel.clone()), false),
             _ => {
-                let request = Request { reason: "test".into(), ..Request::default() };
+                let request = RebootRequest { reason: "test".into(), ..RebootRequest::default() };
                 records.put_request(&id("m2"), &request).await.expect("a request");
                 rebootd(name, None, name == "members")
             }
         };
         let over = async {
-            while !Overview::read(root, &group).await.is_ok_and(|all| is_over(&all))
-                || name == "default" && !records.answered(&id("m2")).await.is_ok_and(|last| last.is_some())
+            while !RebootGroupStatus::read(root, &group).await.is_ok_and(|all| is_over(&all))
+                || name == "default"
+                    && !records.handled_triggers(&id("m2")).await.is_ok_and(|last| last.is_some())
             {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -139,7 +142,7 @@ fn rebootd(group: &str, sentinel: Option<PathBuf>, keep_quorum: bool) -> Rebootd
 /// A round of everything that helpers do.
 struct Round {
     unit: UnitName,
-    systemd: Fake,
+    systemd: FakeSystemd,
     tasks: Vec<JoinHandle<()>>,
     /// The machine has done all that there is to do with reboots.
     rebooted: Rc<Cell<bool>>,
@@ -152,7 +155,7 @@ impl Round {
         let unit: UnitName = format!("u{number}.service").parse().expect("a name");
         let round = Self {
             unit,
-            systemd: Fake::default(),
+            systemd: FakeSystemd::default(),
             tasks: Vec::new(),
             rebooted: Rc::default(),
             disk: tempfile::tempdir().expect("a folder"),
@@ -169,26 +172,36 @@ impl Round {
         }));
         let guarding = client.clone();
         tasks.push(spawn_local(async move {
-            let ended = guard::run(&guarding, &id("m1"), "boot", CancellationToken::new()).await;
+            let ended = lease_guard::run(&guarding, &id("m1"), "boot", CancellationToken::new()).await;
             panic!("the guard has ended: {ended:?}");
         }));
         tasks.push(spawn_local(async move {
-            let beat =
-                Pulse::new(client.clone(), &"web".parse().expect("a name"), &id("m1"), 60, Source::Beat);
+            let beat = HeartbeatSender::new(
+                client.clone(),
+                &"web".parse().expect("a name"),
+                &id("m1"),
+                60,
+                HeartbeatSource::Beat,
+            );
             // What goes wrong is in the log.
             let _ = beat.beat().await;
             let since = serde_json::from_str("\"2026-01-31T12:00:00Z\"").expect("a time");
-            let note = Refusal { hostname: "m3".into(), addresses: vec![], boot_id: "other".into(), since };
-            claim::leave_note(&client, &id("m1"), &note).await;
+            let note = RefusedMachineRecord {
+                hostname: "m3".into(),
+                addresses: vec![],
+                boot_id: "other".into(),
+                since,
+            };
+            claim::record_refusal(&client, &id("m1"), &note).await;
             // As muster dns.
             let _ = list(&client, None).await;
             // As an agent that is shown a certificate.
-            let mut barred = Mirror::open(&client, BARRED);
+            let mut barred = Mirror::open(&client, REVOCATIONS);
             while barred.read(|_| ()).is_none() {
                 barred.changed().await;
             }
             // It is told of no change here.
-            drop(certificates::listen(&client).await);
+            drop(certificates::watch_authority(&client).await);
         }));
         Self { tasks, ..round }
     }
@@ -198,8 +211,8 @@ impl Round {
         let put = |value: String| PutOptions { value: Some(value), ..Default::default() };
         let text = format!("[Service]\nExecStart=/bin/sleep {}\n", self.unit);
         let hash = unitfile::hash(&text);
-        let options = Options::read(&self.unit, &text).expect("options");
-        let desired = Desired::Launched;
+        let options = UnitOptions::parse(&self.unit, &text).expect("options");
+        let desired = DesiredUnitState::Launched;
         let record = UnitRecord {
             hash: hash.clone(),
             options,
@@ -212,8 +225,8 @@ impl Round {
             scale: None,
         };
         let record = serde_json::to_string(&record).expect("a record");
-        root.put(&model::file(&hash), &put(text)).await.expect("a text");
-        root.put(&model::unit(&self.unit), &put(record)).await.expect("a record");
+        root.put(&model::unit_file_key(&hash), &put(text)).await.expect("a text");
+        root.put(&model::unit_record_key(&self.unit), &put(record)).await.expect("a record");
         let lease = r#"{"holder":"m1","since":"2026-01-31T12:00:00Z"}"#;
         root.put(ENGINE_LEASE, &PutOptions { ttl: Some(600), ..put(lease.into()) }).await.expect("a lease");
         root.put(BALANCE_REQUEST, &put("{}".into())).await.expect("a request");
@@ -239,13 +252,13 @@ impl Round {
             async |key: String| root.get(&key, &GetOptions::linearizable()).await.is_ok_and(|a| !a.node.dir);
         self.rebooted.get()
             && self.systemd.get(&self.unit).is_some_and(|status| status.active == "active")
-            && there(model::machine_unit(&id("m1"), &self.unit)).await
+            && there(model::unit_state_key(&id("m1"), &self.unit)).await
             && there("/muster/heartbeats/web/m1".into()).await
-            && there(model::guard(&id("m1"))).await
-            && there(model::refusal(&id("m1"), "other")).await
-            && there(RUN.turn(&id("m1"))).await
-            && there(RUN.given_up(&id("m9"))).await
-            && there(CAREFUL.obstacle()).await
+            && there(model::lease_guard_key(&id("m1"))).await
+            && there(model::refused_machine_key(&id("m1"), "other")).await
+            && there(RUN.execution_key(&id("m1"))).await
+            && there(RUN.abandoned_execution_key(&id("m9"))).await
+            && there(CAREFUL.blocked_reason_key()).await
             && !there(BALANCE_REQUEST.into()).await
     }
 
@@ -276,7 +289,7 @@ impl Round {
     }
 }
 
-fn agent(client: Client, systemd: Fake, disk: &Path) -> impl Future<Output = ()> + 'static {
+fn agent(client: Client, systemd: FakeSystemd, disk: &Path) -> impl Future<Output = ()> + 'static {
     let fragment: AgentFragment = toml::from_str("presence_ttl = '3s'\nlease_ttl = '2s'").expect("settings");
     let mut settings: AgentSettings = fragment.try_into().expect("settings");
     settings.run_directory = disk.join("run");
@@ -284,7 +297,7 @@ fn agent(client: Client, systemd: Fake, disk: &Path) -> impl Future<Output = ()>
     settings.state_directory = disk.join("state");
     let info = serde_json::json!({"id": "m1", "hostname": "m1", "boot_id": "boot"});
     let info: MachineInfo = serde_json::from_value(info).expect("a machine");
-    let metrics = muster::agent::Metrics::new().expect("figures");
+    let metrics = muster::agent::AgentMetrics::new().expect("figures");
     async move {
         let ended = muster::agent::run(
             &settings,
@@ -300,17 +313,23 @@ fn agent(client: Client, systemd: Fake, disk: &Path) -> impl Future<Output = ()>
 }
 
 /// Every right that the helpers of the two machines have: the role, the pattern, and what it allows.
-fn every_right() -> Vec<(String, String, Right)> {
-    let shared = rights::shared().into_iter().find(|role| role.name == "machine").expect("a role");
-    let own = MACHINES.map(|machine| rights::machine(&id(machine)));
-    let rights = |role: &Role| {
+fn every_right() -> Vec<(String, String, PermissionKind)> {
+    let shared =
+        builtin_roles::shared_roles().into_iter().find(|role| role.name == "machine").expect("a role");
+    let own = MACHINES.map(|machine| builtin_roles::machine_role(&id(machine)));
+    let rights = |role: &BuiltinRole| {
         let name = role.name.clone();
-        let read = role.rights.read.iter().map(|pattern| (name.clone(), pattern.clone(), Right::Read));
-        let write = role.rights.write.iter().map(|pattern| (name.clone(), pattern.clone(), Right::Write));
+        let read =
+            role.permissions.read.iter().map(|pattern| (name.clone(), pattern.clone(), PermissionKind::Read));
+        let write = role
+            .permissions
+            .write
+            .iter()
+            .map(|pattern| (name.clone(), pattern.clone(), PermissionKind::Write));
         read.chain(write).collect::<Vec<_>>()
     };
     // The first machine does not reboot, and the second does nothing else.
-    let is_used = |(role, pattern, _): &(String, String, Right)| match role.as_str() {
+    let is_used = |(role, pattern, _): &(String, String, PermissionKind)| match role.as_str() {
         "machine:m1" => !pattern.starts_with(model::REBOOT),
         "machine:m2" => pattern.starts_with(model::REBOOT),
         _ => true,
@@ -333,17 +352,17 @@ fn helpers_work_with_exactly_their_rights_and_say_which_one_is_missing() {
         let url = cluster.nodes[0].url();
         let root = client(&url, "root");
         root.put_user("root", "secret").await.expect("a user");
-        root.ensure_role(&rights::guest()).await.expect("a role");
+        root.ensure_role(&builtin_roles::guest_role()).await.expect("a role");
         root.ensure_shared_roles().await.expect("roles");
         let mut roles = vec!["machine".to_string()];
         for machine in MACHINES {
-            let role = rights::machine(&id(machine));
+            let role = builtin_roles::machine_role(&id(machine));
             root.ensure_role(&role).await.expect("a role");
             roles.push(role.name);
         }
         root.put_user("helpers", "secret").await.expect("a user");
         root.grant_roles("helpers", &roles).await.expect("roles");
-        root.control_access(true).await.expect("access control");
+        root.set_auth_enabled(true).await.expect("access control");
 
         let round = Round::begin(&url, &root, 0).await;
         let began = Instant::now();
@@ -360,7 +379,7 @@ fn helpers_work_with_exactly_their_rights_and_say_which_one_is_missing() {
         round.end(&root).await;
 
         for (number, (role, pattern, right)) in every_right().into_iter().enumerate() {
-            let changed = root.revoke_right(&role, &pattern, right).await;
+            let changed = root.revoke_permission(&role, &pattern, right).await;
             changed.unwrap_or_else(|error| panic!("{role} {pattern}: {error}"));
             log.clear();
             let round = Round::begin(&url, &root, number + 1).await;
@@ -372,12 +391,12 @@ fn helpers_work_with_exactly_their_rights_and_say_which_one_is_missing() {
                 assert!(began.elapsed() < LIMIT, "{role} does not need to {right:?} {pattern}");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             };
-            let verb = if right == Right::Read { "read" } else { "write" };
+            let verb = if right == PermissionKind::Read { "read" } else { "write" };
             let key = pattern.split('*').next().expect("a beginning");
             let told = format!("user helpers may not {verb} {key}");
             assert!(denial.contains(&told), "without {right:?} {pattern} for {role}: {denial}");
             round.end(&root).await;
-            root.grant_right(&role, &pattern, right).await.expect("the right again");
+            root.grant_permission(&role, &pattern, right).await.expect("the right again");
         }
     });
 }
@@ -406,17 +425,18 @@ async fn a_log_stream_ends_when_its_reader_loses_the_right() {
     }
     let cluster = Cluster::start(1, &[]);
     let url = cluster.nodes[0].url();
-    let (root, roles) = (client(&url, "root"), [rights::OPERATOR.to_string()]);
+    let (root, roles) = (client(&url, "root"), [builtin_roles::OPERATOR.to_string()]);
     for user in ["root", "ann"] {
         root.put_user(user, "secret").await.expect("a user");
     }
-    root.ensure_role(&rights::guest()).await.expect("a role");
+    root.ensure_role(&builtin_roles::guest_role()).await.expect("a role");
     root.ensure_shared_roles().await.expect("roles");
     root.grant_roles("ann", &roles).await.expect("a role");
-    root.control_access(true).await.expect("access control");
+    root.set_auth_enabled(true).await.expect("access control");
     let fragment = ClientFragment { endpoints: Some(vec![url]), ..ClientFragment::default() };
-    let api = Api::new(root.clone(), fragment.try_into().expect("settings"), None).expect("an API");
-    let door = Door::plain("127.0.0.1:0".parse().expect("an address")).await.expect("a listener");
+    let api = AgentApi::new(root.clone(), fragment.try_into().expect("settings"), None).expect("an API");
+    let door =
+        HttpServer::bind_plaintext("127.0.0.1:0".parse().expect("an address")).await.expect("a listener");
     let mut stream = TcpStream::connect(door.address().expect("its address")).await.expect("a connection");
     tokio::spawn(Arc::new(api).serve(door));
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use common::lab::{Lab, Machine, wait_for};
 use muster::systemd::Bus;
-use muster::systemd::transient::{Command, Outcome, run};
+use muster::systemd::transient::{TransientCommand, TransientOutcome, run};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -134,32 +134,35 @@ async fn a_persons_command_runs_as_a_unit_of_its_own() {
             .is_ok_and(|name| name.trim() == machine.name())
     });
     let bus = Bus::at(&format!("unix:path={root}/run/dbus/system_bus_socket"));
-    let command = |script: &str| Command {
+    let command = |script: &str| TransientCommand {
         purpose: "test",
-        words: ["/bin/sh", "-c", script].map(String::from).into(),
+        argv: ["/bin/sh", "-c", script].map(String::from).into(),
         environment: [("MUSTER_EVENT".to_string(), "lost; or $HOME".to_string())].into(),
         user: None,
-        folder: Some("/var".into()),
-        limit: SOON,
+        working_dir: Some("/var".into()),
+        timeout: SOON,
     };
     let print = command("echo \"$MUSTER_EVENT in $PWD as $(id -un)\"; cat /proc/self/cgroup; exit 3");
-    assert_eq!(run(&bus, &print).await.expect("systemd runs it"), Outcome::Exited(3));
+    assert_eq!(run(&bus, &print).await.expect("systemd runs it"), TransientOutcome::Exited(3));
     let journal = || machine.ok(&["journalctl", "--no-pager", "-o", "cat", "-t", "sh"]);
     wait_for("the command's last line in the journal", SOON, || journal().contains("0::/"));
     let said = journal();
     assert!(said.contains("lost; or $HOME in /var as root"), "{said}");
     assert!(said.contains("/system.slice/muster-run-test-"), "{said}");
 
-    let nobody = Command { user: Some("nobody".into()), ..command("test $(id -un) = nobody") };
-    assert_eq!(run(&bus, &nobody).await.expect("systemd runs it"), Outcome::Exited(0));
-    assert_eq!(run(&bus, &command("kill -TERM $$")).await.expect("systemd runs it"), Outcome::Killed(15));
-    let missing = Command { words: vec!["/nowhere".into()], ..command("") };
-    assert_eq!(run(&bus, &missing).await.expect("systemd runs it"), Outcome::Exited(203));
+    let nobody = TransientCommand { user: Some("nobody".into()), ..command("test $(id -un) = nobody") };
+    assert_eq!(run(&bus, &nobody).await.expect("systemd runs it"), TransientOutcome::Exited(0));
+    assert_eq!(
+        run(&bus, &command("kill -TERM $$")).await.expect("systemd runs it"),
+        TransientOutcome::Killed(15)
+    );
+    let missing = TransientCommand { argv: vec!["/nowhere".into()], ..command("") };
+    assert_eq!(run(&bus, &missing).await.expect("systemd runs it"), TransientOutcome::Exited(203));
     // It ends with all that it has started.
-    let long = Command { limit: Duration::from_secs(1), ..command("sleep 4242 & sleep 4242") };
-    assert_eq!(run(&bus, &long).await.expect("systemd runs it"), Outcome::TimedOut);
+    let long = TransientCommand { timeout: Duration::from_secs(1), ..command("sleep 4242 & sleep 4242") };
+    assert_eq!(run(&bus, &long).await.expect("systemd runs it"), TransientOutcome::TimedOut);
     assert!(!machine.succeeds(&["pgrep", "-f", "sleep 4242"]));
-    let empty = Command { words: Vec::new(), ..command("") };
+    let empty = TransientCommand { argv: Vec::new(), ..command("") };
     assert!(run(&bus, &empty).await.expect_err("there is nothing to run").is_refusal());
     let left = machine.ok(&["systemctl", "list-units", "--all", "--plain", "--no-legend", "muster-run-*"]);
     assert_eq!(left, "", "systemd forgets them");

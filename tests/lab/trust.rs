@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use common::lab::{Lab, Machine, wait_for};
 use muster::trust::fingerprint::Fingerprint;
-use muster::trust::token::Token;
+use muster::trust::token::ParsedJoinToken;
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// Words that stand in a key and a value; whoever can read the network must not read them.
@@ -166,7 +166,7 @@ fn wait_for_three_voters(machine: &Machine<'_>) {
 /// What is secret stands neither in a log nor in the list of processes.
 fn keeps_secrets(machine: &Machine<'_>, line: &str) {
     let token = line.split_whitespace().find(|word| word.starts_with("muster1_")).expect("a token");
-    let secret = token.parse::<Token>().expect("a token").secret;
+    let secret = token.parse::<ParsedJoinToken>().expect("a token").secret;
     let said =
         machine.ok(&["sh", "-c", "journalctl --no-pager -o json; cat /proc/[0-9]*/cmdline | tr '\\0' ' '"]);
     assert!(said.contains("muster-agent"), "nothing was said at all");
@@ -320,9 +320,9 @@ fn a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(one: &Machine
     a_machine_without_a_node_comes_and_goes(one, three);
     let line = one.ok(&["muster", "token", "create"]);
     let word = line.split_whitespace().find(|word| word.starts_with("muster1_")).expect("a token");
-    let token: Token = word.parse().expect("a token");
+    let token: ParsedJoinToken = word.parse().expect("a token");
     // Somebody else's cluster at the same address.
-    let other = Token::new(token.addresses().to_vec(), Fingerprint([7; 32]), token.secret.clone());
+    let other = ParsedJoinToken::new(token.addresses().to_vec(), Fingerprint([7; 32]), token.secret.clone());
     let (joined, said) = join(three, &other.expect("a token").reveal());
     assert!(!joined && said.contains("not the cluster that the token is for"), "{said}");
     let (joined, said) = join(three, &line);

@@ -49,7 +49,7 @@ fn the_watchdog_is_fed_while_the_store_answers_and_then_the_machine_reboots() {
     one.ok(&["systemctl", "daemon-reload"]);
     configure(one, "[agent]\nmachine_watchdog = true\nwatchdog_device = '/dev/none'");
     let log = || one.ok(&["journalctl", "-b", "-o", "cat", "-u", SERVICE]);
-    wait_for("it to be armed", SOON, || log().contains("systemd does it"));
+    wait_for("it to be armed", SOON, || log().contains("no watchdog device"));
     let boot = one.boot_id();
     one.ok(&["systemctl", "stop", "muster-store"]);
     one.wait_until_booted(boot.as_deref());

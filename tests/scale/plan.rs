@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use muster::ids::{MachineId, UnitName};
 use muster::model;
-use muster::model::tree::File;
+use muster::model::tree::VersionedValue;
 use muster::model::unit::ScheduleRecord;
-use muster::schedule::calm::Calm;
-use muster::schedule::cluster::Trees;
-use muster::schedule::{Action, Cluster, Machine, plan};
+use muster::schedule::cluster::ClusterEntries;
+use muster::schedule::incremental::IncrementalPlanner;
+use muster::schedule::{ClusterState, MachineState, PlacementAction, plan};
 
 use super::scenario::{record, unit};
 
@@ -18,10 +18,10 @@ fn id(number: usize) -> MachineId {
 }
 
 /// Machines and units, none of which is placed.
-fn empty(machines: usize) -> Cluster {
-    let mut cluster = Cluster { may_bury: true, ..Cluster::default() };
+fn empty(machines: usize) -> ClusterState {
+    let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
     for number in 0..machines {
-        let machine = Machine { hostname: super::site::name(number), ..Machine::default() };
+        let machine = MachineState { hostname: super::site::name(number), ..MachineState::default() };
         cluster.machines.insert(id(number), machine);
     }
     for number in 0..machines * 10 {
@@ -31,9 +31,9 @@ fn empty(machines: usize) -> Cluster {
 }
 
 /// Does what a plan says, and has it run.
-fn carry_out(cluster: &mut Cluster, actions: Vec<Action>) {
+fn carry_out(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
     for action in actions {
-        let Action::Place { unit, machine, reason } = action else { continue };
+        let PlacementAction::Place { unit, machine, reason } = action else { continue };
         let record = ScheduleRecord {
             machine: Some(machine.clone()),
             generation: 1,
@@ -55,7 +55,7 @@ fn median(mut work: impl FnMut() -> Duration) -> Duration {
     times[times.len() / 2]
 }
 
-fn time(cluster: &Cluster) -> Duration {
+fn time(cluster: &ClusterState) -> Duration {
     median(|| {
         let began = Instant::now();
         std::hint::black_box(plan(cluster));
@@ -64,52 +64,63 @@ fn time(cluster: &Cluster) -> Duration {
 }
 
 /// What the store would have of this cluster, by folder: units, schedule and machines.
-fn files(cluster: &Cluster) -> [BTreeMap<String, File>; 3] {
-    let file = |value: String| File { value, modified_index: 1 };
+fn files(cluster: &ClusterState) -> [BTreeMap<String, VersionedValue>; 3] {
+    let file = |value: String| VersionedValue { value, modified_index: 1 };
     fn text(record: &impl serde::Serialize) -> String {
         serde_json::to_string(record).expect("a record")
     }
-    let units = cluster.units.iter().map(|(unit, record)| (model::unit(unit), file(text(record))));
-    let schedule = cluster.schedule.iter().map(|(unit, record)| (model::schedule(unit), file(text(record))));
+    let units = cluster.units.iter().map(|(unit, record)| (model::unit_record_key(unit), file(text(record))));
+    let schedule =
+        cluster.schedule.iter().map(|(unit, record)| (model::placement_key(unit), file(text(record))));
     let info = |id: &MachineId| {
         let text = format!(r#"{{"id":"{id}","hostname":"{id}","boot_id":"b"}}"#);
-        (model::machine_info(id), file(text))
+        (model::machine_info_key(id), file(text))
     };
     let state = |(unit, machines): (&UnitName, &BTreeSet<MachineId>)| {
         let text =
             r#"{"load":"loaded","active":"active","sub":"running","hash":"h","generation":1,"request":1}"#;
-        machines.iter().map(|id| (model::machine_unit(id, unit), file(text.into()))).collect::<Vec<_>>()
+        machines.iter().map(|id| (model::unit_state_key(id, unit), file(text.into()))).collect::<Vec<_>>()
     };
     let machines = cluster.machines.keys().map(info).chain(cluster.running.iter().flat_map(state));
     [units.collect(), schedule.collect(), machines.collect()]
 }
 
 /// How long it takes to read what has changed and to find out what follows, when somebody wants a unit more.
-fn one_more(cluster: &Cluster) -> Duration {
+fn one_more(cluster: &ClusterState) -> Duration {
     let [mut units, schedule, machines] = files(cluster);
     let nothing = BTreeMap::new();
-    fn trees<'a>(all: [&'a BTreeMap<String, File>; 3], nothing: &'a BTreeMap<String, File>) -> Trees<'a> {
+    fn trees<'a>(
+        all: [&'a BTreeMap<String, VersionedValue>; 3],
+        nothing: &'a BTreeMap<String, VersionedValue>,
+    ) -> ClusterEntries<'a> {
         let [units, schedule, machines] = all;
-        Trees { units, schedule, machines, settings: nothing, assignments: nothing, reboots: nothing }
+        ClusterEntries {
+            units,
+            schedule,
+            machines,
+            settings: nothing,
+            assignments: nothing,
+            reboots: nothing,
+        }
     }
-    let (mut kept, mut complaints) = Cluster::read(&trees([&units, &schedule, &machines], &nothing));
-    kept.may_bury = true;
-    let mut calm = Calm::new(&kept).expect("it is at rest");
+    let (mut kept, mut complaints) = ClusterState::read(&trees([&units, &schedule, &machines], &nothing));
+    kept.may_declare_dead = true;
+    let mut calm = IncrementalPlanner::new(&kept).expect("it is at rest");
     let mut number = cluster.units.len();
     median(|| {
         number += 1;
         let new = unit(number);
         let value = serde_json::to_string(&record(&new, "h")).expect("a record");
-        units.insert(model::unit(&new), File { value, modified_index: 2 });
+        units.insert(model::unit_record_key(&new), VersionedValue { value, modified_index: 2 });
         let began = Instant::now();
-        kept.renew(
+        kept.reread_units(
             &trees([&units, &schedule, &machines], &nothing),
             &[(new.clone(), BTreeSet::new())].into(),
             &mut complaints,
         );
-        let actions = calm.follow(&kept, [&new].into_iter()).expect("nothing more follows");
+        let actions = calm.plan_changes(&kept, [&new].into_iter()).expect("nothing more follows");
         let time = began.elapsed();
-        assert!(matches!(actions.as_slice(), [Action::Place { .. }]), "{actions:?}");
+        assert!(matches!(actions.as_slice(), [PlacementAction::Place { .. }]), "{actions:?}");
         time
     })
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use muster::client::{Client, Mirror, PutOptions, Write};
+use muster::client::{Client, Mirror, PutOptions, WriteOp};
 use muster::ids::UnitName;
-use muster::model::options::Options;
-use muster::model::tree::Tree;
-use muster::model::unit::{Desired, UnitRecord, UnitState};
+use muster::model::options::UnitOptions;
+use muster::model::tree::DirectoryTree;
+use muster::model::unit::{DesiredUnitState, UnitRecord, UnitState};
 use muster::model::{self, MACHINES, MachineKey, unitfile};
 
 use super::site::{Site, client};
@@ -124,7 +124,7 @@ pub async fn play(
     Figures { registered, placed, idle, replaced: gone.elapsed(), storm }
 }
 
-async fn until(what: &str, copy: &mut Mirror, holds: impl Fn(&Tree) -> bool) {
+async fn until(what: &str, copy: &mut Mirror, holds: impl Fn(&DirectoryTree) -> bool) {
     let wait = async {
         while !copy.read(&holds).unwrap_or_default() {
             copy.changed().await;
@@ -136,31 +136,35 @@ async fn until(what: &str, copy: &mut Mirror, holds: impl Fn(&Tree) -> bool) {
     assert!(in_time.is_ok(), "waited {LIMIT:?} in vain for {what}");
 }
 
-fn count(tree: &Tree, such: impl Fn(&MachineKey) -> bool) -> usize {
-    tree.files.keys().filter_map(|key| model::machine_key(key)).filter(|(_, key)| such(key)).count()
+fn count(tree: &DirectoryTree, such: impl Fn(&MachineKey) -> bool) -> usize {
+    tree.files.keys().filter_map(|key| model::parse_machine_key(key)).filter(|(_, key)| such(key)).count()
 }
 
 /// The units that run.
-fn running(tree: &Tree) -> BTreeSet<UnitName> {
-    let runs = |(key, file): (&String, &muster::model::tree::File)| match model::machine_key(key)? {
-        (_, MachineKey::Unit(unit)) => {
-            let state: UnitState = serde_json::from_str(&file.value).ok()?;
-            (state.active == "active").then_some(unit)
-        }
-        (_, MachineKey::Info) => None,
-    };
+fn running(tree: &DirectoryTree) -> BTreeSet<UnitName> {
+    let runs =
+        |(key, file): (&String, &muster::model::tree::VersionedValue)| match model::parse_machine_key(key)? {
+            (_, MachineKey::Unit(unit)) => {
+                let state: UnitState = serde_json::from_str(&file.value).ok()?;
+                (state.active == "active").then_some(unit)
+            }
+            (_, MachineKey::Info) => None,
+        };
     tree.files.iter().filter_map(runs).collect()
 }
 
 async fn submit(client: &Client, units: usize) {
     let hash = unitfile::hash(TEXT);
     let put = |value: String| PutOptions { value: Some(value), ..PutOptions::default() };
-    client.put(&model::file(&hash), &put(TEXT.into())).await.expect("a text");
+    client.put(&model::unit_file_key(&hash), &put(TEXT.into())).await.expect("a text");
     let write = |number: usize| {
         let record = record(&unit(number), &hash);
-        Write::Put(model::unit(&unit(number)), put(serde_json::to_string(&record).expect("a record")))
+        WriteOp::Put(
+            model::unit_record_key(&unit(number)),
+            put(serde_json::to_string(&record).expect("a record")),
+        )
     };
-    let writes: Vec<Write> = (0..units).map(write).collect();
+    let writes: Vec<WriteOp> = (0..units).map(write).collect();
     for batch in writes.chunks(BATCH) {
         for outcome in client.write_all(batch).await {
             outcome.expect("a unit");
@@ -171,8 +175,8 @@ async fn submit(client: &Client, units: usize) {
 pub fn record(unit: &UnitName, hash: &str) -> UnitRecord {
     UnitRecord {
         hash: hash.into(),
-        options: Options::read(unit, TEXT).expect("options"),
-        desired: Desired::Launched,
+        options: UnitOptions::parse(unit, TEXT).expect("options"),
+        desired: DesiredUnitState::Launched,
         generation: 1,
         partition: Default::default(),
         stop_within: None,

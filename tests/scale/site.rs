@@ -11,7 +11,7 @@ use muster::client::Client;
 use muster::config::{AgentFragment, AgentSettings, ClientSettings, ClientTls};
 use muster::model::machine::MachineInfo;
 use muster::systemd::Systemd;
-use muster::systemd::fake::Fake;
+use muster::systemd::fake::FakeSystemd;
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{AbortHandle, LocalSet, spawn_local};
@@ -129,9 +129,9 @@ fn begin(client: Client, number: usize, decides: bool, disk: PathBuf) -> AbortHa
         "addresses": [format!("10.1.{}.{}", number / 250, number % 250)], "metadata": {"rack": format!("r{}", number % 40)},
     });
     let info: MachineInfo = serde_json::from_value(info).expect("a machine");
-    let metrics = agent::Metrics::new().expect("figures");
+    let metrics = agent::AgentMetrics::new().expect("figures");
     let task = spawn_local(async move {
-        let systemd = Systemd::new(Fake::default());
+        let systemd = Systemd::new(FakeSystemd::default());
         let ended = agent::run(&settings, client, systemd, info, metrics, CancellationToken::new()).await;
         panic!("{} has ended: {ended:?}", name(number));
     });

@@ -7,12 +7,12 @@ use std::time::Duration;
 use common::http::{self, Answer};
 use common::store::Cluster;
 use muster::clock::wall_time;
-use muster::model::Moment;
-use muster::model::certificate::{JoinAnswer, JoinRequest, Requests};
-use muster::model::token::{JoinToken, KEPT_AFTER, Part};
+use muster::model::RecordTime;
+use muster::model::certificate::{CertificateRequests, JoinRequest, JoinResponse};
+use muster::model::token::{JoinRole, JoinToken, TOKEN_RETENTION_SECONDS};
 use muster::trust::Certificate;
-use muster::trust::authority::{Authority, Key};
-use muster::trust::token::Secret;
+use muster::trust::authority::{CertificateAuthority, PrivateKey};
+use muster::trust::token::JoinSecret;
 use url::form_urlencoded::byte_serialize;
 
 const HOUR: u64 = 60 * 60;
@@ -20,7 +20,7 @@ const HOUR: u64 = 60 * 60;
 /// A cluster whose nodes can sign.
 fn cluster(count: usize) -> Cluster {
     let mut cluster = Cluster::prepare(count, &[]);
-    let authority = Authority::create(wall_time()).expect("an authority");
+    let authority = CertificateAuthority::create(wall_time()).expect("an authority");
     let files = [("CERT", authority.pem().to_string()), ("KEY", authority.key_pem())];
     for (name, text) in files {
         let path = cluster.folder().join(name);
@@ -38,25 +38,25 @@ fn cluster(count: usize) -> Cluster {
 /// A machine with its keys.
 struct Machine {
     id: String,
-    keys: [Key; 3],
+    keys: [PrivateKey; 3],
 }
 
 impl Machine {
     fn new(digit: char) -> Self {
         let id = std::iter::repeat_n(digit, 32).collect();
-        Self { id, keys: [(); 3].map(|()| Key::generate().expect("a key")) }
+        Self { id, keys: [(); 3].map(|()| PrivateKey::generate().expect("a key")) }
     }
 
-    fn asks(&self, secret: &Secret, change: impl FnOnce(&mut JoinRequest)) -> String {
+    fn asks(&self, secret: &JoinSecret, change: impl FnOnce(&mut JoinRequest)) -> String {
         let [machine, store, root] =
-            [0, 1, 2].map(|key: usize| self.keys[key].request(&[]).expect("a request"));
+            [0, 1, 2].map(|key: usize| self.keys[key].signing_request(&[]).expect("a request"));
         let mut request = JoinRequest {
             secret: secret.reveal(),
             machine: self.id.parse().expect("an id"),
             hostname: format!("host-{}", &self.id[..1]),
-            time: Moment::new(wall_time()),
+            time: RecordTime::new(wall_time()),
             peer_url: format!("https://host-{}:2380", &self.id[..1]),
-            requests: Requests { machine, store, root },
+            requests: CertificateRequests { machine, store, root },
         };
         change(&mut request);
         serde_json::to_string(&request).expect("it can be written")
@@ -71,11 +71,11 @@ fn message(answer: &Answer) -> String {
     answer.json()["message"].as_str().unwrap_or_default().into()
 }
 
-fn make_token(url: &str, machines: Option<u32>, ttl: u64, change: impl FnOnce(&mut JoinToken)) -> Secret {
-    let secret = Secret::draw().expect("a secret");
-    let since = Moment::new(wall_time());
+fn make_token(url: &str, machines: Option<u32>, ttl: u64, change: impl FnOnce(&mut JoinToken)) -> JoinSecret {
+    let secret = JoinSecret::generate().expect("a secret");
+    let since = RecordTime::new(wall_time());
     let mut token =
-        JoinToken { part: Part::Auto, machines, since, until: None, revoked: false, used: vec![] };
+        JoinToken { part: JoinRole::Auto, machines, since, until: None, revoked: false, used: vec![] };
     change(&mut token);
     let value = serde_json::to_string(&token).expect("it can be written");
     let form = format!("ttl={ttl}&value={}", byte_serialize(value.as_bytes()).collect::<String>());
@@ -88,7 +88,7 @@ fn make_token(url: &str, machines: Option<u32>, ttl: u64, change: impl FnOnce(&m
 fn a_token_for_one_machine_lets_one_in_however_many_ask_at_once_and_wherever() {
     let cluster = cluster(3);
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url()).collect();
-    let secret = make_token(&urls[0], Some(1), HOUR + KEPT_AFTER, |_| {});
+    let secret = make_token(&urls[0], Some(1), HOUR + TOKEN_RETENTION_SECONDS, |_| {});
     let machines: Vec<Machine> = "123456".chars().map(Machine::new).collect();
     let answers: Vec<Answer> = std::thread::scope(|scope| {
         let ask = |(place, machine): (usize, &Machine)| {
@@ -105,13 +105,13 @@ fn a_token_for_one_machine_lets_one_in_however_many_ask_at_once_and_wherever() {
     assert_eq!(refused.count(), 5, "{answers:?}");
 
     // The answer may have been lost: the same machine with the same keys is let in again, at another node as well.
-    let first: JoinAnswer = serde_json::from_str(&answers[winner].text()).expect("an answer to a machine");
+    let first: JoinResponse = serde_json::from_str(&answers[winner].text()).expect("an answer to a machine");
     let again = join(&urls[(winner + 1) % 3], &machines[winner].asks(&secret, |_| {}));
-    let again: JoinAnswer = serde_json::from_str(&again.text()).expect("an answer to a machine");
+    let again: JoinResponse = serde_json::from_str(&again.text()).expect("an answer to a machine");
     assert_eq!(again.admission, first.admission);
     let certificate = Certificate::read_pem(&first.machine).expect("a certificate");
     assert_eq!(certificate.common_name, Some(format!("machine:{}", machines[winner].id)));
-    assert_eq!(certificate.unit, Some(first.admission.to_string()));
+    assert_eq!(certificate.organizational_unit, Some(first.admission.to_string()));
     assert!(first.store.is_some(), "the store has fewer than three members that have joined");
 }
 
@@ -120,21 +120,21 @@ fn whoever_is_not_let_in_is_told_why_and_what_to_do() {
     let cluster = cluster(1);
     let url = cluster.nodes[0].url();
     let machine = Machine::new('a');
-    let good = make_token(&url, None, HOUR + KEPT_AFTER, |_| {});
+    let good = make_token(&url, None, HOUR + TOKEN_RETENTION_SECONDS, |_| {});
     let refused = |request: &str, status: u16, words: &str| {
         let answer = join(&url, request);
         assert_eq!((answer.status, message(&answer).contains(words)), (status, true), "{}", answer.text());
     };
 
     let began = std::time::Instant::now();
-    refused(&machine.asks(&Secret::draw().expect("a secret"), |_| {}), 403, "muster token create");
+    refused(&machine.asks(&JoinSecret::generate().expect("a secret"), |_| {}), 403, "muster token create");
     assert!(began.elapsed() >= Duration::from_secs(1), "guessing must be slow");
-    let ended = make_token(&url, None, KEPT_AFTER - 1, |_| {});
+    let ended = make_token(&url, None, TOKEN_RETENTION_SECONDS - 1, |_| {});
     refused(&machine.asks(&ended, |_| {}), 403, "has expired");
-    let revoked = make_token(&url, None, HOUR + KEPT_AFTER, |token| token.revoked = true);
+    let revoked = make_token(&url, None, HOUR + TOKEN_RETENTION_SECONDS, |token| token.revoked = true);
     refused(&machine.asks(&revoked, |_| {}), 403, "was revoked");
 
-    let late = Moment::new(wall_time() + Duration::from_secs(HOUR));
+    let late = RecordTime::new(wall_time() + Duration::from_secs(HOUR));
     refused(&machine.asks(&good, |request| request.time = late), 400, "timedatectl");
     refused(&machine.asks(&good, |request| request.requests.machine.clear()), 400, "signing request");
     refused("{}", 400, "cannot be read");
@@ -157,10 +157,10 @@ fn whoever_is_not_let_in_is_told_why_and_what_to_do() {
 fn machines_beyond_the_third_get_no_node_of_the_store_also_when_all_ask_at_once() {
     let cluster = cluster(3);
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url()).collect();
-    let secret = make_token(&urls[0], None, HOUR + KEPT_AFTER, |_| {});
+    let secret = make_token(&urls[0], None, HOUR + TOKEN_RETENTION_SECONDS, |_| {});
     let has_store = |(place, digit): (usize, char)| {
         let answer = join(&urls[place % 3], &Machine::new(digit).asks(&secret, |_| {}));
-        let answer: JoinAnswer = serde_json::from_str(&answer.text()).expect("an answer to a machine");
+        let answer: JoinResponse = serde_json::from_str(&answer.text()).expect("an answer to a machine");
         answer.store.is_some()
     };
     let stores: Vec<bool> = std::thread::scope(|scope| {
@@ -175,7 +175,7 @@ fn machines_beyond_the_third_get_no_node_of_the_store_also_when_all_ask_at_once(
 fn nobody_becomes_a_member_by_saying_the_id_of_one() {
     let cluster = cluster(1);
     let url = cluster.nodes[0].url();
-    let secret = make_token(&url, None, HOUR + KEPT_AFTER, |_| {});
+    let secret = make_token(&url, None, HOUR + TOKEN_RETENTION_SECONDS, |_| {});
     for digit in "123".chars() {
         assert_eq!(join(&url, &Machine::new(digit).asks(&secret, |_| {})).status, 200);
     }

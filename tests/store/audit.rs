@@ -37,7 +37,7 @@ fn put(value: &str) -> PutOptions {
 async fn guard(url: &str) -> (Client, Client) {
     let root = client(url, "root", "hunter2");
     root.put_user("root", "hunter2").await.expect("a user");
-    root.control_access(true).await.expect("access control");
+    root.set_auth_enabled(true).await.expect("access control");
     root.put_user("ann", "hunter2").await.expect("a user");
     (root, client(url, "ann", "hunter2"))
 }

@@ -11,14 +11,17 @@ use std::time::{Duration, Instant};
 
 use common::enrolled::{Enrolled, admission, has_faketime, set_clock};
 use jiff::Timestamp;
-use muster::chain::chain;
+use muster::chain::format_error_chain;
 use muster::client::{Client, GetOptions, PutOptions};
 use muster::clock::wall_time;
-use muster::enrollment::{File, Folder, Held, Rotation, renew, sign_here};
-use muster::ids::Admission;
-use muster::model::certificate::{self, Admitted, Barred, Holding, KEPT_SECONDS, REMOVED, Stage};
-use muster::model::{Moment, rights};
-use muster::trust::authority::{Key, LIFETIME, SigningRequest, Subject};
+use muster::enrollment::{CaRotation, EnrollmentDir, EnrollmentFile, LocalCertificate, renew, sign_locally};
+use muster::ids::AdmissionId;
+use muster::model::certificate::{
+    self, ADMISSION_TTL_SECONDS, AdmissionRecord, HeldAuthorities, REASON_REMOVED, RevocationRecord,
+    RotationStage,
+};
+use muster::model::{RecordTime, builtin_roles};
+use muster::trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, PrivateKey, SigningRequest};
 use tokio::task::JoinHandle;
 
 /// In seconds.
@@ -71,21 +74,21 @@ impl Writer {
 }
 
 /// Goes on until the stage is another one, or the change is over; every agent hears of it in between.
-async fn finish_stage(cluster: &Enrolled, rotation: &Rotation, stage: Stage) {
+async fn finish_stage(cluster: &Enrolled, rotation: &CaRotation, stage: RotationStage) {
     for _ in 0..10 {
         for machine in 0..cluster.machines.len() {
             cluster.follow(machine).await.expect("the agent follows");
         }
         let change = rotation.step(wall_time()).await.expect("a step");
-        if change.is_none_or(|change| change.stage != stage || change.missing.is_empty()) {
+        if change.is_none_or(|change| change.stage != stage || change.pending.is_empty()) {
             return;
         }
     }
     panic!("{stage:?} does not end");
 }
 
-async fn stage(rotation: &Rotation) -> Option<Stage> {
-    rotation.look(wall_time()).await.expect("the store answers").trusted.change.map(|change| change.stage)
+async fn stage(rotation: &CaRotation) -> Option<RotationStage> {
+    rotation.status(wall_time()).await.expect("the store answers").trusted.change.map(|change| change.stage)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,10 +100,10 @@ async fn the_authority_is_changed_while_a_writer_goes_on_and_whoever_drives_it_m
     let mut thief = watch_as_root(&cluster);
 
     // All certificates are renewed by the same authority, each for a new key: a copy of the old one is of no use for long.
-    let key = || folder(0).read(File::StoreKey).expect("a file").expect("a key");
+    let key = || folder(0).read(EnrollmentFile::StoreKey).expect("a file").expect("a key");
     let before = key();
     for (number, machine) in cluster.machines.iter().enumerate() {
-        for held in Held::all(&machine.folder).expect("certificates") {
+        for held in LocalCertificate::all(&machine.folder).expect("certificates") {
             // By the agent, and by somebody who cannot wait.
             let urls = cluster.urls();
             let renewed = || renew(&machine.folder, &held, &urls, "", &[], wall_time());
@@ -113,18 +116,18 @@ async fn the_authority_is_changed_while_a_writer_goes_on_and_whoever_drives_it_m
 
     // A machine crashes for good that has made the new authority and told of it, before anybody has its key.
     cluster.rotation(0).begin(&[], wall_time()).await.expect("a beginning");
-    let lost = cluster.rotation(0).look(wall_time()).await.expect("the store answers").authorities;
-    folder(0).keep_authority_keys([&Key::read(&old.key_pem()).expect("a key")]).expect("a file");
+    let lost = cluster.rotation(0).status(wall_time()).await.expect("the store answers").authorities;
+    folder(0).save_authority_keys([&PrivateKey::read(&old.key_pem()).expect("a key")]).expect("a file");
     // Whoever goes on makes another one; and the next one goes on with that.
     for machine in [1, 2] {
         cluster.rotation(machine).begin(&[], wall_time()).await.expect("a beginning");
     }
-    let known = cluster.rotation(2).look(wall_time()).await.expect("the store answers").authorities;
+    let known = cluster.rotation(2).status(wall_time()).await.expect("the store answers").authorities;
     assert_eq!((known.len(), &known[0]), (2, &lost[0]));
     assert_ne!(known[1], lost[1]);
 
     // A different machine drives each stage; the old key is there until nobody needs it.
-    for (machine, at) in [(1, Stage::Trust), (2, Stage::Renew), (0, Stage::Forget)] {
+    for (machine, at) in [(1, RotationStage::Trust), (2, RotationStage::Renew), (0, RotationStage::Forget)] {
         let rotation = cluster.rotation(machine);
         assert_eq!(stage(&rotation).await, Some(at));
         rotation.begin(&[], wall_time()).await.expect("it goes on");
@@ -154,7 +157,7 @@ async fn a_member_that_was_off_while_the_authority_changed_hears_of_it_from_thos
     cluster.machines[2].node = None;
     let rotation = cluster.rotation(0);
     rotation.begin(&[], wall_time()).await.expect("a beginning");
-    for at in [Stage::Trust, Stage::Renew, Stage::Forget] {
+    for at in [RotationStage::Trust, RotationStage::Renew, RotationStage::Forget] {
         finish_stage(&cluster, &rotation, at).await;
     }
     assert_eq!(stage(&rotation).await, None);
@@ -163,7 +166,8 @@ async fn a_member_that_was_off_while_the_authority_changed_hears_of_it_from_thos
 
     cluster.launch(None);
     let machine = &cluster.machines[2];
-    let there = Client::new(&machine.folder.access(vec![machine.url.clone()], Some(File::Root)));
+    let there =
+        Client::new(&machine.folder.client_settings(vec![machine.url.clone()], Some(EnrollmentFile::Root)));
     let (there, began) = (there.expect("a client"), Instant::now());
     while let Err(error) = there.get("/after", &GetOptions::linearizable()).await {
         assert!(began.elapsed() < Duration::from_secs(30), "{error}");
@@ -177,43 +181,54 @@ async fn whoever_had_a_key_while_the_authority_changed_is_named() {
     let (rotation, client, urls) = (cluster.rotation(0), cluster.client(0), cluster.urls());
     rotation.begin(&[], wall_time()).await.expect("a beginning");
     // A member that may have got the new key is taken out.
-    let barred = Barred {
-        names: vec![rights::store_name(&"f".repeat(32).parse().expect("an id"))],
+    let barred = RevocationRecord {
+        names: vec![builtin_roles::store_user_name(&"f".repeat(32).parse().expect("an id"))],
         hostname: "m9".into(),
-        reason: REMOVED.into(),
-        since: Moment::new(wall_time() + Duration::from_secs(1)),
+        reason: REASON_REMOVED.into(),
+        since: RecordTime::new(wall_time() + Duration::from_secs(1)),
     };
     let value = Some(serde_json::to_string(&barred).expect("a record"));
     let options = PutOptions { value, ..PutOptions::default() };
-    client.put(&certificate::barred(&Admission::new(9)), &options).await.expect("it is written");
-    finish_stage(&cluster, &rotation, Stage::Trust).await;
+    client.put(&certificate::revocation_key(&AdmissionId::new(9)), &options).await.expect("it is written");
+    finish_stage(&cluster, &rotation, RotationStage::Trust).await;
 
     // With the old one's key anybody can be root until it is forgotten, but gets no certificate of the new one, and not its key.
     let place = tempfile::tempdir().expect("a folder");
-    let thief = Folder::at(place.path());
-    let trusted = cluster.machines[0].folder.read(File::Authority).expect("a file").expect("a file");
-    thief.write(File::Authority, &trusted).expect("a file");
-    let node =
-        Subject::Store { id: cluster.machines[0].id.clone(), hostname: "thief".into(), addresses: vec![] };
-    for admission in [admission(0), Admission::new(7)] {
-        for (file, subject) in [(File::Root, &Subject::Root), (File::Store, &node)] {
+    let thief = EnrollmentDir::at(place.path());
+    let trusted =
+        cluster.machines[0].folder.read(EnrollmentFile::Authority).expect("a file").expect("a file");
+    thief.write(EnrollmentFile::Authority, &trusted).expect("a file");
+    let node = CertificateSubject::Store {
+        id: cluster.machines[0].id.clone(),
+        hostname: "thief".into(),
+        addresses: vec![],
+    };
+    for admission in [admission(0), AdmissionId::new(7)] {
+        for (file, subject) in
+            [(EnrollmentFile::Root, &CertificateSubject::Root), (EnrollmentFile::Store, &node)]
+        {
             let forged = forge(&cluster, &thief, (file, subject), &admission, wall_time());
             thief.write(file, &forged).expect("a file");
-            let held = Held::all(&thief).expect("a certificate").pop().expect("a certificate");
+            let held = LocalCertificate::all(&thief).expect("a certificate").pop().expect("a certificate");
             let refused =
                 renew(&thief, &held, &urls, "thief", &[], wall_time()).await.expect_err("it is forged");
-            assert!(chain(&refused).contains("not given by this cluster"), "{}", chain(&refused));
+            assert!(
+                format_error_chain(&refused).contains("not given by this cluster"),
+                "{}",
+                format_error_chain(&refused)
+            );
         }
-        let asked = Client::new(&thief.access(urls.clone(), Some(File::Store))).expect("a client");
+        let asked =
+            Client::new(&thief.client_settings(urls.clone(), Some(EnrollmentFile::Store))).expect("a client");
         let refused = asked.authority_key().await.expect_err("it is forged");
         assert!(refused.to_string().contains("not given by this cluster"), "{refused}");
-        thief.remove(File::Root).expect("it is there");
-        thief.remove(File::Store).expect("it is there");
+        thief.remove(EnrollmentFile::Root).expect("it is there");
+        thief.remove(EnrollmentFile::Store).expect("it is there");
     }
 
-    finish_stage(&cluster, &rotation, Stage::Renew).await;
-    finish_stage(&cluster, &rotation, Stage::Forget).await;
-    assert_eq!(rotation.look(wall_time()).await.expect("the store answers").removed, ["m9"]);
+    finish_stage(&cluster, &rotation, RotationStage::Renew).await;
+    finish_stage(&cluster, &rotation, RotationStage::Forget).await;
+    assert_eq!(rotation.status(wall_time()).await.expect("the store answers").removed, ["m9"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -221,9 +236,12 @@ async fn a_watch_ends_with_the_certificate_that_it_was_begun_with() {
     const LEFT: Duration = Duration::from_secs(8);
     let cluster = Enrolled::start(1, 40).await;
     let folder = &cluster.machines[0].folder;
-    let (began, made) = (Instant::now(), wall_time() - LIFETIME + LEFT);
+    let (began, made) = (Instant::now(), wall_time() - CERTIFICATE_LIFETIME + LEFT);
     folder
-        .write(File::Root, &forge(&cluster, folder, (File::Root, &Subject::Root), &admission(0), made))
+        .write(
+            EnrollmentFile::Root,
+            &forge(&cluster, folder, (EnrollmentFile::Root, &CertificateSubject::Root), &admission(0), made),
+        )
         .expect("a file");
     let mut watch = watch_as_root(&cluster);
     common::wait_for("its end", 3 * LEFT, || watch.try_wait().expect("its state").is_some());
@@ -233,12 +251,13 @@ async fn a_watch_ends_with_the_certificate_that_it_was_begun_with() {
 /// A certificate from the authority that there was at the beginning, for the key in `folder`.
 fn forge(
     cluster: &Enrolled,
-    folder: &Folder,
-    (file, subject): (File, &Subject),
-    admission: &Admission,
+    folder: &EnrollmentDir,
+    (file, subject): (EnrollmentFile, &CertificateSubject),
+    admission: &AdmissionId,
     made: Timestamp,
 ) -> String {
-    let request = folder.key(file.key()).expect("a key").request(&[]).expect("a request");
+    let request =
+        folder.load_or_create_key(file.key()).expect("a key").signing_request(&[]).expect("a request");
     let request = SigningRequest::read(&request).expect("a request");
     cluster.authority.sign(&request, subject, admission, made).expect("a certificate")
 }
@@ -246,14 +265,14 @@ fn forge(
 /// Somebody who watches with a copy of root's certificate, and will get no other.
 fn watch_as_root(cluster: &Enrolled) -> Child {
     let machine = &cluster.machines[0];
-    let copy = machine.folder.path(File::Root).with_extension("copy");
-    std::fs::copy(machine.folder.path(File::Root), &copy).expect("a copy");
+    let copy = machine.folder.path(EnrollmentFile::Root).with_extension("copy");
+    std::fs::copy(machine.folder.path(EnrollmentFile::Root), &copy).expect("a copy");
     let mut watch = Command::new("curl");
     watch
         .args(["-sS", "--insecure", "--cert"])
         .arg(copy)
         .arg("--key")
-        .arg(machine.folder.path(File::RootKey));
+        .arg(machine.folder.path(EnrollmentFile::RootKey));
     watch.arg(format!("{}v2/keys/nothing?wait=true", machine.url)).stdout(Stdio::piped());
     watch.spawn().expect("curl runs")
 }
@@ -261,26 +280,27 @@ fn watch_as_root(cluster: &Enrolled) -> Child {
 /// Whoever has the old authority's key can make certificates for anybody, and nobody takes them.
 async fn the_old_key_is_worth_nothing(cluster: &Enrolled) {
     let folder = &cluster.machines[0].folder;
-    let forged = forge(cluster, folder, (File::Root, &Subject::Root), &admission(0), wall_time());
-    let good = folder.read(File::Root).expect("a file").expect("a file");
-    folder.write(File::Root, &forged).expect("a file");
+    let forged =
+        forge(cluster, folder, (EnrollmentFile::Root, &CertificateSubject::Root), &admission(0), wall_time());
+    let good = folder.read(EnrollmentFile::Root).expect("a file").expect("a file");
+    folder.write(EnrollmentFile::Root, &forged).expect("a file");
     let refused = cluster.client(0).get("/numbers", &GetOptions::default()).await.expect_err("it is refused");
     assert!(refused.to_string().contains("does not trust the authority"), "{refused}");
-    folder.write(File::Root, &good).expect("a file");
+    folder.write(EnrollmentFile::Root, &good).expect("a file");
     cluster.client(0).get("/numbers", &GetOptions::default()).await.expect("the good one is taken");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_away_or_a_person_is_waited_for_unless_they_are_left_out() {
     let cluster = Enrolled::start(1, 0).await;
-    let (client, now) = (cluster.client(0), Moment::new(wall_time()));
+    let (client, now) = (cluster.client(0), RecordTime::new(wall_time()));
     let gone = "f".repeat(32);
-    let holds = Holding { signed_by: Some(vec!["the old one".into()]), ..Holding::default() };
-    let until = Moment::new(wall_time() + Duration::from_secs(DAY.unsigned_abs()));
+    let holds = HeldAuthorities { signed_by: Some(vec!["the old one".into()]), ..HeldAuthorities::default() };
+    let until = RecordTime::new(wall_time() + Duration::from_secs(DAY.unsigned_abs()));
     for (number, name, machine) in [(1, format!("machine:{gone}"), Some(&gone)), (2, "ann".into(), None)] {
         let machine = machine.map(|id| id.parse().expect("an id"));
         let names = vec![name];
-        let admitted = Admitted {
+        let admitted = AdmissionRecord {
             names,
             keys: None,
             machine,
@@ -290,8 +310,8 @@ async fn who_is_away_or_a_person_is_waited_for_unless_they_are_left_out() {
             holds: holds.clone(),
         };
         let value = Some(serde_json::to_string(&admitted).expect("a record"));
-        let options = PutOptions { value, ttl: Some(KEPT_SECONDS), ..PutOptions::default() };
-        let key = certificate::admission(&Admission::new(number));
+        let options = PutOptions { value, ttl: Some(ADMISSION_TTL_SECONDS), ..PutOptions::default() };
+        let key = certificate::admission_record_key(&AdmissionId::new(number));
         client.put(&key, &options).await.expect("it is written");
     }
     let rotation = cluster.rotation(0);
@@ -300,15 +320,15 @@ async fn who_is_away_or_a_person_is_waited_for_unless_they_are_left_out() {
     let change = rotation.step(wall_time()).await.expect("a step").expect("a change");
     assert!(change.to_string().ends_with("1 of 2; missing: m9/ffffffff (away)"), "{change}");
 
-    let gone = rights::machine_name(&gone.parse().expect("an id"));
+    let gone = builtin_roles::machine_user_name(&gone.parse().expect("an id"));
     rotation.begin(std::slice::from_ref(&gone), wall_time()).await.expect("it goes on");
-    finish_stage(&cluster, &rotation, Stage::Trust).await;
+    finish_stage(&cluster, &rotation, RotationStage::Trust).await;
     cluster.follow(0).await.expect("the agent follows");
     let change = rotation.step(wall_time()).await.expect("a step").expect("a change");
     assert!(change.to_string().ends_with("1 of 2; missing: ann"), "{change}");
     rotation.begin(&["ann".into()], wall_time()).await.expect("it goes on");
-    finish_stage(&cluster, &rotation, Stage::Renew).await;
-    finish_stage(&cluster, &rotation, Stage::Forget).await;
+    finish_stage(&cluster, &rotation, RotationStage::Renew).await;
+    finish_stage(&cluster, &rotation, RotationStage::Forget).await;
     assert_eq!(stage(&rotation).await, None);
 }
 
@@ -328,8 +348,10 @@ async fn a_cluster_whose_certificates_have_all_ended_is_brought_back_from_its_me
     // As `muster cert recover` does it on two of them; the third has lost its key.
     for machine in &cluster.machines[..2] {
         let authority = machine.folder.authority().expect("a key").expect("an authority");
-        for held in Held::all(&machine.folder).expect("certificates") {
-            sign_here(&machine.folder, &authority, &held, "", &[], wall_time()).await.expect("a certificate");
+        for held in LocalCertificate::all(&machine.folder).expect("certificates") {
+            sign_locally(&machine.folder, &authority, &held, "", &[], wall_time())
+                .await
+                .expect("a certificate");
         }
     }
     let began = Instant::now();
@@ -338,9 +360,9 @@ async fn a_cluster_whose_certificates_have_all_ended_is_brought_back_from_its_me
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let third = &cluster.machines[2];
-    third.folder.remove(File::AuthorityKey).expect("it is removed");
+    third.folder.remove(EnrollmentFile::AuthorityKey).expect("it is removed");
     let urls = &cluster.urls()[..2];
-    for held in Held::all(&third.folder).expect("certificates") {
+    for held in LocalCertificate::all(&third.folder).expect("certificates") {
         renew(&third.folder, &held, urls, "", &[], wall_time()).await.expect("it is let in to renew");
     }
     cluster.follow(2).await.expect("it gets the key again");
@@ -359,7 +381,8 @@ async fn when_the_clock_has_passed_the_end_of_a_certificate_both_sides_say_so_an
 
     // For a caller whose clock is a month ahead the node's certificate has ended.
     let mut late = Command::new(env!("CARGO_BIN_EXE_muster"));
-    late.args(["kv", "ls", "/", "--endpoints", url.as_str(), "--cacert"]).arg(path(File::Authority));
+    late.args(["kv", "ls", "/", "--endpoints", url.as_str(), "--cacert"])
+        .arg(path(EnrollmentFile::Authority));
     set_clock(&mut late, "+31d");
     let said = late.output().expect("muster runs");
     let said = String::from_utf8_lossy(&said.stderr).into_owned();
@@ -369,8 +392,8 @@ async fn when_the_clock_has_passed_the_end_of_a_certificate_both_sides_say_so_an
     // For a node whose clock is ahead that of the caller has: it is good for its renewal, and for nothing else.
     cluster.stop();
     cluster.launch(Some("+31d"));
-    let held = Held::all(&folder).expect("certificates");
-    let root = held.iter().find(|held| held.file == File::Root).expect("root's");
+    let held = LocalCertificate::all(&folder).expect("certificates");
+    let root = held.iter().find(|held| held.file == EnrollmentFile::Root).expect("root's");
     let began = Instant::now();
     let refused = loop {
         match cluster.client(0).get("/", &GetOptions::default()).await {
@@ -381,15 +404,18 @@ async fn when_the_clock_has_passed_the_end_of_a_certificate_both_sides_say_so_an
     assert!(refused.is_denied(), "{refused}");
     let urls = [url];
     renew(&folder, root, &urls, "", &[], wall_time()).await.expect("it is renewed");
-    let renewed = Held::all(&folder).expect("certificates").into_iter().find(|held| held.file == File::Root);
+    let renewed = LocalCertificate::all(&folder)
+        .expect("certificates")
+        .into_iter()
+        .find(|held| held.file == EnrollmentFile::Root);
     let renewed = renewed.expect("root's").certificate;
     assert!(renewed.not_after > root.certificate.not_after + 30 * DAY, "{renewed:?}");
 
     // When that time is over as well, it is refused, and its owner told what to do.
     cluster.stop();
     cluster.launch(Some("+100d"));
-    folder.remove(File::AuthorityKey).expect("it is removed");
-    let machine = held.iter().find(|held| held.file == File::Machine).expect("the machine's");
+    folder.remove(EnrollmentFile::AuthorityKey).expect("it is removed");
+    let machine = held.iter().find(|held| held.file == EnrollmentFile::Machine).expect("the machine's");
     let later = wall_time() + Duration::from_secs(100 * DAY.unsigned_abs());
     let began = Instant::now();
     let refused = loop {

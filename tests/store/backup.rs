@@ -12,12 +12,12 @@ use common::http::{self, Answer, Connection};
 use common::store::{Cluster, Node};
 use common::wait_for;
 use common::writer::Writer;
-use muster::ids::Admission;
-use muster::keyspace::Record;
+use muster::ids::AdmissionId;
+use muster::keyspace::KeyspaceRecord;
 use muster::keyspace::backup::{self, BackupError};
 use muster::model::certificate::{self, AUTHORITY};
 use muster::model::token;
-use muster::store::{FoundError, read_backup};
+use muster::store::{OfflineBackupError, read_backup};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -92,15 +92,15 @@ fn contents(file: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut input = std::fs::File::open(file).expect("the backup");
     let take = |chunk: &[u8]| {
-        backup::records(chunk, |record| {
-            if let Record::Node(node) = record
+        backup::for_each_record(chunk, |record| {
+            if let KeyspaceRecord::Node(node) = record
                 && !node.is_dir()
             {
                 files.insert(text(node.key.as_bytes()), node.value().to_vec());
             }
             Ok::<(), BackupError>(())
         })
-        .map_err(FoundError::from)
+        .map_err(OfflineBackupError::from)
     };
     read_backup(&mut input, take).expect("a whole backup");
     files
@@ -287,11 +287,11 @@ fn a_restore_that_is_not_finished_changes_nothing_even_when_all_nodes_are_killed
     run_well(&cluster.nodes, &["backup", &name]);
     put(&cluster.nodes[0], "/a", "value=new");
     let (mut chunks, mut input) = (Vec::new(), std::fs::File::open(&file).expect("the backup"));
-    let summary = read_backup::<FoundError>(&mut input, |chunk| {
+    let summary = read_backup::<OfflineBackupError>(&mut input, |chunk| {
         chunks.push(chunk.to_vec());
         Ok(())
     });
-    let chain = summary.expect("a whole backup").chain.map(|byte| format!("{byte:02x}")).concat();
+    let chain = summary.expect("a whole backup").chunks_checksum.map(|byte| format!("{byte:02x}")).concat();
     let page = |node: &Node, method: &str, rest: &str, body: &[u8]| {
         ask(node, method, &format!("/muster/v1/restore/ab{rest}"), body)
     };
@@ -350,7 +350,7 @@ fn a_restore_that_is_not_finished_changes_nothing_even_when_all_nodes_are_killed
 fn a_restore_lets_nobody_in_who_was_barred_and_no_token_either() {
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];
-    let barred = certificate::barred(&Admission::new(7));
+    let barred = certificate::revocation_key(&AdmissionId::new(7));
     let token = token::key("a");
     for key in [AUTHORITY, &token, "/app"] {
         put(node, key, "value=before");

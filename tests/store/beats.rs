@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use common::store::Cluster;
 use muster::client::{Client, GetOptions, PutOptions};
 use muster::config::{ClientFragment, ClientSettings};
-use muster::heartbeat::tracker::What;
+use muster::heartbeat::tracker::HeartbeatEvent;
 use muster::heartbeat::watch::watch;
 use muster::ids::MachineId;
 use muster::model;
@@ -53,8 +53,10 @@ impl Machine {
         for beat in 0..BEATS {
             let value = r#"{"since":"2026-01-31T12:00:00Z","ttl":10,"source":"agent"}"#;
             let put = PutOptions { value: Some(value.into()), ..PutOptions::default() };
-            let key =
-                model::beat::machine_beat(&self.id, &format!("web@{beat}.service").parse().expect("a name"));
+            let key = model::heartbeat_record::machine_heartbeat_key(
+                &self.id,
+                &format!("web@{beat}.service").parse().expect("a name"),
+            );
             self.client.put(&key, &put).await.expect("a beat");
         }
     }
@@ -112,8 +114,8 @@ fn client(urls: &[String]) -> Client {
 type Lost = Arc<Mutex<BTreeMap<(MachineId, String), Instant>>>;
 
 async fn listen(client: Client, lost: Lost) {
-    let tell = |change: muster::heartbeat::tracker::BeatChange| {
-        if change.event == What::Lost {
+    let tell = |change: muster::heartbeat::tracker::HeartbeatChange| {
+        if change.event == HeartbeatEvent::Lost {
             let who = (change.machine, change.name.to_string());
             lost.lock().expect("a lock").insert(who, Instant::now());
         }

@@ -134,7 +134,7 @@ fn three_nodes_find_each_other_at_muster_and_a_fourth_becomes_a_read_replica() {
     assert!(fourth.terminate().success());
     nodes[1] = places[1].muster(&["--discovery", &url]);
     nodes[1].wait_until_answers(&places[1].client, "/health");
-    nodes[1].wait_until_said("discovery is not asked");
+    nodes[1].wait_until_said("skipping discovery");
     let mut fourth = surplus.muster(&["--discovery", &url]);
     fourth.wait_until_answers(&surplus.client, "/v2/keys/shared");
 }
@@ -194,7 +194,7 @@ fn a_registry_that_does_not_answer_yet_is_asked_again() {
     assert_eq!(service.put("/v2/keys/t/_config/size", "value=1").status, 201);
     assert!(served.terminate().success());
     let mut node = place.muster(&["--discovery", &registry]);
-    node.wait_until_said("asking again in 2 s");
+    node.wait_until_said("delay_secs=2");
     let _served = service.muster(&[]);
     node.wait_until_answers(&place.client, "/health");
 }

@@ -14,7 +14,7 @@ use common::daemon::Daemon;
 use common::ports::free_ports;
 use common::wait_for;
 use muster::config::{ClientTls, KeyPairFiles};
-use muster::trust::{Client, Stream};
+use muster::trust::{MaybeTlsStream, TlsClient};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -86,8 +86,8 @@ impl Guarded {
     }
 
     /// A connection with this certificate, if any.
-    async fn call(&self, port: u16, shown: Option<Pair>) -> Stream {
-        let client = Client::new(&ClientTls {
+    async fn call(&self, port: u16, shown: Option<Pair>) -> MaybeTlsStream {
+        let client = TlsClient::new(&ClientTls {
             trusted_ca_file: Some(self.authority.file.clone()),
             identity: shown.map(|Pair { cert, key }| KeyPairFiles { cert, key }),
             ..ClientTls::default()

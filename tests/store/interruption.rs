@@ -90,7 +90,7 @@ fn a_new_member_at_a_reused_address_is_not_mistaken_for_its_predecessor() {
     second.wait_for_end(TIMEOUT);
     second.wipe();
     second.start();
-    assert!(!second.log().contains("the cluster looks for another member here"), "{}", second.log());
+    assert!(!second.log().contains("a peer expects a different member at this address"), "{}", second.log());
 }
 
 #[cfg(debug_assertions)]

@@ -213,7 +213,7 @@ fn slow_readers_of_large_answers_cost_little_and_hold_up_nobody_until_they_are_c
     wait_for("the others to be closed", LIMIT, || metric(node, "muster_http_slow_readers_total") == 64);
     assert_eq!(metric(node, "muster_http_large_answers"), 0);
     let log = node.log();
-    assert!(log.contains("large answer broken off") && log.contains("key=\"/large\""), "{log}");
+    assert!(log.contains("large response aborted") && log.contains("key=\"/large\""), "{log}");
     for mut stream in stalled {
         let ended = stream.read_to_end(&mut Vec::new());
         assert!(ended.is_err(), "what was broken off must not look like an end");

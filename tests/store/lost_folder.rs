@@ -167,7 +167,7 @@ fn the_one_that_knows_may_answer_later_than_the_others() {
     // Both have found each other by then: what they wait for is the third.
     wait_for("the others to wait", LIMIT, || {
         let log = cluster.nodes[(knows + 1) % 3].log();
-        log.contains("waiting for other first members") && log.contains("does not answer")
+        log.contains("waiting for initial members") && log.contains("does not answer")
     });
     cluster.nodes[knows].signal(Signal::SIGCONT);
     for place in [(knows + 1) % 3, (knows + 2) % 3] {
@@ -232,9 +232,9 @@ fn with_all_nobody_is_left_out_and_it_is_said_who_is_waited_for() {
     for place in [0, 1] {
         cluster.nodes[place].launch();
     }
-    let missing = format!("n2 ({}) is not reached", cluster.nodes[2].peer_url());
+    let missing = format!("n2 ({}) is unreachable", cluster.nodes[2].peer_url());
     wait_for("the first to say whom it waits for", LIMIT, || cluster.nodes[0].log().contains(&missing));
-    assert!(!cluster.nodes[0].log().contains("founding a cluster"));
+    assert!(!cluster.nodes[0].log().contains("accepted a bootstrap proposal"));
     cluster.nodes[2].start();
     for place in [0, 1] {
         cluster.nodes[place].wait_until_healthy();
@@ -487,7 +487,7 @@ fn a_copy_from_the_same_run_is_found_out_by_what_the_leader_remembers() {
         node.signal(Signal::SIGCONT);
     });
     assert_refused(&mut cluster.nodes[place], "has lost entries of the log that it had acknowledged");
-    let said = |node: &Node| node.log().contains("a member has lost entries that it had acknowledged");
+    let said = |node: &Node| node.log().contains("member lost acknowledged log entries");
     assert!(cluster.nodes.iter().any(said), "the leader says nothing");
     assert_five(&cluster.nodes[(place + 1) % 3]);
 }

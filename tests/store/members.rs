@@ -181,7 +181,7 @@ fn an_unknown_node_that_shall_find_its_cluster_gives_up_with_advice() {
     let status = cluster.nodes[stranger].wait_for_end(LIMIT * 2);
     assert_eq!(status.code(), Some(1));
     let log = cluster.nodes[stranger].log();
-    assert!(log.contains("asking again") && log.contains("muster member add"), "{log}");
+    assert!(log.contains("yet; retrying") && log.contains("muster member add"), "{log}");
 }
 
 #[test]

@@ -6,10 +6,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use common::http::{Answer, Connection};
 use common::store::{Cluster, Node};
-use muster::client::{AuthRole, Client, ClientError, PutOptions, Rights};
+use muster::client::{AuthRole, Client, ClientError, PutOptions, RolePermissions};
 use muster::config::{ClientFragment, ClientSettings};
 use muster::ids::{MachineId, UnitName};
-use muster::model::rights;
+use muster::model::builtin_roles;
 
 /// The machine whose credentials are tried, and another one.
 const ID: &str = "8cd4acaff41c4de68c0a81e5d0070daa";
@@ -42,14 +42,14 @@ async fn guarded(users: &[(&str, &[String])]) -> (Cluster, Client) {
     let cluster = Cluster::start(1, &[]);
     let root = client(&cluster.nodes[0], "root");
     root.put_user("root", "p").await.expect("a user");
-    root.ensure_role(&rights::guest()).await.expect("a role");
+    root.ensure_role(&builtin_roles::guest_role()).await.expect("a role");
     root.ensure_shared_roles().await.expect("roles");
     root.ensure_machine(&id(ID)).await.expect("a machine");
     for (user, roles) in users {
         root.put_user(user, "p").await.expect("a user");
         root.grant_roles(user, roles).await.expect("roles");
     }
-    root.control_access(true).await.expect("access control");
+    root.set_auth_enabled(true).await.expect("access control");
     (cluster, root)
 }
 
@@ -72,9 +72,9 @@ fn ask(node: &Node, user: &str, method: &str, target: &str, body: &str) -> Answe
     connection.read_body(method, head).expect("a whole answer")
 }
 
-fn role(name: &str, read: &[&str]) -> rights::Role {
+fn role(name: &str, read: &[&str]) -> builtin_roles::BuiltinRole {
     let read = read.iter().map(|text| text.to_string()).collect();
-    rights::Role { name: name.into(), rights: Rights { read, write: Vec::new() } }
+    builtin_roles::BuiltinRole { name: name.into(), permissions: RolePermissions { read, write: Vec::new() } }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -156,29 +156,37 @@ async fn who_may_read_one_key_is_told_of_no_other_by_any_watch() {
 #[tokio::test(flavor = "multi_thread")]
 async fn roles_are_brought_to_what_they_should_be_by_whoever_asks_and_how_often() {
     let (cluster, root) = guarded(&[]).await;
-    let machine = rights::machine_name(&id(ID));
+    let machine = builtin_roles::machine_user_name(&id(ID));
     assert_eq!(root.user(&machine).await.expect("a user").roles, ["machine".into(), machine.clone()]);
     assert_eq!(root.ensure_shared_roles().await.expect("roles"), Vec::<String>::new());
     assert!(!root.ensure_machine(&id(ID)).await.expect("a machine"), "there is nothing left to do");
 
     // Somebody has changed one by hand, and taken a machine's role away.
-    root.grant_right("machine", "/muster/units/*", muster::client::Right::Write).await.expect("a right");
-    root.revoke_right("machine", "/muster/schedule/*", muster::client::Right::Write).await.expect("a right");
+    root.grant_permission("machine", "/muster/units/*", muster::client::PermissionKind::Write)
+        .await
+        .expect("a right");
+    root.revoke_permission("machine", "/muster/schedule/*", muster::client::PermissionKind::Write)
+        .await
+        .expect("a right");
     root.revoke_roles(&machine, &["machine".into()]).await.expect("a role");
     assert_eq!(root.ensure_shared_roles().await.expect("roles"), ["machine"]);
     assert!(root.ensure_machine(&id(ID)).await.expect("a machine"));
-    let wanted = rights::shared().into_iter().find(|role| role.name == "machine").expect("a role");
-    let AuthRole { rights, .. } = root.role("machine").await.expect("a role");
-    assert!(rights.without(&wanted.rights).is_empty() && wanted.rights.without(&rights).is_empty());
+    let wanted =
+        builtin_roles::shared_roles().into_iter().find(|role| role.name == "machine").expect("a role");
+    let AuthRole { permissions: rights, .. } = root.role("machine").await.expect("a role");
+    assert!(rights.without(&wanted.permissions).is_empty() && wanted.permissions.without(&rights).is_empty());
 
     // Two who do it at once end with the same.
     let (other, second) = (id(OTHER), client(&cluster.nodes[0], "root"));
     let (one, two) = tokio::join!(root.ensure_machine(&other), second.ensure_machine(&other));
     assert!(one.expect("a machine") | two.expect("a machine"));
-    assert_eq!(root.user(&rights::machine_name(&id(OTHER))).await.expect("a user").roles.len(), 2);
+    assert_eq!(
+        root.user(&builtin_roles::machine_user_name(&id(OTHER))).await.expect("a user").roles.len(),
+        2
+    );
     // Nobody else may.
     let nobody = client(&cluster.nodes[0], "nobody").ensure_shared_roles().await;
-    assert!(matches!(nobody, Err(ClientError::Denied { .. })), "{nobody:?}");
+    assert!(matches!(nobody, Err(ClientError::AccessDenied { .. })), "{nobody:?}");
 }
 
 /// A row of the table in `contrib/doc/security.md`.
@@ -224,7 +232,7 @@ const WRITES: [(&str, &str, &str); 12] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stolen_machines_key_is_good_for_what_the_table_says_and_for_no_more() {
-    let roles = rights::roles_of_machine(&id(ID));
+    let roles = builtin_roles::roles_of_machine(&id(ID));
     let (cluster, _root) = guarded(&[("stolen", &roles)]).await;
     let node = &cluster.nodes[0];
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/doc/security.md"));
@@ -263,7 +271,7 @@ async fn whoever_asks_for_others_has_to_be_root_and_may_no_more_than_they() {
     let (cluster, root) = guarded(&[("op", &roles[0]), ("eye", &roles[1])]).await;
     let node = &cluster.nodes[0];
     let unit: UnitName = "web.service".parse().expect("a name");
-    let key = muster::model::unit(&unit);
+    let key = muster::model::unit_record_key(&unit);
     let put = async |asker: &str, of: &str, key: &str| {
         let options = PutOptions { value: Some("x".into()), ..PutOptions::default() };
         client_for(node, asker, Some(of)).put(key, &options).await
@@ -281,15 +289,15 @@ async fn whoever_asks_for_others_has_to_be_root_and_may_no_more_than_they() {
         assert!(refused.is_denied(), "{asker} for {of}, {key}: {refused}");
     }
     let users = client_for(node, "root", Some("op")).users().await;
-    assert!(matches!(users, Err(ClientError::Denied { .. })), "{users:?}");
+    assert!(matches!(users, Err(ClientError::AccessDenied { .. })), "{users:?}");
 
     // What agents ask before they give away what a unit writes.
     let machine = client(node, "eye");
     for (user, read, write) in [("op", true, true), ("eye", true, false), ("nobody", false, false)] {
-        let rights = machine.unit_rights(user, &unit).await.expect("an answer").expect("it is no etcd");
+        let rights = machine.unit_permissions(user, &unit).await.expect("an answer").expect("it is no etcd");
         assert_eq!((rights.read, rights.write), (read, write), "{user}");
     }
     root.put_user("stranger", "p").await.expect("a user");
-    let refused = client(node, "stranger").unit_rights("op", &unit).await.expect_err("it is denied");
+    let refused = client(node, "stranger").unit_permissions("op", &unit).await.expect_err("it is denied");
     assert!(refused.is_denied(), "{refused}");
 }

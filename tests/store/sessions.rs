@@ -9,9 +9,9 @@ use common::store::Cluster;
 use muster::client::{Client, DeleteOptions};
 use muster::config::{ClientFragment, ClientSettings};
 use muster::model;
-use muster::model::Moment;
-use muster::session::queue::Ticket;
-use muster::session::{Loss, Session, SessionError, read};
+use muster::model::RecordTime;
+use muster::session::queue::LockTicket;
+use muster::session::{LockLoss, LockSession, LockSessionError, read_queue};
 use tokio::time::{sleep, timeout};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -22,21 +22,21 @@ fn client(cluster: &Cluster) -> Client {
     Client::new(&ClientSettings::try_from(fragment).expect("good settings")).expect("a client")
 }
 
-async fn join(cluster: &Cluster, name: &str, ttl: u64) -> Session {
-    let ticket = Ticket {
+async fn join(cluster: &Cluster, name: &str, ttl: u64) -> LockSession {
+    let ticket = LockTicket {
         machine: None,
         hostname: name.into(),
         pid: 1,
-        since: Moment::new("2026-01-31T12:00:00Z".parse().expect("a time")),
+        since: RecordTime::new("2026-01-31T12:00:00Z".parse().expect("a time")),
         slots: 1,
         value: None,
         nonce: name.into(),
     };
-    Session::join(client(cluster), "job", ticket, ttl).await.expect("a place in the queue")
+    LockSession::enqueue(client(cluster), "job", ticket, ttl).await.expect("a place in the queue")
 }
 
 async fn tickets(cluster: &Cluster) -> usize {
-    read(&client(cluster), &model::lock("job")).await.expect("the queue").0.len()
+    read_queue(&client(cluster), &model::lock_dir("job")).await.expect("the queue").0.len()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,18 +46,18 @@ async fn who_waits_goes_on_waiting_while_the_store_is_away_for_longer_than_a_tic
     first.acquire(None, |_| {}).await.expect("a free lock");
     let mut second = join(&cluster, "second", 2).await;
     let outage = async {
-        let kept = tokio::spawn(async move { first.keep(|| {}).await });
+        let kept = tokio::spawn(async move { first.keep_alive(|| {}).await });
         sleep(Duration::from_millis(500)).await;
         cluster.nodes[0].kill();
         let loss = timeout(SOON, kept).await.expect("its end").expect("no panic");
-        assert_eq!(loss, Loss::Near);
+        assert_eq!(loss, LockLoss::MayExpire);
         sleep(Duration::from_secs(3)).await;
         cluster.nodes[0].start();
     };
     let (had, ()) = tokio::join!(timeout(SOON, second.acquire(None, |_| {})), outage);
     had.expect("its turn").expect("the lock");
     assert_eq!(tickets(&cluster).await, 1);
-    second.leave().await.expect("an answer");
+    second.release().await.expect("an answer");
     assert_eq!(tickets(&cluster).await, 0);
 }
 
@@ -66,14 +66,14 @@ async fn a_ticket_that_is_taken_away_is_missed_at_once() {
     let cluster = Cluster::start(1, &[]);
     let mut session = join(&cluster, "only", 600).await;
     session.acquire(None, |_| {}).await.expect("a free lock");
-    let kept = tokio::spawn(async move { session.keep(|| {}).await });
+    let kept = tokio::spawn(async move { session.keep_alive(|| {}).await });
     sleep(Duration::from_millis(500)).await;
     let began = Instant::now();
     let all = DeleteOptions { recursive: true, ..DeleteOptions::default() };
     client(&cluster).delete(model::LOCKS, &all).await.expect("it is there");
     let loss = timeout(SOON, kept).await.expect("its end").expect("no panic");
     assert!(
-        loss == Loss::Certain && began.elapsed() < Duration::from_secs(5),
+        loss == LockLoss::Lost && began.elapsed() < Duration::from_secs(5),
         "{loss:?} {:?}",
         began.elapsed()
     );
@@ -100,5 +100,5 @@ async fn who_does_not_want_to_wait_gets_a_free_lock_and_leaves_nothing_behind() 
     }
     let mut other = join(&cluster, "other", 60).await;
     let late = other.acquire(Some(Instant::now().into()), |_| {}).await;
-    assert!(matches!(late, Err(SessionError::Late)), "{late:?}");
+    assert!(matches!(late, Err(LockSessionError::Timeout)), "{late:?}");
 }

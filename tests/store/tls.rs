@@ -12,7 +12,7 @@ use common::daemon::Daemon;
 use common::ports::free_ports;
 use common::wait_for;
 use muster::config::ClientTls;
-use muster::trust::Client;
+use muster::trust::TlsClient;
 use rustls::ClientConnection;
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -137,7 +137,7 @@ fn three_nodes_and_their_clients_speak_tls_alone() {
 fn handshakes_are_made_on_threads_that_give_way() {
     let store = Secured::start(1, &[]);
     let trusted_ca_file = Some(store.authority.file.clone());
-    let tls = Client::new(&ClientTls { trusted_ca_file, ..ClientTls::default() }).expect("an authority");
+    let tls = TlsClient::new(&ClientTls { trusted_ca_file, ..ClientTls::default() }).expect("an authority");
     let address = store.urls[0].trim_start_matches("https://");
     // What proc(5) says of each thread with that name: how nice it is, and how much it has worked.
     let threads = || -> Vec<(i32, u64)> {

@@ -4,9 +4,9 @@ use crate::common;
 
 use common::etcd::Etcd;
 use common::store::Cluster;
-use muster::client::{Client, DeleteOptions, GetOptions, PutOptions, Write};
+use muster::client::{Client, DeleteOptions, GetOptions, PutOptions, WriteOp};
 use muster::config::{ClientFragment, ClientSettings};
-use muster::model::rights::{Rights, Role};
+use muster::model::builtin_roles::{BuiltinRole, RolePermissions};
 
 fn client(url: String, user: Option<&str>) -> Client {
     let fragment = ClientFragment {
@@ -18,12 +18,12 @@ fn client(url: String, user: Option<&str>) -> Client {
     Client::new(&ClientSettings::try_from(fragment).expect("good settings")).expect("a client")
 }
 
-fn put(key: &str, value: &str, more: PutOptions) -> Write {
-    Write::Put(key.into(), PutOptions { value: Some(value.into()), ..more })
+fn put(key: &str, value: &str, more: PutOptions) -> WriteOp {
+    WriteOp::Put(key.into(), PutOptions { value: Some(value.into()), ..more })
 }
 
-fn delete(key: &str, prev_index: Option<u64>) -> Write {
-    Write::Delete(key.into(), DeleteOptions { prev_index, ..DeleteOptions::default() })
+fn delete(key: &str, prev_index: Option<u64>) -> WriteOp {
+    WriteOp::Delete(key.into(), DeleteOptions { prev_index, ..DeleteOptions::default() })
 }
 
 /// What came of each write, in a word.
@@ -43,7 +43,7 @@ async fn outcomes(client: &Client) -> Vec<String> {
     for (write, outcome) in writes.iter().zip(client.write_all(&writes).await) {
         told.push(match outcome {
             Ok(answer) => {
-                let Write::Put(key, options) = write else { panic!("{write:?}") };
+                let WriteOp::Put(key, options) = write else { panic!("{write:?}") };
                 assert_eq!((&answer.node.key, &answer.node.value), (key, &options.value));
                 let found = client.get(key, &GetOptions::linearizable()).await.expect("the key").node;
                 assert_eq!(
@@ -75,12 +75,12 @@ async fn a_key_that_somebody_may_not_write_is_left_alone_among_many() {
     let cluster = Cluster::start(1, &[]);
     let root = client(cluster.nodes[0].url(), Some("root"));
     root.put_user("root", "p").await.expect("a user");
-    root.ensure_role(&muster::model::rights::guest()).await.expect("a role");
-    let rights = Rights { read: vec!["/*".into()], write: vec!["/mine/*".into()] };
-    root.ensure_role(&Role { name: "some".into(), rights }).await.expect("a role");
+    root.ensure_role(&muster::model::builtin_roles::guest_role()).await.expect("a role");
+    let rights = RolePermissions { read: vec!["/*".into()], write: vec!["/mine/*".into()] };
+    root.ensure_role(&BuiltinRole { name: "some".into(), permissions: rights }).await.expect("a role");
     root.put_user("ann", "p").await.expect("a user");
     root.grant_roles("ann", &["some".into()]).await.expect("roles");
-    root.control_access(true).await.expect("access control");
+    root.set_auth_enabled(true).await.expect("access control");
     let ann = client(cluster.nodes[0].url(), Some("ann"));
     let writes = [
         put("/mine/a", "x", PutOptions::default()),

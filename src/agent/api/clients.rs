@@ -1,4 +1,4 @@
-//! In whose name the store is asked: nobody can do here what the store would not let them do.
+//! Chooses the identity for store requests, so that API callers get no more rights than the store gives them.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -10,164 +10,169 @@ use bytes::Bytes;
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request, StatusCode};
 
-use super::barring::Barring;
-use super::fleet::Problem;
+use super::certificate_check::CertificateChecker;
+use super::fleet::AgentApiError;
 use crate::client::{Client, ClientError};
 use crate::config::{ClientSettings, Credentials};
 use crate::ids::UnitName;
-use crate::model::rights::{MACHINE, ROOT, STORE, UnitRights};
+use crate::model::builtin_roles::{MACHINE_USER_PREFIX, ROOT, STORE_USER_PREFIX, UnitPermissions};
 use crate::registry;
-use crate::serve::Peer;
+use crate::serve::HttpPeer;
 use crate::trust::Certificate;
 
-/// Of how many people with a password the connections are kept.
-const KEPT: usize = 16;
+/// Maximum number of callers whose store clients are cached.
+const MAX_CACHED_CLIENTS: usize = 16;
 
-/// Somebody for whom the store is asked.
 #[derive(Clone, PartialEq, Eq)]
-enum Asker {
-    /// By name and password.
+enum CallerIdentity {
     Password(Credentials),
-    /// By the common name of the certificate that was shown here.
+    /// Common name of the caller's client certificate.
     Certificate(String),
 }
 
-/// Those that the store is asked by.
-pub(super) struct Clients {
-    /// Whose certificates are good.
-    pub(super) barring: Arc<Barring>,
-    /// This machine, which changes no unit where the store controls access.
+/// Store clients for each identity that the API acts as.
+pub(super) struct StoreClients {
+    pub(super) certificates: Arc<CertificateChecker>,
+    /// Acts as this machine, which cannot change units if access control is enabled.
     machine: Client,
-    /// Whoever uses the commands on this machine.
-    person: Client,
+    /// Acts with the credentials of this machine's command line.
+    cli_client: Client,
     settings: ClientSettings,
-    /// Those who were others, the last one first.
-    others: Mutex<VecDeque<(Asker, Client)>>,
+    /// Cached clients of other callers, newest first.
+    others: Mutex<VecDeque<(CallerIdentity, Client)>>,
 }
 
-impl Clients {
-    /// `authorities`: where the certificates of those lie that the listener trusts.
+impl StoreClients {
+    /// `authorities` is the path of the listener's trusted CA file.
     pub(super) fn new(
         machine: Client,
         settings: ClientSettings,
         authorities: Option<PathBuf>,
     ) -> Result<Self, ClientError> {
-        let barring = Arc::new(Barring::new(machine.clone(), authorities));
+        let barring = Arc::new(CertificateChecker::new(machine.clone(), authorities));
         let person = Client::new(&settings)?;
-        Ok(Self { barring, machine, person, settings, others: Mutex::default() })
+        Ok(Self { certificates: barring, machine, cli_client: person, settings, others: Mutex::default() })
     }
 
-    /// By whom the store is asked for a request: by the user whose name and password it brings; for those who may open the socket, by whoever
-    /// uses the commands here; for a change, by the user that the certificate is for; else by the machine.
+    /// Returns the store client for a request. It uses the first identity that applies:
+    ///
+    /// 1. the request's user name and password,
+    /// 2. the command line's credentials, for requests over the Unix socket,
+    /// 3. the certificate's common name, for writes,
+    /// 4. this machine.
     ///
     /// # Errors
-    /// The certificate is no good any more, or the store does not answer.
-    pub(super) async fn of(&self, request: &Request<Bytes>) -> Result<Client, Problem> {
-        if let Some(shown) = shown(request) {
-            self.barring.expect_good(shown).await?;
+    /// The certificate is no longer valid, or the store is unreachable.
+    pub(super) async fn for_request(&self, request: &Request<Bytes>) -> Result<Client, AgentApiError> {
+        if let Some(shown) = client_certificate(request) {
+            self.certificates.verify(shown).await?;
         }
         if let Some(credentials) = credentials(request) {
-            return Ok(self.other(Asker::Password(credentials))?);
+            return Ok(self.for_caller(CallerIdentity::Password(credentials))?);
         }
-        if let Some(Peer::Socket) = request.extensions().get::<Peer>() {
-            return Ok(self.person.clone());
+        if let Some(HttpPeer::Socket) = request.extensions().get::<HttpPeer>() {
+            return Ok(self.cli_client.clone());
         }
-        let name = shown(request).and_then(|shown| shown.common_name.as_ref());
+        let name = client_certificate(request).and_then(|shown| shown.common_name.as_ref());
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         let Some(name) = name.filter(|_| !is_read) else { return Ok(self.machine.clone()) };
-        // etcd knows nobody in whose name others ask, and would take them for whoever does.
+        // etcd does not support acting on behalf of a user, and would give the caller the agent's credentials.
         if self.machine.member_statuses().await?.is_some() {
-            return Ok(self.other(Asker::Certificate(name.clone()))?);
+            return Ok(self.for_caller(CallerIdentity::Certificate(name.clone()))?);
         }
-        Ok(if name == ROOT { self.person.clone() } else { self.machine.clone() })
+        Ok(if name == ROOT { self.cli_client.clone() } else { self.machine.clone() })
     }
 
-    /// Lets those through who may read what these units write, and that is much: who may change a unit, and who may look at it, as far as it is
-    /// the cluster's.
+    /// Checks that the caller may read the logs of `units`. Write permission suffices for any unit, read permission only
+    /// for cluster units.
     ///
     /// # Errors
-    /// They may not, or the store does not say.
-    pub(super) async fn expect_reader(
+    /// Access is denied, or the store is unreachable.
+    pub(super) async fn authorize_logs(
         &self,
         request: &Request<Bytes>,
         units: &[UnitName],
-    ) -> Result<(), Problem> {
-        if let Some(shown) = shown(request) {
-            self.barring.expect_good(shown).await?;
+    ) -> Result<(), AgentApiError> {
+        if let Some(shown) = client_certificate(request) {
+            self.certificates.verify(shown).await?;
         }
         let credentials = credentials(request);
         let has_password = credentials.is_some();
-        let (asker, name) = match (credentials, request.extensions().get::<Peer>()) {
-            // The store looks at the password.
+        let (asker, name) = match (credentials, request.extensions().get::<HttpPeer>()) {
+            // The store verifies the password.
             (Some(credentials), _) => {
                 let name = credentials.username.clone();
-                (self.other(Asker::Password(credentials))?, name)
+                (self.for_caller(CallerIdentity::Password(credentials))?, name)
             }
-            (None, Some(Peer::Socket)) => return Ok(()),
-            (None, Some(Peer::Network(Some(shown)))) => {
+            (None, Some(HttpPeer::Socket)) => return Ok(()),
+            (None, Some(HttpPeer::Network(Some(shown)))) => {
                 (self.machine.clone(), shown.common_name.clone().unwrap_or_else(|| "nobody".into()))
             }
-            (None, Some(Peer::Network(None)) | None) => {
+            (None, Some(HttpPeer::Network(None)) | None) => {
                 let why = "who reads units' logs has to show a certificate, or to ask through /run/muster/fleet.sock";
-                return Err(Problem::new(StatusCode::FORBIDDEN, why));
+                return Err(AgentApiError::new(StatusCode::FORBIDDEN, why));
             }
         };
-        // Machines read all units, and need nobody's logs: a stolen one would.
-        let is_machine = [MACHINE, STORE].iter().any(|kind| name.starts_with(kind));
+        // Machines may read all unit records. Deny them the logs, which only a compromised machine would want.
+        let is_machine = [MACHINE_USER_PREFIX, STORE_USER_PREFIX].iter().any(|kind| name.starts_with(kind));
         for unit in units {
-            let rights = match asker.unit_rights(&name, unit).await? {
+            let rights = match asker.unit_permissions(&name, unit).await? {
                 Some(rights) => rights,
-                // etcd does not say what others may do: whoever has a password reads the record.
-                None if has_password => UnitRights { read: true, write: false },
+                // etcd cannot report a user's rights, so test them by reading the unit record with the caller's
+                // password.
+                None if has_password => UnitPermissions { read: true, write: false },
                 None => {
-                    let may = name == ROOT || !self.machine.controls_access().await?;
-                    UnitRights { read: may, write: may }
+                    let may = name == ROOT || !self.machine.is_auth_enabled().await?;
+                    UnitPermissions { read: may, write: may }
                 }
             };
             match rights {
-                UnitRights { write: true, .. } => {}
-                UnitRights { read: true, .. } if !is_machine => expect_known(&asker, unit).await?,
+                UnitPermissions { write: true, .. } => {}
+                UnitPermissions { read: true, .. } if !is_machine => {
+                    require_cluster_unit(&asker, unit).await?
+                }
                 _ => {
                     let why = format!("{name} may not read {unit}");
-                    return Err(Problem::new(StatusCode::FORBIDDEN, why));
+                    return Err(AgentApiError::new(StatusCode::FORBIDDEN, why));
                 }
             }
         }
         Ok(())
     }
 
-    fn other(&self, asker: Asker) -> Result<Client, ClientError> {
+    fn for_caller(&self, asker: CallerIdentity) -> Result<Client, ClientError> {
         let mut others = self.others.lock().expect("nobody panics with it");
         if let Some((_, client)) = others.iter().find(|(known, _)| *known == asker) {
             return Ok(client.clone());
         }
         let settings = self.settings.clone();
         let client = Client::new(&match asker.clone() {
-            Asker::Password(credentials) => ClientSettings { credentials: Some(credentials), ..settings },
-            // With what this machine's administrator has in the configuration, who has to be root.
-            Asker::Certificate(name) => ClientSettings { on_behalf_of: Some(name), ..settings },
+            CallerIdentity::Password(credentials) => {
+                ClientSettings { credentials: Some(credentials), ..settings }
+            }
+            // Uses the credentials in this machine's configuration, which must be root's.
+            CallerIdentity::Certificate(name) => ClientSettings { on_behalf_of: Some(name), ..settings },
         })?;
         others.push_front((asker, client.clone()));
-        others.truncate(KEPT);
+        others.truncate(MAX_CACHED_CLIENTS);
         Ok(client)
     }
 }
 
-/// The certificate that somebody on a network has shown.
-pub(super) fn shown(request: &Request<Bytes>) -> Option<&Arc<Certificate>> {
-    match request.extensions().get::<Peer>()? {
-        Peer::Network(shown) => shown.as_ref(),
-        Peer::Socket => None,
+pub(super) fn client_certificate(request: &Request<Bytes>) -> Option<&Arc<Certificate>> {
+    match request.extensions().get::<HttpPeer>()? {
+        HttpPeer::Network(shown) => shown.as_ref(),
+        HttpPeer::Socket => None,
     }
 }
 
-/// Refuses a unit that `client` does not find in the cluster, such as one of the host's own, or may not see there.
-async fn expect_known(client: &Client, unit: &UnitName) -> Result<(), Problem> {
-    let is_known = match registry::raw(client, unit).await? {
+/// Rejects a unit that `client` cannot find or read in the store, such as a host unit.
+async fn require_cluster_unit(client: &Client, unit: &UnitName) -> Result<(), AgentApiError> {
+    let is_known = match registry::read_raw_record(client, unit).await? {
         Some(_) => true,
-        // One of those that a template stands for has no record of its own.
+        // A replica has no record apart from its template's.
         None => match unit.template() {
-            Some(template) => registry::raw(client, &template).await?.is_some(),
+            Some(template) => registry::read_raw_record(client, &template).await?.is_some(),
             None => false,
         },
     };
@@ -177,10 +182,10 @@ async fn expect_known(client: &Client, unit: &UnitName) -> Result<(), Problem> {
     let why = format!(
         "{unit} is no unit of the cluster: only those who may change units may read what others write"
     );
-    Err(Problem::new(StatusCode::FORBIDDEN, why))
+    Err(AgentApiError::new(StatusCode::FORBIDDEN, why))
 }
 
-/// Name and password of a request (RFC 7617).
+/// Parses HTTP Basic credentials (RFC 7617).
 fn credentials(request: &Request<Bytes>) -> Option<Credentials> {
     let value = request.headers().get(AUTHORIZATION)?.to_str().ok()?;
     let (scheme, encoded) = value.split_once(' ')?;

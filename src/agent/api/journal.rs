@@ -1,8 +1,8 @@
-//! What units write to this machine's journal, and what systemd says of them, for people on other machines. These pages are Muster's own.
+//! Routes that serve this machine's journal and `systemctl status` to remote clients. They are not part of fleet's API.
 //!
-//! `GET /muster/v1/journal?unit=web.service` answers with entries as `journalctl --output=json` has them, one in a line. After those that
-//! there are comes a line `{"position":"…"}`, from where `after=` goes on. With `follow=true` the answer does not end: those that are to come
-//! are told at once, and an empty line now and then says that this machine is still there. What goes wrong is a line `{"error":"…"}`.
+//! `GET /muster/v1/journal?unit=web.service` returns one entry per line, as `journalctl --output=json` does. A line
+//! `{"position":"…"}` follows the existing entries; pass its value as `after=` to resume. With `follow=true`, new
+//! entries are streamed, with empty lines as keepalives. An error is sent as a line `{"error":"…"}`.
 
 use std::time::Duration;
 
@@ -14,28 +14,27 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout_at};
 use url::form_urlencoded;
 
-use super::Api;
-use super::clients::shown;
-use super::fleet::Problem;
-use crate::serve::{self, Content};
-use crate::systemd::journal::{Entries, How, JournalError, Query};
-use crate::systemd::plain;
+use super::AgentApi;
+use super::clients::client_certificate;
+use super::fleet::AgentApiError;
+use crate::serve::{self, HttpBody};
+use crate::systemd::journal::{JournalEntries, JournalError, JournalQuery, JournalReadMode};
+use crate::systemd::systemctl;
 
-/// How many may read the journal at a time: each takes a process.
-pub(super) const READERS: usize = 64;
+/// Limit on concurrent journal streams, each of which needs a journalctl process.
+pub(super) const MAX_JOURNAL_READERS: usize = 64;
 
-/// Parts of an answer that wait for whoever reads it, and how many bytes each has at most, beside one last entry.
-const PARTS: usize = 4;
-const PART_BYTES: usize = 32 << 10;
+/// Chunks queued per response. A chunk may exceed `MAX_CHUNK_BYTES` by one entry.
+const CHUNK_QUEUE_LEN: usize = 4;
+const MAX_CHUNK_BYTES: usize = 32 << 10;
 
-/// Bytes of entries that match a pattern; older ones are left out.
-const MATCHES_BYTES: usize = 8 << 20;
+/// Limit on entries buffered to reverse their order. Older entries are dropped.
+const MAX_BUFFERED_BYTES: usize = 8 << 20;
 
-/// How many lines a unit's status has, as systemctl's.
-const LINES: u32 = 10;
+/// Journal lines in a status, as in `systemctl status`.
+const DEFAULT_STATUS_LINES: u32 = 10;
 
-/// How often somebody who follows hears that this machine is still there.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time between two checks of the rights of a client whose stream is open.
 const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,27 +42,28 @@ const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a stream is closed if the store has not confirmed the client's rights.
 const REAUTHORIZE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Answers a request for one of these pages; `None` if it is for none of them.
-pub(super) async fn answer(api: &Api, request: &Request<Bytes>) -> Option<Response<Content>> {
+/// Handles a request under `/muster/v1/`. Returns `None` for other paths.
+pub(super) async fn handle(api: &AgentApi, request: &Request<Bytes>) -> Option<Response<HttpBody>> {
     let page = request.uri().path().strip_prefix("/muster/v1/")?;
     let answer = match (page, request.method()) {
         ("journal" | "status", method) if method != Method::GET => {
-            Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported here"))
+            Err(AgentApiError::new(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported here"))
         }
         ("journal", _) => journal(api, request).await,
         ("status", _) => status(api, request).await,
-        _ => Err(Problem::missing("there is no such page")),
+        _ => Err(AgentApiError::not_found("there is no such page")),
     };
-    Some(answer.unwrap_or_else(|problem| problem.answer().map(Into::into)))
+    Some(answer.unwrap_or_else(|problem| problem.response().map(Into::into)))
 }
 
-/// What is asked for, and whether it is to go on.
-fn read_query(text: &str) -> Result<(Query, How), Problem> {
-    let (mut query, mut follows, mut form) = (Query::default(), false, None);
+fn parse_query(text: &str) -> Result<(JournalQuery, JournalReadMode), AgentApiError> {
+    let (mut query, mut follows, mut form) = (JournalQuery::default(), false, None);
     for (name, value) in form_urlencoded::parse(text.as_bytes()) {
-        let bad = || Problem::bad(format!("{name}=\"{value}\" makes no sense"));
+        let bad = || AgentApiError::bad_request(format!("{name}=\"{value}\" makes no sense"));
         match &*name {
-            "unit" => query.units.push(value.parse().map_err(|error| Problem::bad(format!("{error}")))?),
+            "unit" => query
+                .units
+                .push(value.parse().map_err(|error| AgentApiError::bad_request(format!("{error}")))?),
             "lines" => query.lines = Some(value.parse().map_err(|_| bad())?),
             "since" => query.since = Some(value.parse().map_err(|_| bad())?),
             "until" => query.until = Some(value.parse().map_err(|_| bad())?),
@@ -72,47 +72,47 @@ fn read_query(text: &str) -> Result<(Query, How), Problem> {
             "boot" => query.this_boot = value.parse().map_err(|_| bad())?,
             "follow" => follows = value.parse().map_err(|_| bad())?,
             "output" => form = Some(value.into_owned()),
-            _ => return Err(Problem::bad(format!("there is no parameter {name}"))),
+            _ => return Err(AgentApiError::bad_request(format!("there is no parameter {name}"))),
         }
     }
     if query.units.is_empty() {
-        return Err(Problem::bad("name a unit: ?unit=web.service"));
+        return Err(AgentApiError::bad_request("name a unit: ?unit=web.service"));
     }
     let how = match form {
-        Some(form) => How::As(form, follows),
-        None if follows => How::Follow,
-        None => How::Once,
+        Some(form) => JournalReadMode::Formatted(form, follows),
+        None if follows => JournalReadMode::Follow,
+        None => JournalReadMode::Once,
     };
     Ok((query, how))
 }
 
-async fn journal(api: &Api, request: &Request<Bytes>) -> Result<Response<Content>, Problem> {
-    let (query, how) = read_query(request.uri().query().unwrap_or_default())?;
-    api.clients.expect_reader(request, &query.units).await?;
-    let busy = format!("{READERS} read this machine's journal already");
+async fn journal(api: &AgentApi, request: &Request<Bytes>) -> Result<Response<HttpBody>, AgentApiError> {
+    let (query, how) = parse_query(request.uri().query().unwrap_or_default())?;
+    api.clients.authorize_logs(request, &query.units).await?;
+    let busy = format!("{MAX_JOURNAL_READERS} read this machine's journal already");
     let place = api.readers.clone().try_acquire_owned();
-    let place = place.map_err(|_| Problem::new(StatusCode::SERVICE_UNAVAILABLE, busy))?;
-    let (parts, told) = mpsc::channel(PARTS);
+    let place = place.map_err(|_| AgentApiError::new(StatusCode::SERVICE_UNAVAILABLE, busy))?;
+    let (parts, told) = mpsc::channel(CHUNK_QUEUE_LEN);
     let (clients, request, units) = (api.clients.clone(), request.clone(), query.units.clone());
     let bad = async move {
-        let authorize = || clients.expect_reader(&request, &units);
+        let authorize = || clients.authorize_logs(&request, &units);
         tokio::select! {
-            problem = clients.barring.clone().until_bad(shown(&request).cloned()) => problem,
+            problem = clients.certificates.clone().until_invalid(client_certificate(&request).cloned()) => problem,
             problem = until_unauthorized(authorize, REAUTHORIZE_INTERVAL, REAUTHORIZE_TIMEOUT) => problem,
         }
     };
-    tokio::spawn(tell(query, how, parts, bad, place));
-    let mut response = Response::new(Content::Stream(told));
+    tokio::spawn(stream_journal(query, how, parts, bad, place));
+    let mut response = Response::new(HttpBody::Stream(told));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
     Ok(response)
 }
 
 /// Calls `authorize` every `interval`. Returns its first denial, or a 503 once it has not succeeded for `timeout`.
-async fn until_unauthorized<F: Future<Output = Result<(), Problem>>>(
+async fn until_unauthorized<F: Future<Output = Result<(), AgentApiError>>>(
     mut authorize: impl FnMut() -> F,
     interval: Duration,
     timeout: Duration,
-) -> Problem {
+) -> AgentApiError {
     let mut deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
         sleep(interval).await;
@@ -122,22 +122,22 @@ async fn until_unauthorized<F: Future<Output = Result<(), Problem>>>(
             Ok(Err(_)) | Err(_) => {}
         }
     }
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the store does not confirm the client's rights")
+    AgentApiError::new(StatusCode::SERVICE_UNAVAILABLE, "the store does not confirm the client's rights")
 }
 
-/// Tells what the journal says until that ends, nobody listens any more, or whoever does may not any more.
-async fn tell(
-    query: Query,
-    how: How,
+/// Streams entries until they end, the client disconnects or the client loses access.
+async fn stream_journal(
+    query: JournalQuery,
+    how: JournalReadMode,
     parts: mpsc::Sender<Bytes>,
-    bad: impl Future<Output = Problem>,
+    bad: impl Future<Output = AgentApiError>,
     _place: OwnedSemaphorePermit,
 ) {
     let end = parts.clone();
     let telling = async {
         match &how {
-            How::As(..) => pour(query.read(&how)?, &parts).await.map(drop),
-            _ => entries(query, how == How::Follow, &parts).await,
+            JournalReadMode::Formatted(..) => send_all(query.read(&how)?, &parts).await.map(drop),
+            _ => stream_entries(query, how == JournalReadMode::Follow, &parts).await,
         }
     };
     let why = tokio::select! {
@@ -155,7 +155,7 @@ async fn tell(
             problem.message
         }
     };
-    // Whoever has gone does not need to know.
+    // The client may have disconnected.
     let _ = end.send(line(&json!({ "error": why }))).await;
 }
 
@@ -163,42 +163,50 @@ fn line(value: &serde_json::Value) -> Bytes {
     format!("{value}\n").into()
 }
 
-/// Tells those that there are, where they end, and those to come if that is wanted.
-async fn entries(query: Query, follows: bool, parts: &mpsc::Sender<Bytes>) -> Result<(), JournalError> {
-    // Before they are read: what comes in between is told either with them or after them.
+/// Sends the existing entries, the position line and, if `follows` is set, new entries.
+async fn stream_entries(
+    query: JournalQuery,
+    follows: bool,
+    parts: &mpsc::Sender<Bytes>,
+) -> Result<(), JournalError> {
+    // Get the end cursor first, so that entries written during the read are not missed.
     let end = match &query.after {
         Some(after) => Some(after.clone()),
-        None => Query::end().await?,
+        None => JournalQuery::end_cursor().await?,
     };
-    let entries = query.read(&How::Once)?;
-    let told =
-        if query.is_backwards() { turn_round(entries, parts).await? } else { pour(entries, parts).await? };
+    let entries = query.read(&JournalReadMode::Once)?;
+    let told = if query.is_reversed() {
+        send_reversed(entries, parts).await?
+    } else {
+        send_all(entries, parts).await?
+    };
     let position = told.or(end);
     let _ = parts.send(line(&json!({ "position": position }))).await;
     if follows {
-        let rest = Query { after: position, lines: None, since: None, ..query };
-        pour(rest.read(&How::Follow)?, parts).await?;
+        let rest = JournalQuery { after: position, lines: None, since: None, ..query };
+        send_all(rest.read(&JournalReadMode::Follow)?, parts).await?;
     }
     Ok(())
 }
 
-/// Hands on entries that come with the newest first, as far as there is room for them. Gives back the cursor of the newest.
-async fn turn_round(
-    mut entries: Entries,
+/// Buffers newest-first entries up to [`MAX_BUFFERED_BYTES`] and sends them oldest first. Returns the newest entry's
+/// cursor.
+async fn send_reversed(
+    mut entries: JournalEntries,
     parts: &mpsc::Sender<Bytes>,
 ) -> Result<Option<String>, JournalError> {
     let (mut all, mut bytes, mut newest) = (Vec::new(), 0, None);
     loop {
-        let entry = match tokio::time::timeout(SIGN_OF_LIFE, entries.next()).await {
+        let entry = match tokio::time::timeout(KEEPALIVE_INTERVAL, entries.next()).await {
             Ok(entry) => entry?,
-            // It looks through all that there is.
+            // journalctl is still searching, so send a keepalive.
             Err(_) if parts.send("\n".into()).await.is_ok() => continue,
             Err(_) => break,
         };
         let Some(entry) = entry else { break };
-        newest = newest.or_else(|| entries.last().cloned());
+        newest = newest.or_else(|| entries.last_cursor().cloned());
         bytes += entry.len();
-        if bytes > MATCHES_BYTES {
+        if bytes > MAX_BUFFERED_BYTES {
             break;
         }
         all.push(entry);
@@ -211,47 +219,52 @@ async fn turn_round(
     Ok(newest)
 }
 
-/// Hands on all entries; whoever reads slowly holds up journalctl, and nothing is kept meanwhile. Gives back the cursor of the last one.
-async fn pour(mut entries: Entries, parts: &mpsc::Sender<Bytes>) -> Result<Option<String>, JournalError> {
+/// Forwards all entries and returns the last cursor. A slow client blocks journalctl instead of filling a buffer.
+async fn send_all(
+    mut entries: JournalEntries,
+    parts: &mpsc::Sender<Bytes>,
+) -> Result<Option<String>, JournalError> {
     let mut part = Vec::new();
     loop {
-        match tokio::time::timeout(SIGN_OF_LIFE, entries.next()).await {
+        match tokio::time::timeout(KEEPALIVE_INTERVAL, entries.next()).await {
             Ok(Ok(Some(entry))) => part.extend_from_slice(&entry),
             Ok(Ok(None)) => {
                 let _ = parts.send(std::mem::take(&mut part).into()).await;
-                return Ok(entries.last().cloned());
+                return Ok(entries.last_cursor().cloned());
             }
             Ok(Err(error)) => return Err(error),
             Err(_) => part.push(b'\n'),
         }
-        if entries.has_more() && part.len() < PART_BYTES {
+        if entries.has_more() && part.len() < MAX_CHUNK_BYTES {
             continue;
         }
         if parts.send(std::mem::take(&mut part).into()).await.is_err() {
-            return Ok(entries.last().cloned());
+            return Ok(entries.last_cursor().cloned());
         }
     }
 }
 
-/// `GET /muster/v1/status?unit=web.service`: what `systemctl status` prints here, and the status with which it ends. The lines of the journal are
-/// asked for apart: systemctl does not find them where a service sees another boot than systemd, as in containers.
-async fn status(api: &Api, request: &Request<Bytes>) -> Result<Response<Content>, Problem> {
-    let (query, _) = read_query(request.uri().query().unwrap_or_default())?;
-    api.clients.expect_reader(request, &query.units).await?;
-    let [unit] = query.units.as_slice() else { return Err(Problem::bad("name one unit")) };
-    let told = plain::status(unit).await;
-    let (code, mut text) = told.map_err(|error| Problem::internal(format!("systemctl: {error}")))?;
-    let recent = Query { lines: query.lines.or(Some(LINES)), this_boot: true, ..query };
-    let mut lines = recent.read(&How::As("short".into(), false)).map_err(internal)?;
+/// `GET /muster/v1/status?unit=web.service`: returns the output and exit status of `systemctl status`.
+///
+/// Journal lines are read separately. In a container, a service may see a different boot id than systemd, and systemctl
+/// then finds none.
+async fn status(api: &AgentApi, request: &Request<Bytes>) -> Result<Response<HttpBody>, AgentApiError> {
+    let (query, _) = parse_query(request.uri().query().unwrap_or_default())?;
+    api.clients.authorize_logs(request, &query.units).await?;
+    let [unit] = query.units.as_slice() else { return Err(AgentApiError::bad_request("name one unit")) };
+    let told = systemctl::status(unit).await;
+    let (code, mut text) = told.map_err(|error| AgentApiError::internal(format!("systemctl: {error}")))?;
+    let recent = JournalQuery { lines: query.lines.or(Some(DEFAULT_STATUS_LINES)), this_boot: true, ..query };
+    let mut lines = recent.read(&JournalReadMode::Formatted("short".into(), false)).map_err(internal)?;
     text.push('\n');
     while let Some(line) = lines.next().await.map_err(internal)? {
         text.push_str(&String::from_utf8_lossy(&line));
     }
-    Ok(serve::json(StatusCode::OK, &json!({ "code": code, "text": text })).map(Into::into))
+    Ok(serve::json_response(StatusCode::OK, &json!({ "code": code, "text": text })).map(Into::into))
 }
 
-fn internal(error: JournalError) -> Problem {
-    Problem::internal(error.to_string())
+fn internal(error: JournalError) -> AgentApiError {
+    AgentApiError::internal(error.to_string())
 }
 
 #[cfg(test)]
@@ -263,7 +276,7 @@ mod tests {
         use std::future::{pending, ready};
         let tick = Duration::from_millis(1);
         let (unavailable, denied) = (StatusCode::SERVICE_UNAVAILABLE, StatusCode::FORBIDDEN);
-        let failure = |status| Err(Problem::new(status, ""));
+        let failure = |status| Err(AgentApiError::new(status, ""));
         let mut replies = [failure(unavailable), Ok(()), failure(denied)].into_iter();
         let short = until_unauthorized(|| ready(replies.next().unwrap()), tick, REAUTHORIZE_TIMEOUT);
         assert_eq!(short.await.status, denied);
@@ -274,12 +287,12 @@ mod tests {
 
     #[test]
     fn a_question_is_understood_as_a_whole_or_refused() {
-        let (query, how) = read_query("unit=a.service&unit=b%401.service&lines=3&follow=true").unwrap();
-        assert_eq!((query.units.len(), query.lines, how), (2, Some(3), How::Follow));
-        let (_, how) = read_query("unit=a.service&output=short").unwrap();
-        assert_eq!(how, How::As("short".into(), false));
+        let (query, how) = parse_query("unit=a.service&unit=b%401.service&lines=3&follow=true").unwrap();
+        assert_eq!((query.units.len(), query.lines, how), (2, Some(3), JournalReadMode::Follow));
+        let (_, how) = parse_query("unit=a.service&output=short").unwrap();
+        assert_eq!(how, JournalReadMode::Formatted("short".into(), false));
         for bad in ["", "lines=3", "unit=a", "unit=a.service&lines=x", "unit=a.service&x=1"] {
-            assert_eq!(read_query(bad).unwrap_err().status, StatusCode::BAD_REQUEST, "{bad}");
+            assert_eq!(parse_query(bad).unwrap_err().status, StatusCode::BAD_REQUEST, "{bad}");
         }
     }
 }

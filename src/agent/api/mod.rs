@@ -1,13 +1,12 @@
-//! What an agent answers over HTTP: fleet's API, by which fleet's own clients and programs written for it drive the cluster's units, and
-//! what only this machine knows: its journal and what its systemd says of units.
+//! The agent's HTTP API: fleet's API for cluster units, and this machine's journal, unit status and metrics.
 
-mod barring;
+mod certificate_check;
 mod clients;
 pub mod fleet;
-mod host;
 mod journal;
+mod server;
 
-pub use host::Host;
+pub use server::AgentApiServer;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,83 +15,83 @@ use bytes::Bytes;
 use hyper::{Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 
-use crate::agent::Metrics;
+use crate::agent::AgentMetrics;
 use crate::client::{Client, ClientError};
 use crate::config::ClientSettings;
-use crate::serve::{self, Content, Door};
+use crate::serve::{self, HttpBody, HttpServer};
 
-use clients::Clients;
-use fleet::Pages;
+use clients::StoreClients;
+use fleet::ListCache;
 
-/// What answers need.
-pub struct Api {
-    clients: Arc<Clients>,
-    pages: Pages,
-    /// So many read the journal at a time.
+/// State shared by the request handlers.
+pub struct AgentApi {
+    clients: Arc<StoreClients>,
+    pages: ListCache,
+    /// Limits concurrent journal streams.
     readers: Arc<Semaphore>,
-    metrics: Option<Arc<Metrics>>,
+    metrics: Option<Arc<AgentMetrics>>,
 }
 
-impl Api {
-    /// Answers by what the store says to `machine`, and changes it as whoever `person` names: those who use the commands here. Whoever comes
-    /// over a network has a certificate of one of the `authorities`, a file.
+impl AgentApi {
+    /// `machine` has this machine's identity, `person` the command line's. `authorities` is the path of the CA file for
+    /// network clients.
     ///
     /// # Errors
-    /// `Setup`.
+    /// No client can be built from `person`.
     pub fn new(
         machine: Client,
         person: ClientSettings,
         authorities: Option<PathBuf>,
     ) -> Result<Self, ClientError> {
-        let readers = Arc::new(Semaphore::new(journal::READERS));
+        let readers = Arc::new(Semaphore::new(journal::MAX_JOURNAL_READERS));
         Ok(Self {
-            clients: Arc::new(Clients::new(machine, person, authorities)?),
-            pages: Pages::default(),
+            clients: Arc::new(StoreClients::new(machine, person, authorities)?),
+            pages: ListCache::default(),
             readers,
             metrics: None,
         })
     }
 
-    /// Answers `/metrics` with these as well.
-    pub fn with_metrics(self, metrics: Arc<Metrics>) -> Self {
+    /// Enables the `/metrics` route.
+    pub fn with_metrics(self, metrics: Arc<AgentMetrics>) -> Self {
         Self { metrics: Some(metrics), ..self }
     }
 
-    /// Answers one request of fleet's API.
-    pub async fn answer(&self, request: &Request<Bytes>) -> Response<String> {
-        fleet::answer(self, request).await
+    /// Handles one request to fleet's API.
+    pub async fn handle(&self, request: &Request<Bytes>) -> Response<String> {
+        fleet::handle(self, request).await
     }
 
-    /// Answers what comes in until it is dropped.
-    pub async fn serve(self: Arc<Self>, door: Door) {
+    /// Serves requests until the future is dropped.
+    pub async fn serve(self: Arc<Self>, door: HttpServer) {
         let never = door.for_large_bodies().serve(move |request| {
             let api = self.clone();
             async move {
                 if let Some(metrics) = api.metrics.as_ref().filter(|_| request.uri().path() == "/metrics") {
-                    return api.figures(metrics, &request).await.map(Content::from);
+                    return api.metrics_response(metrics, &request).await.map(HttpBody::from);
                 }
-                match journal::answer(&api, &request).await {
+                match journal::handle(&api, &request).await {
                     Some(answer) => answer,
-                    None => api.answer(&request).await.map(Content::from),
+                    None => api.handle(&request).await.map(HttpBody::from),
                 }
             }
         });
         match never.await {}
     }
 
-    /// What Prometheus asks for, also when the store is away.
-    async fn figures(&self, metrics: &Metrics, request: &Request<Bytes>) -> Response<String> {
-        if let Some(shown) = clients::shown(request) {
-            let outcome = self.clients.barring.expect_good(shown).await;
+    /// Serves `/metrics`, even while the store is unreachable.
+    async fn metrics_response(&self, metrics: &AgentMetrics, request: &Request<Bytes>) -> Response<String> {
+        if let Some(shown) = clients::client_certificate(request) {
+            let outcome = self.clients.certificates.verify(shown).await;
             if let Err(problem) = outcome
                 && problem.status == StatusCode::FORBIDDEN
             {
-                return problem.answer();
+                return problem.response();
             }
         }
         match metrics.text() {
-            Ok(text) => serve::page(StatusCode::OK, text),
-            Err(error) => serve::page(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+            Ok(text) => serve::text_response(StatusCode::OK, text),
+            Err(error) => serve::text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         }
     }
 }

@@ -2,17 +2,17 @@
 
 use std::fs::{canonicalize, read_to_string};
 
-use super::Driver;
+use super::UnitDriver;
 use super::problems::ProblemKind;
-use crate::agent::{facts, host};
-use crate::chain::chain;
+use crate::agent::{facts, host_units};
+use crate::chain::format_error_chain;
 use crate::ids::UnitName;
+use crate::model::reserved_units::reserved_reason;
 use crate::model::specifiers::{HostValues, install_names};
 use crate::model::unitfile;
-use crate::model::vital::vital;
 use crate::systemd::BusError;
 
-impl Driver {
+impl UnitDriver {
     /// Returns whether `unit` must be enabled, or why this machine cannot enable it.
     pub(super) async fn check_install(
         &self,
@@ -25,28 +25,31 @@ impl Driver {
             return Ok(false);
         }
         let refusal = |text: String| (ProblemKind::Refusal, text);
-        let bus_fault = |error: BusError| (ProblemKind::MachineFault, chain(&error));
-        let (files, systemd, values) = (&self.parts.files, &self.parts.systemd, host_values(text));
+        let bus_fault = |error: BusError| (ProblemKind::MachineFault, format_error_chain(&error));
+        let (files, systemd, values) = (&self.context.files, &self.context.systemd, host_values(text));
         let folders = systemd.unit_path().await.map_err(bus_fault)?;
         // Stopping the unit would stop the units that require it.
         for key in ["RequiredBy", "UpheldBy"] {
             let names = install_names(&entries, key, unit, &values).map_err(refusal)?;
             for (name, origin) in names.iter().zip(systemd.origins(&names).await.map_err(bus_fault)?) {
                 let is_managed = origin.id.parse::<UnitName>().is_ok_and(|id| self.managed.contains_key(&id));
-                let host_files = files.of_the_host(name, &folders);
-                if !is_managed && host::kept(name, &origin, &host_files, &files.places(name)).is_some() {
+                let host_files = files.host_files(name, &folders);
+                if !is_managed
+                    && host_units::host_conflict(name, &origin, &host_files, &files.fragment_paths(name))
+                        .is_some()
+                {
                     return Err(refusal(format!(
                         "{key}={name}: that unit is this machine's own, and would depend on the cluster's"
                     )));
                 }
             }
         }
-        let own_file = canonicalize(files.unit(unit)).ok();
+        let own_file = canonicalize(files.unit_path(unit)).ok();
         for alias in install_names(&entries, "Alias", unit, &values).map_err(refusal)? {
             // The alias from an earlier enable may reach the unit's file through a second link.
             let is_foreign = |path: &String| own_file.is_none() || canonicalize(path).ok() != own_file;
-            let host_file = files.of_the_host(&alias, &folders).into_iter().find(is_foreign);
-            if let Some(why) = vital(&alias).or(host_file) {
+            let host_file = files.host_files(&alias, &folders).into_iter().find(is_foreign);
+            if let Some(why) = reserved_reason(&alias).or(host_file) {
                 return Err(refusal(format!("Alias={alias}: that name is this machine's own ({why})")));
             }
         }
@@ -61,7 +64,7 @@ pub(super) fn host_values(text: &str) -> HostValues {
         return values;
     }
     values.extend(facts::machine_id().ok().map(|id| ('m', id.to_string())));
-    let boot_id = read_to_string(crate::systemd::BOOT_ID).ok();
+    let boot_id = read_to_string(crate::systemd::BOOT_ID_PATH).ok();
     values.extend(boot_id.map(|id| ('b', id.trim().replace('-', ""))));
     if let Ok(uname) = nix::sys::utsname::uname() {
         let hostname = uname.nodename().to_string_lossy();

@@ -1,14 +1,14 @@
-//! Brings this machine's units to where the cluster wants them: hears of changes, asks [`steps`] what to do, does it.
+//! Reconciles this machine's units with their assignments: waits for changes, plans steps and applies them.
 //!
-//! Jobs of systemd run side by side, each unit for itself. What a round cannot do is tried again later, and shown.
+//! Jobs of different units run concurrently. A failed step is reported in the unit's state and retried.
 
-mod act;
-mod help;
+mod apply;
 mod install;
 mod jobs;
-mod memory;
+mod offline_start;
 mod problems;
-mod tell;
+mod publish;
+mod recovery_program;
 mod triggers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,284 +21,284 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::chain::chain;
-use crate::claim::Standing;
+use crate::chain::format_error_chain;
+use crate::claim::IdClaim;
 use crate::client::{Client, Mirror};
 use crate::ids::{MachineId, UnitName};
-use crate::model::guard;
-use crate::model::tree::Tree;
+use crate::model::partition;
+use crate::model::tree::DirectoryTree;
 use crate::systemd::{Systemd, UnitChange, UnitStatus};
 
-use crate::agent::beats::{Losses, heard_of};
-use crate::agent::desired;
-use crate::agent::drift::drift;
-use crate::agent::files::{FileError, Files, OnDisk};
-use crate::agent::handover::Handovers;
-use crate::agent::memory::Memory;
-use crate::agent::metrics::Metrics;
-use crate::agent::presence::States;
-use crate::agent::steps::Assignment;
-use crate::agent::vet::Vetting;
+use crate::agent::assignments;
+use crate::agent::drift::detect_drift;
+use crate::agent::files::{AgentFileError, AgentFiles, ManagedUnit};
+use crate::agent::handover::PendingMoves;
+use crate::agent::heartbeats::{LostHeartbeats, losses_changed};
+use crate::agent::metrics::AgentMetrics;
+use crate::agent::name_check::UnitNameChecker;
+use crate::agent::presence::UnitStates;
+use crate::agent::saved_units::SavedUnits;
+use crate::agent::steps::UnitAssignment;
 
-use jobs::{Outcome, Work};
-use problems::Problems;
+use jobs::{DriverTaskResult, RunningJob};
+use problems::UnitProblems;
 
-/// Pause between two rounds: the first change after it is acted on at once, and those that come meanwhile together.
-const PAUSE: Duration = Duration::from_millis(5);
-/// Pause before something that failed is tried again.
-const RETRY: Duration = Duration::from_secs(2);
+/// Minimum time between rounds. Changes that arrive during it are handled together.
+const MIN_ROUND_DELAY: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// How many units' last words are read at a time.
-const READERS: usize = 4;
+/// Limit on concurrent journal reads for failed units.
+const MAX_JOURNAL_READERS: usize = 4;
 
-/// Two units that changed within so many microseconds did so for the same reason.
-const SAME_TIME_US: u64 = 2_000_000;
+/// A unit that stopped at most this long before the lease guard failed is assumed to have stopped because of it.
+const SAME_CAUSE_WINDOW_US: u64 = 2_000_000;
 
-/// What a driver works with.
-pub struct Parts {
-    /// The store.
+pub struct DriverContext {
     pub client: Client,
-    /// The service manager.
     pub systemd: Systemd,
-    /// The folders.
-    pub files: Files,
-    /// This machine.
+    pub files: AgentFiles,
     pub me: MachineId,
-    /// A copy of what it is to do.
+    /// Mirror of this machine's assignment records.
     pub assignments: Mirror,
-    /// What is remembered over a boot.
-    pub memory: watch::Sender<Memory>,
-    /// Where the units' states go.
-    pub states: watch::Sender<States>,
-    /// Whether the machine's id is its own: only then anything is done for it.
-    pub standing: Standing,
-    /// Units whose heartbeats are lost.
-    pub lost: watch::Receiver<Losses>,
-    /// What Prometheus is told.
-    pub metrics: Arc<Metrics>,
+    /// Receives the units to save for the next boot.
+    pub saved_units: watch::Sender<SavedUnits>,
+    /// Receives the unit states to publish.
+    pub states: watch::Sender<UnitStates>,
+    /// Assignments are applied only while this machine holds its id.
+    pub id_claim: IdClaim,
+    pub lost_heartbeats: watch::Receiver<LostHeartbeats>,
+    pub metrics: Arc<AgentMetrics>,
 }
 
-/// The driver of one machine's units.
-pub struct Driver {
-    parts: Parts,
+/// Reconciles one machine's units with their assignments.
+pub struct UnitDriver {
+    context: DriverContext,
     changes: broadcast::Receiver<UnitChange>,
-    managed: BTreeMap<UnitName, OnDisk>,
+    managed: BTreeMap<UnitName, ManagedUnit>,
     statuses: BTreeMap<UnitName, UnitStatus>,
-    /// What the machine has of units that it was not given.
+    /// Descriptions of local changes to each unit.
     drifts: BTreeMap<UnitName, Vec<String>>,
-    /// Where systemd looks for units' files; empty while it has not said.
-    folders: Vec<PathBuf>,
-    /// Units to ask systemd about.
-    unasked: BTreeSet<UnitName>,
+    /// systemd's unit search path; empty until it has been read.
+    unit_path: Vec<PathBuf>,
+    /// Units whose status must be read from systemd again.
+    stale_statuses: BTreeSet<UnitName>,
     texts: BTreeMap<String, String>,
-    work: BTreeMap<UnitName, Work>,
-    /// How many jobs there have been.
-    jobs_begun: u64,
-    /// Whose names are free on this machine.
-    vetting: Vetting,
-    /// Units whose files have changed since systemd has read them, those that have gone among them.
-    unread: BTreeSet<UnitName>,
+    running_jobs: BTreeMap<UnitName, RunningJob>,
+    job_counter: u64,
+    name_checker: UnitNameChecker,
+    /// Units whose files were changed or removed since the last daemon-reload.
+    needs_reload: BTreeSet<UnitName>,
     /// Time of the next retry for each unit whose last attempt failed.
-    held_up: BTreeMap<UnitName, Instant>,
-    problems: Problems,
-    handovers: Handovers,
-    /// The last words of units that have failed, by when they did; none while they are being read.
-    last_words: BTreeMap<UnitName, (u64, Option<Vec<String>>)>,
-    /// So many of those are read at a time.
+    deferred: BTreeMap<UnitName, Instant>,
+    problems: UnitProblems,
+    handovers: PendingMoves,
+    /// Failure time and last journal lines of each failed unit. The lines are `None` while they are being read.
+    failure_output: BTreeMap<UnitName, (u64, Option<Vec<String>>)>,
+    /// Limits concurrent journal reads.
     readers: Arc<Semaphore>,
-    jobs: JoinSet<Outcome>,
-    /// Units for which a program runs that is to help them.
-    helping: BTreeSet<UnitName>,
-    /// What guards units that must not run twice.
+    jobs: JoinSet<DriverTaskResult>,
+    /// Units whose recovery program is running.
+    recovering: BTreeSet<UnitName>,
+    /// Name of the lease guard service.
     guard: UnitName,
-    /// The store is away, and cannot be asked whether a unit is to start.
-    goes_by_memory: bool,
+    /// Saved units are being started without confirmation from the store.
+    is_offline_start: bool,
 }
 
-impl Driver {
-    /// Finds out what an earlier agent left here, and publishes the state of it.
+impl UnitDriver {
+    /// Adopts the units that a previous agent left and publishes their states.
     ///
     /// # Errors
-    /// The agent's folders cannot be read.
-    pub async fn new(parts: Parts) -> Result<Self, FileError> {
+    /// The agent's directories cannot be read.
+    pub async fn new(parts: DriverContext) -> Result<Self, AgentFileError> {
         let managed = parts.files.scan()?;
         let mut driver = Self {
             changes: parts.systemd.changes(),
-            unasked: managed.keys().cloned().collect(),
+            stale_statuses: managed.keys().cloned().collect(),
             managed,
             statuses: BTreeMap::new(),
             drifts: BTreeMap::new(),
-            folders: Vec::new(),
+            unit_path: Vec::new(),
             texts: BTreeMap::new(),
-            work: BTreeMap::new(),
-            jobs_begun: 0,
-            helping: BTreeSet::new(),
-            vetting: Vetting::default(),
-            unread: BTreeSet::new(),
-            held_up: BTreeMap::new(),
-            problems: Problems::default(),
-            handovers: Handovers::new(parts.client.clone()),
-            last_words: BTreeMap::new(),
-            readers: Arc::new(Semaphore::new(READERS)),
+            running_jobs: BTreeMap::new(),
+            job_counter: 0,
+            recovering: BTreeSet::new(),
+            name_checker: UnitNameChecker::default(),
+            needs_reload: BTreeSet::new(),
+            deferred: BTreeMap::new(),
+            problems: UnitProblems::default(),
+            handovers: PendingMoves::new(parts.client.clone()),
+            failure_output: BTreeMap::new(),
+            readers: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
             jobs: JoinSet::new(),
-            guard: guard::SERVICE.parse().expect("the name of a unit"),
-            goes_by_memory: false,
-            parts,
+            guard: partition::LEASE_GUARD_SERVICE.parse().expect("the name of a unit"),
+            is_offline_start: false,
+            context: parts,
         };
-        driver.ask(None).await;
-        // An earlier agent may have ended between writing and reading.
+        driver.refresh_statuses(None).await;
+        // A previous agent may have exited between writing a file and the daemon-reload.
         let units: Vec<UnitName> = driver.managed.keys().cloned().collect();
-        match driver.parts.systemd.unread(&units).await {
-            Ok(unread) => driver.unread.extend(unread),
+        match driver.context.systemd.needing_reload(&units).await {
+            Ok(unread) => driver.needs_reload.extend(unread),
             Err(error) => {
-                tracing::warn!(error = %chain(&error), "systemd does not tell what it has not read");
-                driver.unread.extend(units);
+                tracing::warn!(error = %format_error_chain(&error), "cannot check which units need a daemon-reload; assuming all");
+                driver.needs_reload.extend(units);
             }
         }
         driver.publish();
         Ok(driver)
     }
 
-    /// Works until `stop`. Ends without stopping anything: systemd's jobs and units go on by themselves.
+    /// Reconciles until `stop`. Units and systemd jobs keep running afterwards.
     pub async fn run(mut self, stop: CancellationToken) {
-        self.goes_by_memory = false;
+        self.is_offline_start = false;
         loop {
             let wake = self.round().await;
-            let rested = Instant::now() + PAUSE;
+            let rested = Instant::now() + MIN_ROUND_DELAY;
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.parts.assignments.changed() => {}
-                () = self.handovers.done() => {}
-                () = self.parts.standing.changed() => {}
-                () = heard_of(&mut self.parts.lost) => {}
-                change = self.changes.recv() => self.heard(change),
-                Some(outcome) = self.jobs.join_next(), if !self.jobs.is_empty() => self.ended(outcome),
+                () = self.context.assignments.changed() => {}
+                () = self.handovers.next_completed() => {}
+                () = self.context.id_claim.changed() => {}
+                () = losses_changed(&mut self.context.lost_heartbeats) => {}
+                change = self.changes.recv() => self.handle_unit_change(change),
+                Some(outcome) = self.jobs.join_next(), if !self.jobs.is_empty() => self.handle_result(outcome),
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             }
             sleep_until(rested).await;
             loop {
                 match self.changes.try_recv() {
-                    Ok(change) => self.heard(Ok(change)),
-                    Err(broadcast::error::TryRecvError::Lagged(_)) => self.heard(Ok(UnitChange::Everything)),
+                    Ok(change) => self.handle_unit_change(Ok(change)),
+                    Err(broadcast::error::TryRecvError::Lagged(_)) => {
+                        self.handle_unit_change(Ok(UnitChange::Everything))
+                    }
                     Err(_) => break,
                 }
             }
             while let Some(outcome) = self.jobs.try_join_next() {
-                self.ended(outcome);
+                self.handle_result(outcome);
             }
         }
     }
 
-    /// Looks at everything once and does what is to be done. Says when to look again if nothing is heard.
+    /// Reconciles once. Returns when the next round is due if nothing changes.
     async fn round(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        self.held_up.retain(|_, until| *until > now);
+        self.deferred.retain(|_, until| *until > now);
         let desired = self.desired();
         if !self.statuses.contains_key(&self.guard)
             && self.managed.values().any(|disk| disk.stop_within.is_some())
         {
-            self.unasked.insert(self.guard.clone());
+            self.stale_statuses.insert(self.guard.clone());
         }
         for unit in desired.iter().flat_map(BTreeMap::keys) {
             if !self.statuses.contains_key(unit) && !self.managed.contains_key(unit) {
-                self.unasked.insert(unit.clone());
+                self.stale_statuses.insert(unit.clone());
             }
         }
-        let mut again = self.ask(desired.as_ref()).await;
-        let ours = self.parts.standing.holds();
-        self.parts.metrics.registered(ours);
+        let mut again = self.refresh_statuses(desired.as_ref()).await;
+        let ours = self.context.id_claim.is_valid();
+        self.context.metrics.registered(ours);
         if !ours {
-            again = again.or(Some(now + RETRY));
+            again = again.or(Some(now + RETRY_DELAY));
         }
         if let Some(desired) = desired.filter(|_| ours) {
-            // Nobody needs to hear of trouble with a unit that is not wanted here any more, and of which nothing is here.
+            // Stop retrying units that are neither assigned nor installed here.
             let concerns = |unit: &UnitName| {
-                desired.contains_key(unit) || self.managed.contains_key(unit) || self.unread.contains(unit)
+                desired.contains_key(unit)
+                    || self.managed.contains_key(unit)
+                    || self.needs_reload.contains(unit)
             };
-            self.held_up
+            self.deferred
                 .retain(|unit, _| concerns(unit) && !self.problems.is_outdated(unit, desired.get(unit)));
-            self.forgive();
-            self.pursue(&desired).await;
-            self.problems
-                .update(&desired, |unit| self.held_up.contains_key(unit) || self.work.contains_key(unit));
-            self.remember();
+            self.restart_after_guard_failure();
+            self.apply(&desired).await;
+            self.problems.update(&desired, |unit| {
+                self.deferred.contains_key(unit) || self.running_jobs.contains_key(unit)
+            });
+            self.save_running_units();
             let of_interest = |unit: &UnitName| {
                 *unit == self.guard && self.managed.values().any(|disk| disk.stop_within.is_some())
                     || self.managed.contains_key(unit)
                     || desired.contains_key(unit)
-                    || self.unread.contains(unit)
+                    || self.needs_reload.contains(unit)
             };
             let gone: Vec<_> = self.statuses.keys().filter(|unit| !of_interest(unit)).cloned().collect();
             for unit in gone {
                 self.statuses.remove(&unit);
             }
         }
-        self.read_last_words();
+        self.read_failure_output();
         self.publish();
-        again = again.or_else(|| (!self.unasked.is_empty()).then_some(now));
-        self.held_up.values().copied().chain(again).min()
+        again = again.or_else(|| (!self.stale_statuses.is_empty()).then_some(now));
+        self.deferred.values().copied().chain(again).min()
     }
 
-    /// Does what is to be done for what is wanted, once it is known whose the names are.
-    async fn pursue(&mut self, desired: &BTreeMap<UnitName, Assignment>) {
-        let (managed, parts) = (|unit: &UnitName| self.managed.contains_key(unit), &self.parts);
-        let looked = self.vetting.look(desired, managed, &parts.systemd, &parts.files).await;
+    /// Checks new unit names against the host's units, then applies `desired`.
+    async fn apply(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
+        let (managed, parts) = (|unit: &UnitName| self.managed.contains_key(unit), &self.context);
+        let looked = self.name_checker.check(desired, managed, &parts.systemd, &parts.files).await;
         if let Err((units, problem)) = looked {
-            units.into_iter().for_each(|unit| self.hold_up(unit, problem.clone()));
+            units.into_iter().for_each(|unit| self.defer(unit, problem.clone()));
         }
-        self.act(desired).await;
+        self.apply_steps(desired).await;
     }
 
-    /// What is wanted; `None` while the store has not been read.
-    fn desired(&mut self) -> Option<BTreeMap<UnitName, Assignment>> {
-        let assignments = self.parts.assignments.read(Tree::clone)?;
+    /// Returns the current assignments, or `None` until the mirror has loaded.
+    fn desired(&mut self) -> Option<BTreeMap<UnitName, UnitAssignment>> {
+        let assignments = self.context.assignments.read(DirectoryTree::clone)?;
         let managed = self.managed.keys().cloned().collect();
-        let mut desired = desired::read(&assignments, &managed);
-        // The old copy goes only once the new one runs.
-        let up = |unit: &UnitName| self.statuses.get(unit).is_none_or(UnitStatus::is_up);
-        desired.handed_over.retain(|unit, _| up(unit));
-        for unit in self.handovers.waiting(&desired.handed_over) {
-            desired.units.insert(unit, Assignment::Leave);
+        let mut desired = assignments::parse_assignments(&assignments, &managed);
+        // A moved unit keeps running here until it runs on its new machine.
+        let up = |unit: &UnitName| self.statuses.get(unit).is_none_or(UnitStatus::is_running);
+        desired.moved_away.retain(|unit, _| up(unit));
+        for unit in self.handovers.update(&desired.moved_away) {
+            desired.units.insert(unit, UnitAssignment::Unchanged);
         }
         Some(desired.units)
     }
 
-    /// Asks systemd about the units whose state may have changed. Says when to ask again if that failed.
-    async fn ask(&mut self, desired: Option<&BTreeMap<UnitName, Assignment>>) -> Option<Instant> {
-        if self.unasked.is_empty() {
+    /// Reads the stale unit statuses from systemd. Returns the time of the retry if that fails.
+    async fn refresh_statuses(
+        &mut self,
+        desired: Option<&BTreeMap<UnitName, UnitAssignment>>,
+    ) -> Option<Instant> {
+        if self.stale_statuses.is_empty() {
             return None;
         }
-        // Of those that are to go it matters only whether they run.
+        // For units being removed, the active state is enough.
         let goes = |unit: &UnitName| {
             self.managed.contains_key(unit) && desired.is_some_and(|desired| !desired.contains_key(unit))
         };
-        let (going, staying): (Vec<UnitName>, Vec<UnitName>) = self.unasked.iter().cloned().partition(goes);
-        let systemd = &self.parts.systemd;
-        if self.folders.is_empty() {
-            // Should it not say, neither does it answer what follows.
-            self.folders = systemd.unit_path().await.unwrap_or_default();
+        let (going, staying): (Vec<UnitName>, Vec<UnitName>) =
+            self.stale_statuses.iter().cloned().partition(goes);
+        let systemd = &self.context.systemd;
+        if self.unit_path.is_empty() {
+            // If systemd is unreachable, the status query below reports it.
+            self.unit_path = systemd.unit_path().await.unwrap_or_default();
         }
         let told = tokio::try_join!(systemd.status(&staying), systemd.brief_status(&going));
         match told {
             Ok((staying, going)) => {
-                self.unasked.clear();
-                self.look_for_drift(&staying);
+                self.stale_statuses.clear();
+                self.update_drift(&staying);
                 let statuses = staying.into_iter().chain(going);
                 self.statuses.extend(statuses.map(|status| (status.name.clone(), status)));
                 None
             }
             Err(error) => {
-                tracing::warn!(error = %chain(&error), "systemd does not tell the state of units");
-                Some(Instant::now() + RETRY)
+                tracing::warn!(error = %format_error_chain(&error), "cannot read unit states from systemd; retrying");
+                Some(Instant::now() + RETRY_DELAY)
             }
         }
     }
 
-    fn look_for_drift(&mut self, statuses: &[UnitStatus]) {
+    fn update_drift(&mut self, statuses: &[UnitStatus]) {
         for status in statuses {
             let unit = &status.name;
-            let (files, folders) = (&self.parts.files, &self.folders);
-            let found = self.managed.get(unit).map(|disk| drift(files, folders, unit, &disk.hash, status));
+            let (files, folders) = (&self.context.files, &self.unit_path);
+            let found =
+                self.managed.get(unit).map(|disk| detect_drift(files, folders, unit, &disk.hash, status));
             match found.filter(|found| !found.is_empty()) {
                 Some(found) => drop(self.drifts.insert(unit.clone(), found)),
                 None => drop(self.drifts.remove(unit)),
@@ -306,16 +306,16 @@ impl Driver {
         }
     }
 
-    fn heard(&mut self, change: Result<UnitChange, broadcast::error::RecvError>) {
+    fn handle_unit_change(&mut self, change: Result<UnitChange, broadcast::error::RecvError>) {
         match change {
             Ok(UnitChange::Unit(unit)) => {
                 if self.statuses.contains_key(&unit) || self.managed.contains_key(&unit) {
-                    self.unasked.insert(unit);
+                    self.stale_statuses.insert(unit);
                 }
             }
             Ok(UnitChange::Everything) | Err(_) => {
-                self.unasked.extend(self.managed.keys().chain(self.statuses.keys()).cloned());
-                self.vetting.forget();
+                self.stale_statuses.extend(self.managed.keys().chain(self.statuses.keys()).cloned());
+                self.name_checker.invalidate();
             }
         }
     }

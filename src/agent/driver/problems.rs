@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::agent::steps::{Assignment, Ticket};
+use crate::agent::steps::{UnitAssignment, UnitRequest};
 use crate::ids::UnitName;
 use crate::systemd::BusError;
 
@@ -33,32 +33,32 @@ impl ProblemKind {
     }
 }
 
-struct Problem {
+struct UnitProblem {
     kind: ProblemKind,
     text: String,
     since: Instant,
-    /// The assignment under which the last attempt failed; `None` until [`Problems::update`] has seen it.
-    assignment: Option<Assignment>,
+    /// The assignment under which the last attempt failed; `None` until [`UnitProblems::update`] has seen it.
+    assignment: Option<UnitAssignment>,
 }
 
 /// The current problem of each unit.
 #[derive(Default)]
-pub(super) struct Problems(BTreeMap<UnitName, Problem>);
+pub(super) struct UnitProblems(BTreeMap<UnitName, UnitProblem>);
 
-impl Problems {
+impl UnitProblems {
     /// Records a failed attempt. Returns whether the problem is new and should be logged.
     pub fn record(&mut self, unit: &UnitName, kind: ProblemKind, text: &str, now: Instant) -> bool {
         let previous = self.0.get(unit);
         let is_new = previous.is_none_or(|previous| previous.text != text);
         let since = previous.filter(|previous| previous.kind == kind).map_or(now, |previous| previous.since);
-        self.0.insert(unit.clone(), Problem { kind, text: text.into(), since, assignment: None });
+        self.0.insert(unit.clone(), UnitProblem { kind, text: text.into(), since, assignment: None });
         is_new
     }
 
     /// Drops the problems of units that are no longer retried, and attributes new failures to their assignments.
     pub fn update(
         &mut self,
-        desired: &BTreeMap<UnitName, Assignment>,
+        desired: &BTreeMap<UnitName, UnitAssignment>,
         is_retried: impl Fn(&UnitName) -> bool,
     ) {
         self.0.retain(|unit, _| is_retried(unit));
@@ -68,7 +68,7 @@ impl Problems {
     }
 
     /// Returns whether the unit's assignment has changed since its last failed attempt.
-    pub fn is_outdated(&self, unit: &UnitName, current: Option<&Assignment>) -> bool {
+    pub fn is_outdated(&self, unit: &UnitName, current: Option<&UnitAssignment>) -> bool {
         self.0
             .get(unit)
             .and_then(|problem| problem.assignment.as_ref())
@@ -84,9 +84,9 @@ impl Problems {
     }
 
     /// Returns the text hash and the request that this machine refuses, if any.
-    pub fn refused_request(&self, unit: &UnitName, now: Instant) -> Option<(&str, Ticket)> {
+    pub fn refused_request(&self, unit: &UnitName, now: Instant) -> Option<(&str, UnitRequest)> {
         let problem = self.0.get(unit)?;
-        let Some(Assignment::Here { hash, ticket, .. }) = &problem.assignment else { return None };
+        let Some(UnitAssignment::Assigned { hash, ticket, .. }) = &problem.assignment else { return None };
         let is_refusal = match problem.kind {
             ProblemKind::Transient => false,
             ProblemKind::MachineFault => now >= problem.since + FAULT_GRACE_PERIOD,
@@ -104,9 +104,9 @@ mod tests {
         "a.service".parse().unwrap()
     }
 
-    fn desired(request: u64) -> BTreeMap<UnitName, Assignment> {
-        let ticket = Ticket { generation: 7, request, launched: true, verb: Default::default() };
-        [(unit(), Assignment::Here { hash: "h".into(), ticket, stop_within: None })].into()
+    fn desired(request: u64) -> BTreeMap<UnitName, UnitAssignment> {
+        let ticket = UnitRequest { generation: 7, request, launched: true, verb: Default::default() };
+        [(unit(), UnitAssignment::Assigned { hash: "h".into(), ticket, stop_within: None })].into()
     }
 
     #[test]
@@ -116,7 +116,7 @@ mod tests {
             (ProblemKind::MachineFault, [false, true]),
             (ProblemKind::Refusal, [true, true]),
         ] {
-            let (mut problems, start) = (Problems::default(), Instant::now());
+            let (mut problems, start) = (UnitProblems::default(), Instant::now());
             let refused = [start, start + FAULT_GRACE_PERIOD].map(|now| {
                 assert_eq!(problems.record(&unit(), kind, "no space", now), now == start);
                 problems.update(&desired(1), |_| true);
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_refusal_does_not_answer_a_later_request() {
-        let (mut problems, now) = (Problems::default(), Instant::now());
+        let (mut problems, now) = (UnitProblems::default(), Instant::now());
         problems.record(&unit(), ProblemKind::Refusal, "taken", now);
         problems.update(&desired(1), |_| true);
         problems.update(&desired(2), |_| true);

@@ -1,13 +1,12 @@
-//! This machine's presence in the store: a directory with a TTL, and what is published below it.
+//! This machine's presence in the store: a directory with a TTL that holds the machine info and unit states.
 //!
-//! One refresh of the directory every third of the TTL keeps everything alive. When the store says that the directory
-//! is gone, the machine registers again. Whoever writes the description has the machine's id: it is first written to
-//! take it, which only one of two machines with the same id can do, then again when the units' states are known. Until
-//! then no new unit is placed here.
+//! The directory is refreshed every third of its TTL. If it disappears, the machine registers again. A conditional write
+//! of the machine info claims the id, so only one of two duplicates succeeds. The info is written again after the unit
+//! states; until then no new unit is placed here.
 
-mod keep;
-mod link;
 mod publish;
+mod refresh;
+mod tracked_client;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,72 +17,66 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::claim::{self, Duplicate, Found};
-use crate::client::{Client, ClientError, Node, PutOptions};
+use crate::claim::{self, DuplicateMachineId, FoundPresence};
+use crate::client::{Client, ClientError, KeyNode, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::UnitName;
-use crate::model::claim::Owner;
-use crate::model::machine::{MachineInfo, Refusal};
+use crate::model::duplicate_id::PresenceOwner;
+use crate::model::machine::{MachineInfo, RefusedMachineRecord};
 use crate::model::unit::UnitState;
-use crate::model::{self, Moment};
-use crate::schedule::Contact;
+use crate::model::{self, RecordTime};
+use crate::schedule::StoreReachability;
 
 use super::facts;
-use keep::Keeper;
-use link::Link;
-use publish::{Publisher, Trouble};
+use publish::{PublishError, StatePublisher};
+use refresh::PresenceRefresher;
+use tracked_client::TrackedClient;
 
-/// Pause after a request that failed.
-const RETRY: Duration = Duration::from_millis(250);
-/// How long the farewell may take.
-const FAREWELL: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Timeout for recording in the store that the agent has stopped.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The states to publish, by unit.
-pub type States = BTreeMap<UnitName, UnitState>;
+pub type UnitStates = BTreeMap<UnitName, UnitState>;
 
-/// What keeps this machine present.
-pub struct Presence {
-    link: Link,
+/// Keeps this machine registered and publishes its unit states.
+pub struct MachinePresence {
+    link: TrackedClient,
     info: MachineInfo,
     ttl: Duration,
-    states: watch::Receiver<States>,
-    /// The registration whose states have been published: until when it is certain.
+    states: watch::Receiver<UnitStates>,
+    /// Announces the current registration, as a channel of its expiry time. `None` while unregistered.
     registered: watch::Sender<Option<watch::Receiver<Instant>>>,
 }
 
-/// The machine's id is ours.
-struct Registration {
-    /// The index at which the directory was made.
+struct MachineRegistration {
+    /// Creation index of the machine's directory.
     created: u64,
-    /// The index of the description's last change.
-    described: u64,
-    /// The states that the store has, by key.
+    /// Modified index of the machine info.
+    info_index: u64,
+    /// Values already in the directory, by key.
     states: BTreeMap<String, String>,
-    /// Until when it holds without a refresh.
-    until: Instant,
+    valid_until: Instant,
 }
 
-impl Presence {
-    /// Prepares the presence of the machine that `info` describes.
+impl MachinePresence {
     pub fn new(
         client: Client,
         info: MachineInfo,
         ttl: Duration,
-        contact: Arc<Mutex<Contact>>,
+        contact: Arc<Mutex<StoreReachability>>,
         epoch: Instant,
-        states: watch::Receiver<States>,
+        states: watch::Receiver<UnitStates>,
         registered: watch::Sender<Option<watch::Receiver<Instant>>>,
     ) -> Self {
-        Self { link: Link { client, contact, epoch }, info, ttl, states, registered }
+        Self { link: TrackedClient { client, reachability: contact, epoch }, info, ttl, states, registered }
     }
 
-    /// Keeps the machine present until `stop`. Its presence then stays until it expires, with a note that the agent
-    /// has ended in order.
+    /// Keeps the machine registered until `stop`. Then marks the agent as stopped and leaves the registration to expire.
     ///
     /// # Errors
-    /// Another machine has this one's id, and the store says so to whoever looks at that one. Everything else is tried
-    /// again for ever.
-    pub async fn run(mut self, stop: CancellationToken) -> Result<(), Duplicate> {
+    /// Another machine has the same id; the conflict is recorded in the store. All other errors are retried.
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), DuplicateMachineId> {
         loop {
             let registration = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
@@ -93,62 +86,62 @@ impl Presence {
                 Ok(registration) => registration,
                 Err(duplicate) => {
                     let (hostname, addresses) = (self.info.hostname.clone(), self.info.addresses.clone());
-                    let (boot_id, since) = (self.info.boot_id.clone(), Moment::new(wall_time()));
-                    let note = Refusal { hostname, addresses, boot_id, since };
-                    claim::leave_note(&self.link.client, &self.info.id, &note).await;
+                    let (boot_id, since) = (self.info.boot_id.clone(), RecordTime::new(wall_time()));
+                    let note = RefusedMachineRecord { hostname, addresses, boot_id, since };
+                    claim::record_refusal(&self.link.client, &self.info.id, &note).await;
                     return Err(duplicate);
                 }
             };
-            let (until, certain) = watch::channel(registration.until);
-            let keeper = Keeper {
+            let (until, certain) = watch::channel(registration.valid_until);
+            let keeper = PresenceRefresher {
                 link: self.link.clone(),
                 dir: model::machine_dir(&self.info.id),
                 ttl: self.ttl,
                 created: registration.created,
-                until,
+                valid_until: until,
             };
-            let mut publisher = Publisher::new(
+            let mut publisher = StatePublisher::new(
                 self.link.client.clone(),
                 certain.clone(),
                 registration.states,
-                registration.described,
+                registration.info_index,
             );
-            // A task of its own: nothing that is published may keep it from its time.
+            // A separate task, so that publishing cannot delay a refresh.
             let mut keeping = AbortOnDropHandle::new(tokio::spawn(keeper.run()));
             let how = tokio::select! {
                 () = stop.cancelled() => {
                     self.info.agent_stopped = true;
-                    // If nobody hears it, the presence expires.
-                    let _ = timeout(FAREWELL, publisher.describe(&self.info)).await;
+                    // If this write fails, the presence still expires.
+                    let _ = timeout(SHUTDOWN_TIMEOUT, publisher.publish_info(&self.info)).await;
                     return Ok(());
                 }
                 over = &mut keeping => over.unwrap_or("kept no longer"),
                 () = self.publish(&mut publisher, certain) => "taken by others",
             };
-            // Nothing is done under an id that may be another's, until that is known.
+            // Suspend all work, because another machine may hold the id now.
             self.registered.send_replace(None);
-            tracing::warn!("this machine's presence was {how}; registering it again");
-            self.link.lost();
+            tracing::warn!(reason = how, "lost this machine's registration; registering again");
+            self.link.record_presence_lost();
         }
     }
 
-    /// Publishes what there is to tell, for as long as the id is ours.
-    async fn publish(&mut self, publisher: &mut Publisher, mut certain: watch::Receiver<Instant>) {
+    /// Publishes the unit states and machine info until the id is lost.
+    async fn publish(&mut self, publisher: &mut StatePublisher, mut certain: watch::Receiver<Instant>) {
         let mut states = self.states.clone();
         let until = certain.clone();
-        // A restore ends every watch, and tells of no change: what was published may be gone or older.
-        let description = model::machine_info(&self.info.id);
+        // This watch detects a restore, which ends all watches and may revert published keys without events.
+        let description = model::machine_info_key(&self.info.id);
         let mut own = Some(self.link.client.watch(&description, false, None));
         let mut is_restored = false;
         loop {
-            if is_restored && let Ok(seen) = publisher.look_after_restore(&self.info).await {
+            if is_restored && let Ok(seen) = publisher.resync_after_restore(&self.info).await {
                 is_restored = false;
-                // At once and from there on: another restore may follow.
+                // Watch again from the index just read, because another restore may follow.
                 own = Some(self.link.client.watch(&description, false, seen));
             }
             let now = states.borrow_and_update().clone();
             let outcome = publisher.publish(&now, &self.info).await;
-            if matches!(outcome, Err(Trouble::Contested)) {
+            if matches!(outcome, Err(PublishError::IdTaken)) {
                 return;
             }
             self.registered.send_if_modified(|registered| {
@@ -156,7 +149,7 @@ impl Presence {
                 registered.get_or_insert_with(|| until.clone());
                 news
             });
-            let retry_at = Instant::now() + RETRY;
+            let retry_at = Instant::now() + RETRY_DELAY;
             let watched = async {
                 match &mut own {
                     Some(watch) => watch.next().await,
@@ -170,8 +163,8 @@ impl Presence {
                     own.get_or_insert_with(|| self.link.client.watch(&description, false, None));
                 }
                 told = watched => if let Err(error) = told {
-                    is_restored |= matches!(error, ClientError::Cleared { .. });
-                    // Another one is begun at the next refresh.
+                    is_restored |= matches!(error, ClientError::HistoryCleared { .. });
+                    // The next refresh starts a new watch.
                     own = None;
                 },
                 () = sleep_until(retry_at), if outcome.is_err() || is_restored => {}
@@ -179,24 +172,26 @@ impl Presence {
         }
     }
 
-    /// Takes the machine's id: makes its directory or takes over one that is nobody else's.
-    async fn register(&mut self) -> Result<Registration, Duplicate> {
+    /// Claims the machine id by creating its directory, or by taking over one that no other machine owns.
+    async fn register(&mut self) -> Result<MachineRegistration, DuplicateMachineId> {
         let mut told = false;
         loop {
             match self.try_register().await? {
                 Ok(registration) => return Ok(registration),
                 Err(error) => {
-                    tracing::debug!(%error, "this machine cannot be registered yet");
+                    tracing::debug!(%error, "cannot register this machine; retrying");
                     if error.api().is_none() && !std::mem::replace(&mut told, true) {
-                        tracing::warn!("the store does not answer; this machine's units go on running");
+                        tracing::warn!(
+                            "store unreachable during registration; the agent leaves units running"
+                        );
                     }
-                    sleep(RETRY).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    async fn try_register(&mut self) -> Result<Result<Registration, ClientError>, Duplicate> {
+    async fn try_register(&mut self) -> Result<Result<MachineRegistration, ClientError>, DuplicateMachineId> {
         let dir = model::machine_dir(&self.info.id);
         let make = PutOptions {
             dir: true,
@@ -206,40 +201,54 @@ impl Presence {
         };
         loop {
             let asked = Instant::now();
-            match self.link.asked(self.link.client.put(&dir, &make)).await {
-                Ok(made) => return Ok(self.describe_first(made.node.created_index, asked + self.ttl).await),
+            match self.link.track(self.link.client.put(&dir, &make)).await {
+                Ok(made) => return Ok(self.register_new(made.node.created_index, asked + self.ttl).await),
                 Err(error) if error.is_exists() => {}
                 Err(error) => return Ok(Err(error)),
             }
-            let found = claim::settle(&self.link.client, &self.info.id, &self.info.boot_id, true).await?;
+            let found =
+                claim::resolve_ownership(&self.link.client, &self.info.id, &self.info.boot_id, true).await?;
             if let Some(found) = found {
                 return Ok(self.take_over(found).await);
             }
         }
     }
 
-    /// Writes the description below a directory that was just made.
-    async fn describe_first(&self, created: u64, until: Instant) -> Result<Registration, ClientError> {
-        let described = self.take(None).await?;
-        Ok(Registration { created, described, states: BTreeMap::new(), until })
+    /// Writes the machine info into a newly created directory.
+    async fn register_new(&self, created: u64, until: Instant) -> Result<MachineRegistration, ClientError> {
+        let described = self.claim_id(None).await?;
+        Ok(MachineRegistration {
+            created,
+            info_index: described,
+            states: BTreeMap::new(),
+            valid_until: until,
+        })
     }
 
-    /// Goes on with a directory that an earlier process of this machine left.
-    async fn take_over(&self, found: Found) -> Result<Registration, ClientError> {
-        let described = match (&found.owner, found.described) {
-            (Owner::Us, Some(index)) => index,
-            (_, index) => self.take(index).await?,
+    /// Takes over a directory left by an earlier process on this machine.
+    async fn take_over(&self, found: FoundPresence) -> Result<MachineRegistration, ClientError> {
+        let described = match (&found.owner, found.info_index) {
+            (PresenceOwner::ThisBoot, Some(index)) => index,
+            (_, index) => self.claim_id(index).await?,
         };
         let asked = Instant::now();
-        let kept = self.link.asked(self.link.client.put(&found.dir.key, &keep::refresh(self.ttl))).await?;
+        let kept = self
+            .link
+            .track(self.link.client.put(&found.dir.key, &refresh::refresh_options(self.ttl)))
+            .await?;
         let mut states = BTreeMap::new();
         collect(&found.dir, &mut states);
-        states.remove(&model::machine_info(&self.info.id));
-        Ok(Registration { created: kept.node.created_index, described, states, until: asked + self.ttl })
+        states.remove(&model::machine_info_key(&self.info.id));
+        Ok(MachineRegistration {
+            created: kept.node.created_index,
+            info_index: described,
+            states,
+            valid_until: asked + self.ttl,
+        })
     }
 
-    /// Puts our description in the place of the one with this index, or of none, and gives back its index.
-    async fn take(&self, before: Option<u64>) -> Result<u64, ClientError> {
+    /// Writes the machine info if its index is still `before` (`None`: absent). Returns the new index.
+    async fn claim_id(&self, before: Option<u64>) -> Result<u64, ClientError> {
         let claim = MachineInfo { registering: true, ..self.info.clone() };
         let put = PutOptions {
             value: serde_json::to_string(&claim).ok(),
@@ -247,20 +256,20 @@ impl Presence {
             prev_exist: before.is_none().then_some(false),
             ..Default::default()
         };
-        let key = model::machine_info(&self.info.id);
-        Ok(self.link.asked(self.link.client.put(&key, &put)).await?.node.modified_index)
+        let key = model::machine_info_key(&self.info.id);
+        Ok(self.link.track(self.link.client.put(&key, &put)).await?.node.modified_index)
     }
 }
 
-/// Waits for something new; for ever once there will be nothing new.
+/// Waits for a change. Never resolves once the sender is dropped.
 async fn changed<T>(news: &mut watch::Receiver<T>) {
     if news.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// All files below a directory.
-fn collect(node: &Node, into: &mut BTreeMap<String, String>) {
+/// Collects all keys and values under `node`.
+fn collect(node: &KeyNode, into: &mut BTreeMap<String, String>) {
     for child in &node.nodes {
         collect(child, into);
     }

@@ -1,85 +1,83 @@
-//! What is published below a machine's directory: the states of its units, then its description.
+//! Writes the unit states and then the machine info to the machine's directory.
 
 use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, Write};
+use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, WriteOp};
 use crate::model::machine::MachineInfo;
 use crate::model::{self, MachineKey};
 
-use super::States;
+use super::UnitStates;
 
-/// Why not everything is published.
 #[derive(Debug)]
-pub(super) enum Trouble {
-    /// The store has not done it, or the registration is not certain now: to be tried again.
-    Later,
-    /// The description is another boot's.
-    Contested,
+pub(super) enum PublishError {
+    /// A write failed, or the registration may have expired.
+    Retry,
+    /// The machine info was deleted or has another boot id.
+    IdTaken,
 }
 
-/// Publishes under one registration.
-pub(super) struct Publisher {
+/// Publishes for the lifetime of one registration.
+pub(super) struct StatePublisher {
     client: Client,
     until: watch::Receiver<Instant>,
-    /// The states that the store has, by key, as far as is known.
+    /// Unit states known to be in the store, by key.
     confirmed: BTreeMap<String, String>,
-    /// The description that the store has from us.
-    described: Option<String>,
-    /// The index of the description's last change: each change of it is tied to the one before, so that of two machines
-    /// only one can have it.
+    /// The machine info that was last written.
+    published_info: Option<String>,
+    /// Modified index of the machine info. Each write is conditional on it, so that only one machine can hold the id.
     index: u64,
 }
 
-impl Publisher {
-    /// Begins with what the store has: states by key, and the description's index.
+impl StatePublisher {
+    /// `confirmed` has the unit states already in the store; `index` is the machine info's modified index.
     pub fn new(
         client: Client,
         until: watch::Receiver<Instant>,
         confirmed: BTreeMap<String, String>,
         index: u64,
     ) -> Self {
-        Self { client, until, confirmed, described: None, index }
+        Self { client, until, confirmed, published_info: None, index }
     }
 
-    /// Looks at what the store has after it was replaced as a whole, by a restore: nobody tells of each change then. Gives the
-    /// index of what was seen, if there is anything.
-    pub async fn look_after_restore(&mut self, info: &MachineInfo) -> Result<Option<u64>, ClientError> {
+    /// Rereads the machine's directory after a restore, which produces no events. Returns the read index if the
+    /// directory exists.
+    pub async fn resync_after_restore(&mut self, info: &MachineInfo) -> Result<Option<u64>, ClientError> {
         let dir = model::machine_dir(&info.id);
         let found = self.client.tree(&dir).await?;
         self.confirmed = found.files.into_iter().map(|(key, file)| (key, file.value)).collect();
-        self.confirmed.remove(&model::machine_info(&info.id));
-        self.described = None;
+        self.confirmed.remove(&model::machine_info_key(&info.id));
+        self.published_info = None;
         Ok(found.exists.then_some(found.index))
     }
 
-    /// Brings the store up to date: units' states side by side, then the description.
-    pub async fn publish(&mut self, states: &States, info: &MachineInfo) -> Result<(), Trouble> {
-        self.states(states, info).await?;
-        self.describe(info).await
+    /// Writes the changed unit states, then the machine info.
+    pub async fn publish(&mut self, states: &UnitStates, info: &MachineInfo) -> Result<(), PublishError> {
+        self.publish_states(states, info).await?;
+        self.publish_info(info).await
     }
 
-    async fn states(&mut self, states: &States, info: &MachineInfo) -> Result<(), Trouble> {
+    async fn publish_states(&mut self, states: &UnitStates, info: &MachineInfo) -> Result<(), PublishError> {
         let mut changes: Vec<(String, Option<String>)> = Vec::new();
         for (unit, state) in states {
             let (key, value) =
-                (model::machine_unit(&info.id, unit), serde_json::to_string(state).unwrap_or_default());
+                (model::unit_state_key(&info.id, unit), serde_json::to_string(state).unwrap_or_default());
             if self.confirmed.get(&key) != Some(&value) {
                 changes.push((key, Some(value)));
             }
         }
-        let is_stale = |key: &&String| matches!(model::machine_key(key), Some((_, MachineKey::Unit(unit))) if !states.contains_key(&unit));
+        let is_stale = |key: &&String| matches!(model::parse_machine_key(key), Some((_, MachineKey::Unit(unit))) if !states.contains_key(&unit));
         changes.extend(self.confirmed.keys().filter(is_stale).map(|key| (key.clone(), None)));
-        if !changes.is_empty() && !is_certain(&self.until) {
-            return Err(Trouble::Later);
+        if !changes.is_empty() && !is_registration_valid(&self.until) {
+            return Err(PublishError::Retry);
         }
         let write = |(key, value): &(String, Option<String>)| match value {
-            Some(_) => Write::Put(key.clone(), PutOptions { value: value.clone(), ..Default::default() }),
-            None => Write::Delete(key.clone(), DeleteOptions::default()),
+            Some(_) => WriteOp::Put(key.clone(), PutOptions { value: value.clone(), ..Default::default() }),
+            None => WriteOp::Delete(key.clone(), DeleteOptions::default()),
         };
-        let writes: Vec<Write> = changes.iter().map(write).collect();
+        let writes: Vec<WriteOp> = changes.iter().map(write).collect();
         let mut all = Ok(());
         for ((key, value), outcome) in changes.into_iter().zip(self.client.write_all(&writes).await) {
             match (outcome, value) {
@@ -87,60 +85,63 @@ impl Publisher {
                 (Ok(_), None) => drop(self.confirmed.remove(&key)),
                 (Err(error), None) if error.is_not_found() => drop(self.confirmed.remove(&key)),
                 (Err(error), _) => {
-                    tracing::debug!(key, %error, "cannot be published yet");
+                    tracing::debug!(key, %error, "cannot publish a unit state; retrying");
                     // The write may have been applied. No state is empty, so the key is written or deleted again.
                     self.confirmed.insert(key, String::new());
-                    all = Err(Trouble::Later);
+                    all = Err(PublishError::Retry);
                 }
             }
         }
         all
     }
 
-    /// Writes the description if it is not what the store has.
-    pub async fn describe(&mut self, info: &MachineInfo) -> Result<(), Trouble> {
+    /// Writes the machine info if it has changed.
+    pub async fn publish_info(&mut self, info: &MachineInfo) -> Result<(), PublishError> {
         let value = serde_json::to_string(info).unwrap_or_default();
-        if self.described.as_ref() == Some(&value) {
+        if self.published_info.as_ref() == Some(&value) {
             return Ok(());
         }
-        if !is_certain(&self.until) {
-            return Err(Trouble::Later);
+        if !is_registration_valid(&self.until) {
+            return Err(PublishError::Retry);
         }
-        let key = model::machine_info(&info.id);
+        let key = model::machine_info_key(&info.id);
         let put =
             PutOptions { value: Some(value.clone()), prev_index: Some(self.index), ..Default::default() };
         match self.client.put(&key, &put).await {
             Ok(answer) => {
-                (self.index, self.described) = (answer.node.modified_index, Some(value));
+                (self.index, self.published_info) = (answer.node.modified_index, Some(value));
                 Ok(())
             }
-            Err(error) if error.is_compare_failed() || error.is_not_found() => self.look_again(info).await,
+            Err(error) if error.is_compare_failed() || error.is_not_found() => {
+                self.check_conflict(info).await
+            }
             Err(error) => {
-                tracing::debug!(key, %error, "cannot be published yet");
-                Err(Trouble::Later)
+                tracing::debug!(key, %error, "cannot publish the machine info; retrying");
+                Err(PublishError::Retry)
             }
         }
     }
 
-    /// The description has changed: by a write of ours whose answer was lost, by hand, or by another machine.
-    async fn look_again(&mut self, info: &MachineInfo) -> Result<(), Trouble> {
-        match self.client.get(&model::machine_info(&info.id), &GetOptions::linearizable()).await {
+    /// Handles a failed conditional write of the machine info. The cause is a lost response, a manual edit or another
+    /// machine.
+    async fn check_conflict(&mut self, info: &MachineInfo) -> Result<(), PublishError> {
+        match self.client.get(&model::machine_info_key(&info.id), &GetOptions::linearizable()).await {
             Ok(answer) => {
                 let found =
                     answer.node.value.and_then(|text| serde_json::from_str::<MachineInfo>(&text).ok());
                 if found.is_some_and(|found| found.boot_id != info.boot_id) {
-                    return Err(Trouble::Contested);
+                    return Err(PublishError::IdTaken);
                 }
                 self.index = answer.node.modified_index;
-                Err(Trouble::Later)
+                Err(PublishError::Retry)
             }
-            Err(error) if error.is_not_found() => Err(Trouble::Contested),
-            Err(_) => Err(Trouble::Later),
+            Err(error) if error.is_not_found() => Err(PublishError::IdTaken),
+            Err(_) => Err(PublishError::Retry),
         }
     }
 }
 
-/// Whether the registration stands now. After an outage the id may be another's.
-fn is_certain(until: &watch::Receiver<Instant>) -> bool {
+/// After an outage the registration may have expired, and another machine may hold the id.
+fn is_registration_valid(until: &watch::Receiver<Instant>) -> bool {
     *until.borrow() > Instant::now()
 }

@@ -1,4 +1,4 @@
-//! Where a backup is written to: a file that is there as a whole or not at all, or standard output.
+//! Backup destinations: a file that appears atomically, or standard output.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, Write};
@@ -7,46 +7,45 @@ use std::path::{Path, PathBuf};
 
 use super::super::Failure;
 
-/// Only its owner may read a backup: it holds everything that the store holds.
-const MODE: u32 = 0o600;
+/// Restricts a backup to its owner, because it contains all of the store's data.
+const FILE_MODE: u32 = 0o600;
 
-/// A backup that is being written.
-pub struct Target {
+/// Destination of a backup that is being written.
+pub struct BackupTarget {
     path: PathBuf,
-    part: PathBuf,
+    temp_path: PathBuf,
     force: bool,
     /// `None` for standard output.
     file: Option<File>,
     written: u64,
 }
 
-impl Target {
-    /// Opens it.
+impl BackupTarget {
+    /// Creates the temporary file `<path>.part`. The path `-` selects standard output.
     ///
     /// # Errors
-    /// It exists and must not be replaced (status 64), or cannot be written.
+    /// Fails with status 64 if `path` exists and `force` is not set.
     pub fn open(path: &Path, force: bool) -> Result<Self, Failure> {
         let mut part = path.as_os_str().to_owned();
         part.push(".part");
-        let mut target = Self { path: path.into(), part: part.into(), force, file: None, written: 0 };
+        let mut target = Self { path: path.into(), temp_path: part.into(), force, file: None, written: 0 };
         if path != Path::new("-") {
             target.refuse_to_overwrite()?;
-            let file =
-                OpenOptions::new().write(true).create(true).truncate(true).mode(MODE).open(&target.part);
+            let file = OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(FILE_MODE)
+                .open(&target.temp_path);
             target.file = Some(file.map_err(|e| target.failed(&e))?);
         }
         Ok(target)
     }
 
-    /// Whether it goes to standard output.
     pub fn is_stdout(&self) -> bool {
         self.file.is_none()
     }
 
-    /// Appends bytes.
-    ///
-    /// # Errors
-    /// They cannot be written.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.written += bytes.len() as u64;
         let result = match &mut self.file {
@@ -56,11 +55,8 @@ impl Target {
         result.map_err(|e| self.failed(&e))
     }
 
-    /// Forgets what was written; `false` when that cannot be taken back.
-    ///
-    /// # Errors
-    /// The file cannot be cut.
-    pub fn start_over(&mut self) -> Result<bool, Failure> {
+    /// Discards the bytes written so far. Returns `false` if some have already gone to standard output.
+    pub fn truncate(&mut self) -> Result<bool, Failure> {
         let result = match &mut self.file {
             Some(file) => file.set_len(0).and_then(|()| file.rewind()).map(|()| true),
             None => Ok(self.written == 0),
@@ -69,10 +65,10 @@ impl Target {
         result.map_err(|e| self.failed(&e))
     }
 
-    /// Makes it durable and gives it its name.
+    /// Syncs the temporary file and renames it to the final path.
     ///
     /// # Errors
-    /// The disk fails, or the file exists by now and must not be replaced.
+    /// Fails on an I/O error, or if the final path has appeared meanwhile and `force` is not set.
     pub fn finish(self) -> Result<(), Failure> {
         let Some(file) = &self.file else {
             return io::stdout().flush().map_err(|e| self.failed(&e));
@@ -80,17 +76,17 @@ impl Target {
         self.refuse_to_overwrite().inspect_err(|_| self.discard())?;
         let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
         file.sync_all()
-            .and_then(|()| std::fs::rename(&self.part, &self.path))
+            .and_then(|()| std::fs::rename(&self.temp_path, &self.path))
             .and_then(|()| File::open(folder.unwrap_or(Path::new(".")))?.sync_all())
             .map_err(|e| self.failed(&e))
     }
 
-    /// Removes what there is of it.
+    /// Removes the temporary file.
     pub fn discard(&self) {
         if self.file.is_some()
-            && let Err(error) = std::fs::remove_file(&self.part)
+            && let Err(error) = std::fs::remove_file(&self.temp_path)
         {
-            errln!("muster: cannot remove {}: {error}", self.part.display());
+            errln!("muster: cannot remove {}: {error}", self.temp_path.display());
         }
     }
 
@@ -102,19 +98,16 @@ impl Target {
     }
 
     fn failed(&self, error: &io::Error) -> Failure {
-        Failure::new(format!("cannot write {}: {error}", name(&self.path)))
+        Failure::new(format!("cannot write {}: {error}", display_name(&self.path)))
     }
 }
 
-/// A file as messages name it.
-pub fn name(path: &Path) -> String {
+/// Formats a backup path for messages; `-` becomes "standard output".
+pub fn display_name(path: &Path) -> String {
     if path == Path::new("-") { "standard output".into() } else { path.display().to_string() }
 }
 
-/// Opens a backup for reading.
-///
-/// # Errors
-/// It is no file, or cannot be read.
+/// Opens a backup for reading. It must be a regular file.
 pub fn open(path: &Path) -> Result<File, Failure> {
     let failed = |e: io::Error| Failure::new(format!("cannot read {}: {e}", path.display()));
     let file = File::open(path).map_err(failed)?;
@@ -132,10 +125,10 @@ mod tests {
     fn a_file_has_its_name_only_when_it_is_whole() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("b");
-        let mut target = Target::open(&path, false).unwrap();
+        let mut target = BackupTarget::open(&path, false).unwrap();
         target.write(b"half").unwrap();
         assert!(!path.exists());
-        assert!(target.start_over().unwrap());
+        assert!(target.truncate().unwrap());
         target.write(b"all").unwrap();
         target.finish().unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"all");
@@ -146,12 +139,12 @@ mod tests {
     fn a_file_that_exists_is_replaced_only_by_force() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("b");
-        let slow = Target::open(&path, false).unwrap();
+        let slow = BackupTarget::open(&path, false).unwrap();
         std::fs::write(&path, "old").unwrap();
-        assert_eq!(Target::open(&path, false).err().unwrap().code, 64);
+        assert_eq!(BackupTarget::open(&path, false).err().unwrap().code, 64);
         assert_eq!(slow.finish().unwrap_err().code, 64);
         assert_eq!(std::fs::read(&path).unwrap(), b"old");
-        Target::open(&path, true).unwrap().finish().unwrap();
+        BackupTarget::open(&path, true).unwrap().finish().unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"");
     }
 }

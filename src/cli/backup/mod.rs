@@ -1,10 +1,10 @@
-//! `muster backup`: a copy of all keys in a file, and the check of such a file.
+//! `muster backup`: writes all keys to a file, or verifies such a file.
 
 mod file;
 mod summary;
 
-pub(super) use file::{name, open};
-pub(super) use summary::{checksum, render};
+pub(super) use file::{display_name, open};
+pub(super) use summary::{format_checksum, render};
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -12,19 +12,20 @@ use std::time::{Duration, Instant};
 
 use super::{Context, Failure, block_on};
 use crate::cli::terminal::say;
-use crate::client::{Client, Download, TransferError};
-use crate::store::{self, BackupError, BackupReader, BackupSummary, Counts, FoundError, read_backup};
-use file::Target;
+use crate::client::{BackupDownload, BackupTransferError, Client};
+use crate::store::{
+    self, BackupError, BackupReader, BackupSummary, KeyCounts, OfflineBackupError, read_backup,
+};
+use file::BackupTarget;
 
-/// Write a copy of all keys to a file while the cluster runs, or check such a file.
+/// Back up all keys of the running cluster to a file, or verify a backup.
 ///
-/// The copy is of one moment: every change that was acknowledged before the command, and each later one either with
-/// all that came before it or not at all. It holds values, lifetimes and indexes. It is checked while it is written,
-/// and FILE is there only when it is whole: until then it is FILE.part.
+/// The backup is a consistent snapshot that includes every change acknowledged before the command started. It holds
+/// values, TTLs and indexes. It is verified while it is written to FILE.part, and renamed to FILE when complete.
 #[derive(clap::Args, Debug)]
 #[command(override_usage = "muster backup [OPTIONS] <FILE>\n       muster backup [OPTIONS] --verify <FILE>")]
 pub struct Args {
-    /// Where to write it; - for standard output
+    /// Output file; - for standard output
     #[arg(value_name = "FILE", required_unless_present = "verify")]
     file: Option<PathBuf>,
 
@@ -32,11 +33,11 @@ pub struct Args {
     #[arg(long)]
     force: bool,
 
-    /// Read the data directory of a stopped node instead of asking a server; its disk may be full or read-only
+    /// Read a stopped node's data directory instead of contacting a server; the disk may be full or read-only
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// Check this backup and show what is in it; asks no server
+    /// Verify this backup offline and print its summary
     #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "force", "data_dir"])]
     verify: Option<PathBuf>,
 }
@@ -48,9 +49,9 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     let path = args.file.ok_or_else(|| Failure::usage("say where to write the backup"))?;
-    let mut target = Target::open(&path, args.force)?;
+    let mut target = BackupTarget::open(&path, args.force)?;
     let copied = match &args.data_dir {
-        Some(folder) => salvage(folder, &mut target),
+        Some(folder) => read_data_dir(folder, &mut target),
         None => client(context).and_then(|client| block_on(fetch(&client, &mut target))),
     };
     let summary = match copied {
@@ -71,28 +72,25 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads a backup to its end and says what is in it.
-///
-/// # Errors
-/// It cannot be read, or is of no use.
+/// Reads and validates a whole backup file.
 pub(super) fn verify(path: &Path) -> Result<BackupSummary, Failure> {
     let mut input = open(path)?;
-    let mut progress = Progress::new("checked");
+    let mut progress = ProgressLine::new("checked");
     let mut bytes = 0;
-    read_backup::<FoundError>(&mut input, |chunk| {
+    read_backup::<OfflineBackupError>(&mut input, |chunk| {
         bytes += chunk.len() as u64;
         progress.show(bytes, None);
         Ok(())
     })
-    .map_err(|error| Failure::new(format!("{}: {error}", name(path))))
+    .map_err(|error| Failure::new(format!("{}: {error}", display_name(path))))
 }
 
 fn client(context: &Context) -> Result<Client, Failure> {
     Client::new(&context.client_settings()?).map_err(Failure::new)
 }
 
-/// Receives a backup from one endpoint after the other until one sends it whole.
-async fn fetch(client: &Client, target: &mut Target) -> Result<BackupSummary, Failure> {
+/// Tries the endpoints in turn until one sends a complete, valid backup.
+async fn fetch(client: &Client, target: &mut BackupTarget) -> Result<BackupSummary, Failure> {
     let tries = client.endpoints().len();
     let mut tried = 0;
     loop {
@@ -103,20 +101,21 @@ async fn fetch(client: &Client, target: &mut Target) -> Result<BackupSummary, Fa
             Err(failure) => failure,
         };
         download.reject();
-        if tried >= tries || !target.start_over()? {
+        if tried >= tries || !target.truncate()? {
             return Err(failure);
         }
         errln!("muster: {}; trying another endpoint", failure.message);
     }
 }
 
-/// Receives one backup. The outer error is about the file, the inner one about what was sent.
+/// Receives one backup. An inner error means that the download was truncated or invalid and can be retried; an outer
+/// error is fatal.
 async fn receive(
-    download: &mut Download,
-    target: &mut Target,
+    download: &mut BackupDownload,
+    target: &mut BackupTarget,
 ) -> Result<Result<BackupSummary, Failure>, Failure> {
     let mut reader = BackupReader::default();
-    let mut progress = Progress::new("received");
+    let mut progress = ProgressLine::new("received");
     loop {
         match download.next().await {
             Ok(Some(bytes)) => {
@@ -124,67 +123,66 @@ async fn receive(
                 target.write(&bytes)?;
             }
             Ok(None) => break,
-            Err(error @ TransferError::BrokeOff(_)) => return Ok(Err(Failure::new(error))),
+            Err(error @ BackupTransferError::Interrupted(_)) => return Ok(Err(Failure::new(error))),
             Err(error) => return Err(Failure::new(error)),
         }
-        if let Err(error) = drain(&mut reader) {
-            return Ok(Err(useless(download, &error)));
+        if let Err(error) = verify_chunks(&mut reader) {
+            return Ok(Err(invalid_backup(download, &error)));
         }
         let (bytes, counts) = reader.progress();
         progress.show(bytes, Some(counts));
     }
-    Ok(reader.finish().map_err(|error| useless(download, &error)))
+    Ok(reader.finish().map_err(|error| invalid_backup(download, &error)))
 }
 
-/// Copies what a data folder holds.
-fn salvage(folder: &Path, target: &mut Target) -> Result<BackupSummary, Failure> {
+/// Writes a backup from the data directory of a stopped node.
+fn read_data_dir(folder: &Path, target: &mut BackupTarget) -> Result<BackupSummary, Failure> {
     let mut reader = BackupReader::default();
-    store::salvage(folder, |piece| {
+    store::backup_data_dir(folder, |piece| {
         reader.push(piece);
-        drain(&mut reader).map_err(Failure::new)?;
+        verify_chunks(&mut reader).map_err(Failure::new)?;
         target.write(piece)
     })?;
     reader.finish().map_err(Failure::new)
 }
 
-fn drain(reader: &mut BackupReader) -> Result<(), BackupError> {
-    while reader.chunk()?.is_some() {}
+fn verify_chunks(reader: &mut BackupReader) -> Result<(), BackupError> {
+    while reader.next_chunk()?.is_some() {}
     Ok(())
 }
 
-fn useless(download: &Download, error: &BackupError) -> Failure {
+fn invalid_backup(download: &BackupDownload, error: &BackupError) -> Failure {
     Failure::new(format!("what {} sent is of no use: {error}", download.endpoint()))
 }
 
-/// A line on a terminal that says how far it is.
-pub(super) struct Progress {
-    what: &'static str,
-    shown: Option<Instant>,
+/// Progress indicator on standard error, shown only on a terminal.
+pub(super) struct ProgressLine {
+    label: &'static str,
+    last_drawn: Option<Instant>,
     visible: bool,
 }
 
-impl Progress {
-    /// Shows nothing yet, and nothing at all where nobody looks.
+impl ProgressLine {
     pub fn new(what: &'static str) -> Self {
-        Self { what, shown: None, visible: std::io::stderr().is_terminal() }
+        Self { label: what, last_drawn: None, visible: std::io::stderr().is_terminal() }
     }
 
-    /// Shows how much there is by now, a few times a second.
-    pub fn show(&mut self, bytes: u64, counts: Option<Counts>) {
-        const PAUSE: Duration = Duration::from_millis(200);
-        if !self.visible || self.shown.is_some_and(|shown| shown.elapsed() < PAUSE) {
+    /// Updates the progress line, at most five times per second.
+    pub fn show(&mut self, bytes: u64, counts: Option<KeyCounts>) {
+        const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+        if !self.visible || self.last_drawn.is_some_and(|shown| shown.elapsed() < REDRAW_INTERVAL) {
             return;
         }
-        self.shown = Some(Instant::now());
+        self.last_drawn = Some(Instant::now());
         let keys = counts.map_or_else(String::new, |counts| format!(", {} keys", counts.keys));
         say::erase_lines(0);
-        err!("{}: {} MiB{keys}", self.what, bytes >> 20);
+        err!("{}: {} MiB{keys}", self.label, bytes >> 20);
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
-        if self.shown.is_some() {
+        if self.last_drawn.is_some() {
             say::erase_lines(0);
         }
     }

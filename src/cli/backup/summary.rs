@@ -1,4 +1,4 @@
-//! What a backup holds, for people and programs.
+//! Renders a backup's summary as text or JSON.
 
 use std::path::Path;
 
@@ -6,15 +6,15 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::super::{Failure, Format};
-use super::name;
-use crate::store::{BackupSummary, Counts};
+use super::display_name;
+use crate::store::{BackupSummary, KeyCounts};
 
 #[derive(Serialize)]
-struct Page<'a> {
+struct BackupDocument<'a> {
     file: &'a str,
     index: u64,
     #[serde(flatten)]
-    counts: Counts,
+    counts: KeyCounts,
     bytes: u64,
     sha256: String,
     cluster: String,
@@ -23,29 +23,34 @@ struct Page<'a> {
     version: &'a str,
 }
 
-/// A checksum as `sha256sum` prints it.
-pub fn checksum(sum: &[u8]) -> String {
+/// Formats a checksum in hexadecimal, as `sha256sum` does.
+pub fn format_checksum(sum: &[u8]) -> String {
     sum.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What the backup in `path` holds.
-///
-/// # Errors
-/// It cannot be put into JSON.
 pub fn render(path: &Path, summary: &BackupSummary, format: Format) -> Result<String, Failure> {
     let BackupSummary { info, index, counts, bytes, sha256, .. } = summary;
     let taken = Timestamp::from_nanosecond(info.wall.into()).map_or_else(|_| "-".into(), |t| t.to_string());
-    let (sum, file) = (checksum(sha256), name(path));
+    let (sum, file) = (format_checksum(sha256), display_name(path));
     let (cluster, member) = (format!("{:x}", info.cluster), format!("{:x}", info.member));
     match format {
         Format::Json => {
             let (index, counts, bytes, version) = (*index, *counts, *bytes, &*info.version);
-            let page =
-                Page { file: &file, index, counts, bytes, sha256: sum, cluster, member, taken, version };
+            let page = BackupDocument {
+                file: &file,
+                index,
+                counts,
+                bytes,
+                sha256: sum,
+                cluster,
+                member,
+                taken,
+                version,
+            };
             serde_json::to_string(&page).map(|text| text + "\n").map_err(Failure::new)
         }
         Format::Simple | Format::Extended => {
-            let Counts { keys, directories, expiring } = counts;
+            let KeyCounts { keys, directories, expiring } = counts;
             let mut text =
                 format!("File: {file}\nIndex: {index}\nKeys: {keys}\nBytes: {bytes}\nSHA-256: {sum}\n");
             if format == Format::Extended {
@@ -68,10 +73,19 @@ mod tests {
     #[test]
     fn programs_get_every_field_and_people_what_matters() {
         let info = BackupInfo { cluster: 10, member: 11, wall: 0, version: "1.2".into() };
-        let counts = Counts { keys: 1, directories: 2, expiring: 3 };
+        let counts = KeyCounts { keys: 1, directories: 2, expiring: 3 };
         let (sha256, chain) = ([7; 32], [0; 32]);
-        let needs = crate::format::CURRENT;
-        let summary = BackupSummary { info, needs, index: 4, counts, bytes: 5, sha256, chunks: 1, chain };
+        let needs = crate::format::CURRENT_VERSION;
+        let summary = BackupSummary {
+            info,
+            required_version: needs,
+            index: 4,
+            counts,
+            bytes: 5,
+            sha256,
+            chunks: 1,
+            chunks_checksum: chain,
+        };
         let sum = "07".repeat(32);
         let json = render(Path::new("b"), &summary, Format::Json).unwrap();
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Whom certificates were given: `muster cert ls`, and what is wrong with them.
+//! Lists and revokes issued certificates: `muster cert ls` and `muster cert revoke`.
 
 use std::collections::BTreeSet;
 
@@ -10,62 +10,65 @@ use crate::cli::terminal::tree::tree;
 use crate::cli::{Failure, Format};
 use crate::client::{Client, PutOptions};
 use crate::clock::wall_time;
-use crate::enrollment::{Change, Scene};
-use crate::ids::{Admission, MachineId};
-use crate::model::Moment;
-use crate::model::certificate::{self, ADMISSIONS, Admitted, BARRED, Barred, KEPT_SECONDS, REMOVED};
+use crate::enrollment::{RotationProgress, RotationStatus};
+use crate::ids::{AdmissionId, MachineId};
+use crate::model::RecordTime;
+use crate::model::certificate::{
+    self, ADMISSION_TTL_SECONDS, ADMISSIONS, AdmissionRecord, REASON_REMOVED, REVOCATIONS, RevocationRecord,
+};
 
 pub(super) async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
-    let read = |text: &str| serde_json::from_str::<Admitted>(text).ok();
+    let read = |text: &str| serde_json::from_str::<AdmissionRecord>(text).ok();
     let admitted = tree(client, ADMISSIONS).await?.files;
-    let barred = tree(client, BARRED).await?.files;
-    let is_barred = |key: &str| certificate::barring(key).is_some_and(|place| barred.contains_key(&place));
+    let barred = tree(client, REVOCATIONS).await?.files;
+    let is_barred =
+        |key: &str| certificate::revocation_key_for(key).is_some_and(|place| barred.contains_key(&place));
     let all: Vec<_> = admitted
         .iter()
         .filter_map(|(key, file)| {
-            Some((certificate::admission_key(key)?, read(&file.value)?, is_barred(key)))
+            Some((certificate::parse_admission_key(key)?, read(&file.value)?, is_barred(key)))
         })
         .collect();
     if format == Format::Json {
-        let document = |(admission, admitted, barred): &(_, Admitted, bool)| json!({ "admission": admission, "admitted": admitted, "barred": barred });
+        let document = |(admission, admitted, barred): &(_, AdmissionRecord, bool)| json!({ "admission": admission, "admitted": admitted, "barred": barred });
         let documents: Vec<_> = all.iter().map(document).collect();
         jsonln!(serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
         return Ok(());
     }
-    let now = Moment::new(wall_time());
+    let now = RecordTime::new(wall_time());
     let rows: Vec<Vec<String>> = all
         .iter()
         .map(|(admission, admitted, barred)| {
             let left = match now.seconds_until(admitted.until.into()) {
                 _ if *barred => "barred".into(),
                 0 => "ended".into(),
-                left => table::span(left),
+                left => table::format_duration(left),
             };
             let names = admitted.names.join(",");
             vec![admission.to_string(), admitted.hostname.clone(), names, admitted.since.to_string(), left]
         })
         .collect();
     out!("{}", table::render(&["ADMISSION", "MACHINE", "NAMES", "SINCE", "LASTS"], &rows));
-    for remark in remarks(client).await? {
+    for remark in ca_warnings(client).await? {
         outln!("{remark}");
     }
     Ok(())
 }
 
-/// What somebody should know or do about the authority, a sentence each.
-pub(in crate::cli) async fn remarks(client: &Client) -> Result<Vec<String>, Failure> {
-    let scene = Scene::read(client, wall_time()).await.map_err(Failure::new)?;
+/// Returns warnings about the cluster's CA for the operator, one sentence each.
+pub(in crate::cli) async fn ca_warnings(client: &Client) -> Result<Vec<String>, Failure> {
+    let scene = RotationStatus::read(client, wall_time()).await.map_err(Failure::new)?;
     let Some(scene) = scene else { return Ok(Vec::new()) };
     let mut remarks = Vec::new();
-    if let Some(change) = Change::of(&scene) {
+    if let Some(change) = RotationProgress::from_status(&scene) {
         remarks.push(format!(
             "The authority is being changed ({change}): muster cert rotate-ca, on a member of the store, goes on with it"
         ));
     }
-    for bearer in scene.cannot_sign() {
+    for bearer in scene.members_without_key() {
         remarks.push(format!(
             "{} signs no certificates: it has not got the authority's key (journalctl -u muster-agent says why)",
-            bearer.shown
+            bearer.display_name
         ));
     }
     for name in &scene.removed {
@@ -76,24 +79,25 @@ pub(in crate::cli) async fn remarks(client: &Client) -> Result<Vec<String>, Fail
     Ok(remarks)
 }
 
-/// Bars everything that a machine was given. True: there was something.
-pub(in crate::cli) async fn bar(client: &Client, id: &MachineId) -> Result<bool, Failure> {
-    let barred = bar_those(client, REMOVED, |_, admitted| admitted.machine.as_ref() == Some(id)).await?;
+/// Revokes all certificates of a machine. Returns whether any were newly revoked.
+pub(in crate::cli) async fn revoke_machine(client: &Client, id: &MachineId) -> Result<bool, Failure> {
+    let barred =
+        revoke_matching(client, REASON_REMOVED, |_, admitted| admitted.machine.as_ref() == Some(id)).await?;
     Ok(barred > 0)
 }
 
-/// Bars all certificates of a person or a program. Gives how many there were.
-pub(in crate::cli) async fn bar_person(client: &Client, name: &str) -> Result<usize, Failure> {
+/// Revokes all certificates of a user. Returns the number newly revoked.
+pub(in crate::cli) async fn revoke_user(client: &Client, name: &str) -> Result<usize, Failure> {
     let is_theirs =
-        |_: &Admission, admitted: &Admitted| admitted.machine.is_none() && admitted.names == [name];
-    bar_those(client, "they were revoked", is_theirs).await
+        |_: &AdmissionId, admitted: &AdmissionRecord| admitted.machine.is_none() && admitted.names == [name];
+    revoke_matching(client, "they were revoked", is_theirs).await
 }
 
-/// `muster cert revoke`: of a person, or of one admission.
+/// Runs `muster cert revoke` for a user name or an admission ID. Never revokes a machine's certificates.
 pub(super) async fn revoke(client: &Client, whose: &str) -> Result<(), Failure> {
     let mut machines = BTreeSet::new();
-    let admission = whose.parse::<Admission>().ok();
-    let is_meant = |known: &Admission, admitted: &Admitted| {
+    let admission = whose.parse::<AdmissionId>().ok();
+    let is_meant = |known: &AdmissionId, admitted: &AdmissionRecord| {
         let is_meant = admission.as_ref() == Some(known) || admitted.names.iter().any(|name| name == whose);
         let is_machine = admitted.machine.is_some() && (is_meant || admitted.hostname == whose);
         if is_machine {
@@ -101,7 +105,7 @@ pub(super) async fn revoke(client: &Client, whose: &str) -> Result<(), Failure> 
         }
         is_meant && !is_machine
     };
-    let count = bar_those(client, "they were revoked", is_meant).await?;
+    let count = revoke_matching(client, "they were revoked", is_meant).await?;
     let machines: Vec<String> = machines.into_iter().collect();
     match (count, machines.as_slice()) {
         (0, [machine]) => Err(Failure::new(format!(
@@ -122,33 +126,38 @@ pub(super) async fn revoke(client: &Client, whose: &str) -> Result<(), Failure> 
     }
 }
 
-/// Bars all admissions that `is_meant` and that are not barred yet. Gives how many they were.
-async fn bar_those(
+/// Revokes the admissions that match `is_meant`. Returns the number newly revoked.
+async fn revoke_matching(
     client: &Client,
     reason: &str,
-    mut is_meant: impl FnMut(&Admission, &Admitted) -> bool,
+    mut is_meant: impl FnMut(&AdmissionId, &AdmissionRecord) -> bool,
 ) -> Result<usize, Failure> {
-    let known = tree(client, BARRED).await?.files;
+    let known = tree(client, REVOCATIONS).await?.files;
     let mut count = 0;
     for (key, file) in tree(client, ADMISSIONS).await?.files {
-        let Some(admission) = certificate::admission_key(&key) else { continue };
-        let place = certificate::barred(&admission);
-        let admitted = serde_json::from_str::<Admitted>(&file.value).ok();
+        let Some(admission) = certificate::parse_admission_key(&key) else { continue };
+        let place = certificate::revocation_key(&admission);
+        let admitted = serde_json::from_str::<AdmissionRecord>(&file.value).ok();
         let Some(admitted) = admitted.filter(|admitted| is_meant(&admission, admitted)) else { continue };
         if known.contains_key(&place) {
             continue;
         }
-        let Admitted { names, hostname, .. } = admitted;
-        let barred = Barred { names, hostname, reason: reason.into(), since: Moment::new(wall_time()) };
-        keep(client, &place, &barred).await?;
+        let AdmissionRecord { names, hostname, .. } = admitted;
+        let barred =
+            RevocationRecord { names, hostname, reason: reason.into(), since: RecordTime::new(wall_time()) };
+        put_certificate_record(client, &place, &barred).await?;
         count += 1;
     }
     Ok(count)
 }
 
-/// Writes a record about certificates, for as long as any of them may be good.
-pub(in crate::cli) async fn keep(client: &Client, key: &str, record: &impl Serialize) -> Result<(), Failure> {
+/// Writes a certificate record with a TTL that covers the time in which its certificates can be accepted.
+pub(in crate::cli) async fn put_certificate_record(
+    client: &Client,
+    key: &str,
+    record: &impl Serialize,
+) -> Result<(), Failure> {
     let value = Some(serde_json::to_string(record).map_err(Failure::new)?);
-    let options = PutOptions { value, ttl: Some(KEPT_SECONDS), ..PutOptions::default() };
+    let options = PutOptions { value, ttl: Some(ADMISSION_TTL_SECONDS), ..PutOptions::default() };
     client.put(key, &options).await.map(drop).map_err(Failure::new)
 }

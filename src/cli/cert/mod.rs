@@ -1,12 +1,12 @@
 //! `muster cert`.
 
 mod list;
-mod own;
-mod person;
+mod local;
 mod rotate;
+mod user;
 
-pub(super) use list::{bar, bar_person, keep, remarks};
-pub(super) use person::create;
+pub(super) use list::{ca_warnings, put_certificate_record, revoke_machine, revoke_user};
+pub(super) use user::issue_user_certificate;
 
 use clap::Subcommand;
 
@@ -14,7 +14,7 @@ use super::cluster::progress;
 use super::{Context, Failure, block_on};
 use crate::client::Client;
 
-/// Look at the certificates of the cluster's own authority, renew them, and change the authority.
+/// List and renew certificates from the cluster's CA, and rotate the CA.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub struct Args {
@@ -24,32 +24,33 @@ pub struct Args {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// List whom certificates were given, and until when they last
+    /// List issued certificates with their holders and remaining validity
     Ls,
     /// Renew this machine's certificates now
     ///
-    /// The agent does that by itself at half of their life. Machines are let in for that up to 60 days after the end.
+    /// The agent renews them automatically at half their lifetime. A machine can renew up to 60 days after expiry.
     Renew,
-    /// Sign this machine's certificates here, without asking the store
+    /// Sign this machine's certificates locally, without the store
     ///
-    /// For a cluster whose certificates have all expired: set the clocks, and run this as root on each member of the store. They
-    /// have the authority's key. The other machines then renew by themselves. Members that are started later than that do it by
-    /// themselves as well.
+    /// Use this when all certificates of a cluster have expired. Set the clocks, then run it as root on each store
+    /// member, because the members hold the CA key. The other machines then renew automatically. A member that starts
+    /// after the expiry also recovers automatically.
     Recover,
-    /// Bar the certificates of a person or a program, such as those on a laptop that was lost
+    /// Revoke a user's certificates, for example after a laptop is lost
     ///
-    /// They are refused on every listener within a second. The user stays, and can be given new ones by `muster user cert`.
+    /// Every listener rejects them within a second. The user remains, and `muster user cert` can issue new certificates.
     Revoke {
-        /// The user's name, or one ADMISSION that `muster cert ls` shows
+        /// User name, or an ADMISSION from `muster cert ls`
         whose: String,
     },
     RotateCa(rotate::RotateCa),
-    /// Make sure that this member of the store has the authority's key
+    /// Ensure that this store member has the CA key
     ///
-    /// The agent runs this: it gets the key from another member where it is missing, and destroys one that is not needed.
+    /// The agent runs this command. It fetches a missing key from another member and destroys keys that are no longer
+    /// needed.
     #[command(hide = true)]
     Key {
-        /// Only hand the key that lies sealed to the store's node, as muster-store.service has it
+        /// Only unseal the key for the store node; used by muster-store.service
         #[arg(long)]
         unseal: bool,
     },
@@ -65,17 +66,17 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
             block_on(list::revoke(&client, &whose))
         }
-        Command::Renew => own::renew_all(&context.client_settings()?.endpoints),
+        Command::Renew => local::renew_all(&context.client_settings()?.endpoints),
         Command::Recover => {
-            own::recover()?;
+            local::recover()?;
             progress!("do the same on the other members of the store; nothing needs to be started again");
             Ok(())
         }
         Command::RotateCa(args) => args.run(context),
-        Command::Key { unseal: true } => own::unseal(),
+        Command::Key { unseal: true } => local::unseal(),
         Command::Key { unseal: false } => {
             let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
-            block_on(own::keys(&client))
+            block_on(local::sync_ca_keys(&client))
         }
     }
 }

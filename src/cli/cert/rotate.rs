@@ -4,36 +4,38 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::cli::cluster::{expect_root, progress};
+use crate::cli::cluster::{progress, require_root};
 use crate::cli::{Context, Failure, Format, block_on, token};
 use crate::client::Client;
 use crate::clock::wall_time;
-use crate::enrollment::{Bearer, Change, EnrollmentError, File, Folder, Rotation, Scene};
-use crate::model::lookup::{self, Known};
-use crate::model::rights;
+use crate::enrollment::{
+    CaRotation, CertificateHolder, EnrollmentDir, EnrollmentError, EnrollmentFile, RotationProgress,
+    RotationStatus,
+};
+use crate::model::builtin_roles;
+use crate::model::lookup::{self, KnownMachine};
 
-/// Between two looks at how far everybody is.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How many looks in a row may show the same before it is said what can be done about it.
-const PATIENCE: u32 = 20;
+/// Number of consecutive polls without progress after which [`stalled_hint`] is printed.
+const POLLS_BEFORE_HINT: u32 = 20;
 
-/// Give the cluster a new authority, without any interruption
+/// Replace the cluster's CA without downtime
 ///
-/// Run it as root on a member of the store: once in some years, and whenever somebody may have got the authority's key, such as
-/// with a member of the store that was stolen. Afterwards the old key is worth nothing.
+/// Run this as root on a store member every few years, and whenever the CA key may have leaked, for example with a
+/// stolen store member. Afterwards the old key is no longer trusted.
 ///
-/// First all machines come to trust the new authority beside the old one, then everybody gets certificates from it, and then
-/// the old one is forgotten. Who is missing is named and waited for. It can be broken off at any time: run again, on any
-/// member of the store, it goes on from there.
+/// First, all machines trust the new CA in addition to the old one. Then all machines and users get certificates from
+/// the new CA. Finally, the old CA is removed. The command lists the machines and users that it is waiting for. You can
+/// interrupt it at any time and resume by running it again on any store member.
 #[derive(clap::Args, Debug)]
 pub(super) struct RotateCa {
-    /// Do not wait for these machines and people: they are locked out at the end. Machines come back by `muster leave --force`
-    /// and `muster join`, people by `muster user cert`
+    /// Skip these machines and users, which locks them out. To restore access, run `muster leave --force` and `muster
+    /// join`, or `muster user cert`
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     without: Vec<String>,
 
-    /// Only say how far a change is that was begun
+    /// Only show the progress of the current rotation
     #[arg(long, conflicts_with = "without")]
     status: bool,
 }
@@ -44,24 +46,24 @@ impl RotateCa {
         if self.status {
             return block_on(status(&client, context.output));
         }
-        expect_root()?;
-        let folder = Folder::system().map_err(Failure::new)?;
-        if folder.read(File::Store).map_err(Failure::new)?.is_none() {
+        require_root()?;
+        let folder = EnrollmentDir::system().map_err(Failure::new)?;
+        if folder.read(EnrollmentFile::Store).map_err(Failure::new)?.is_none() {
             return Err(Failure::new(
                 "run this on a member of the store: only those have the authority's key",
             ));
         }
-        let rotation = Rotation::new(client.clone(), folder);
+        let rotation = CaRotation::new(client.clone(), folder);
         let scene = block_on(async {
-            let scene = rotation.look(wall_time()).await.map_err(Failure::new)?;
-            let without = named(&scene, &self.without)?;
+            let scene = rotation.status(wall_time()).await.map_err(Failure::new)?;
+            let without = resolve_holders(&scene, &self.without)?;
             if scene.trusted.change.is_some() {
                 progress!("going on with a change that was begun before");
             }
             rotation.begin(&without, wall_time()).await.map_err(Failure::new)?;
-            wait(&rotation).await?;
-            let scene = rotation.look(wall_time()).await.map_err(Failure::new)?;
-            token::end_all(&client).await?;
+            complete_rotation(&rotation).await?;
+            let scene = rotation.status(wall_time()).await.map_err(Failure::new)?;
+            token::revoke_all(&client).await?;
             Ok::<_, Failure>(scene)
         })?;
         let signs = scene.authorities.first().cloned().unwrap_or_default();
@@ -76,8 +78,8 @@ impl RotateCa {
     }
 }
 
-/// Goes from stage to stage until the end, and tells how far it is.
-async fn wait(rotation: &Rotation) -> Result<(), Failure> {
+/// Advances the rotation through its remaining stages and prints the progress.
+async fn complete_rotation(rotation: &CaRotation) -> Result<(), Failure> {
     let (mut said, mut looks) = (String::new(), 0);
     loop {
         let (line, change) = match rotation.step(wall_time()).await {
@@ -94,22 +96,23 @@ async fn wait(rotation: &Rotation) -> Result<(), Failure> {
         }
         said = line;
         match change {
-            Some(change) if change.missing.is_empty() => continue,
-            Some(change) if looks == PATIENCE => progress!("{}", advice(&change)),
+            Some(change) if change.pending.is_empty() => continue,
+            Some(change) if looks == POLLS_BEFORE_HINT => progress!("{}", stalled_hint(&change)),
             _ => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn status(client: &Client, format: Format) -> Result<(), Failure> {
-    let scene = Scene::read(client, wall_time()).await.map_err(Failure::new)?;
+    let scene = RotationStatus::read(client, wall_time()).await.map_err(Failure::new)?;
     let scene = scene.ok_or_else(|| Failure::new(EnrollmentError::NoAuthority))?;
-    match (format, Change::of(&scene)) {
+    match (format, RotationProgress::from_status(&scene)) {
         (Format::Json, change) => {
             let change = change.map(|change| {
-                let missing: Vec<&String> = change.missing.iter().map(|bearer| &bearer.shown).collect();
-                json!({ "stage": change.stage, "all": change.all, "missing": missing })
+                let missing: Vec<&String> =
+                    change.pending.iter().map(|bearer| &bearer.display_name).collect();
+                json!({ "stage": change.stage, "all": change.total, "missing": missing })
             });
             jsonln!(json!({ "authorities": scene.authorities, "change": change }));
         }
@@ -119,36 +122,36 @@ async fn status(client: &Client, format: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The common names of those whom a person names.
-fn named(scene: &Scene, texts: &[String]) -> Result<Vec<String>, Failure> {
-    let known = |bearer: &Bearer| {
-        let hostname = bearer.shown.rsplit_once('/').map(|(hostname, _)| hostname.to_string());
-        Some(Known { id: bearer.machine.clone()?, hostname })
+/// Resolves the machine and user names given to `--without` to certificate common names.
+fn resolve_holders(scene: &RotationStatus, texts: &[String]) -> Result<Vec<String>, Failure> {
+    let known = |bearer: &CertificateHolder| {
+        let hostname = bearer.display_name.rsplit_once('/').map(|(hostname, _)| hostname.to_string());
+        Some(KnownMachine { id: bearer.machine.clone()?, hostname })
     };
-    let machines: Vec<Known> = scene.bearers.iter().filter_map(known).collect();
+    let machines: Vec<KnownMachine> = scene.holders.iter().filter_map(known).collect();
     let find = |text: &String| {
-        let is_person = |bearer: &&Bearer| bearer.machine.is_none() && bearer.name == *text;
-        match scene.bearers.iter().find(is_person) {
+        let is_person = |bearer: &&CertificateHolder| bearer.machine.is_none() && bearer.name == *text;
+        match scene.holders.iter().find(is_person) {
             Some(person) => Ok(person.name.clone()),
-            None => lookup::find(&machines, text).map(rights::machine_name).map_err(Failure::new),
+            None => lookup::find(&machines, text).map(builtin_roles::machine_user_name).map_err(Failure::new),
         }
     };
     texts.iter().map(find).collect()
 }
 
-/// What a person can do about those who are missing.
-fn advice(change: &Change) -> String {
+/// Tells the operator what to do about the certificate holders that block the rotation.
+fn stalled_hint(change: &RotationProgress) -> String {
     let mut lines: Vec<String> = Vec::new();
-    if change.missing.iter().any(|bearer| bearer.machine.is_some()) {
+    if change.pending.iter().any(|bearer| bearer.machine.is_some()) {
         lines.push(
             "machines that are away must be started; on others journalctl -u muster-agent says what is wrong"
                 .into(),
         );
     }
-    for person in change.missing.iter().filter(|bearer| bearer.machine.is_none()) {
+    for person in change.pending.iter().filter(|bearer| bearer.machine.is_none()) {
         lines.push(format!("{0} needs another certificate: muster user cert {0}", person.name));
     }
-    let names: Vec<&str> = change.missing.iter().map(|bearer| bearer.shown.as_str()).collect();
+    let names: Vec<&str> = change.pending.iter().map(|bearer| bearer.display_name.as_str()).collect();
     lines.push(format!(
         "to lock them out instead, break this off and run: muster cert rotate-ca --without {}",
         names.join(",")

@@ -1,34 +1,28 @@
-//! This machine, as others know it.
+//! Determines this machine's ID, host name and advertised address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
 
 use crate::agent::facts;
 use crate::cli::Failure;
 use crate::ids::MachineId;
-use crate::trust::token::Address;
+use crate::trust::token::TokenAddress;
 
-/// Addresses that belong to nobody (RFC 5737, RFC 3849): on the way there lies whatever has no way of its own.
-const ELSEWHERE: [IpAddr; 2] =
+/// Documentation addresses (RFC 5737, RFC 3849). A route lookup for them finds the default route.
+const ROUTE_PROBE_ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
-/// This machine.
 #[derive(Clone, Debug)]
-pub(in crate::cli) struct Host {
-    /// Its machine-id.
+pub(in crate::cli) struct LocalMachine {
     pub id: MachineId,
-    /// Its host name.
     pub name: String,
-    /// Where others may reach it.
+    /// Addresses at which other machines may reach this one.
     pub addresses: Vec<IpAddr>,
 }
 
-impl Host {
-    /// The machine that this runs on.
-    ///
-    /// # Errors
-    /// It has no id.
-    pub fn here() -> Result<Self, Failure> {
-        let unknown = |error: facts::FactsError| Failure::new(crate::chain::chain(&error));
+impl LocalMachine {
+    /// Fails if the machine ID cannot be read. A missing host name defaults to the short machine ID.
+    pub fn detect() -> Result<Self, Failure> {
+        let unknown = |error: facts::FactsError| Failure::new(crate::chain::format_error_chain(&error));
         let id = facts::machine_id().map_err(unknown)?;
         let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
         Ok(Self {
@@ -38,22 +32,27 @@ impl Host {
         })
     }
 
-    /// Where others reach it, as it stands in URLs: `given`, or the address from which it reaches others.
+    /// Returns the host to advertise in URLs: `given`, or else the source address of the default route, or else the only
+    /// address.
     ///
     /// # Errors
-    /// `given` is no address or name; or there is no address, or several of which none is the obvious one.
-    pub fn reached(&self, given: Option<&str>) -> Result<String, Failure> {
+    /// Fails if `given` is invalid, or if the machine has no address or an ambiguous choice of them.
+    pub fn advertised_host(&self, given: Option<&str>) -> Result<String, Failure> {
         let host = match given {
             Some(given) => given.to_string(),
-            None => self.usual()?.to_string(),
+            None => self.default_address()?.to_string(),
         };
-        let address = Address::new(&host, 0).map_err(|error| Failure::usage(format!("--listen: {error}")))?;
+        let address =
+            TokenAddress::new(&host, 0).map_err(|error| Failure::usage(format!("--listen: {error}")))?;
         let shown = address.to_string();
         Ok(shown.strip_suffix(":0").unwrap_or(&shown).into())
     }
 
-    fn usual(&self) -> Result<IpAddr, Failure> {
-        let usual = ELSEWHERE.into_iter().find_map(way_to).filter(|address| self.addresses.contains(address));
+    fn default_address(&self) -> Result<IpAddr, Failure> {
+        let usual = ROUTE_PROBE_ADDRESSES
+            .into_iter()
+            .find_map(source_address_for)
+            .filter(|address| self.addresses.contains(address));
         match (usual.as_ref(), self.addresses.as_slice()) {
             (Some(address), _) | (None, [address]) => Ok(*address),
             (None, []) => {
@@ -70,16 +69,15 @@ impl Host {
     }
 }
 
-/// Makes sure that a host as [`Host::reached`] gives it is this machine: the store has to listen there.
+/// Checks that the advertised host resolves to an address of this machine, because the store must listen on it.
 ///
-/// # Errors
-/// It is another one, or nobody knows the name, or that leads to where nobody else reaches this machine: Debian writes the host name
-/// beside 127.0.1.1 into `/etc/hosts`.
-pub(super) fn expect_own_address(reached: &str) -> Result<(), Failure> {
+/// Rejects loopback addresses, which other machines cannot reach: Debian maps the host name to 127.0.1.1 in
+/// `/etc/hosts`.
+pub(super) fn require_local_address(reached: &str) -> Result<(), Failure> {
     let host = reached.trim_matches(['[', ']']);
     let unknown = |error| Failure::usage(format!("--listen: nobody knows where {host} is: {error}"));
     let all: Vec<SocketAddr> = (host, 0).to_socket_addrs().map_err(unknown)?.collect();
-    // As the store takes a name: for its IPv4 address first.
+    // Prefer the IPv4 address, as the store does when it resolves a name.
     if let Some(first) = all.iter().min_by_key(|address| address.is_ipv6()).filter(|a| a.ip().is_loopback()) {
         let place = if host.parse::<IpAddr>().is_ok() { "" } else { " (see /etc/hosts)" };
         return Err(Failure::usage(format!(
@@ -94,15 +92,15 @@ pub(super) fn expect_own_address(reached: &str) -> Result<(), Failure> {
         )));
     }
     let mut all = all.into_iter();
-    // Only what is this machine's own can be listened on.
+    // Binding succeeds only for a local address.
     if all.any(|address| TcpListener::bind(address).is_ok()) {
         return Ok(());
     }
     Err(Failure::usage(format!("--listen: {host} is no address of this machine (ip address shows those)")))
 }
 
-/// The address from which something would be sent to `there`. Nothing is sent.
-fn way_to(there: IpAddr) -> Option<IpAddr> {
+/// Returns the source address that the kernel would use to reach `there`. Sends no packet.
+fn source_address_for(there: IpAddr) -> Option<IpAddr> {
     let any: IpAddr =
         if there.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
@@ -114,33 +112,33 @@ fn way_to(there: IpAddr) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    fn host(addresses: &[&str]) -> Host {
+    fn host(addresses: &[&str]) -> LocalMachine {
         let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-        Host { id: "m1".parse().unwrap(), name: "m1".into(), addresses }
+        LocalMachine { id: "m1".parse().unwrap(), name: "m1".into(), addresses }
     }
 
     #[test]
     fn an_address_is_written_as_in_urls_and_the_only_one_need_not_be_named() {
-        assert_eq!(host(&["203.0.113.7"]).reached(None).unwrap(), "203.0.113.7");
-        assert_eq!(host(&[]).reached(Some("fd00::1")).unwrap(), "[fd00::1]");
-        assert_eq!(host(&[]).reached(Some("m1.example")).unwrap(), "m1.example");
-        assert!(host(&[]).reached(None).unwrap_err().message.contains("no address"));
-        let several = host(&["203.0.113.7", "203.0.113.8"]).reached(None).unwrap_err();
+        assert_eq!(host(&["203.0.113.7"]).advertised_host(None).unwrap(), "203.0.113.7");
+        assert_eq!(host(&[]).advertised_host(Some("fd00::1")).unwrap(), "[fd00::1]");
+        assert_eq!(host(&[]).advertised_host(Some("m1.example")).unwrap(), "m1.example");
+        assert!(host(&[]).advertised_host(None).unwrap_err().message.contains("no address"));
+        let several = host(&["203.0.113.7", "203.0.113.8"]).advertised_host(None).unwrap_err();
         assert!(several.code == 64 && several.message.contains("203.0.113.8"), "{several:?}");
-        assert!(host(&[]).reached(Some("a b")).is_err());
+        assert!(host(&[]).advertised_host(Some("a b")).is_err());
     }
 
     #[test]
     fn only_an_address_of_this_machine_can_be_listened_on() {
         for address in crate::agent::facts::addresses() {
-            assert!(expect_own_address(&address).is_ok(), "{address}");
+            assert!(require_local_address(&address).is_ok(), "{address}");
         }
         for own in ["127.0.0.1", "[::1]", "localhost"] {
-            let lonely = expect_own_address(own).unwrap_err();
+            let lonely = require_local_address(own).unwrap_err();
             assert!(lonely.code == 64 && lonely.message.contains("no other machine"), "{lonely:?}");
         }
-        // Nobody's (RFC 5737).
-        let other = expect_own_address("192.0.2.7").unwrap_err();
+        // A documentation address (RFC 5737).
+        let other = require_local_address("192.0.2.7").unwrap_err();
         assert!(other.code == 64 && other.message.contains("no address of this machine"), "{other:?}");
     }
 }

@@ -5,78 +5,82 @@ use std::time::{Duration, Instant};
 
 use url::Url;
 
-use super::host::expect_own_address;
-use super::services::{STORE, Services};
-use super::{Host, REMOVED, client, expect_root, is_removed, progress, urls, voting};
+use super::host::require_local_address;
+use super::services::{LocalServices, STORE_UNIT};
+use super::{
+    LocalMachine, REMOVED_MESSAGE, client, is_removed, parse_urls, progress, promotion, require_root,
+};
 use crate::cli::{Context, Failure, block_on, install, machine_id};
 use crate::client::ClientError;
 use crate::clock::wall_time;
-use crate::enrollment::{File, Folder, Joining, Role, Settings, expect_own, keep_up, unverified};
-use crate::model::Moment;
-use crate::model::certificate::{JoinAnswer, JoinRequest, Requests};
-use crate::trust::authority::Key;
+use crate::enrollment::{
+    EnrollmentDir, EnrollmentFile, GeneratedConfig, JoiningMemberConfig, MachineRole, require_generated,
+    unverified_settings, update_endpoints,
+};
+use crate::model::RecordTime;
+use crate::model::certificate::{CertificateRequests, JoinRequest, JoinResponse};
+use crate::trust::authority::PrivateKey;
 use crate::trust::fingerprint::Fingerprint;
-use crate::trust::token::{Token, TokenError};
+use crate::trust::token::{ParsedJoinToken, TokenError};
 
-/// What stands for the token when it comes on standard input.
-const INPUT: &str = "-";
+/// Argument that makes the command read the token from standard input.
+const STDIN_TOKEN: &str = "-";
 
-/// How long it is waited for a cluster that does not answer, and for the end of this machine's own past: the presence of
-/// a boot that is over lasts up to ten seconds.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Time to wait for an unavailable cluster, or for the presence key of this machine's previous boot to expire (up to 10
+/// s).
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Between two tries.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Make this machine part of a cluster
+/// Join this machine to a cluster
 ///
-/// Gets certificates from the cluster's own authority, writes /etc/muster/muster.toml and starts the units. The cluster is
-/// known by the token: nothing secret is said before whoever answers has proved to be it. The first three machines become
-/// members of the store.
+/// Obtains certificates from the cluster's CA, writes /etc/muster/muster.toml and starts the services. The token
+/// identifies the CA, and no secret is sent until the server has been verified against it. The first three machines
+/// become store members.
 ///
-/// When it fails, mend what it complains of and run it again with the same token: it goes on from there.
+/// If the command fails, fix the reported error and run it again with the same token to resume.
 #[derive(clap::Args, Debug)]
 pub struct Join {
-    /// What `muster init` or `muster token create` has printed; `-` reads it from standard input, where no list of
-    /// processes and no shell's history shows it
+    /// Token from `muster init` or `muster token create`; `-` reads standard input, which keeps it out of the process
+    /// list and shell history
     #[arg(value_name = "TOKEN")]
     token: String,
 
-    /// The address or name at which the others reach this machine [default: the one that it reaches others from]
+    /// Address or host name at which other machines reach this one [default: the source address of the default route]
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
 }
 
 impl Join {
     pub fn run(self, _context: &Context) -> Result<(), Failure> {
-        expect_root()?;
-        let token = read(&self.token)?;
-        let host = Host::here()?;
-        let reached = host.reached(self.listen.as_deref())?;
-        expect_own_address(&reached)?;
+        require_root()?;
+        let token = read_token(&self.token)?;
+        let host = LocalMachine::detect()?;
+        let reached = host.advertised_host(self.listen.as_deref())?;
+        require_local_address(&reached)?;
         install::offer_if_missing()?;
-        machine_id::expect_unchanged()?;
-        let folder = Folder::system().map_err(Failure::new)?;
-        let configured = expect_own(&folder).map_err(Failure::new)?;
+        machine_id::require_unchanged()?;
+        let folder = EnrollmentDir::system().map_err(Failure::new)?;
+        let configured = require_generated(&folder).map_err(Failure::new)?;
         block_on(async {
-            let services = Services::connect().await?;
-            let is_new = enrol(&folder, &host, &reached, &token).await?;
+            let services = LocalServices::connect().await?;
+            let is_new = obtain_certificates(&folder, &host, &reached, &token).await?;
             if !is_new {
-                catch_up(&folder, &token).await?;
+                refresh_members(&folder, &token).await?;
             }
-            let has_store = folder.read(File::Store).map_err(Failure::new)?.is_some();
+            let has_store = folder.read(EnrollmentFile::Store).map_err(Failure::new)?.is_some();
             if is_new || !configured {
                 configure(&folder, &host, &reached, &token, has_store).await?;
             }
             if has_store {
-                services.start(STORE, is_new).await?;
-                let endpoint = urls(&[Settings::endpoint(&reached)])?;
-                let client = client(&folder.access(endpoint, Some(File::Root)))?;
-                voting::settle(&client, &host.name).await?;
+                services.start(STORE_UNIT, is_new).await?;
+                let endpoint = parse_urls(&[GeneratedConfig::client_url(&reached)])?;
+                let client = client(&folder.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
+                promotion::promote_replicas(&client, &host.name).await?;
                 let members = client.members().await.map_err(Failure::new)?;
-                keep_up(&folder, &members).map_err(Failure::new)?;
+                update_endpoints(&folder, &members).map_err(Failure::new)?;
             }
-            services.start_helpers(is_new).await?;
+            services.start_daemons(is_new).await?;
             let part =
                 if has_store { "a member of the store" } else { "a machine without a node of the store" };
             let how = if is_new {
@@ -90,83 +94,90 @@ impl Join {
     }
 }
 
-/// The token that was given, or comes on standard input.
-fn read(given: &str) -> Result<Token, Failure> {
+/// Parses the token from the argument, or from standard input for `-`.
+fn read_token(given: &str) -> Result<ParsedJoinToken, Failure> {
     let mut text = given.to_string();
-    if given == INPUT {
+    if given == STDIN_TOKEN {
         text.clear();
-        // Longer than any token.
+        // The limit exceeds the length of any token.
         let mut input = std::io::stdin().lock().take(1 << 16);
         let read = input.read_to_string(&mut text);
         read.map_err(|error| Failure::new(format!("cannot read the token from standard input: {error}")))?;
     }
-    // A copied line may have more than the token.
+    // A pasted line may contain other words around the token.
     let word = text.split_whitespace().find(|word| word.starts_with("muster") && word.contains('_'));
     let word = word.unwrap_or(&text).parse();
     word.or_else(|error| text.parse().map_err(|_| error)).map_err(|error: TokenError| Failure::usage(error))
 }
 
-/// Gets this machine's certificates. False: it has them already.
-async fn enrol(folder: &Folder, host: &Host, reached: &str, token: &Token) -> Result<bool, Failure> {
-    let known = folder.read(File::Authority).map_err(Failure::new)?;
-    // Else it is what an attempt has left that was given no certificate.
+/// Returns `false` if this machine already has its certificates.
+async fn obtain_certificates(
+    folder: &EnrollmentDir,
+    host: &LocalMachine,
+    reached: &str,
+    token: &ParsedJoinToken,
+) -> Result<bool, Failure> {
+    let known = folder.read(EnrollmentFile::Authority).map_err(Failure::new)?;
+    // Ignore a CA certificate left by a join attempt that obtained no machine certificate.
     let is_unused = folder.is_unused().map_err(Failure::new)?;
     if let Some(known) = known.filter(|_| !is_unused)
         && token.authority.find(&known).is_none()
     {
         return Err(Failure::new(format!(
             "this machine belongs to another cluster already ({} is there): muster leave takes it out of that one",
-            folder.path(File::Authority).display()
+            folder.path(EnrollmentFile::Authority).display()
         )));
     }
-    // Written last, so nothing is missing when it is there.
-    if folder.read(File::Machine).map_err(Failure::new)?.is_some() {
+    // The machine certificate is written last, so all other credentials exist if it does.
+    if folder.read(EnrollmentFile::Machine).map_err(Failure::new)?.is_some() {
         progress!("this machine has its certificates already");
         return Ok(false);
     }
-    let endpoints = verified(folder, token).await?;
-    let answer = ask(folder, host, reached, token, &endpoints).await?;
+    let endpoints = verify_cluster_ca(folder, token).await?;
+    let answer = request_certificates(folder, host, reached, token, &endpoints).await?;
     if let Some(store) = &answer.store {
-        folder.write(File::Root, &store.root).map_err(Failure::new)?;
-        folder.write(File::Store, &store.store).map_err(Failure::new)?;
-        let key = client(&folder.access(endpoints, Some(File::Store)))?.authority_key().await;
+        folder.write(EnrollmentFile::Root, &store.root).map_err(Failure::new)?;
+        folder.write(EnrollmentFile::Store, &store.store).map_err(Failure::new)?;
+        let key =
+            client(&folder.client_settings(endpoints, Some(EnrollmentFile::Store)))?.authority_key().await;
         let key = key.map_err(|error| Failure::new(format!("no copy of the authority's key: {error}")))?;
-        let keys = Key::read_all(&key).map_err(Failure::new)?;
-        folder.keep_authority_keys(&keys).map_err(Failure::new)?;
+        let keys = PrivateKey::read_all(&key).map_err(Failure::new)?;
+        folder.save_authority_keys(&keys).map_err(Failure::new)?;
     }
-    folder.write(File::Authority, &answer.authority).map_err(Failure::new)?;
-    folder.write(File::Machine, &answer.machine).map_err(Failure::new)?;
+    folder.write(EnrollmentFile::Authority, &answer.authority).map_err(Failure::new)?;
+    folder.write(EnrollmentFile::Machine, &answer.machine).map_err(Failure::new)?;
     progress!("this machine has its certificates");
     Ok(true)
 }
 
-/// Makes sure that the cluster still knows a machine which has joined before, and writes down the members that there are now.
-async fn catch_up(folder: &Folder, token: &Token) -> Result<(), Failure> {
-    let members = client(&folder.access(endpoints(token)?, Some(File::Machine)))?.members().await;
+/// Checks that an already joined machine has not been removed, and saves the current member list.
+async fn refresh_members(folder: &EnrollmentDir, token: &ParsedJoinToken) -> Result<(), Failure> {
+    let members =
+        client(&folder.client_settings(endpoints(token)?, Some(EnrollmentFile::Machine)))?.members().await;
     if is_removed(&members) {
-        return Err(Failure::new(REMOVED));
+        return Err(Failure::new(REMOVED_MESSAGE));
     }
-    keep_up(folder, &members.map_err(Failure::new)?).map_err(Failure::new)?;
+    update_endpoints(folder, &members.map_err(Failure::new)?).map_err(Failure::new)?;
     Ok(())
 }
 
-/// The endpoints in the token.
-fn endpoints(token: &Token) -> Result<Vec<Url>, Failure> {
+fn endpoints(token: &ParsedJoinToken) -> Result<Vec<Url>, Failure> {
     let texts: Vec<String> = token.addresses().iter().map(|address| format!("https://{address}")).collect();
-    urls(&texts)
+    parse_urls(&texts)
 }
 
-/// The endpoints in the token behind which somebody knows the authority in it, which is trusted from now on.
-async fn verified(folder: &Folder, token: &Token) -> Result<Vec<Url>, Failure> {
+/// Fetches the CA certificate, checks it against the token's fingerprint and saves it as trusted. Returns the token's
+/// endpoints.
+async fn verify_cluster_ca(folder: &EnrollmentDir, token: &ParsedJoinToken) -> Result<Vec<Url>, Failure> {
     let all = endpoints(token)?;
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + JOIN_TIMEOUT;
     let mut told = String::new();
     loop {
         let mut problems = Vec::new();
         for endpoint in &all {
-            let asked = client(&unverified(vec![endpoint.clone()]))?.trusted_certificates().await;
+            let asked = client(&unverified_settings(vec![endpoint.clone()]))?.trusted_certificates().await;
             match asked {
-                // The nodes have certificates of another one by now, or soon.
+                // The token names a CA that is being replaced. The nodes already use the new CA, or soon will.
                 Ok(certificates)
                     if Fingerprint::all(&certificates).iter().skip(1).any(|old| *old == token.authority) =>
                 {
@@ -177,7 +188,7 @@ async fn verified(folder: &Folder, token: &Token) -> Result<Vec<Url>, Failure> {
                 }
                 Ok(certificates) => match token.authority.find(&certificates) {
                     Some(authority) => {
-                        folder.write(File::Authority, &authority).map_err(Failure::new)?;
+                        folder.write(EnrollmentFile::Authority, &authority).map_err(Failure::new)?;
                         progress!("the cluster at {endpoint} is the one that the token is for");
                         return Ok(all);
                     }
@@ -204,43 +215,43 @@ async fn verified(folder: &Folder, token: &Token) -> Result<Vec<Url>, Failure> {
             progress!("waiting for the cluster, which does not answer yet ({problems})");
             told = problems;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Tells the secret and gets certificates for it.
-async fn ask(
-    folder: &Folder,
-    host: &Host,
+/// Exchanges the token's secret for certificates.
+async fn request_certificates(
+    folder: &EnrollmentDir,
+    host: &LocalMachine,
     reached: &str,
-    token: &Token,
+    token: &ParsedJoinToken,
     endpoints: &[Url],
-) -> Result<JoinAnswer, Failure> {
-    let request = |file: File, addresses| {
-        let key = folder.key(file).map_err(Failure::new)?;
-        key.request(addresses).map_err(Failure::new)
+) -> Result<JoinResponse, Failure> {
+    let request = |file: EnrollmentFile, addresses| {
+        let key = folder.load_or_create_key(file).map_err(Failure::new)?;
+        key.signing_request(addresses).map_err(Failure::new)
     };
-    let requests = Requests {
-        machine: request(File::MachineKey, &[])?,
-        store: request(File::StoreKey, &host.addresses)?,
-        root: request(File::RootKey, &[])?,
+    let requests = CertificateRequests {
+        machine: request(EnrollmentFile::MachineKey, &[])?,
+        store: request(EnrollmentFile::StoreKey, &host.addresses)?,
+        root: request(EnrollmentFile::RootKey, &[])?,
     };
-    let store = client(&folder.access(endpoints.to_vec(), None))?;
-    let until = Instant::now() + PATIENCE;
+    let store = client(&folder.client_settings(endpoints.to_vec(), None))?;
+    let until = Instant::now() + JOIN_TIMEOUT;
     let mut told = false;
     loop {
         let asked = JoinRequest {
             secret: token.secret.reveal(),
             machine: host.id.clone(),
             hostname: host.name.clone(),
-            time: Moment::new(wall_time()),
-            peer_url: Settings::peer(reached),
+            time: RecordTime::new(wall_time()),
+            peer_url: GeneratedConfig::peer_url(reached),
             requests: requests.clone(),
         };
         match store.join(&asked).await {
             Ok(answer) => return Ok(answer),
-            // It may be this machine's own past, which is over soon.
-            Err(ClientError::Declined { status: 409, message }) if Instant::now() < until => {
+            // The conflict may be the presence key of this machine's previous boot, which expires soon.
+            Err(ClientError::Http { status: 409, message }) if Instant::now() < until => {
                 if !std::mem::replace(&mut told, true) {
                     progress!("waiting whether that is over: {message}");
                 }
@@ -250,51 +261,52 @@ async fn ask(
             }
             Err(error) => return Err(Failure::new(error)),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Writes the configuration, with all members that there are now.
+/// Writes the configuration with the current members as endpoints.
 async fn configure(
-    folder: &Folder,
-    host: &Host,
+    folder: &EnrollmentDir,
+    host: &LocalMachine,
     reached: &str,
-    token: &Token,
+    token: &ParsedJoinToken,
     has_store: bool,
 ) -> Result<(), Failure> {
-    let shown = if has_store { File::Root } else { File::Machine };
-    let listed = client(&folder.access(endpoints(token)?, Some(shown)))?.members().await;
+    let shown = if has_store { EnrollmentFile::Root } else { EnrollmentFile::Machine };
+    let listed = client(&folder.client_settings(endpoints(token)?, Some(shown)))?.members().await;
     let listed = listed.map_err(|error| Failure::new(format!("the members are not known: {error}")))?;
     let mut members: Vec<String> = listed.into_iter().flat_map(|member| member.client_urls).collect();
-    let own = Settings::endpoint(reached);
+    let own = GeneratedConfig::client_url(reached);
     members.retain(|member| *member != own);
     let (role, endpoints) = if has_store {
         let (name, host) = (host.name.clone(), reached.into());
-        let joining = Joining { name, host, members: members.clone(), follows: true };
-        (Role::Member(joining), [vec![own], members].concat())
+        let joining = JoiningMemberConfig { name, host, members: members.clone(), is_read_replica: true };
+        (MachineRole::Member(joining), [vec![own], members].concat())
     } else {
-        (Role::Helper, members)
+        (MachineRole::Helper, members)
     };
-    Settings { role, endpoints }.write(folder).map_err(Failure::new)?;
-    progress!("wrote {}", folder.path(File::Config).display());
+    GeneratedConfig { role, endpoints }.write(folder).map_err(Failure::new)?;
+    progress!("wrote {}", folder.path(EnrollmentFile::Config).display());
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::trust::token::{Address, Secret};
+    use crate::trust::token::{JoinSecret, TokenAddress};
 
     #[test]
     fn a_whole_line_may_be_copied_instead_of_the_token() {
-        let addresses = vec![Address::new("10.0.0.1", 2379).unwrap()];
-        let token = Token::new(addresses, Fingerprint([1; 32]), Secret::draw().unwrap()).unwrap();
+        let addresses = vec![TokenAddress::new("10.0.0.1", 2379).unwrap()];
+        let token =
+            ParsedJoinToken::new(addresses, Fingerprint([1; 32]), JoinSecret::generate().unwrap()).unwrap();
         let word = token.reveal();
         for text in [word.clone(), format!("echo {word} | muster join -"), format!(" {word}\n")] {
-            assert_eq!(read(&text).unwrap(), token, "{text}");
+            assert_eq!(read_token(&text).unwrap(), token, "{text}");
         }
         let (first, second) = word.split_at(50);
-        assert_eq!(read(&format!("{first}\n{second}")).unwrap(), token, "a mail has broken it");
-        assert_eq!(read("muster1_abc").unwrap_err().code, 64);
+        assert_eq!(read_token(&format!("{first}\n{second}")).unwrap(), token, "a mail has broken it");
+        assert_eq!(read_token("muster1_abc").unwrap_err().code, 64);
     }
 }

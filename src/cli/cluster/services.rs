@@ -1,22 +1,21 @@
-//! Muster's own units on this machine: started, and waited for.
+//! Starts and stops Muster's own services on this machine.
 
 use std::time::Duration;
 
 use super::progress;
-use crate::chain::chain;
+use crate::chain::format_error_chain;
 use crate::cli::Failure;
 use crate::ids::UnitName;
-use crate::store::Phase;
-use crate::systemd::{Bus, BusError, JobResult, Systemd, install, plain, systemd1};
+use crate::store::StoreNodePhase;
+use crate::systemd::{Bus, BusError, JobResult, Systemd, install, systemctl, systemd1};
 
-/// The store's node.
-pub(super) const STORE: &str = "muster-store.service";
+pub(super) const STORE_UNIT: &str = "muster-store.service";
 
-/// What every machine runs.
-pub(super) const HELPERS: [&str; 2] = ["muster-agent.service", "muster-rebootd.service"];
+/// Services that run on every machine.
+pub(super) const DAEMON_UNITS: [&str; 2] = ["muster-agent.service", "muster-rebootd.service"];
 
-/// How often a person is told that a unit is still waited for.
-const SAY_EVERY: Duration = Duration::from_secs(15);
+/// Interval between "still starting" messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -24,22 +23,21 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// systemd on this machine.
-pub(super) struct Services {
+/// Connection to the local systemd for managing Muster's services.
+pub(super) struct LocalServices {
     bus: Bus,
     systemd: Systemd,
 }
 
-impl Services {
-    /// Connects to it.
+impl LocalServices {
     pub async fn connect() -> Result<Self, Failure> {
         let bus = Bus::system();
         let systemd = retry("connect to systemd", || systemd1::connect(bus.clone())).await?;
         Ok(Self { bus, systemd })
     }
 
-    /// Has a unit start at every boot, and starts it now; one that runs already is started again if `anew`, because its
-    /// configuration has changed. Returns when it works.
+    /// Enables and starts a unit, and waits until it is ready. With `anew`, restarts a running unit to apply a changed
+    /// configuration.
     pub async fn start(&self, unit: &str, anew: bool) -> Result<(), Failure> {
         self.enable(&[unit]).await?;
         self.start_enabled(unit, anew).await
@@ -71,11 +69,12 @@ impl Services {
         let mut starting = std::pin::pin!(async {
             let on_queued = || {};
             let result = retry(&format!("start {unit}"), || self.systemd.start(&name, &on_queued)).await?;
-            let has_failed = result == JobResult::Done && unit == STORE && !wait_until_store_serves().await;
+            let has_failed =
+                result == JobResult::Done && unit == STORE_UNIT && !wait_until_store_serves().await;
             Ok::<_, Failure>(if has_failed { JobResult::Failed } else { result })
         });
         let result = loop {
-            match tokio::time::timeout(SAY_EVERY, &mut starting).await {
+            match tokio::time::timeout(PROGRESS_INTERVAL, &mut starting).await {
                 Ok(result) => break result?,
                 Err(_) => {
                     progress!("{unit} is still starting (journalctl -u {unit} tells what it waits for)")
@@ -83,7 +82,7 @@ impl Services {
             }
         };
         if result != JobResult::Done {
-            let why = reason(unit).await.unwrap_or_else(|| result.as_str().into());
+            let why = last_error_line(unit).await.unwrap_or_else(|| result.as_str().into());
             return Err(Failure::new(format!(
                 "{unit} did not start: {why}\nWhen that is mended, run the same command again, and it goes on from here \
                  (journalctl -u {unit} tells more)"
@@ -93,28 +92,28 @@ impl Services {
         Ok(())
     }
 
-    /// The same for what every machine runs, side by side.
-    pub async fn start_helpers(&self, anew: bool) -> Result<(), Failure> {
-        let [agent, rebootd] = HELPERS;
-        self.enable(&HELPERS).await?;
+    /// Enables [`DAEMON_UNITS`] and starts them concurrently. With `anew`, restarts those already running.
+    pub async fn start_daemons(&self, anew: bool) -> Result<(), Failure> {
+        let [agent, rebootd] = DAEMON_UNITS;
+        self.enable(&DAEMON_UNITS).await?;
         tokio::try_join!(self.start_enabled(agent, anew), self.start_enabled(rebootd, anew)).map(drop)
     }
 
-    /// Stops a unit, and has it not start any more.
+    /// Disables and stops a unit.
     pub async fn stop(&self, unit: &str) -> Result<(), Failure> {
         let name = parse(unit)?;
         let action = format!("stop {unit}");
         retry(&action, || install::disable(&self.bus, std::slice::from_ref(&name))).await?;
         self.reload().await?;
         retry(&action, || self.systemd.stop(&name)).await?;
-        // A node that is removed ends with an error.
+        // A removed store node exits with an error, which leaves its unit failed.
         retry(&action, || self.systemd.reset_failed(&name)).await?;
         progress!("{unit} is stopped");
         Ok(())
     }
 
-    /// Stops units that the cluster has placed here, and has systemd forget their files.
-    pub async fn end(&self, units: &[UnitName]) -> Result<(), Failure> {
+    /// Stops units that the cluster placed here and unlinks their files from systemd.
+    pub async fn stop_and_unlink(&self, units: &[UnitName]) -> Result<(), Failure> {
         if units.is_empty() {
             return Ok(());
         }
@@ -145,7 +144,7 @@ where
 }
 
 fn is_transient(error: &BusError) -> bool {
-    matches!(error, BusError::Call { .. } | BusError::Lost { .. })
+    matches!(error, BusError::Call { .. } | BusError::ConnectionLost { .. })
 }
 
 fn explain(action: &str, error: &BusError) -> Failure {
@@ -160,7 +159,7 @@ fn explain(action: &str, error: &BusError) -> Failure {
     };
     Failure::new(format!(
         "cannot {action}: {}\n{advice}, run the same command again; it resumes here",
-        chain(error)
+        format_error_chain(error)
     ))
 }
 
@@ -168,13 +167,13 @@ fn explain(action: &str, error: &BusError) -> Failure {
 pub(in crate::cli) async fn wait_until_store_serves() -> bool {
     loop {
         // systemd does not answer while it reloads.
-        if let Some(properties) = plain::properties(STORE, &["ActiveState", "StatusText"]).await {
+        if let Some(properties) = systemctl::properties(STORE_UNIT, &["ActiveState", "StatusText"]).await {
             let is = |name: &str, value: &str| properties.get(name).is_some_and(|found| found == value);
             if !is("ActiveState", "active") {
                 return false;
             }
             // A node of version 0.1 sets no status, and is active only once it serves.
-            if is("StatusText", Phase::Serving.status()) || is("StatusText", "") {
+            if is("StatusText", StoreNodePhase::Serving.status()) || is("StatusText", "") {
                 return true;
             }
         }
@@ -182,8 +181,8 @@ pub(in crate::cli) async fn wait_until_store_serves() -> bool {
     }
 }
 
-/// What a unit of ours said last before it ended.
-pub(in crate::cli) async fn reason(unit: &str) -> Option<String> {
+/// Returns the last `muster: …` message among the unit's 50 latest journal lines.
+pub(in crate::cli) async fn last_error_line(unit: &str) -> Option<String> {
     let mut journal = tokio::process::Command::new("journalctl");
     let said = journal.args(["--no-pager", "-o", "cat", "-n", "50", "-u", unit]).output().await.ok()?;
     let text = String::from_utf8_lossy(&said.stdout).into_owned();
@@ -202,7 +201,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_unanswered_call_is_retried_and_a_refused_one_is_not() {
-        let mut replies = vec![Ok(()), Err(BusError::Lost { what: "StartUnit".into() })];
+        let mut replies = vec![Ok(()), Err(BusError::ConnectionLost { what: "StartUnit".into() })];
         retry("start a", || ready(replies.pop().unwrap())).await.unwrap();
         let refusal =
             BusError::Refused { what: "StartUnit".into(), name: "Masked".into(), message: "masked".into() };

@@ -1,4 +1,5 @@
-//! Bash, which parts words where names of units and URLs have them parted: at `@`, `:` and `=` (bash(1), `COMP_WORDBREAKS`).
+//! Bash completion. Bash splits words at `@`, `:` and `=` (`COMP_WORDBREAKS` in bash(1)), which occur in unit names and
+//! URLs.
 
 use std::ffi::OsString;
 use std::io::{Result, Write};
@@ -7,11 +8,11 @@ use std::path::Path;
 use clap::Command;
 use clap_complete::env::EnvCompleter;
 
-/// Hands whole words over, and gives bash the part of the answer that it lacks.
+/// Passes unsplit words to the completer, and strips from each candidate the prefix that bash does not replace.
 #[derive(Debug)]
 pub(super) struct Bash;
 
-// Keys have names that others choose: what a shell would take for its own is quoted.
+// Key names are untrusted, so the script quotes shell metacharacters in candidates.
 const SCRIPT: &str = r#"_muster() {
     local line=${COMP_LINE:0:COMP_POINT} word begin= found
     local -a words all

@@ -1,4 +1,4 @@
-//! What may stand in the place of an argument: names and keys of the cluster, asked for while somebody types.
+//! Completion candidates fetched from the cluster: names and keys.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -7,24 +7,24 @@ use std::time::Duration;
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter};
 
-use crate::cli::terminal::machines::Machines;
+use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::tree::tree;
-use crate::cli::{Cli, Context, Failure, Global, block_on};
+use crate::cli::{Cli, Context, Failure, GlobalArgs, block_on};
 use crate::client::{Client, GetOptions};
 use crate::ids::UnitName;
 use crate::model::budget::BUDGETS;
 use crate::model::{self, UNITS};
 use crate::schedule::budget;
 
-/// Nobody waits for longer while typing. A new TLS connection and a read through a distant follower take 2 s.
-const PATIENCE: Duration = Duration::from_millis(2500);
+/// Keeps completion responsive, yet allows the 2 s that a TLS handshake and a read through a distant follower take.
+const COMPLETION_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Commands that take units' files as well as their names.
-const TAKE_FILES: [&str; 2] = ["start", "submit"];
+/// Commands that accept unit files as well as unit names.
+const FILE_COMMANDS: [&str; 2] = ["start", "submit"];
 
-/// Gives every argument that names something of the cluster its candidates, by the word that stands for it in the help.
+/// Attaches a completer to each argument according to its value name, such as `UNIT` or `KEY`.
 pub(super) fn attach(command: Command) -> Command {
-    let takes_files = TAKE_FILES.contains(&command.get_name());
+    let takes_files = FILE_COMMANDS.contains(&command.get_name());
     command.mut_args(|argument| with_candidates(argument, takes_files)).mut_subcommands(attach)
 }
 
@@ -32,26 +32,26 @@ fn with_candidates(argument: Arg, takes_files: bool) -> Arg {
     let named = argument.get_value_names().and_then(|names| names.first()).map(|name| name.to_string());
     let completer = match named.unwrap_or_else(|| argument.get_id().as_str().to_uppercase()).as_str() {
         "UNIT" if takes_files => ArgValueCompleter::new(units_and_files),
-        "UNIT" | "TEMPLATE" => ArgValueCompleter::new(|word: &OsStr| named_like(word, units)),
-        "MACHINE" => ArgValueCompleter::new(|word: &OsStr| named_like(word, machines)),
+        "UNIT" | "TEMPLATE" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, units)),
+        "MACHINE" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, machines)),
         "MACHINE|UNIT" => ArgValueCompleter::new(machines_and_units),
-        "MEMBER" => ArgValueCompleter::new(|word: &OsStr| named_like(word, members)),
-        "USER" => ArgValueCompleter::new(|word: &OsStr| named_like(word, users)),
-        "ROLE" => ArgValueCompleter::new(|word: &OsStr| named_like(word, roles)),
-        "BUDGET" => ArgValueCompleter::new(|word: &OsStr| named_like(word, budgets)),
+        "MEMBER" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, members)),
+        "USER" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, users)),
+        "ROLE" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, roles)),
+        "BUDGET" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, budgets)),
         "KEY" | "DIRECTORY" => ArgValueCompleter::new(keys),
         _ => return argument,
     };
     argument.add(completer)
 }
 
-/// Those of the names that begin like the word.
-fn named_like(
+/// Returns the names that start with `word`.
+fn matching_names(
     word: &OsStr,
     names: impl AsyncFn(&Client) -> Result<Vec<String>, Failure>,
 ) -> Vec<CompletionCandidate> {
     let word = word.to_string_lossy();
-    let names = asked(async |client| names(&client).await).unwrap_or_default();
+    let names = query_store(async |client| names(&client).await).unwrap_or_default();
     names.into_iter().filter(|name| name.starts_with(&*word)).map(CompletionCandidate::new).collect()
 }
 
@@ -61,22 +61,27 @@ fn units_and_files(word: &OsStr) -> Vec<CompletionCandidate> {
         path.is_dir() || name.parse::<UnitName>().is_ok()
     };
     let files = PathCompleter::any().filter(is_unit).complete(word);
-    named_like(word, units).into_iter().chain(files).collect()
+    matching_names(word, units).into_iter().chain(files).collect()
 }
 
 fn machines_and_units(word: &OsStr) -> Vec<CompletionCandidate> {
-    named_like(word, machines).into_iter().chain(named_like(word, units)).collect()
+    matching_names(word, machines).into_iter().chain(matching_names(word, units)).collect()
 }
 
 async fn units(client: &Client) -> Result<Vec<String>, Failure> {
     let stored = tree(client, UNITS).await?;
-    Ok(stored.files.keys().filter_map(|key| model::unit_key(key)).map(|unit| unit.to_string()).collect())
+    Ok(stored
+        .files
+        .keys()
+        .filter_map(|key| model::parse_unit_key(key))
+        .map(|unit| unit.to_string())
+        .collect())
 }
 
-/// Host names, and ids for those who begin with one.
+/// Returns the host names and IDs of all known machines.
 async fn machines(client: &Client) -> Result<Vec<String>, Failure> {
-    let machines = Machines::load(client, []).await?;
-    Ok(machines.words().collect())
+    let machines = MachineLookup::load(client, []).await?;
+    Ok(machines.names_and_ids().collect())
 }
 
 async fn members(client: &Client) -> Result<Vec<String>, Failure> {
@@ -100,11 +105,11 @@ async fn budgets(client: &Client) -> Result<Vec<String>, Failure> {
     Ok(budget::names(&tree(client, BUDGETS).await?))
 }
 
-/// The keys in the folder that the word has come to.
+/// Completes the last component of a key path.
 fn keys(word: &OsStr) -> Vec<CompletionCandidate> {
     let word = word.to_string_lossy().into_owned();
     let folder = word.rfind('/').map_or("", |end| &word[..=end]);
-    let listed = asked(async |client| {
+    let listed = query_store(async |client| {
         let options = GetOptions { sorted: true, ..GetOptions::default() };
         let folder = format!("/{}", folder.trim_matches('/'));
         client.get(&folder, &options).await.map_err(Failure::new)
@@ -116,12 +121,12 @@ fn keys(word: &OsStr) -> Vec<CompletionCandidate> {
     keys.filter(|key| key.starts_with(&word)).map(CompletionCandidate::new).collect()
 }
 
-/// Asks the store that the words typed so far would ask; `None` if it does not answer in time.
-fn asked<T>(question: impl AsyncFnOnce(Client) -> Result<T, Failure>) -> Option<T> {
+/// Queries the store selected by the flags typed so far. Returns `None` on an error or timeout.
+fn query_store<T>(question: impl AsyncFnOnce(Client) -> Result<T, Failure>) -> Option<T> {
     let words = std::env::args_os().skip_while(|word| word != "--").skip(1);
     let typed = Cli::command().ignore_errors(true).try_get_matches_from(words).ok()?;
-    let context = Context::load(Global::from_arg_matches(&typed).ok()?).ok()?.without_questions();
+    let context = Context::load(GlobalArgs::from_arg_matches(&typed).ok()?).ok()?.without_prompts();
     let client = Client::new(&context.client_settings().ok()?).ok()?;
-    let answer = async { Ok(tokio::time::timeout(PATIENCE, question(client)).await) };
+    let answer = async { Ok(tokio::time::timeout(COMPLETION_TIMEOUT, question(client)).await) };
     block_on(answer).ok()?.ok()?.ok()
 }

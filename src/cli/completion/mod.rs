@@ -1,4 +1,4 @@
-//! `muster completion SHELL`, and the answers to what a shell asks while somebody types.
+//! `muster completion SHELL`, and the handler for a shell's completion requests.
 
 mod bash;
 mod candidates;
@@ -11,8 +11,8 @@ use clap_complete::env::{CompleteEnv, Elvish, Fish, Powershell, Shells, Zsh};
 use super::{Cli, Failure, manual};
 use crate::cli::terminal::say;
 
-/// The variable by which a shell's script says that it asks, and which shell it is.
-const ASKING: &str = "_MUSTER_COMPLETE";
+/// Environment variable that marks a completion request. The script sets it to the shell's name.
+const COMPLETE_VARIABLE: &str = "_MUSTER_COMPLETE";
 
 const SHELLS: Shells<'static> = Shells(&[&bash::Bash, &Elvish, &Fish, &Powershell, &Zsh]);
 
@@ -22,7 +22,7 @@ const SHELLS: Shells<'static> = Shells(&[&bash::Bash, &Elvish, &Fish, &Powershel
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Names of units and machines, keys and members come from the cluster while you type.")]
 pub struct Args {
-    /// Which shell
+    /// Shell to print the script for
     shell: clap_complete::Shell,
 }
 
@@ -31,9 +31,11 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     let shell =
         SHELLS.completer(&name).ok_or_else(|| Failure::usage(format!("nothing is known of {name}")))?;
     let mut script = Vec::new();
-    shell.write_registration(ASKING, "muster", "muster", "muster", &mut script).map_err(Failure::new)?;
+    shell
+        .write_registration(COMPLETE_VARIABLE, "muster", "muster", "muster", &mut script)
+        .map_err(Failure::new)?;
     if args.shell == clap_complete::Shell::Zsh {
-        // As a file named _muster the script is itself what zsh calls first (zshcompsys(1)).
+        // If the script is autoloaded as _muster, it must also serve the first completion itself (zshcompsys(1)).
         script.extend_from_slice(
             b"[[ ${funcstack[1]} != _muster ]] || _clap_dynamic_completer_muster \"$@\"\n",
         );
@@ -42,14 +44,14 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Answers a shell, if one asks.
-pub(super) fn answer() -> Option<ExitCode> {
+/// Handles a shell's completion request. Returns `None` for a normal invocation.
+pub(super) fn complete() -> Option<ExitCode> {
     let command = || candidates::attach(manual::with_topics(Cli::command()));
-    let shells = CompleteEnv::with_factory(command).var(ASKING).shells(SHELLS);
+    let shells = CompleteEnv::with_factory(command).var(COMPLETE_VARIABLE).shells(SHELLS);
     match shells.try_complete(std::env::args_os(), None) {
         Ok(true) => Some(ExitCode::SUCCESS),
         Ok(false) => None,
-        // The shell would put a complaint into the line that is being typed.
+        // Print nothing: an error message would appear in the line being typed.
         Err(_) => Some(ExitCode::FAILURE),
     }
 }

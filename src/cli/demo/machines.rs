@@ -1,4 +1,4 @@
-//! Machines that are only played: real agents on a service manager in memory.
+//! Simulated machines: real agents on an in-memory fake of systemd.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,27 +6,26 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::{self, Metrics, facts};
+use crate::agent::{self, AgentMetrics, facts};
 use crate::cli::{Failure, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
-use crate::config::{AgentFragment, AgentSettings, ClientFragment, ClientSettings, Span};
+use crate::config::{AgentFragment, AgentSettings, ClientFragment, ClientSettings, HumanDuration};
 use crate::systemd::Systemd;
-use crate::systemd::fake::Fake;
+use crate::systemd::fake::FakeSystemd;
 
-const COUNT: usize = 3;
-/// How long a machine counts as present after its last sign of life: shorter than usual, for those who watch.
-const PRESENCE: Duration = Duration::from_secs(4);
-/// After so long the next machine loses its power.
-const UP: Duration = Duration::from_secs(20);
-/// How long it is without.
-const DOWN: Duration = Duration::from_secs(12);
+const MACHINE_COUNT: usize = 3;
+/// Shorter than the default TTL, so that the demo shows a failover quickly.
+const PRESENCE_TTL: Duration = Duration::from_secs(4);
+/// Time from the end of one simulated power outage to the start of the next.
+const OUTAGE_INTERVAL: Duration = Duration::from_secs(20);
+const OUTAGE_DURATION: Duration = Duration::from_secs(12);
 
-/// As much as a program's first thread has, on which an agent runs elsewhere.
+/// Matches the stack size of a main thread, on which the agent normally runs.
 const STACK_BYTES: usize = 8 << 20;
 
-/// The machines, and whose turn it is to lose its power.
-pub(super) struct Machines {
+/// The demo's machines, which lose power in turn.
+pub(super) struct SimulatedMachines {
     folder: PathBuf,
     endpoints: Vec<String>,
     power: Vec<CancellationToken>,
@@ -36,8 +35,7 @@ pub(super) struct Machines {
     since: Instant,
 }
 
-impl Machines {
-    /// Boots all.
+impl SimulatedMachines {
     pub fn boot(folder: &Path, endpoints: &[String]) -> Self {
         let (folder, endpoints) = (folder.to_path_buf(), endpoints.to_vec());
         let mut machines = Self {
@@ -49,18 +47,18 @@ impl Machines {
             is_down: false,
             since: Instant::now(),
         };
-        machines.power = (0..COUNT).map(|number| machines.start(number)).collect();
+        machines.power = (0..MACHINE_COUNT).map(|number| machines.start(number)).collect();
         machines
     }
 
-    /// Lets a machine lose its power or have it back, if it is time for that, and says in a sentence how things are.
-    pub fn live(&mut self) -> String {
+    /// Starts or ends a power outage if one is due. Returns a status line.
+    pub fn tick(&mut self) -> String {
         let name = name(self.next);
-        if self.since.elapsed() > if self.is_down { DOWN } else { UP } {
+        if self.since.elapsed() > if self.is_down { OUTAGE_DURATION } else { OUTAGE_INTERVAL } {
             self.since = Instant::now();
             if self.is_down {
                 self.power[self.next] = self.start(self.next);
-                self.next = (self.next + 1) % COUNT;
+                self.next = (self.next + 1) % MACHINE_COUNT;
             } else {
                 self.power[self.next].cancel();
             }
@@ -70,24 +68,24 @@ impl Machines {
         match self.is_down {
             true => format!(
                 "{name} has lost its power: what it ran goes elsewhere. It is back in {} s.",
-                left(DOWN)
+                left(OUTAGE_DURATION)
             ),
-            false => format!("In {} s {} loses its power.", left(UP), self::name(self.next)),
+            false => format!("In {} s {} loses its power.", left(OUTAGE_INTERVAL), self::name(self.next)),
         }
     }
 
-    /// Boots one on a thread of its own, and gives its power switch.
+    /// Boots a machine on its own thread. Cancelling the returned token simulates a power loss.
     fn start(&mut self, number: usize) -> CancellationToken {
         self.boots += 1;
         let (power, boot) = (CancellationToken::new(), self.boots);
         let (folder, endpoints, off) =
             (self.folder.join(format!("machine-{number}-{boot}")), self.endpoints.clone(), power.clone());
         let live = move || {
-            // Whoever loses its power says nothing more; nor does one whose demo has ended.
+            // Errors are ignored: they are expected after a power loss and at the end of the demo.
             let _ =
                 block_on(async { Ok(off.run_until_cancelled(run(folder, endpoints, number, boot)).await) });
         };
-        // A machine without a thread is one that has no power.
+        // If the thread cannot start, the machine simply appears to be off.
         let _ = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(live);
         power
     }
@@ -97,10 +95,10 @@ fn name(number: usize) -> String {
     format!("m{}", number + 1)
 }
 
-/// One machine, until its power goes.
+/// Runs the agent of one simulated machine until the future is dropped.
 async fn run(folder: PathBuf, endpoints: Vec<String>, number: usize, boot: usize) -> Result<(), Failure> {
     let fragment = AgentFragment {
-        presence_ttl: Some(Span(PRESENCE)),
+        presence_ttl: Some(HumanDuration(PRESENCE_TTL)),
         hostname: Some(name(number)),
         machine_id: Some(format!("{:032x}", 0xa1_u128 + number as u128).chars().rev().collect()),
         run_directory: Some(folder.join("run")),
@@ -117,8 +115,8 @@ async fn run(folder: PathBuf, endpoints: Vec<String>, number: usize, boot: usize
     info.boot_id = format!("{}-{boot}", info.boot_id);
     let fragment = ClientFragment { endpoints: Some(endpoints), ..ClientFragment::default() };
     let client = Client::new(&ClientSettings::try_from(fragment)?).map_err(Failure::new)?;
-    let systemd = Systemd::new(Fake::born(now.as_microsecond().unsigned_abs()));
-    let metrics = Metrics::new().map_err(Failure::new)?;
+    let systemd = Systemd::new(FakeSystemd::starting_at(now.as_microsecond().unsigned_abs()));
+    let metrics = AgentMetrics::new().map_err(Failure::new)?;
     agent::run(&settings, client, systemd, info, metrics, CancellationToken::new())
         .await
         .map_err(Failure::new)

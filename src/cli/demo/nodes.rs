@@ -1,4 +1,4 @@
-//! Three nodes of the store on loopback, each a process of its own.
+//! Runs the demo's three store nodes as child processes on loopback.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -15,23 +15,19 @@ use tokio::process::{Child, Command};
 use crate::cli::Failure;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// A folder that stays empty.
-const NO_CONFIGURATION: &str = "configuration";
+const EMPTY_CONFIG_DIR: &str = "configuration";
 
-/// The nodes; they are killed when this is dropped.
-pub(super) struct Nodes {
+/// Store node processes, killed on drop.
+pub(super) struct DemoNodes {
     ports: Vec<u16>,
     running: RefCell<Vec<Child>>,
     folder: PathBuf,
 }
 
-impl Nodes {
-    /// Starts them with their data and what they say in `folder`. They are not ready yet.
-    ///
-    /// # Errors
-    /// No free ports, no processes.
+impl DemoNodes {
+    /// Spawns the nodes with their data and logs in `folder`. Does not wait until they are ready.
     pub fn start(folder: &Path) -> Result<Self, Failure> {
-        std::fs::create_dir(folder.join(NO_CONFIGURATION)).map_err(Failure::new)?;
+        std::fs::create_dir(folder.join(EMPTY_CONFIG_DIR)).map_err(Failure::new)?;
         let ports =
             free_ports(2 * NAMES.len()).map_err(|error| Failure::new(format!("no free port: {error}")))?;
         let (clients, peers) = ports.split_at(NAMES.len());
@@ -56,7 +52,7 @@ impl Nodes {
                 .stdin(Stdio::null())
                 .stdout(log.try_clone()?)
                 .stderr(log)
-                // Ctrl-C is for the demo, which ends them last.
+                // Keeps Ctrl-C from reaching the nodes, which the demo stops last.
                 .process_group(0)
                 .kill_on_drop(true)
                 .spawn()
@@ -67,11 +63,8 @@ impl Nodes {
         Ok(Self { ports: clients.to_vec(), running: RefCell::new(running), folder: folder.into() })
     }
 
-    /// Makes sure that none has ended.
-    ///
-    /// # Errors
-    /// What it said last, as far as that could be written down.
-    pub fn expect_running(&self) -> Result<(), Failure> {
+    /// Fails if a node has exited, with the last error from its log if there is one.
+    pub fn require_running(&self) -> Result<(), Failure> {
         for (name, node) in NAMES.iter().zip(self.running.borrow_mut().iter_mut()) {
             if let Ok(Some(status)) = node.try_wait() {
                 let said =
@@ -88,25 +81,22 @@ impl Nodes {
         Ok(())
     }
 
-    /// Their client URLs.
+    /// Returns the nodes' client URLs.
     pub fn endpoints(&self) -> Vec<String> {
         self.ports.iter().map(|port| url(*port)).collect()
     }
 
-    /// Any command, which finds the nodes by its environment.
+    /// Builds a command whose `MUSTER_ENDPOINTS` points to the demo nodes.
     pub fn command(&self, program: &OsStr, folder: &Path) -> Command {
         let mut command = command(program, folder);
-        // A shell is somebody's own.
-        command.envs(std::env::vars_os().filter(|(name, _)| !is_ours(name)));
+        // Keep the user's environment, because the command may be an interactive shell.
+        command.envs(std::env::vars_os().filter(|(name, _)| !is_config_variable(name)));
         command.env("MUSTER_ENDPOINTS", self.endpoints().join(",")).current_dir(".").kill_on_drop(true);
         command
     }
 
-    /// Runs a command of Muster's to its end.
-    ///
-    /// # Errors
-    /// It fails.
-    pub async fn muster(&self, folder: &Path, words: &[&str], files: &[PathBuf]) -> Result<(), Failure> {
+    /// Runs a `muster` subcommand against the demo nodes and waits for it.
+    pub async fn run_muster(&self, folder: &Path, words: &[&str], files: &[PathBuf]) -> Result<(), Failure> {
         let program = own_path().map_err(Failure::new)?;
         let output =
             self.command(&program, folder).args(words).args(files).output().await.map_err(Failure::new)?;
@@ -120,8 +110,8 @@ impl Nodes {
     }
 }
 
-/// Runs the node's command line in the place of this process, which ends with the one that has started it.
-pub(super) fn become_one(words: &[OsString]) -> Result<(), Failure> {
+/// Replaces this process with a store node that is killed when its parent exits.
+pub(super) fn exec_node(words: &[OsString]) -> Result<(), Failure> {
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(Failure::new)?;
     let failed: Result<Infallible, std::io::Error> =
         own_path().and_then(|program| Err(std::process::Command::new(program).args(words).exec()));
@@ -130,15 +120,15 @@ pub(super) fn become_one(words: &[OsString]) -> Result<(), Failure> {
     }
 }
 
-/// A command that knows nothing of this computer's configuration.
+/// Builds a command that is isolated from this computer's environment and configuration.
 fn command(program: &OsStr, folder: &Path) -> Command {
     let mut command = Command::new(program);
-    command.env_clear().env("MUSTER_CONFIG", folder.join(NO_CONFIGURATION)).current_dir(folder);
+    command.env_clear().env("MUSTER_CONFIG", folder.join(EMPTY_CONFIG_DIR)).current_dir(folder);
     command
 }
 
-/// Whether a variable would lead a command elsewhere.
-fn is_ours(name: &OsStr) -> bool {
+/// Returns whether an environment variable configures Muster or etcd, and so could select another cluster.
+fn is_config_variable(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
     name.starts_with("MUSTER_") || name.starts_with("ETCD")
 }
@@ -151,7 +141,7 @@ fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-/// Ports that are free now, all different.
+/// Returns `count` distinct ports that are currently free.
 fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
     let taken = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
     taken.iter().map(|socket| Ok(socket.local_addr()?.port())).collect()

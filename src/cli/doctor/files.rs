@@ -1,56 +1,59 @@
-//! This machine's certificates, and who may read its keys.
+//! Checks this machine's certificates and the permissions of its private keys.
 
 use std::os::unix::fs::MetadataExt;
 
 use jiff::Timestamp;
 
 use super::Finding;
-use crate::enrollment::{File, Folder, Held};
+use crate::enrollment::{EnrollmentDir, EnrollmentFile, LocalCertificate};
 
 const CERTIFICATES: &str = "certificates";
 const KEYS: &str = "keys";
-const DAY: i64 = 86_400;
+const SECONDS_PER_DAY: i64 = 86_400;
 
-/// Looks at what `muster init` or `muster join` has written; nothing where neither has.
-pub(super) fn look(now: Timestamp) -> Vec<Finding> {
-    let Ok(folder) = Folder::system() else { return Vec::new() };
-    let held = match Held::all(&folder) {
+/// Checks the files written by `muster init` or `muster join`, if there are any.
+pub(super) fn check(now: Timestamp) -> Vec<Finding> {
+    let Ok(folder) = EnrollmentDir::system() else { return Vec::new() };
+    let held = match LocalCertificate::all(&folder) {
         Ok(held) => held,
-        Err(error) => return vec![Finding::wrong(CERTIFICATES, error.to_string(), "muster cert renew")],
+        Err(error) => return vec![Finding::failed(CERTIFICATES, error.to_string(), "muster cert renew")],
     };
     let mut found: Vec<Finding> =
-        held.iter().filter_map(|held| expiring(&folder, held, now.as_second())).collect();
+        held.iter().filter_map(|held| check_expiry(&folder, held, now.as_second())).collect();
     if let (true, Some(first)) = (found.is_empty(), held.iter().map(|held| held.certificate.not_after).min())
     {
-        found.push(Finding::ok(CERTIFICATES, format!("good for {} days", (first - now.as_second()) / DAY)));
+        found.push(Finding::ok(
+            CERTIFICATES,
+            format!("good for {} days", (first - now.as_second()) / SECONDS_PER_DAY),
+        ));
     }
-    found.extend(keys(&folder));
+    found.extend(check_key_permissions(&folder));
     found
 }
 
-/// A certificate that should have been renewed by now, which happens when half of its life is over.
-fn expiring(folder: &Folder, held: &Held, now: i64) -> Option<Finding> {
+/// Reports a certificate that is not yet valid, or has less than a quarter of its lifetime left. Renewal is due at half.
+fn check_expiry(folder: &EnrollmentDir, held: &LocalCertificate, now: i64) -> Option<Finding> {
     let certificate = &held.certificate;
     let path = folder.path(held.file).display().to_string();
     let (left, life) = (certificate.not_after - now, certificate.not_after - certificate.not_before);
     if now < certificate.not_before {
         let says =
             format!("{path} is not valid yet: this machine's clock, or that of whoever signed it, is wrong");
-        return Some(Finding::wrong(
+        return Some(Finding::failed(
             CERTIFICATES,
             says,
             "set the clock (timedatectl), then muster cert renew",
         ));
     }
     match left {
-        ..=0 => Some(Finding::wrong(
+        ..=0 => Some(Finding::failed(
             CERTIFICATES,
             format!("{path} has expired"),
             "muster cert recover on a member of the store, muster cert renew elsewhere",
         )),
         left if left < life / 4 => {
-            let says = format!("{path} ends in {} days and was not renewed", left / DAY);
-            Some(Finding::wrong(
+            let says = format!("{path} ends in {} days and was not renewed", left / SECONDS_PER_DAY);
+            Some(Finding::failed(
                 CERTIFICATES,
                 says,
                 "muster cert renew (journalctl -u muster-agent says why it did not happen)",
@@ -60,9 +63,10 @@ fn expiring(folder: &Folder, held: &Held, now: i64) -> Option<Finding> {
     }
 }
 
-/// Keys that others than root and the daemons may read.
-fn keys(folder: &Folder) -> Vec<Finding> {
-    let files = File::ALL.into_iter().filter(|file| file.key() == *file && *file != File::Config);
+/// Reports private keys that are accessible to all users.
+fn check_key_permissions(folder: &EnrollmentDir) -> Vec<Finding> {
+    let files =
+        EnrollmentFile::ALL.into_iter().filter(|file| file.key() == *file && *file != EnrollmentFile::Config);
     let paths = files.map(|file| folder.path(file));
     let there: Vec<_> =
         paths.filter_map(|path| Some((std::fs::metadata(&path).ok()?.mode(), path))).collect();
@@ -76,7 +80,7 @@ fn keys(folder: &Folder) -> Vec<Finding> {
         (false, true) => vec![Finding::ok(KEYS, "nobody else may read them")],
         (false, false) => {
             let files = open.join(" ");
-            vec![Finding::wrong(KEYS, format!("everybody may read {files}"), format!("chmod o= {files}"))]
+            vec![Finding::failed(KEYS, format!("everybody may read {files}"), format!("chmod o= {files}"))]
         }
     }
 }

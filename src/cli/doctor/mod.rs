@@ -11,15 +11,15 @@ mod setup;
 use serde::Serialize;
 
 use super::journal::printable;
-use super::terminal::screen::{Colour, Paint};
+use super::terminal::screen::{Colour, ColourMode};
 use super::{Context, Failure, Format, block_on};
 use crate::clock::wall_time;
 use crate::config::{
-    AgentFragment, AgentSettings, ClientFragment, DnsFragment, DnsSettings, HeartbeatFragment,
-    HeartbeatSettings, RebootdFragment, RebootdSettings, Section, StoreFragment, StoreSettings,
+    AgentFragment, AgentSettings, ClientFragment, ConfigSection, DnsFragment, DnsSettings, HeartbeatFragment,
+    HeartbeatSettings, RebootdFragment, RebootdSettings, StoreFragment, StoreSettings,
 };
 
-/// Look at this machine and its cluster, and say what is wrong and the command that mends it.
+/// Check this machine and its cluster, and print each problem with the command that fixes it.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Run it as root: some files are nobody else's to read. It changes nothing but one small file beside the \
@@ -27,80 +27,78 @@ use crate::config::{
 )]
 pub struct Args {}
 
-/// What came of one look.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum State {
-    /// It is as it should be.
+enum FindingStatus {
     Ok,
-    /// Somebody should mend it.
+    /// The check failed and an operator should act.
     Wrong,
-    /// It could not be looked at.
+    /// The check could not run.
     Unknown,
 }
 
-/// One line.
+/// Result of one check, printed as one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Finding {
-    /// What was looked at.
+    /// Name of the check.
     check: &'static str,
-    state: State,
-    /// How it is.
+    state: FindingStatus,
+    /// Description of the result.
     says: String,
-    /// The command that mends it.
+    /// Command or action that fixes the problem.
     #[serde(skip_serializing_if = "Option::is_none")]
     mend: Option<String>,
 }
 
 impl Finding {
     fn ok(check: &'static str, says: impl Into<String>) -> Self {
-        Self { check, state: State::Ok, says: says.into(), mend: None }
+        Self { check, state: FindingStatus::Ok, says: says.into(), mend: None }
     }
 
-    fn wrong(check: &'static str, says: impl Into<String>, mend: impl Into<String>) -> Self {
-        Self { check, state: State::Wrong, says: says.into(), mend: Some(mend.into()) }
+    fn failed(check: &'static str, says: impl Into<String>, mend: impl Into<String>) -> Self {
+        Self { check, state: FindingStatus::Wrong, says: says.into(), mend: Some(mend.into()) }
     }
 
     fn unknown(check: &'static str, says: impl Into<String>) -> Self {
-        Self { check, state: State::Unknown, says: says.into(), mend: None }
+        Self { check, state: FindingStatus::Unknown, says: says.into(), mend: None }
     }
 }
 
 pub(super) fn run(_: Args, context: &Context) -> Result<(), Failure> {
     let findings = block_on(async {
-        let mut all = configuration(context);
+        let mut all = check_configuration(context);
         let setup_fault = setup::check(context).await;
         all.extend(setup_fault.clone());
-        all.extend(services::look().await);
-        all.extend(files::look(wall_time()));
-        all.extend(disk::look(context));
+        all.extend(services::check().await);
+        all.extend(files::check(wall_time()));
+        all.extend(disk::check(context));
         match setup_fault {
             Some(fault) => all
                 .push(Finding::unknown("cluster", format!("not checked until the {} is fixed", fault.check))),
-            None => all.extend(cluster::look(context).await),
+            None => all.extend(cluster::check(context).await),
         }
         Ok(all)
     })?;
     match context.output {
         Format::Json => jsonln!(serde_json::to_string_pretty(&findings).map_err(Failure::new)?),
         Format::Simple | Format::Extended => {
-            let paint = Paint::for_output();
-            paint.print(context.output, &shown(&findings, paint))?;
+            let paint = ColourMode::for_output();
+            paint.print(context.output, &render(&findings, paint))?;
         }
     }
-    match findings.iter().any(|finding| finding.state == State::Wrong) {
+    match findings.iter().any(|finding| finding.state == FindingStatus::Wrong) {
         true => Err(Failure::new("")),
         false => Ok(()),
     }
 }
 
-/// A line for each finding, and how many are wrong.
-fn shown(findings: &[Finding], paint: Paint) -> String {
+/// Renders one line per finding, followed by the number of failed checks.
+fn render(findings: &[Finding], paint: ColourMode) -> String {
     let line = |finding: &Finding| {
         let (word, colour) = match finding.state {
-            State::Ok => ("ok", Colour::Green),
-            State::Wrong => ("WRONG", Colour::Red),
-            State::Unknown => ("?", Colour::Yellow),
+            FindingStatus::Ok => ("ok", Colour::Green),
+            FindingStatus::Wrong => ("WRONG", Colour::Red),
+            FindingStatus::Unknown => ("?", Colour::Yellow),
         };
         let mend = finding.mend.as_ref().map(|mend| format!(": {}", printable(mend))).unwrap_or_default();
         format!(
@@ -110,7 +108,7 @@ fn shown(findings: &[Finding], paint: Paint) -> String {
             printable(&finding.says)
         )
     };
-    let wrong = findings.iter().filter(|finding| finding.state == State::Wrong).count();
+    let wrong = findings.iter().filter(|finding| finding.state == FindingStatus::Wrong).count();
     let sum = match wrong {
         0 => "Nothing is wrong.\n".into(),
         1 => "1 thing is wrong.\n".into(),
@@ -119,9 +117,9 @@ fn shown(findings: &[Finding], paint: Paint) -> String {
     findings.iter().map(line).collect::<String>() + &sum
 }
 
-/// Whether every table of the configuration can be used.
-fn configuration(context: &Context) -> Vec<Finding> {
-    fn fault<F: Section, S: TryFrom<F>>(context: &Context) -> Option<String>
+/// Validates every section of the configuration.
+fn check_configuration(context: &Context) -> Vec<Finding> {
+    fn section_error<F: ConfigSection, S: TryFrom<F>>(context: &Context) -> Option<String>
     where
         S::Error: std::fmt::Display,
     {
@@ -130,17 +128,17 @@ fn configuration(context: &Context) -> Vec<Finding> {
     }
     let faults = [
         context.client_settings().err().map(|failure| failure.message),
-        fault::<StoreFragment, StoreSettings>(context),
-        fault::<AgentFragment, AgentSettings>(context),
-        fault::<RebootdFragment, RebootdSettings>(context),
-        fault::<HeartbeatFragment, HeartbeatSettings>(context),
-        fault::<DnsFragment, DnsSettings>(context),
+        section_error::<StoreFragment, StoreSettings>(context),
+        section_error::<AgentFragment, AgentSettings>(context),
+        section_error::<RebootdFragment, RebootdSettings>(context),
+        section_error::<HeartbeatFragment, HeartbeatSettings>(context),
+        section_error::<DnsFragment, DnsSettings>(context),
     ];
     let wrong: Vec<Finding> = faults
         .into_iter()
         .flatten()
         .map(|fault| {
-            Finding::wrong(
+            Finding::failed(
                 "configuration",
                 context.with_source(fault),
                 "change that file, then restart what reads it (muster help settings)",
@@ -148,12 +146,14 @@ fn configuration(context: &Context) -> Vec<Finding> {
         })
         .collect();
     match wrong.is_empty() {
-        true => vec![Finding::ok("configuration", format!("every key is understood{}", of_client(context)))],
+        true => {
+            vec![Finding::ok("configuration", format!("every key is understood{}", endpoints_note(context)))]
+        }
         false => wrong,
     }
 }
 
-fn of_client(context: &Context) -> String {
+fn endpoints_note(context: &Context) -> String {
     let endpoints = context.section::<ClientFragment>().ok().and_then(|client| client.endpoints);
     endpoints.map(|urls| format!(", the store is at {}", urls.join(", "))).unwrap_or_default()
 }
@@ -166,11 +166,11 @@ mod tests {
     fn each_finding_is_a_line_and_what_is_wrong_says_what_mends_it() {
         let findings = [
             Finding::ok("systemd", "version 252"),
-            Finding::wrong("muster-agent", "has failed", "systemctl restart muster-agent"),
+            Finding::failed("muster-agent", "has failed", "systemctl restart muster-agent"),
             Finding::unknown("disk", "only root may measure it"),
         ];
         assert_eq!(
-            shown(&findings, Paint::fixed(false)),
+            render(&findings, ColourMode::fixed(false)),
             "ok     systemd        version 252\n\
              WRONG  muster-agent   has failed: systemctl restart muster-agent\n\
              ?      disk           only root may measure it\n\

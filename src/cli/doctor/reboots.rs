@@ -4,7 +4,7 @@ use super::Finding;
 use crate::cli::reboot::request_command;
 use crate::client::Client;
 use crate::model::REBOOT;
-use crate::model::reboot::{Member, group_of, member_key};
+use crate::model::reboot::{RebootdInfo, group_of, parse_rebootd_info_key};
 
 pub(super) async fn check(client: &Client) -> Vec<Finding> {
     let records = match client.tree(REBOOT).await {
@@ -12,12 +12,12 @@ pub(super) async fn check(client: &Client) -> Vec<Finding> {
         Err(error) => return vec![Finding::unknown("reboot", format!("not checked: {error}"))],
     };
     let findings = records.iter().filter_map(|(key, file)| {
-        let (id, group) = (member_key(key)?, group_of(key)?);
-        let member: Member = serde_json::from_str(&file.value).ok()?;
-        let required = member.required.filter(|_| !records.contains_key(&group.request(&id)))?;
+        let (id, group) = (parse_rebootd_info_key(key)?, group_of(key)?);
+        let member: RebootdInfo = serde_json::from_str(&file.value).ok()?;
+        let required = member.required.filter(|_| !records.contains_key(&group.request_key(&id)))?;
         let name = format!("{}/{}", member.hostname, id.short());
         let message = format!("{name} needs a reboot: {}", required.reason);
-        Some(Finding::wrong("reboot", message, request_command(group.as_str(), &name)))
+        Some(Finding::failed("reboot", message, request_command(group.as_str(), &name)))
     });
     findings.collect()
 }

@@ -1,25 +1,24 @@
-//! systemd, and Muster's units on this machine.
+//! Checks systemd and Muster's services on this machine.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::Finding;
-use crate::cli::cluster::reason;
-use crate::store::Phase;
-use crate::systemd::plain::{properties, version};
+use crate::cli::cluster::last_error_line;
+use crate::store::StoreNodePhase;
+use crate::systemd::systemctl::{properties, version};
 
-/// The oldest systemd that Muster's units are made for.
-const OLDEST: u32 = 252;
+const MIN_SYSTEMD_VERSION: u32 = 252;
 
-/// Muster's units with their texts as this version has them.
+/// Check name, unit name and expected unit file of each service.
 const UNITS: [(&str, &str, &str); 3] = [
     ("muster-store", "muster-store.service", include_str!("../../../units/muster-store.service")),
     ("muster-agent", "muster-agent.service", include_str!("../../../units/muster-agent.service")),
     ("muster-rebootd", "muster-rebootd.service", include_str!("../../../units/muster-rebootd.service")),
 ];
 
-/// What a service said last, beside its properties.
-const REASON: &str = "reason";
+/// Key under which a service's last error message is added to its systemd properties.
+const REASON_PROPERTY: &str = "reason";
 
 const PROPERTIES: [&str; 10] = [
     "LoadState",
@@ -34,28 +33,27 @@ const PROPERTIES: [&str; 10] = [
     "StatusText",
 ];
 
-/// Looks at them.
-pub(super) async fn look() -> Vec<Finding> {
+pub(super) async fn check() -> Vec<Finding> {
     let mut found = Vec::new();
     match version().await {
-        // The test of sd_booted(3).
+        // The directory exists if systemd booted the machine (sd_booted(3)).
         None if Path::new("/run/systemd/system").exists() => {
-            return vec![Finding::wrong(
+            return vec![Finding::failed(
                 "systemd",
                 "does not answer; the machine may be overloaded",
                 "wait until systemctl status responds, then repeat the command that failed",
             )];
         }
         None => {
-            return vec![Finding::wrong(
+            return vec![Finding::failed(
                 "systemd",
                 "does not run this machine, and nothing starts units here",
                 "boot it with systemd",
             )];
         }
-        Some(number) if number < OLDEST => found.push(Finding::wrong(
+        Some(number) if number < MIN_SYSTEMD_VERSION => found.push(Finding::failed(
             "systemd",
-            format!("version {number}, and Muster needs {OLDEST} or later"),
+            format!("version {number}, and Muster needs {MIN_SYSTEMD_VERSION} or later"),
             "upgrade the distribution",
         )),
         Some(number) => found.push(Finding::ok("systemd", format!("version {number}"))),
@@ -64,11 +62,11 @@ pub(super) async fn look() -> Vec<Finding> {
         found.extend(match properties(unit, &PROPERTIES).await {
             Some(mut said) => {
                 if (is_starting(&said) || said.get("ActiveState").is_some_and(|state| state == "failed"))
-                    && let Some(reason) = reason(unit).await
+                    && let Some(reason) = last_error_line(unit).await
                 {
-                    said.insert(REASON.into(), reason);
+                    said.insert(REASON_PROPERTY.into(), reason);
                 }
-                judge(check, &said, text)
+                check_unit(check, &said, text)
             }
             None => vec![Finding::unknown(check, "systemd does not answer")],
         });
@@ -80,7 +78,7 @@ pub(super) async fn look() -> Vec<Finding> {
 fn is_starting(properties: &BTreeMap<String, String>) -> bool {
     let is = |name: &str, value: &str| properties.get(name).is_some_and(|found| found == value);
     is("ActiveState", "activating")
-        || is("ActiveState", "active") && is("StatusText", Phase::Joining.status())
+        || is("ActiveState", "active") && is("StatusText", StoreNodePhase::Joining.status())
 }
 
 fn load_fault(service: &'static str, load_state: &str) -> Option<Finding> {
@@ -95,34 +93,34 @@ fn load_fault(service: &'static str, load_state: &str) -> Option<Finding> {
         ),
         _ => return None,
     };
-    Some(Finding::wrong(service, fault, fix))
+    Some(Finding::failed(service, fault, fix))
 }
 
-/// What is wrong with one unit; one line if nothing is.
-fn judge(check: &'static str, said: &BTreeMap<String, String>, text: &str) -> Vec<Finding> {
+/// Returns a unit's problems, or a single `ok` finding.
+fn check_unit(check: &'static str, said: &BTreeMap<String, String>, text: &str) -> Vec<Finding> {
     let of = |name: &str| said.get(name).map_or("", String::as_str);
-    let wrong = |says: &str, mend: String| Finding::wrong(check, says, mend);
+    let wrong = |says: &str, mend: String| Finding::failed(check, says, mend);
     if let Some(fault) = load_fault(check, of("LoadState")) {
         return vec![fault];
     }
     let mut found = Vec::new();
     let (is_enabled, active) = (of("UnitFileState").starts_with("enabled"), of("ActiveState"));
     match active {
-        // As muster leave left it.
+        // `muster leave` can leave a unit disabled and failed.
         "failed" if !is_enabled => return vec![Finding::ok(check, "is not meant to run here")],
-        "failed" if !of(REASON).is_empty() => {
+        "failed" if !of(REASON_PROPERTY).is_empty() => {
             let mend =
                 format!("do what it says, then systemctl restart {check} (journalctl -u {check} says more)");
-            found.push(wrong(&format!("has failed: {}", of(REASON)), mend));
+            found.push(wrong(&format!("has failed: {}", of(REASON_PROPERTY)), mend));
         }
         "failed" => found.push(wrong(
             &format!("has failed ({})", of("Result")),
             format!("journalctl -u {check} says why, systemctl restart {check} tries again"),
         )),
-        // Again and again.
-        _ if is_starting(said) && !matches!(of("NRestarts"), "" | "0") && !of(REASON).is_empty() => {
+        // The service is in a restart loop.
+        _ if is_starting(said) && !matches!(of("NRestarts"), "" | "0") && !of(REASON_PROPERTY).is_empty() => {
             found.push(wrong(
-                &format!("does not come up: {}", of(REASON)),
+                &format!("does not come up: {}", of(REASON_PROPERTY)),
                 format!("do what it says (journalctl -u {check} says more)"),
             ));
         }
@@ -144,8 +142,8 @@ fn judge(check: &'static str, said: &BTreeMap<String, String>, text: &str) -> Ve
             "install the package of this version again, or run muster install".into(),
         ));
     }
-    if is_outdated(of("MainPID")) {
-        // Nodes of the store take turns.
+    if runs_replaced_binary(of("MainPID")) {
+        // Store nodes must restart one at a time.
         let mend = match check {
             "muster-store" => {
                 "muster member restart, or wait: muster-store-restart.service does that in its turn".into()
@@ -165,8 +163,8 @@ fn judge(check: &'static str, said: &BTreeMap<String, String>, text: &str) -> Ve
     found
 }
 
-/// Whether a process runs a program whose file has gone or was replaced (proc(5)).
-fn is_outdated(pid: &str) -> bool {
+/// Returns whether the process's executable was deleted or replaced (proc(5)).
+fn runs_replaced_binary(pid: &str) -> bool {
     let program = std::fs::read_link(Path::new("/proc").join(pid).join("exe"));
     program.is_ok_and(|program| program.to_string_lossy().ends_with(" (deleted)"))
 }
@@ -184,7 +182,7 @@ mod tests {
         ];
         let said =
             usual.iter().chain(changes).map(|(name, value)| (name.to_string(), value.to_string())).collect();
-        judge("muster-agent", &said, "text").into_iter().map(|finding| finding.says).collect()
+        check_unit("muster-agent", &said, "text").into_iter().map(|finding| finding.says).collect()
     }
 
     #[test]
@@ -199,8 +197,11 @@ mod tests {
             ["is not meant to run here"]
         );
         assert_eq!(found(&[("UnitFileState", "disabled")]), ["runs, and will not after the next boot"]);
-        let joining =
-            [("StatusText", Phase::Joining.status()), ("NRestarts", "2"), (REASON, "unknown member")];
+        let joining = [
+            ("StatusText", StoreNodePhase::Joining.status()),
+            ("NRestarts", "2"),
+            (REASON_PROPERTY, "unknown member"),
+        ];
         assert_eq!(found(&joining), ["does not come up: unknown member"]);
         let both = found(&[
             ("NeedDaemonReload", "yes"),

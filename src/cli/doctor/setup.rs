@@ -4,15 +4,15 @@ use super::Finding;
 use crate::cli::Context;
 use crate::cli::machine_id::MachineIdChange;
 use crate::config::AgentFragment;
-use crate::enrollment::{File, Folder};
-use crate::systemd::plain::properties;
+use crate::enrollment::{EnrollmentDir, EnrollmentFile};
+use crate::systemd::systemctl::properties;
 
 pub(super) async fn check(context: &Context) -> Option<Finding> {
     let overrides_id = context.section::<AgentFragment>().is_ok_and(|agent| agent.machine_id.is_some());
     if let Some(change) = MachineIdChange::detect().filter(|_| !overrides_id) {
-        return Some(Finding::wrong("machine-id", change.description(), MachineIdChange::RECOVERY));
+        return Some(Finding::failed("machine-id", change.description(), MachineIdChange::RECOVERY));
     }
-    if !Folder::system().ok()?.has(File::Machine).ok()? {
+    if !EnrollmentDir::system().ok()?.has(EnrollmentFile::Machine).ok()? {
         return None;
     }
     // Enabling these two is the last step of `muster init` and `muster join`.
@@ -22,7 +22,7 @@ pub(super) async fn check(context: &Context) -> Option<Finding> {
             return None;
         }
     }
-    Some(Finding::wrong(
+    Some(Finding::failed(
         "setup",
         "muster init or muster join did not finish (this machine has certificates, but its services are not enabled)",
         "run the same command again",

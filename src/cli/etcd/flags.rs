@@ -1,76 +1,71 @@
-//! Every flag of etcd 0.4, 2.3 and 3.4, and what becomes of it here (etcd `etcdmain/config.go`, `etcdmain/help.go`).
+//! All flags of etcd 0.4, 2.3 and 3.4, and how Muster handles each (etcd `etcdmain/config.go`, `etcdmain/help.go`).
 
-use Fate::{Answer, Idle, Logging, Only, Sets, SetsBoth};
-use Kind::{Choice, Number, Switch, Text, Urls};
+use EtcdFlagType::{Choice, Number, Switch, Text, Urls};
+use FlagHandling::{Ignored, Logging, PrintsText, Restricted, Sets, SetsBoth};
 
-/// A flag of etcd.
 #[derive(Debug)]
-pub(super) struct Flag {
-    /// Its name without dashes.
+pub(super) struct EtcdFlag {
+    /// Name without the leading dashes.
     pub name: &'static str,
-    /// What its value must look like, and etcd's default.
-    pub kind: Kind,
-    /// What becomes of it.
-    pub fate: Fate,
-    /// What it is for, in one line.
+    pub kind: EtcdFlagType,
+    pub handling: FlagHandling,
+    /// One-line help text.
     pub about: &'static str,
 }
 
-/// What a value must look like; the text is the default that the help shows.
+/// Type of a flag's value. The string in each variant is the default shown in the help.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Kind {
-    /// On or off; does not take the next word.
+pub(super) enum EtcdFlagType {
+    /// Boolean flag that does not consume the next argument.
     Switch(&'static str),
-    /// Takes any text.
     Text(&'static str),
-    /// A whole number.
+    /// Unsigned integer.
     Number(&'static str),
-    /// URLs with commas between.
+    /// Comma-separated URLs.
     Urls(&'static str),
-    /// One of these.
+    /// One of the listed values.
     Choice(&'static [&'static str], &'static str),
 }
 
-/// What becomes of a flag.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Fate {
-    /// It sets this key of `[store]`.
+pub(super) enum FlagHandling {
+    /// Sets the given key in `[store]`.
     Sets(&'static str),
-    /// It sets this key of `[store.tls]` and of `[store.peer_tls]`.
+    /// Sets the given key in both `[store.tls]` and `[store.peer_tls]`.
     SetsBoth(&'static str),
-    /// It changes nothing that a client of the v2 API could notice: why.
-    Idle(&'static str),
-    /// These values say what is so anyway, and so does no value; any other is an error: why.
-    Only(&'static [&'static str], &'static str),
-    /// It is about the log.
+    /// Ignored, because a v2 client could not notice the difference. Holds the reason to log.
+    Ignored(&'static str),
+    /// Accepts only the listed values or an empty one. Any other value fails with the given reason.
+    Restricted(&'static [&'static str], &'static str),
+    /// Configures logging.
     Logging,
-    /// It is answered by a text.
-    Answer,
+    /// Prints a text instead of starting the store.
+    PrintsText,
 }
 
-impl Flag {
-    /// Whether it is on or off, without a value of its own.
+impl EtcdFlag {
+    /// Returns whether the flag is boolean and needs no value.
     pub fn is_switch(&self) -> bool {
         matches!(self.kind, Switch(_))
     }
 }
 
-/// The flag of that name.
-pub(super) fn find(name: &str) -> Option<&'static Flag> {
+pub(super) fn find(name: &str) -> Option<&'static EtcdFlag> {
     GROUPS.iter().flat_map(|(_, flags)| *flags).find(|flag| flag.name == name)
 }
 
-const fn flag(name: &'static str, kind: Kind, fate: Fate, about: &'static str) -> Flag {
-    Flag { name, kind, fate, about }
+const fn flag(name: &'static str, kind: EtcdFlagType, fate: FlagHandling, about: &'static str) -> EtcdFlag {
+    EtcdFlag { name, kind, handling: fate, about }
 }
 
-const V3: &str = "it is about the v3 API, and only v2 is served";
-const PROXY: &str = "there is no proxy mode: a read replica does its work, see muster store --join";
-const OLD: &str = "etcd itself has not known it since 2.0";
-const OWN_FILES: &str = "the store keeps one log and one snapshot, and removes what is old by itself";
+const V3_ONLY: &str = "it is about the v3 API, and only v2 is served";
+const NO_PROXY_MODE: &str = "there is no proxy mode: a read replica does its work, see muster store --join";
+const REMOVED_IN_2_0: &str = "etcd itself has not known it since 2.0";
+const AUTOMATIC_RETENTION: &str =
+    "the store keeps one log and one snapshot, and removes what is old by itself";
 
 /// All flags, in the groups and the order of etcd's help.
-pub(super) const GROUPS: &[(&str, &[Flag])] = &[
+pub(super) const GROUPS: &[(&str, &[EtcdFlag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),
     ("Security", SECURITY),
@@ -80,20 +75,25 @@ pub(super) const GROUPS: &[(&str, &[Flag])] = &[
     ("Proxy", PROXIES),
     ("Experimental", EXPERIMENTAL),
     ("Unsafe", UNSAFE),
-    ("Of etcd 0.4 and before", OF_0_4),
+    ("Of etcd 0.4 and before", ETCD_0_4),
 ];
 
-const MEMBER: &[Flag] = &[
+const MEMBER: &[EtcdFlag] = &[
     flag("name", Text("default"), Sets("name"), "This member's name"),
     flag("data-dir", Text("${name}.etcd"), Sets("data_dir"), "Where everything durable lies"),
-    flag("wal-dir", Text(""), Only(&[], "the log lies in the data folder"), "A folder for the log alone"),
+    flag(
+        "wal-dir",
+        Text(""),
+        Restricted(&[], "the log lies in the data folder"),
+        "A folder for the log alone",
+    ),
     flag("snapshot-count", Number("10000"), Sets("snapshot_count"), "Log entries between snapshots"),
     flag("heartbeat-interval", Number("100"), Sets("heartbeat_interval"), "Milliseconds between heartbeats"),
     flag("election-timeout", Number("1000"), Sets("election_timeout"), "Milliseconds until an election"),
     flag(
         "initial-election-tick-advance",
         Switch("true"),
-        Idle("a node that starts waits for one election timeout at most"),
+        Ignored("a node that starts waits for one election timeout at most"),
         "Whether a starting node calls an election sooner",
     ),
     flag(
@@ -108,24 +108,39 @@ const MEMBER: &[Flag] = &[
         Sets("listen_client_urls"),
         "Where to listen for clients",
     ),
-    flag("max-snapshots", Number("5"), Idle(OWN_FILES), "Snapshots to keep"),
-    flag("max-wals", Number("5"), Idle(OWN_FILES), "Log files to keep"),
-    flag("quota-backend-bytes", Number("0"), Idle(V3), "Size of the v3 database"),
-    flag("backend-batch-interval", Text(""), Idle(V3), "Time between commits of the v3 database"),
-    flag("backend-batch-limit", Number("0"), Idle(V3), "Operations between commits of the v3 database"),
-    flag("backend-bbolt-freelist-type", Text(""), Idle(V3), "Kind of free list in the v3 database"),
-    flag("max-txn-ops", Number("128"), Idle(V3), "Operations in one v3 transaction"),
-    flag("max-request-bytes", Number("1572864"), Idle(V3), "Largest v3 request"),
-    flag("max-concurrent-streams", Number("4294967295"), Idle(V3), "v3 streams of one client"),
-    flag("grpc-keepalive-min-time", Text("5s"), Idle(V3), "Shortest time between v3 pings"),
-    flag("grpc-keepalive-interval", Text("2h"), Idle(V3), "Time between v3 pings"),
-    flag("grpc-keepalive-timeout", Text("20s"), Idle(V3), "Patience with v3 pings"),
-    flag("socket-reuse-port", Switch("false"), Only(&["false"], "a port is listened on once"), "Share ports"),
-    flag("socket-reuse-address", Switch("false"), Idle("it is always so"), "Listen again right after an end"),
+    flag("max-snapshots", Number("5"), Ignored(AUTOMATIC_RETENTION), "Snapshots to keep"),
+    flag("max-wals", Number("5"), Ignored(AUTOMATIC_RETENTION), "Log files to keep"),
+    flag("quota-backend-bytes", Number("0"), Ignored(V3_ONLY), "Size of the v3 database"),
+    flag("backend-batch-interval", Text(""), Ignored(V3_ONLY), "Time between commits of the v3 database"),
+    flag(
+        "backend-batch-limit",
+        Number("0"),
+        Ignored(V3_ONLY),
+        "Operations between commits of the v3 database",
+    ),
+    flag("backend-bbolt-freelist-type", Text(""), Ignored(V3_ONLY), "Kind of free list in the v3 database"),
+    flag("max-txn-ops", Number("128"), Ignored(V3_ONLY), "Operations in one v3 transaction"),
+    flag("max-request-bytes", Number("1572864"), Ignored(V3_ONLY), "Largest v3 request"),
+    flag("max-concurrent-streams", Number("4294967295"), Ignored(V3_ONLY), "v3 streams of one client"),
+    flag("grpc-keepalive-min-time", Text("5s"), Ignored(V3_ONLY), "Shortest time between v3 pings"),
+    flag("grpc-keepalive-interval", Text("2h"), Ignored(V3_ONLY), "Time between v3 pings"),
+    flag("grpc-keepalive-timeout", Text("20s"), Ignored(V3_ONLY), "Patience with v3 pings"),
+    flag(
+        "socket-reuse-port",
+        Switch("false"),
+        Restricted(&["false"], "a port is listened on once"),
+        "Share ports",
+    ),
+    flag(
+        "socket-reuse-address",
+        Switch("false"),
+        Ignored("it is always so"),
+        "Listen again right after an end",
+    ),
     flag(
         "config-file",
         Text(""),
-        Only(
+        Restricted(
             &[],
             "etcd's YAML is not read: give flags or ETCD_ variables, or muster store with a TOML --config",
         ),
@@ -133,7 +148,7 @@ const MEMBER: &[Flag] = &[
     ),
 ];
 
-const CLUSTERING: &[Flag] = &[
+const CLUSTERING: &[EtcdFlag] = &[
     flag(
         "initial-advertise-peer-urls",
         Urls("http://localhost:2380"),
@@ -177,32 +192,37 @@ const CLUSTERING: &[Flag] = &[
     flag(
         "strict-reconfig-check",
         Switch("true"),
-        Idle("changes of members that would lose the quorum are refused unless they are forced"),
+        Ignored("changes of members that would lose the quorum are refused unless they are forced"),
         "Refuse changes of members that would lose the quorum",
     ),
     flag(
         "pre-vote",
         Switch("false"),
-        Idle("there is always a round of it before an election"),
+        Ignored("there is always a round of it before an election"),
         "Ask before an election",
     ),
-    flag("auto-compaction-retention", Text("0"), Idle(V3), "How much v3 history to keep"),
+    flag("auto-compaction-retention", Text("0"), Ignored(V3_ONLY), "How much v3 history to keep"),
     flag(
         "auto-compaction-mode",
         Choice(&["periodic", "revision"], "periodic"),
-        Idle(V3),
+        Ignored(V3_ONLY),
         "How the above is counted",
     ),
-    flag("enable-v2", Switch("true"), Only(&["true"], "the v2 API is what is served"), "Serve the v2 API"),
+    flag(
+        "enable-v2",
+        Switch("true"),
+        Restricted(&["true"], "the v2 API is what is served"),
+        "Serve the v2 API",
+    ),
     flag(
         "v2-deprecation",
         Text("not-yet"),
-        Only(&["not-yet"], "the v2 API is what is served"),
+        Restricted(&["not-yet"], "the v2 API is what is served"),
         "How far v2 is gone",
     ),
 ];
 
-const SECURITY: &[Flag] = &[
+const SECURITY: &[EtcdFlag] = &[
     flag("cert-file", Text(""), Sets("tls.cert_file"), "Certificate for clients"),
     flag("key-file", Text(""), Sets("tls.key_file"), "Key of that certificate"),
     flag("ca-file", Text(""), Sets("tls.trusted_ca_file"), "Authority of clients' certificates"),
@@ -266,99 +286,114 @@ const SECURITY: &[Flag] = &[
     flag(
         "cors",
         Text("*"),
-        Only(&["*"], "pages of every origin may call"),
+        Restricted(&["*"], "pages of every origin may call"),
         "Origins whose pages may call (cors)",
     ),
     flag(
         "host-whitelist",
         Text("*"),
-        Only(&["*"], "every Host header is taken"),
+        Restricted(&["*"], "every Host header is taken"),
         "Host headers that are taken",
     ),
 ];
 
-const AUTH: &[Flag] = &[
+const AUTH: &[EtcdFlag] = &[
     flag(
         "auth-token",
         Text("simple"),
-        Only(&["simple"], "jwt and its options belong to the v3 API"),
+        Restricted(&["simple"], "jwt and its options belong to the v3 API"),
         "Kind of v3 token",
     ),
-    flag("bcrypt-cost", Number("10"), Idle(V3), "Cost of hashing v3 passwords"),
-    flag("auth-token-ttl", Number("300"), Idle(V3), "Seconds that a v3 token is good for"),
+    flag("bcrypt-cost", Number("10"), Ignored(V3_ONLY), "Cost of hashing v3 passwords"),
+    flag("auth-token-ttl", Number("300"), Ignored(V3_ONLY), "Seconds that a v3 token is good for"),
 ];
 
-const MONITORING: &[Flag] = &[
-    flag("enable-pprof", Switch("false"), Only(&["false"], "pprof is Go's"), "Serve profiles"),
-    flag("metrics", Text("basic"), Idle("every figure is always there"), "How detailed metrics are"),
+const MONITORING: &[EtcdFlag] = &[
+    flag("enable-pprof", Switch("false"), Restricted(&["false"], "pprof is Go's"), "Serve profiles"),
+    flag("metrics", Text("basic"), Ignored("every figure is always there"), "How detailed metrics are"),
     flag(
         "listen-metrics-urls",
         Urls(""),
-        Only(&[], "/metrics and /health are served where clients are"),
+        Restricted(&[], "/metrics and /health are served where clients are"),
         "Where to listen for metrics alone",
     ),
 ];
 
-const LOGGING: &[Flag] = &[
-    flag("logger", Text("capnslog"), Idle("there is one form of log lines"), "Form of log lines"),
+const LOGGING: &[EtcdFlag] = &[
+    flag("logger", Text("capnslog"), Ignored("there is one form of log lines"), "Form of log lines"),
     flag("log-outputs", Text("default"), Logging, "'stderr' or 'stdout' keep the log out of the journal"),
     flag("log-output", Text("default"), Logging, "The same"),
     flag("log-level", Text("info"), Logging, "debug, info, warn, error, panic or fatal"),
     flag(
         "log-package-levels",
         Text(""),
-        Idle("MUSTER_LOG sets levels of modules"),
+        Ignored("MUSTER_LOG sets levels of modules"),
         "Levels of single packages",
     ),
     flag("debug", Switch("false"), Logging, "Log at level debug"),
 ];
 
-const PROXIES: &[Flag] = &[
-    flag("proxy", Choice(&["off", "readonly", "on"], "off"), Only(&["off"], PROXY), "Proxy mode"),
+const PROXIES: &[EtcdFlag] = &[
+    flag(
+        "proxy",
+        Choice(&["off", "readonly", "on"], "off"),
+        Restricted(&["off"], NO_PROXY_MODE),
+        "Proxy mode",
+    ),
     flag(
         "proxy-failure-wait",
         Number("5000"),
-        Idle("there is no proxy mode"),
+        Ignored("there is no proxy mode"),
         "Patience with a failed endpoint",
     ),
     flag(
         "proxy-refresh-interval",
         Number("30000"),
-        Idle("there is no proxy mode"),
+        Ignored("there is no proxy mode"),
         "Time between looks at the members",
     ),
-    flag("proxy-dial-timeout", Number("1000"), Idle("there is no proxy mode"), "Patience with connections"),
-    flag("proxy-write-timeout", Number("5000"), Idle("there is no proxy mode"), "Patience with writes"),
-    flag("proxy-read-timeout", Number("0"), Idle("there is no proxy mode"), "Patience with reads"),
+    flag(
+        "proxy-dial-timeout",
+        Number("1000"),
+        Ignored("there is no proxy mode"),
+        "Patience with connections",
+    ),
+    flag("proxy-write-timeout", Number("5000"), Ignored("there is no proxy mode"), "Patience with writes"),
+    flag("proxy-read-timeout", Number("0"), Ignored("there is no proxy mode"), "Patience with reads"),
 ];
 
-const EXPERIMENTAL: &[Flag] = &[
+const EXPERIMENTAL: &[EtcdFlag] = &[
     flag(
         "experimental-initial-corrupt-check",
         Switch("false"),
-        Idle("what is read from disk is always checked"),
+        Ignored("what is read from disk is always checked"),
         "Check data at the start",
     ),
     flag(
         "experimental-corrupt-check-time",
         Text("0s"),
-        Idle("each part has a checksum"),
+        Ignored("each part has a checksum"),
         "Time between checks of data",
     ),
     flag(
         "experimental-enable-v2v3",
         Text(""),
-        Only(&[], "there is no v3 store below the v2 API"),
+        Restricted(&[], "there is no v3 store below the v2 API"),
         "v2 over v3",
     ),
     flag(
         "experimental-backend-bbolt-freelist-type",
         Text("array"),
-        Idle(V3),
+        Ignored(V3_ONLY),
         "Kind of free list in the v3 database",
     ),
-    flag("experimental-enable-lease-checkpoint", Switch("false"), Idle(V3), "Remember v3 leases"),
-    flag("experimental-compaction-batch-limit", Number("1000"), Idle(V3), "v3 revisions to remove at once"),
+    flag("experimental-enable-lease-checkpoint", Switch("false"), Ignored(V3_ONLY), "Remember v3 leases"),
+    flag(
+        "experimental-compaction-batch-limit",
+        Number("1000"),
+        Ignored(V3_ONLY),
+        "v3 revisions to remove at once",
+    ),
     flag(
         "experimental-peer-skip-client-san-verification",
         Switch("false"),
@@ -368,18 +403,18 @@ const EXPERIMENTAL: &[Flag] = &[
     flag(
         "experimental-watch-progress-notify-interval",
         Text("10m"),
-        Idle(V3),
+        Ignored(V3_ONLY),
         "Time between v3 progress messages",
     ),
     flag(
         "experimental-warning-apply-duration",
         Text("100ms"),
-        Idle("slow applies are not logged"),
+        Ignored("slow applies are not logged"),
         "What is slow",
     ),
 ];
 
-const UNSAFE: &[Flag] = &[
+const UNSAFE: &[EtcdFlag] = &[
     flag(
         "force-new-cluster",
         Switch("false"),
@@ -389,13 +424,13 @@ const UNSAFE: &[Flag] = &[
     flag(
         "unsafe-no-fsync",
         Switch("false"),
-        Only(&["false"], "nothing is acknowledged before it is on disk"),
+        Restricted(&["false"], "nothing is acknowledged before it is on disk"),
         "No fsync",
     ),
-    flag("version", Switch("false"), Answer, "Print the version"),
+    flag("version", Switch("false"), PrintsText, "Print the version"),
 ];
 
-const OF_0_4: &[Flag] = &[
+const ETCD_0_4: &[EtcdFlag] = &[
     flag("addr", Text("127.0.0.1:4001"), Sets("addr"), "Where clients reach this member, as host:port"),
     flag("bind-addr", Text(""), Sets("bind_addr"), "Where to listen for clients"),
     flag(
@@ -408,59 +443,64 @@ const OF_0_4: &[Flag] = &[
     flag(
         "peers",
         Text(""),
-        Only(&[], "join by the client URL of a member: muster store --join"),
+        Restricted(&[], "join by the client URL of a member: muster store --join"),
         "Members to join",
     ),
     flag(
         "peers-file",
         Text(""),
-        Only(&[], "join by the client URL of a member: muster store --join"),
+        Restricted(&[], "join by the client URL of a member: muster store --join"),
         "Members to join",
     ),
     flag(
         "config",
         Text(""),
-        Only(&[], "etcd 0.4's file is not read: give flags or variables"),
+        Restricted(&[], "etcd 0.4's file is not read: give flags or variables"),
         "A file with settings",
     ),
-    flag("cluster-active-size", Number("9"), Idle(OLD), "Members that vote"),
-    flag("cluster-remove-delay", Text("1800"), Idle(OLD), "Patience with members that are gone"),
-    flag("cluster-sync-interval", Text("5"), Idle(OLD), "Time between looks at the cluster"),
-    flag("cpuprofile", Text(""), Idle("profiles are not written"), "A file for a profile"),
-    flag("f", Switch("false"), Idle("data is never removed by a flag"), "Throw away data"),
-    flag("force", Switch("false"), Idle("data is never removed by a flag"), "Throw away data"),
-    flag("graphite-host", Text(""), Idle("see /metrics"), "Where to send figures"),
-    flag("http-read-timeout", Text("10"), Idle(OLD), "Patience with requests"),
-    flag("http-write-timeout", Text("10"), Idle(OLD), "Patience with answers"),
-    flag("max-result-buffer", Number("1024"), Idle(OLD), "Results to keep"),
+    flag("cluster-active-size", Number("9"), Ignored(REMOVED_IN_2_0), "Members that vote"),
+    flag(
+        "cluster-remove-delay",
+        Text("1800"),
+        Ignored(REMOVED_IN_2_0),
+        "Patience with members that are gone",
+    ),
+    flag("cluster-sync-interval", Text("5"), Ignored(REMOVED_IN_2_0), "Time between looks at the cluster"),
+    flag("cpuprofile", Text(""), Ignored("profiles are not written"), "A file for a profile"),
+    flag("f", Switch("false"), Ignored("data is never removed by a flag"), "Throw away data"),
+    flag("force", Switch("false"), Ignored("data is never removed by a flag"), "Throw away data"),
+    flag("graphite-host", Text(""), Ignored("see /metrics"), "Where to send figures"),
+    flag("http-read-timeout", Text("10"), Ignored(REMOVED_IN_2_0), "Patience with requests"),
+    flag("http-write-timeout", Text("10"), Ignored(REMOVED_IN_2_0), "Patience with answers"),
+    flag("max-result-buffer", Number("1024"), Ignored(REMOVED_IN_2_0), "Results to keep"),
     flag(
         "max-retry-attempts",
         Number("3"),
-        Idle("joining is tried again until it works"),
+        Ignored("joining is tried again until it works"),
         "How often to try to join",
     ),
     flag(
         "peer-election-timeout",
         Number("200"),
-        Idle("use --election-timeout"),
+        Ignored("use --election-timeout"),
         "Milliseconds until an election",
     ),
     flag(
         "peer-heartbeat-interval",
         Number("50"),
-        Idle("use --heartbeat-interval"),
+        Ignored("use --heartbeat-interval"),
         "Milliseconds between heartbeats",
     ),
     flag(
         "retry-interval",
         Text("10"),
-        Idle("joining is tried again until it works"),
+        Ignored("joining is tried again until it works"),
         "Time between tries to join",
     ),
-    flag("snapshot", Switch("true"), Idle("there are always snapshots"), "Make snapshots"),
-    flag("v", Switch("false"), Idle("use --log-level"), "Log more"),
-    flag("vv", Switch("false"), Idle("use --log-level"), "Log still more"),
-    flag("vvv", Switch("false"), Idle("use --log-level"), "Log everything"),
+    flag("snapshot", Switch("true"), Ignored("there are always snapshots"), "Make snapshots"),
+    flag("v", Switch("false"), Ignored("use --log-level"), "Log more"),
+    flag("vv", Switch("false"), Ignored("use --log-level"), "Log still more"),
+    flag("vvv", Switch("false"), Ignored("use --log-level"), "Log everything"),
 ];
 
 #[cfg(test)]
@@ -479,7 +519,7 @@ mod tests {
     #[test]
     fn switches_that_can_be_had_one_way_only_allow_that_way() {
         for flag in GROUPS.iter().flat_map(|(_, flags)| *flags).filter(|flag| flag.is_switch()) {
-            if let Only(values, _) = flag.fate {
+            if let Restricted(values, _) = flag.handling {
                 assert!(values.len() == 1, "{}: {values:?}", flag.name);
             }
         }

@@ -1,8 +1,8 @@
-//! What `etcd --help` and `etcd --version` print.
+//! Output of `etcd --help` and `etcd --version`.
 
-use super::flags::{Fate, GROUPS, Kind};
+use super::flags::{EtcdFlagType, FlagHandling, GROUPS};
 
-/// The reminder behind a line that cannot be read.
+/// Usage summary printed after a syntax error.
 pub(super) const USAGE: &str = "\
 Usage:
 
@@ -16,7 +16,7 @@ Usage:
     Show the help information about etcd.
 ";
 
-/// The help text, by groups as in etcd.
+/// Returns the help text, grouped as in etcd.
 pub(super) fn text() -> String {
     let mut out = format!(
         "{USAGE}\nThis etcd is Muster's store, which speaks etcd's v2 API: the same as \"muster store\". Each flag can be\n\
@@ -26,16 +26,19 @@ pub(super) fn text() -> String {
         out += &format!("\n{title}:\n");
         for flag in *flags {
             let default = match flag.kind {
-                Kind::Switch(default)
-                | Kind::Text(default)
-                | Kind::Number(default)
-                | Kind::Urls(default)
-                | Kind::Choice(_, default) => default,
+                EtcdFlagType::Switch(default)
+                | EtcdFlagType::Text(default)
+                | EtcdFlagType::Number(default)
+                | EtcdFlagType::Urls(default)
+                | EtcdFlagType::Choice(_, default) => default,
             };
-            let remark = match flag.fate {
-                Fate::Sets(_) | Fate::SetsBoth(_) | Fate::Logging | Fate::Answer => String::new(),
-                Fate::Idle(why) => format!(" Of no consequence: {why}."),
-                Fate::Only(_, why) => format!(" Cannot be had: {why}."),
+            let remark = match flag.handling {
+                FlagHandling::Sets(_)
+                | FlagHandling::SetsBoth(_)
+                | FlagHandling::Logging
+                | FlagHandling::PrintsText => String::new(),
+                FlagHandling::Ignored(why) => format!(" Of no consequence: {why}."),
+                FlagHandling::Restricted(_, why) => format!(" Cannot be had: {why}."),
             };
             out += &format!("  --{} '{default}'\n    {}.{remark}\n", flag.name, flag.about);
         }
@@ -43,7 +46,7 @@ pub(super) fn text() -> String {
     out
 }
 
-/// The version that clients and scripts decide by, and this program's own.
+/// Formats the emulated etcd version, which clients and scripts check, together with Muster's version.
 pub(super) fn version(etcd: &str) -> String {
     let (own, os, arch) = (env!("CARGO_PKG_VERSION"), std::env::consts::OS, std::env::consts::ARCH);
     let arch = arch.replace("x86_64", "amd64").replace("aarch64", "arm64");

@@ -1,52 +1,52 @@
-//! The store by etcd's own command line and variables: what a link named `etcd` runs.
+//! Runs the store with etcd's flags and environment variables, when invoked through a link named `etcd`.
 //!
-//! Every flag of etcd 0.4, 2.3 and 3.4 is known. Each is obeyed, or of no consequence here and said so in the log, or
-//! an error that says what cannot be had.
+//! Every flag of etcd 0.4, 2.3 and 3.4 is recognized. It is either applied, ignored with a warning, or rejected with a
+//! reason.
 
+mod args;
 mod flags;
 mod help;
-mod line;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use tracing::level_filters::LevelFilter;
 
-use super::logging::{self, Output};
+use super::logging::{self, LogOutput};
 use super::{Failure, store};
-use crate::config::{StoreFragment, StoreSettings, own_key, section_of};
+use crate::config::{StoreFragment, StoreSettings, key_of_variable, section_from_strings};
 use crate::store::http::ETCD_VERSION;
-use flags::{Fate, Flag};
-use line::{Given, Source};
+use args::{FlagSetting, FlagSource};
+use flags::{EtcdFlag, FlagHandling};
 
-/// Exit status of a command line that cannot be read, as Go's flag package has it.
-const BAD_LINE: u8 = 2;
+/// Exit status of Go's `flag` package for a syntax error.
+const USAGE_STATUS: u8 = 2;
 
-/// Why the store does not run, and with which status the process ends.
+/// Error message and exit status of the `etcd` command.
 #[derive(Debug, PartialEq, Eq)]
-struct Refusal {
+struct EtcdStartError {
     code: u8,
     message: String,
 }
 
-impl Refusal {
-    /// The flags can be read but not be obeyed.
-    fn of_flags(message: impl std::fmt::Display) -> Self {
+impl EtcdStartError {
+    /// Creates an error with status 1 for flags that parse but cannot be applied.
+    fn invalid_flags(message: impl std::fmt::Display) -> Self {
         Self { code: 1, message: message.to_string() }
     }
 
-    /// The flags can be read but not be obeyed, in words that are not etcd's.
-    fn of_ours(message: impl std::fmt::Display) -> Self {
-        Self::of_flags(format!("etcd: {message}"))
+    /// Creates an error with status 1 and the prefix `etcd:`, for messages that etcd itself does not have.
+    fn prefixed(message: impl std::fmt::Display) -> Self {
+        Self::invalid_flags(format!("etcd: {message}"))
     }
 
-    /// The command line cannot be read.
-    fn of_line(message: impl std::fmt::Display) -> Self {
-        Self { code: BAD_LINE, message: message.to_string() }
+    /// Creates a syntax error with status 2.
+    fn usage(message: impl std::fmt::Display) -> Self {
+        Self { code: USAGE_STATUS, message: message.to_string() }
     }
 }
 
-/// Parses, runs, and ends with etcd's exit statuses: 2 for a line that cannot be read, 1 for any other failure.
+/// Entry point of `etcd`. Exits with status 2 on a syntax error and 1 on any other failure, as etcd does.
 pub(super) fn main() -> ExitCode {
     let arguments: Vec<String> =
         std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
@@ -54,7 +54,7 @@ pub(super) fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(refusal) => {
             errln!("{}", refusal.message);
-            if refusal.code == BAD_LINE {
+            if refusal.code == USAGE_STATUS {
                 errln!("{}", help::USAGE);
             }
             ExitCode::from(refusal.code)
@@ -62,60 +62,69 @@ pub(super) fn main() -> ExitCode {
     }
 }
 
-fn run(arguments: &[String]) -> Result<(), Refusal> {
-    let given = match line::parse(arguments)? {
-        line::Line::Help => {
-            // A reader that has seen enough, such as head, has gone by now.
+fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
+    let given = match args::parse(arguments)? {
+        args::EtcdInvocation::Help => {
+            // Ignore write errors: a reader such as `head` may close the pipe early.
             let _ = crate::cli::terminal::say::text(format_args!("{}", help::text()));
             return Ok(());
         }
-        line::Line::Version => {
+        args::EtcdInvocation::Version => {
             let _ = crate::cli::terminal::say::text(format_args!("{}", help::version(ETCD_VERSION)));
             return Ok(());
         }
-        line::Line::Flags(given) => given,
+        args::EtcdInvocation::Serve(given) => given,
     };
     let environment: Vec<(String, String)> = std::env::vars().collect();
-    let plan = Plan::make(given, &environment)?;
-    let failed = |failure: Failure| Refusal::of_ours(failure.message);
-    logging::init_as(plan.level, plan.output).map_err(failed)?;
+    let plan = EtcdStartOptions::resolve(given, &environment)?;
+    let failed = |failure: Failure| EtcdStartError::prefixed(failure.message);
+    logging::init_with(plan.level, plan.output).map_err(failed)?;
     for note in &plan.notes {
         tracing::warn!("{note}");
     }
     store::serve(plan.settings).map_err(failed)
 }
 
-/// What the flags come to.
+/// Store and log settings derived from etcd's flags and variables.
 #[derive(Debug)]
-struct Plan {
+struct EtcdStartOptions {
     settings: StoreSettings,
     level: LevelFilter,
-    output: Output,
-    /// What the log has to say about flags.
+    output: LogOutput,
+    /// Warnings about flags, logged once logging has started.
     notes: Vec<String>,
 }
 
-impl Plan {
-    /// Puts flags over variables, obeys each, and checks the whole.
-    fn make(mut given: Vec<Given>, environment: &[(String, String)]) -> Result<Self, Refusal> {
-        let (from_environment, mut notes) = line::from_environment(environment, &given)?;
+impl EtcdStartOptions {
+    /// Merges flags and variables into validated settings. Flags take precedence.
+    fn resolve(
+        mut given: Vec<FlagSetting>,
+        environment: &[(String, String)],
+    ) -> Result<Self, EtcdStartError> {
+        let (from_environment, mut notes) = args::from_environment(environment, &given)?;
         given.extend(from_environment);
-        let mut texts = own_variables(environment);
-        let (mut level, mut output) = (LevelFilter::INFO, Output::Journal);
-        for Given { flag, text, source } in &given {
-            match flag.fate {
-                // As in etcd, where no value is as good as no flag.
-                Fate::Sets(_) | Fate::SetsBoth(_) if text.is_empty() => {}
-                Fate::Sets(key) => texts.push((source.to_string(), key.to_string(), text.clone())),
-                Fate::SetsBoth(key) => texts.extend(
+        let mut texts = muster_variables(environment);
+        let (mut level, mut output) = (LevelFilter::INFO, LogOutput::Journal);
+        for FlagSetting { flag, text, source } in &given {
+            match flag.handling {
+                // As in etcd, an empty value counts as unset.
+                FlagHandling::Sets(_) | FlagHandling::SetsBoth(_) if text.is_empty() => {}
+                FlagHandling::Sets(key) => texts.push((source.to_string(), key.to_string(), text.clone())),
+                FlagHandling::SetsBoth(key) => texts.extend(
                     ["tls", "peer_tls"]
                         .map(|table| (source.to_string(), format!("{table}.{key}"), text.clone())),
                 ),
-                Fate::Idle(why) => notes.push(format!("{source} is of no consequence here: {why}")),
-                Fate::Only(values, why) => refuse_unless(values, flag, text, source, why)?,
-                Fate::Logging => log_as(flag, text, source, &mut level, &mut output, &mut notes)?,
-                // The line has been answered by now.
-                Fate::Answer => {}
+                FlagHandling::Ignored(why) => {
+                    notes.push(format!("{source} is of no consequence here: {why}"))
+                }
+                FlagHandling::Restricted(values, why) => {
+                    require_supported_value(values, flag, text, source, why)?
+                }
+                FlagHandling::Logging => {
+                    apply_log_flag(flag, text, source, &mut level, &mut output, &mut notes)?
+                }
+                // `--version` was handled earlier.
+                FlagHandling::PrintsText => {}
             }
         }
         let settings = settings(&texts, &given)?;
@@ -123,37 +132,38 @@ impl Plan {
     }
 }
 
-/// Settings that etcd does not have can be made by Muster's own variables; they weigh less than etcd's.
-fn own_variables(environment: &[(String, String)]) -> Vec<(String, String, String)> {
+/// Returns source, key and value of each `MUSTER_STORE_*` variable. These allow settings that etcd lacks; etcd's flags
+/// and variables override them.
+fn muster_variables(environment: &[(String, String)]) -> Vec<(String, String, String)> {
     let own = |(name, text): &(String, String)| {
-        let key = own_key::<StoreFragment>(name)?;
+        let key = key_of_variable::<StoreFragment>(name)?;
         Some((format!("environment variable {name}"), key, text.clone()))
     };
     environment.iter().filter_map(own).collect()
 }
 
-fn refuse_unless(
+fn require_supported_value(
     values: &[&str],
-    flag: &Flag,
+    flag: &EtcdFlag,
     text: &str,
-    source: &Source,
+    source: &FlagSource,
     why: &str,
-) -> Result<(), Refusal> {
+) -> Result<(), EtcdStartError> {
     if text.is_empty() || values.contains(&text) {
         return Ok(());
     }
     let shown = if flag.is_switch() { String::new() } else { format!(" \"{text}\"") };
-    Err(Refusal::of_ours(format!("{source}{shown} cannot be had: {why}")))
+    Err(EtcdStartError::prefixed(format!("{source}{shown} cannot be had: {why}")))
 }
 
-fn log_as(
-    flag: &Flag,
+fn apply_log_flag(
+    flag: &EtcdFlag,
     text: &str,
-    source: &Source,
+    source: &FlagSource,
     level: &mut LevelFilter,
-    output: &mut Output,
+    output: &mut LogOutput,
     notes: &mut Vec<String>,
-) -> Result<(), Refusal> {
+) -> Result<(), EtcdStartError> {
     match (flag.name, text) {
         ("debug", "true") | ("log-level", "debug") => *level = LevelFilter::DEBUG,
         ("debug", _) | ("log-level", "" | "info") => {}
@@ -162,40 +172,44 @@ fn log_as(
         ("log-level", other) => {
             let message =
                 format!("{source}: \"{other}\" is not one of debug, info, warn, error, panic, fatal");
-            return Err(Refusal::of_ours(message));
+            return Err(EtcdStartError::prefixed(message));
         }
         (_, "" | "default") => {}
-        (_, "stderr") => *output = Output::Stderr,
-        (_, "stdout") => *output = Output::Stdout,
+        (_, "stderr") => *output = LogOutput::Stderr,
+        (_, "stdout") => *output = LogOutput::Stdout,
         (_, other) => {
             notes.push(format!("{source}: the log goes to standard error, not to \"{other}\""));
-            *output = Output::Stderr;
+            *output = LogOutput::Stderr;
         }
     }
     Ok(())
 }
 
-/// The store's settings with etcd's defaults and etcd's demands.
-fn settings(texts: &[(String, String, String)], given: &[Given]) -> Result<StoreSettings, Refusal> {
-    let mut fragment: StoreFragment = section_of(texts).map_err(Refusal::of_ours)?;
+/// Builds the store settings with etcd's defaults and validation rules.
+fn settings(
+    texts: &[(String, String, String)],
+    given: &[FlagSetting],
+) -> Result<StoreSettings, EtcdStartError> {
+    let mut fragment: StoreFragment = section_from_strings(texts).map_err(EtcdStartError::prefixed)?;
     let has = |name: &str| given.iter().any(|given| given.flag.name == name && !given.text.is_empty());
     let old = fragment.addr.is_some() || fragment.peer_addr.is_some();
     if fragment.name.is_none() && !old {
         fragment.name = Some("default".into());
     }
-    // etcd lets a node that may become a proxy go without.
+    // etcd does not require advertised client URLs from a node that may become a proxy.
     let may_replicate =
         fragment.discovery.is_some() && fragment.discovery_fallback.as_deref() != Some("exit");
     if has("listen-client-urls") && fragment.advertise_client_urls.is_none() && !old && !may_replicate {
-        return Err(Refusal::of_flags(
+        return Err(EtcdStartError::invalid_flags(
             "error verifying flags, --advertise-client-urls is required when --listen-client-urls is set explicitly. \
              See 'etcd --help'.",
         ));
     }
     let data_dir = fragment.data_dir.clone();
     let verified = StoreSettings::try_from(fragment);
-    let mut settings = verified
-        .map_err(|error| Refusal::of_flags(format!("error verifying flags, {error}. See 'etcd --help'.")))?;
+    let mut settings = verified.map_err(|error| {
+        EtcdStartError::invalid_flags(format!("error verifying flags, {error}. See 'etcd --help'."))
+    })?;
     if data_dir.is_none() {
         settings.data_dir = PathBuf::from(format!("{}.etcd", settings.name));
     }
@@ -206,11 +220,11 @@ fn settings(texts: &[(String, String, String)], given: &[Given]) -> Result<Store
 mod tests {
     use super::*;
 
-    fn plan(line: &str, environment: &[(&str, &str)]) -> Result<Plan, Refusal> {
+    fn plan(line: &str, environment: &[(&str, &str)]) -> Result<EtcdStartOptions, EtcdStartError> {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_string).collect();
         let environment: Vec<_> = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
-        match line::parse(&arguments)? {
-            line::Line::Flags(given) => Plan::make(given, &environment),
+        match args::parse(&arguments)? {
+            args::EtcdInvocation::Serve(given) => EtcdStartOptions::resolve(given, &environment),
             other => panic!("{line}: {other:?}"),
         }
     }
@@ -228,8 +242,8 @@ mod tests {
         .unwrap();
         let s = &plan.settings;
         assert_eq!((s.name.as_str(), s.listen_client.len(), s.snapshot_count), ("m1", 2, 7));
-        assert_eq!(s.election.as_millis(), 500);
-        assert_eq!(plan.output, Output::Stderr);
+        assert_eq!(s.election_timeout.as_millis(), 500);
+        assert_eq!(plan.output, LogOutput::Stderr);
         assert!(plan.notes.iter().any(|note| note.contains("--logger")), "{:?}", plan.notes);
     }
 

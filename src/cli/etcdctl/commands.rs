@@ -1,111 +1,133 @@
-//! What commands there are, in etcdctl's order, and what flags each takes. Data for the parser and for the help pages.
+//! Table of etcdctl's commands and flags, in etcdctl's order. Used by the parser and the help pages.
 
-use super::flags::{Flag, Kind};
+use super::flags::{EtcdctlFlag, EtcdctlFlagType};
 
 /// A command, or a group of commands.
 #[derive(Debug)]
-pub(super) struct Command {
-    /// What it is called by.
+pub(super) struct EtcdctlCommand {
     pub name: &'static str,
-    /// What it does, in a line of help.
+    /// One-line help text.
     pub help: &'static str,
-    /// Its arguments, for the line of usage.
+    /// Argument synopsis for the usage line.
     pub arguments: &'static str,
-    /// Further help; empty for none.
-    pub more: &'static str,
-    /// The flags it takes.
-    pub flags: &'static [Flag],
-    /// Commands below it.
-    pub commands: &'static [Command],
+    /// Longer help text; may be empty.
+    pub description: &'static str,
+    pub flags: &'static [EtcdctlFlag],
+    /// Subcommands of a group.
+    pub commands: &'static [EtcdctlCommand],
 }
 
-const fn flag(names: &'static [&'static str], kind: Kind, help: &'static str) -> Flag {
-    Flag { names, kind, help }
+const fn flag(names: &'static [&'static str], kind: EtcdctlFlagType, help: &'static str) -> EtcdctlFlag {
+    EtcdctlFlag { names, kind, help }
 }
 
 const fn command(
     name: &'static str,
     help: &'static str,
     arguments: &'static str,
-    flags: &'static [Flag],
-) -> Command {
-    Command { name, help, arguments, more: "", flags, commands: &[] }
+    flags: &'static [EtcdctlFlag],
+) -> EtcdctlCommand {
+    EtcdctlCommand { name, help, arguments, description: "", flags, commands: &[] }
 }
 
-const fn group(name: &'static str, help: &'static str, commands: &'static [Command]) -> Command {
-    Command { name, help, arguments: "[arguments...]", more: "", flags: &[], commands }
+const fn group(
+    name: &'static str,
+    help: &'static str,
+    commands: &'static [EtcdctlCommand],
+) -> EtcdctlCommand {
+    EtcdctlCommand { name, help, arguments: "[arguments...]", description: "", flags: &[], commands }
 }
 
-/// The flags before the command.
-pub(super) const GLOBAL: &[Flag] = &[
-    flag(&["debug"], Kind::Bool, "show each request as a curl command on standard error"),
+/// Flags accepted before the command name.
+pub(super) const GLOBAL: &[EtcdctlFlag] = &[
+    flag(&["debug"], EtcdctlFlagType::Bool, "show each request as a curl command on standard error"),
     flag(
         &["no-sync"],
-        Kind::Bool,
+        EtcdctlFlagType::Bool,
         "use the endpoints as given instead of asking them for the cluster's members",
     ),
-    flag(&["output", "o"], Kind::Text, "how answers are printed: simple, extended or json (default: simple)"),
-    flag(&["discovery-srv", "D"], Kind::Text, "domain whose SRV records name the endpoints"),
-    flag(&["insecure-discovery"], Kind::Bool, "take endpoints without TLS from SRV records"),
-    flag(&["peers", "C"], Kind::Text, "old name of --endpoints"),
-    flag(&["endpoint"], Kind::Text, "old name of --endpoints"),
+    flag(
+        &["output", "o"],
+        EtcdctlFlagType::Text,
+        "how answers are printed: simple, extended or json (default: simple)",
+    ),
+    flag(&["discovery-srv", "D"], EtcdctlFlagType::Text, "domain whose SRV records name the endpoints"),
+    flag(&["insecure-discovery"], EtcdctlFlagType::Bool, "take endpoints without TLS from SRV records"),
+    flag(&["peers", "C"], EtcdctlFlagType::Text, "old name of --endpoints"),
+    flag(&["endpoint"], EtcdctlFlagType::Text, "old name of --endpoints"),
     flag(
         &["endpoints"],
-        Kind::Text,
+        EtcdctlFlagType::Text,
         "client URLs separated by commas (default: http://127.0.0.1:2379,http://127.0.0.1:4001)",
     ),
-    flag(&["cert-file"], Kind::Text, "certificate that is shown (PEM)"),
-    flag(&["key-file"], Kind::Text, "key of that certificate (PEM)"),
-    flag(&["ca-file"], Kind::Text, "authority of the servers' certificates (PEM; default: the system's)"),
-    flag(&["username", "u"], Kind::Text, "name[:password]; asks for the password when it is left out"),
-    flag(&["timeout"], Kind::Time, "limit of one request to one endpoint (default: 2s)"),
-    flag(&["total-timeout"], Kind::Time, "limit of the command, but for watches (default: 5s)"),
+    flag(&["cert-file"], EtcdctlFlagType::Text, "certificate that is shown (PEM)"),
+    flag(&["key-file"], EtcdctlFlagType::Text, "key of that certificate (PEM)"),
+    flag(
+        &["ca-file"],
+        EtcdctlFlagType::Text,
+        "authority of the servers' certificates (PEM; default: the system's)",
+    ),
+    flag(
+        &["username", "u"],
+        EtcdctlFlagType::Text,
+        "name[:password]; asks for the password when it is left out",
+    ),
+    flag(&["timeout"], EtcdctlFlagType::Time, "limit of one request to one endpoint (default: 2s)"),
+    flag(&["total-timeout"], EtcdctlFlagType::Time, "limit of the command, but for watches (default: 5s)"),
 ];
 
-/// Asks for help; every command takes it.
-pub(super) const HELP: &[Flag] = &[flag(&["help", "h"], Kind::Bool, "show this help")];
+/// The help flag, accepted by every command.
+pub(super) const HELP: &[EtcdctlFlag] = &[flag(&["help", "h"], EtcdctlFlagType::Bool, "show this help")];
 
-/// Asks for the version; only before the command.
-pub(super) const VERSION: &[Flag] = &[flag(&["version", "v"], Kind::Bool, "show the version")];
+/// The version flag, accepted only before the command name.
+pub(super) const VERSION: &[EtcdctlFlag] =
+    &[flag(&["version", "v"], EtcdctlFlagType::Bool, "show the version")];
 
-const TTL: Flag = flag(&["ttl"], Kind::Int, "seconds until it expires; 0 for never (default: 0)");
-const SORT: Flag = flag(&["sort"], Kind::Bool, "in the order of keys");
-const QUORUM: Flag = flag(&["quorum", "q"], Kind::Bool, "have a majority agree on the answer");
-const AFTER: Flag = flag(&["after-index"], Kind::Int, "begin after this index; 0 for now (default: 0)");
-const ROLES: Flag = flag(&["roles"], Kind::List, "a role; may be given several times");
+const TTL: EtcdctlFlag =
+    flag(&["ttl"], EtcdctlFlagType::Int, "seconds until it expires; 0 for never (default: 0)");
+const SORT: EtcdctlFlag = flag(&["sort"], EtcdctlFlagType::Bool, "in the order of keys");
+const QUORUM: EtcdctlFlag =
+    flag(&["quorum", "q"], EtcdctlFlagType::Bool, "have a majority agree on the answer");
+const AFTER_INDEX: EtcdctlFlag =
+    flag(&["after-index"], EtcdctlFlagType::Int, "begin after this index; 0 for now (default: 0)");
+const ROLES: EtcdctlFlag = flag(&["roles"], EtcdctlFlagType::List, "a role; may be given several times");
 
-const RIGHTS: &[Flag] = &[
-    flag(&["path"], Kind::Text, "key the right is about; with * at its end, all keys that begin so"),
-    flag(&["read"], Kind::Bool, "the right to read"),
-    flag(&["write"], Kind::Bool, "the right to write"),
-    flag(&["readwrite", "rw"], Kind::Bool, "both rights"),
+const PERMISSION_FLAGS: &[EtcdctlFlag] = &[
+    flag(
+        &["path"],
+        EtcdctlFlagType::Text,
+        "key the right is about; with * at its end, all keys that begin so",
+    ),
+    flag(&["read"], EtcdctlFlagType::Bool, "the right to read"),
+    flag(&["write"], EtcdctlFlagType::Bool, "the right to write"),
+    flag(&["readwrite", "rw"], EtcdctlFlagType::Bool, "both rights"),
 ];
 
-/// The commands, as help lists them.
-pub(super) const COMMANDS: &[Command] = &[
+/// All commands, in the order of the help page.
+pub(super) const COMMANDS: &[EtcdctlCommand] = &[
     command(
         "backup",
         "copy a stopped node's data for a new cluster",
         " ",
         &[
-            flag(&["data-dir"], Kind::Text, "the node's data folder"),
-            flag(&["wal-dir"], Kind::Text, "etcd's separate log folder (Muster has none)"),
-            flag(&["backup-dir"], Kind::Text, "where the copy goes"),
-            flag(&["backup-wal-dir"], Kind::Text, "where etcd's log goes (Muster has none)"),
-            flag(&["with-v3"], Kind::Bool, "etcd's v3 data as well (Muster has none)"),
+            flag(&["data-dir"], EtcdctlFlagType::Text, "the node's data folder"),
+            flag(&["wal-dir"], EtcdctlFlagType::Text, "etcd's separate log folder (Muster has none)"),
+            flag(&["backup-dir"], EtcdctlFlagType::Text, "where the copy goes"),
+            flag(&["backup-wal-dir"], EtcdctlFlagType::Text, "where etcd's log goes (Muster has none)"),
+            flag(&["with-v3"], EtcdctlFlagType::Bool, "etcd's v3 data as well (Muster has none)"),
         ],
     ),
     command(
         "cluster-health",
         "ask every member for its health",
         " ",
-        &[flag(&["forever", "f"], Kind::Bool, "again every 10 seconds until interrupted")],
+        &[flag(&["forever", "f"], EtcdctlFlagType::Bool, "again every 10 seconds until interrupted")],
     ),
     command(
         "mk",
         "create a key that must not exist",
         "<key> <value>",
-        &[flag(&["in-order"], Kind::Bool, "create a numbered key below <key>"), TTL],
+        &[flag(&["in-order"], EtcdctlFlagType::Bool, "create a numbered key below <key>"), TTL],
     ),
     command("mkdir", "create a directory that must not exist", "<key>", &[TTL]),
     command(
@@ -113,10 +135,14 @@ pub(super) const COMMANDS: &[Command] = &[
         "remove a key or a directory",
         "<key>",
         &[
-            flag(&["dir"], Kind::Bool, "also an empty directory"),
-            flag(&["recursive", "r"], Kind::Bool, "also a directory with everything in it"),
-            flag(&["with-value"], Kind::Text, "only if the key has this value"),
-            flag(&["with-index"], Kind::Int, "only if the key was last changed at this index (default: 0)"),
+            flag(&["dir"], EtcdctlFlagType::Bool, "also an empty directory"),
+            flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also a directory with everything in it"),
+            flag(&["with-value"], EtcdctlFlagType::Text, "only if the key has this value"),
+            flag(
+                &["with-index"],
+                EtcdctlFlagType::Int,
+                "only if the key was last changed at this index (default: 0)",
+            ),
         ],
     ),
     command("rmdir", "remove an empty directory or a key", "<key>", &[]),
@@ -127,23 +153,23 @@ pub(super) const COMMANDS: &[Command] = &[
         "[key]",
         &[
             SORT,
-            flag(&["recursive", "r"], Kind::Bool, "also what is in its directories"),
-            flag(&["p"], Kind::Bool, "put a slash behind directories"),
+            flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also what is in its directories"),
+            flag(&["p"], EtcdctlFlagType::Bool, "put a slash behind directories"),
             QUORUM,
         ],
     ),
-    Command {
+    EtcdctlCommand {
         name: "set",
         help: "write a key, whether it exists or not",
         arguments: "<key> <value>",
-        more: "Without <value> it is read from standard input. A <value> that begins with - goes behind --:\n\n   \
+        description: "Without <value> it is read from standard input. A <value> that begins with - goes behind --:\n\n   \
                set -- <key> <value>",
         flags: &[
             TTL,
-            flag(&["swap-with-value"], Kind::Text, "only if the key has this value"),
+            flag(&["swap-with-value"], EtcdctlFlagType::Text, "only if the key has this value"),
             flag(
                 &["swap-with-index"],
-                Kind::Int,
+                EtcdctlFlagType::Int,
                 "only if the key was last changed at this index (default: 0)",
             ),
         ],
@@ -157,16 +183,16 @@ pub(super) const COMMANDS: &[Command] = &[
         "wait for a change of a key and print it",
         "<key>",
         &[
-            flag(&["forever", "f"], Kind::Bool, "go on until interrupted"),
-            AFTER,
-            flag(&["recursive", "r"], Kind::Bool, "also everything below the key"),
+            flag(&["forever", "f"], EtcdctlFlagType::Bool, "go on until interrupted"),
+            AFTER_INDEX,
+            flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also everything below the key"),
         ],
     ),
     command(
         "exec-watch",
         "run a program at every change of a key",
         "<key> -- <program> [args...]",
-        &[AFTER, flag(&["recursive", "r"], Kind::Bool, "also everything below the key")],
+        &[AFTER_INDEX, flag(&["recursive", "r"], EtcdctlFlagType::Bool, "also everything below the key")],
     ),
     group(
         "member",
@@ -199,8 +225,8 @@ pub(super) const COMMANDS: &[Command] = &[
             command("get", "show a role's rights", "<role>", &[]),
             command("list", "list the roles", " ", &[]),
             command("remove", "remove a role", "<role>", &[]),
-            command("grant", "give a role a right", "<role>", RIGHTS),
-            command("revoke", "take a right from a role", "<role>", RIGHTS),
+            command("grant", "give a role a right", "<role>", PERMISSION_FLAGS),
+            command("revoke", "take a right from a role", "<role>", PERMISSION_FLAGS),
         ],
     ),
     group(
@@ -216,18 +242,17 @@ pub(super) const COMMANDS: &[Command] = &[
         "write the keys of a snapshot of etcd 0.4",
         " ",
         &[
-            flag(&["snap"], Kind::Text, "the snapshot file"),
+            flag(&["snap"], EtcdctlFlagType::Text, "the snapshot file"),
             flag(
                 &["hidden"],
-                Kind::List,
+                EtcdctlFlagType::List,
                 "a hidden key whose tree is wanted, too; may be given several times",
             ),
-            flag(&["c"], Kind::Int, "how many clients write at once (default: 10)"),
+            flag(&["c"], EtcdctlFlagType::Int, "how many clients write at once (default: 10)"),
         ],
     ),
 ];
 
-/// A command by its name.
-pub(super) fn find(commands: &'static [Command], name: &str) -> Option<&'static Command> {
+pub(super) fn find(commands: &'static [EtcdctlCommand], name: &str) -> Option<&'static EtcdctlCommand> {
     commands.iter().find(|command| command.name == name)
 }

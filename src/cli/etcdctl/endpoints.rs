@@ -1,39 +1,35 @@
-//! Where etcdctl finds its endpoints, and what it takes for one. Pure but for the environment it is given.
+//! Selects and parses endpoints as etcdctl does. Performs no I/O.
 
-use super::flags::Parsed;
+use super::flags::EtcdctlArgs;
 use url::Url;
 
-/// What is asked when nobody says otherwise.
-const DEFAULT: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
+const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 
-/// Flags and variables that name endpoints; the first that is not empty counts.
+/// Flags and variables that set the endpoints. The first non-empty one wins.
 const SOURCES: [(&str, &str); 3] =
     [("endpoints", "ETCDCTL_ENDPOINTS"), ("endpoint", "ETCDCTL_ENDPOINT"), ("peers", "ETCDCTL_PEERS")];
 
-/// The text that names the endpoints.
-pub(super) fn given(global: &Parsed, variable: impl Fn(&str) -> Option<String>) -> String {
+/// Returns the unparsed endpoint list from flags, variables or the default.
+pub(super) fn configured(global: &EtcdctlArgs, variable: impl Fn(&str) -> Option<String>) -> String {
     SOURCES
         .iter()
         .flat_map(|(flag, name)| [Some(global.text(flag).to_string()), variable(name)])
         .flatten()
         .find(|text| !text.is_empty())
-        .unwrap_or_else(|| DEFAULT.into())
+        .unwrap_or_else(|| DEFAULT_ENDPOINTS.into())
 }
 
-/// Reads endpoints separated by commas.
-///
-/// # Errors
-/// One that is no URL, in the words of Go.
+/// Parses comma-separated endpoints. Error messages imitate Go's.
 pub(super) fn parse(text: &str) -> Result<Vec<Url>, String> {
-    text.split(',').map(one).collect()
+    text.split(',').map(parse_endpoint).collect()
 }
 
-fn one(text: &str) -> Result<Url, String> {
+fn parse_endpoint(text: &str) -> Result<Url, String> {
     let bad = |problem: &str| format!("parse {text:?}: {problem}");
     if let Some(advice) = crate::config::missing_brackets(text) {
         return Err(bad(&advice));
     }
-    let full = match scheme(text) {
+    let full = match has_scheme(text) {
         Ok(true) => text.to_string(),
         Ok(false) => {
             let first = text.split('/').next().unwrap_or_default();
@@ -47,8 +43,8 @@ fn one(text: &str) -> Result<Url, String> {
     Url::parse(&full).map_err(|error| bad(&error.to_string()))
 }
 
-/// Whether `text` begins with what Go takes for a scheme. `localhost:2379` does.
-fn scheme(text: &str) -> Result<bool, &'static str> {
+/// Returns whether Go's URL parser would find a scheme in `text`. It finds one in `localhost:2379`.
+fn has_scheme(text: &str) -> Result<bool, &'static str> {
     for (at, c) in text.char_indices() {
         match c {
             'a'..='z' | 'A'..='Z' => {}
@@ -70,14 +66,14 @@ mod tests {
     fn from(line: &str, variables: &[(&str, &str)]) -> String {
         let words: Vec<String> = line.split_whitespace().map(str::to_string).collect();
         let global = flags::parse(&[GLOBAL], &words).expect("flags");
-        given(&global, |name| {
+        configured(&global, |name| {
             variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.to_string())
         })
     }
 
     #[test]
     fn a_flag_wins_over_its_variable_and_the_newest_name_over_older_ones() {
-        assert_eq!(from("", &[]), DEFAULT);
+        assert_eq!(from("", &[]), DEFAULT_ENDPOINTS);
         assert_eq!(from("--endpoints a -C b", &[("ETCDCTL_ENDPOINTS", "c")]), "a");
         assert_eq!(from("-C b", &[("ETCDCTL_ENDPOINT", "c"), ("ETCDCTL_PEERS", "d")]), "c");
         assert_eq!(from("-C b", &[("ETCDCTL_PEERS", "d")]), "b");
@@ -92,7 +88,7 @@ mod tests {
             "parse \"127.0.0.1:2379\": first path segment in URL cannot contain colon"
         );
         assert_eq!(parse(":1").expect_err("refused"), "parse \":1\": missing protocol scheme");
-        // As Go does: the host is read as a scheme, which nobody can connect to.
+        // As in Go, the host is parsed as a scheme, which makes the URL unusable.
         assert_eq!(parse("localhost:2379").expect("a URL")[0].scheme(), "localhost");
         assert_eq!(parse("localhost").expect("a URL")[0].as_str(), "http://localhost/");
     }

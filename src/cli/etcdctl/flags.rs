@@ -1,120 +1,115 @@
-//! Command lines as etcdctl reads them. Pure text: knows no commands, no client and no terminal.
+//! Parses arguments like etcdctl, which uses Go's `flag` package through urfave/cli 1.22. Performs no I/O.
 //!
-//! etcdctl is written in Go and parses with Go's `flag` package behind urfave/cli 1.22: one dash or two, `-name=value` or
-//! `-name value`, and the first word that is no flag ends the flags. For a command (not for the flags before it) the
-//! words are put in another order first: flags that the command knows move to the front together with the one word behind
-//! each, whether the flag takes a value or not. So a boolean flag in front of a word pulls it forward.
+//! A flag has one or two dashes and the form `-name=value` or `-name value`. The first positional argument ends the
+//! flags.
+//!
+//! Arguments after the command name are reordered before parsing: each known flag moves to the front together with the
+//! next argument. This also applies to boolean flags, which therefore pull a positional argument forward.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What a flag's value is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// Present or not; a value only behind `=`.
+pub(super) enum EtcdctlFlagType {
+    /// Boolean flag; takes a value only after `=`.
     Bool,
-    /// Any text.
     Text,
-    /// A whole number of 64 bits, in Go's notation.
+    /// 64-bit integer in Go's notation.
     Int,
-    /// A length of time in Go's notation.
+    /// Duration in Go's notation.
     Time,
-    /// Any text, as often as wanted.
+    /// String flag that may be repeated.
     List,
 }
 
-/// A flag that is known.
+/// Definition of a flag.
 #[derive(Debug)]
-pub(super) struct Flag {
-    /// Its name, and a second form if it has one.
+pub(super) struct EtcdctlFlag {
+    /// Primary name, followed by an optional alias.
     pub names: &'static [&'static str],
-    /// What its value is.
-    pub kind: Kind,
-    /// What it is for, in a line of help.
+    pub kind: EtcdctlFlagType,
+    /// One-line help text.
     pub help: &'static str,
 }
 
-/// A value as it was given last.
+/// Parsed value of a flag. The last occurrence wins, except for lists.
 #[derive(Clone, Debug, PartialEq)]
-enum Value {
+enum FlagValue {
     Bool(bool),
     Text(String),
     Int(i64),
-    Time(Signed),
+    Time(GoDuration),
     List(Vec<String>),
 }
 
-/// A length of time that may be below zero.
+/// Duration that may be negative, like Go's `time.Duration`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Signed {
+pub(super) struct GoDuration {
     nanoseconds: i64,
 }
 
-impl Signed {
-    /// `None` for nothing and less.
+impl GoDuration {
+    /// Returns `None` for a zero or negative duration.
     pub fn positive(self) -> Option<Duration> {
         u64::try_from(self.nanoseconds).ok().filter(|n| *n > 0).map(Duration::from_nanos)
     }
 }
 
-/// What a command line holds.
 #[derive(Debug, Default)]
-pub(super) struct Parsed {
-    values: BTreeMap<&'static str, Value>,
-    /// What is left: arguments, and everything behind the first of them.
+pub(super) struct EtcdctlArgs {
+    values: BTreeMap<&'static str, FlagValue>,
+    /// The first positional argument and everything after it.
     pub words: Vec<String>,
-    /// How many arguments stood before `--`, if it was there.
+    /// Number of positional arguments before `--`, or `None` without `--`.
     pub before_dashes: Option<usize>,
 }
 
-/// Why a command line cannot be read, in Go's words.
+/// Parse error whose message imitates etcdctl's.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Wrong {
-    /// A flag is unknown or its value is none.
+pub(super) enum ParseFlagsError {
+    /// A flag is unknown or malformed, or its value is missing or invalid.
     Syntax(String),
     /// Both names of one flag were used.
-    TwoForms(String),
+    DuplicateAlias(String),
 }
 
-impl Parsed {
-    /// Whether a boolean flag is on.
-    pub fn on(&self, name: &str) -> bool {
-        self.values.get(name) == Some(&Value::Bool(true))
+impl EtcdctlArgs {
+    pub fn is_true(&self, name: &str) -> bool {
+        self.values.get(name) == Some(&FlagValue::Bool(true))
     }
 
-    /// Whether a flag is there at all.
+    /// Returns whether the flag was given.
     pub fn has(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
-    /// The text of a flag; empty when it is absent.
+    /// Returns a string flag's value, or an empty string if the flag is absent.
     pub fn text(&self, name: &str) -> &str {
-        if let Some(Value::Text(text)) = self.values.get(name) { text } else { "" }
+        if let Some(FlagValue::Text(text)) = self.values.get(name) { text } else { "" }
     }
 
-    /// The number of a flag; 0 when it is absent.
+    /// Returns an integer flag's value, or 0 if the flag is absent.
     pub fn int(&self, name: &str) -> i64 {
-        if let Some(Value::Int(number)) = self.values.get(name) { *number } else { 0 }
+        if let Some(FlagValue::Int(number)) = self.values.get(name) { *number } else { 0 }
     }
 
-    /// The time of a flag, if it is there.
-    pub fn time(&self, name: &str) -> Option<Signed> {
-        if let Some(Value::Time(time)) = self.values.get(name) { Some(*time) } else { None }
+    pub fn time(&self, name: &str) -> Option<GoDuration> {
+        if let Some(FlagValue::Time(time)) = self.values.get(name) { Some(*time) } else { None }
     }
 
-    /// All values of a flag.
+    /// Returns all values of a repeated flag.
     pub fn list(&self, name: &str) -> &[String] {
-        if let Some(Value::List(list)) = self.values.get(name) { list } else { &[] }
+        if let Some(FlagValue::List(list)) = self.values.get(name) { list } else { &[] }
     }
 }
 
-/// Puts the flags of a command in front of its other words, as urfave/cli 1.22 does. `--` ends that and comes to stand
-/// between the two; the second value is how many arguments stood before it.
-fn reorder(flags: &[&[Flag]], words: &[String]) -> (Vec<String>, Option<usize>) {
+/// Moves a command's flags before its positional arguments, as urfave/cli 1.22 does. `--` stops the reordering and is
+/// placed after the flags. Also returns the number of positional arguments that preceded `--`.
+fn reorder(flags: &[&[EtcdctlFlag]], words: &[String]) -> (Vec<String>, Option<usize>) {
     let (mut front, mut rest) = (Vec::new(), Vec::new());
     let mut may_be_value = false;
     for (at, word) in words.iter().enumerate() {
-        let is_flag = names_flag(flags, word);
+        let is_flag = is_known_flag(flags, word);
         if is_flag {
             may_be_value = !word.contains('=');
             front.push(word.clone());
@@ -135,16 +130,16 @@ fn reorder(flags: &[&[Flag]], words: &[String]) -> (Vec<String>, Option<usize>) 
     (front, None)
 }
 
-/// Reads a command's flags and words, after [`reorder`] has moved the flags to the front.
-///
-/// # Errors
-/// As [`parse`].
-pub(super) fn parse_reordered(flags: &[&[Flag]], words: &[String]) -> Result<Parsed, Wrong> {
+/// Parses a command's arguments after [`reorder`] has moved the flags to the front.
+pub(super) fn parse_reordered(
+    flags: &[&[EtcdctlFlag]],
+    words: &[String],
+) -> Result<EtcdctlArgs, ParseFlagsError> {
     let (words, before_dashes) = reorder(flags, words);
-    parse(flags, &words).map(|parsed| Parsed { before_dashes, ..parsed })
+    parse(flags, &words).map(|parsed| EtcdctlArgs { before_dashes, ..parsed })
 }
 
-fn names_flag(flags: &[&[Flag]], word: &str) -> bool {
+fn is_known_flag(flags: &[&[EtcdctlFlag]], word: &str) -> bool {
     if word == "-" || word == "--" || !word.starts_with('-') {
         return false;
     }
@@ -153,18 +148,15 @@ fn names_flag(flags: &[&[Flag]], word: &str) -> bool {
     find(flags, name.split('=').next().unwrap_or_default()).is_some()
 }
 
-fn find(flags: &[&[Flag]], name: &str) -> Option<(&'static str, &'static str, Kind)> {
+fn find(flags: &[&[EtcdctlFlag]], name: &str) -> Option<(&'static str, &'static str, EtcdctlFlagType)> {
     let all = flags.iter().flat_map(|group| group.iter());
     all.flat_map(|flag| flag.names.iter().map(move |form| (flag.names[0], *form, flag.kind)))
         .find(|(_, form, _)| *form == name)
 }
 
-/// Reads flags up to the first other word, as Go's `flag` package does.
-///
-/// # Errors
-/// In the words of Go and urfave/cli.
-pub(super) fn parse(flags: &[&[Flag]], words: &[String]) -> Result<Parsed, Wrong> {
-    let mut parsed = Parsed::default();
+/// Parses flags up to the first positional argument, as Go's `flag` package does.
+pub(super) fn parse(flags: &[&[EtcdctlFlag]], words: &[String]) -> Result<EtcdctlArgs, ParseFlagsError> {
+    let mut parsed = EtcdctlArgs::default();
     let mut forms: Vec<(&str, &str)> = Vec::new();
     let mut at = 0;
     while let Some(word) = words.get(at) {
@@ -177,22 +169,22 @@ pub(super) fn parse(flags: &[&[Flag]], words: &[String]) -> Result<Parsed, Wrong
         }
         let body = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).unwrap_or(word);
         if body.is_empty() || body.starts_with(['-', '=']) {
-            return Err(Wrong::Syntax(format!("bad flag syntax: {word}")));
+            return Err(ParseFlagsError::Syntax(format!("bad flag syntax: {word}")));
         }
         let (name, given) = match body.split_once('=') {
             Some((name, value)) => (name, Some(value.to_string())),
             None => (body, None),
         };
         let Some((primary, form, kind)) = find(flags, name) else {
-            return Err(Wrong::Syntax(format!("flag provided but not defined: -{name}")));
+            return Err(ParseFlagsError::Syntax(format!("flag provided but not defined: -{name}")));
         };
         let given = match (given, kind) {
             (Some(text), _) => text,
-            (None, Kind::Bool) => "true".into(),
+            (None, EtcdctlFlagType::Bool) => "true".into(),
             (None, _) => {
                 let next = words.get(at).cloned();
                 at += 1;
-                next.ok_or_else(|| Wrong::Syntax(format!("flag needs an argument: -{name}")))?
+                next.ok_or_else(|| ParseFlagsError::Syntax(format!("flag needs an argument: -{name}")))?
             }
         };
         parsed.put(primary, form, kind, given)?;
@@ -201,29 +193,39 @@ pub(super) fn parse(flags: &[&[Flag]], words: &[String]) -> Result<Parsed, Wrong
         }
     }
     parsed.words = words.get(at..).unwrap_or_default().to_vec();
-    two_forms(flags, &forms)?;
+    reject_duplicate_aliases(flags, &forms)?;
     Ok(parsed)
 }
 
-impl Parsed {
-    fn put(&mut self, primary: &'static str, form: &str, kind: Kind, text: String) -> Result<(), Wrong> {
-        let bad = |reason: &str| Wrong::Syntax(format!("invalid value {text:?} for flag -{form}: {reason}"));
+impl EtcdctlArgs {
+    fn put(
+        &mut self,
+        primary: &'static str,
+        form: &str,
+        kind: EtcdctlFlagType,
+        text: String,
+    ) -> Result<(), ParseFlagsError> {
+        let bad = |reason: &str| {
+            ParseFlagsError::Syntax(format!("invalid value {text:?} for flag -{form}: {reason}"))
+        };
         let value = match kind {
-            Kind::Bool => match text.as_str() {
-                "1" | "t" | "T" | "TRUE" | "true" | "True" => Value::Bool(true),
-                "0" | "f" | "F" | "FALSE" | "false" | "False" => Value::Bool(false),
+            EtcdctlFlagType::Bool => match text.as_str() {
+                "1" | "t" | "T" | "TRUE" | "true" | "True" => FlagValue::Bool(true),
+                "0" | "f" | "F" | "FALSE" | "false" | "False" => FlagValue::Bool(false),
                 _ => {
                     let problem = format!("invalid boolean value {text:?} for -{form}: parse error");
-                    return Err(Wrong::Syntax(problem));
+                    return Err(ParseFlagsError::Syntax(problem));
                 }
             },
-            Kind::Int => Value::Int(int(&text).map_err(bad)?),
-            Kind::Time => Value::Time(time(&text).ok_or_else(|| bad("parse error"))?),
-            Kind::Text => Value::Text(text),
-            Kind::List => {
+            EtcdctlFlagType::Int => FlagValue::Int(parse_int(&text).map_err(bad)?),
+            EtcdctlFlagType::Time => {
+                FlagValue::Time(parse_duration(&text).ok_or_else(|| bad("parse error"))?)
+            }
+            EtcdctlFlagType::Text => FlagValue::Text(text),
+            EtcdctlFlagType::List => {
                 let mut list = self.list(primary).to_vec();
                 list.push(text);
-                Value::List(list)
+                FlagValue::List(list)
             }
         };
         self.values.insert(primary, value);
@@ -231,21 +233,21 @@ impl Parsed {
     }
 }
 
-fn two_forms(flags: &[&[Flag]], used: &[(&str, &str)]) -> Result<(), Wrong> {
+fn reject_duplicate_aliases(flags: &[&[EtcdctlFlag]], used: &[(&str, &str)]) -> Result<(), ParseFlagsError> {
     for flag in flags.iter().flat_map(|group| group.iter()) {
         let forms: Vec<&str> =
             flag.names.iter().copied().filter(|form| used.contains(&(flag.names[0], form))).collect();
         if let [first, second, ..] = forms[..] {
             let problem = format!("Cannot use two forms of the same flag: {second} {first}");
-            return Err(Wrong::TwoForms(problem));
+            return Err(ParseFlagsError::DuplicateAlias(problem));
         }
     }
     Ok(())
 }
 
-/// A whole number as Go's `strconv.ParseInt` takes it with base 0: decimal, `0x`, `0o` or `0`, `0b`, and single
-/// underscores between digits or behind the prefix.
-fn int(text: &str) -> Result<i64, &'static str> {
+/// Parses an integer like Go's `strconv.ParseInt` with base 0. Accepts the prefixes `0x`, `0o`, `0` and `0b`, and single
+/// underscores between digits or after the prefix.
+fn parse_int(text: &str) -> Result<i64, &'static str> {
     const SYNTAX: &str = "parse error";
     let (negative, digits) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
@@ -272,14 +274,14 @@ fn int(text: &str) -> Result<i64, &'static str> {
     i64::try_from(if negative { -magnitude } else { magnitude }).map_err(|_| "value out of range")
 }
 
-/// A length of time as Go's `time.ParseDuration` takes it: `0`, or numbers with units such as `1m0.5s`.
-fn time(text: &str) -> Option<Signed> {
+/// Parses a duration like Go's `time.ParseDuration`: `0`, or numbers with units such as `1m0.5s`.
+fn parse_duration(text: &str) -> Option<GoDuration> {
     let (sign, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (-1.0, rest),
         None => (1.0, text.strip_prefix('+').unwrap_or(text)),
     };
     if rest == "0" {
-        return Some(Signed { nanoseconds: 0 });
+        return Some(GoDuration { nanoseconds: 0 });
     }
     let mut nanoseconds = 0.0;
     if rest.is_empty() {
@@ -302,33 +304,33 @@ fn time(text: &str) -> Option<Signed> {
             };
         rest = &rest[unit..];
     }
-    // Go refuses what is longer than 64 bits of nanoseconds, some 292 years.
-    (nanoseconds < i64::MAX as f64).then_some(Signed { nanoseconds: (sign * nanoseconds) as i64 })
+    // Go rejects durations that overflow an `i64` of nanoseconds, about 292 years.
+    (nanoseconds < i64::MAX as f64).then_some(GoDuration { nanoseconds: (sign * nanoseconds) as i64 })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const FLAGS: &[Flag] = &[
-        Flag { names: &["recursive", "r"], kind: Kind::Bool, help: "" },
-        Flag { names: &["ttl"], kind: Kind::Int, help: "" },
-        Flag { names: &["with-value"], kind: Kind::Text, help: "" },
-        Flag { names: &["timeout"], kind: Kind::Time, help: "" },
-        Flag { names: &["roles"], kind: Kind::List, help: "" },
+    const FLAGS: &[EtcdctlFlag] = &[
+        EtcdctlFlag { names: &["recursive", "r"], kind: EtcdctlFlagType::Bool, help: "" },
+        EtcdctlFlag { names: &["ttl"], kind: EtcdctlFlagType::Int, help: "" },
+        EtcdctlFlag { names: &["with-value"], kind: EtcdctlFlagType::Text, help: "" },
+        EtcdctlFlag { names: &["timeout"], kind: EtcdctlFlagType::Time, help: "" },
+        EtcdctlFlag { names: &["roles"], kind: EtcdctlFlagType::List, help: "" },
     ];
 
     fn words(line: &str) -> Vec<String> {
         line.split(' ').filter(|word| !word.is_empty()).map(str::to_string).collect()
     }
 
-    fn command(line: &str) -> Result<Parsed, Wrong> {
+    fn command(line: &str) -> Result<EtcdctlArgs, ParseFlagsError> {
         parse_reordered(&[FLAGS], &words(line))
     }
 
     fn refusal(line: &str) -> String {
         match command(line) {
-            Err(Wrong::Syntax(text) | Wrong::TwoForms(text)) => text,
+            Err(ParseFlagsError::Syntax(text) | ParseFlagsError::DuplicateAlias(text)) => text,
             Ok(parsed) => panic!("{line} was read as {parsed:?}"),
         }
     }
@@ -359,7 +361,7 @@ mod tests {
         let parsed = command("/k --ttl 5 -- -1").expect("read");
         assert_eq!((parsed.int("ttl"), parsed.words, parsed.before_dashes), (5, words("/k -1"), Some(1)));
         assert_eq!(command("-- /k -1").expect("read").words, words("/k -1"));
-        // Behind a boolean flag that has pulled the key forward they stay.
+        // `--` stays among the arguments if a boolean flag has pulled the key forward.
         let parsed = command("-r /k -- echo").expect("read");
         assert_eq!((parsed.words, parsed.before_dashes), (words("/k -- echo"), Some(0)));
         assert_eq!(command("/k --with-value -- x").expect("read").text("with-value"), "--");
@@ -396,18 +398,18 @@ mod tests {
             ("-1ms", -1_000_000),
             ("1h", 3_600_000_000_000),
         ] {
-            assert_eq!(time(text), Some(Signed { nanoseconds }), "{text}");
+            assert_eq!(parse_duration(text), Some(GoDuration { nanoseconds }), "{text}");
         }
         for text in ["", "5", "s", "5 s", "5x", "1e3s", "-"] {
-            assert_eq!(time(text), None, "{text}");
+            assert_eq!(parse_duration(text), None, "{text}");
         }
         for (text, number) in
             [("-5", -5), ("+5", 5), ("0x_10", 16), ("010", 8), ("0b11", 3), ("1_0", 10), ("0", 0)]
         {
-            assert_eq!(int(text), Ok(number), "{text}");
+            assert_eq!(parse_int(text), Ok(number), "{text}");
         }
         for text in ["", "5s", "1__0", "1_", "_1", "0x", "08", "1.5"] {
-            assert!(int(text).is_err(), "{text}");
+            assert!(parse_int(text).is_err(), "{text}");
         }
     }
 }

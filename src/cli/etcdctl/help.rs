@@ -1,12 +1,12 @@
-//! The help pages, in the shape of etcdctl's and in our own words. Pure text.
+//! Renders help pages with etcdctl's layout and Muster's wording.
 
-use super::commands::{COMMANDS, Command, GLOBAL, HELP, VERSION};
-use super::flags::{Flag, Kind};
+use super::commands::{COMMANDS, EtcdctlCommand, GLOBAL, HELP, VERSION};
+use super::flags::{EtcdctlFlag, EtcdctlFlagType};
 
-/// What `--version` prints. The number is that of the etcdctl whose behaviour this is.
+/// Output of `--version`, with the version of the emulated etcdctl.
 pub(super) const VERSION_TEXT: &str = "etcdctl version: 3.4.23\nAPI version: 2\n";
 
-/// The page of all commands.
+/// Renders the top-level help page.
 pub(super) fn program() -> String {
     let mut text = String::from(
         "NAME:\n   etcdctl - reads and writes a store that speaks the etcd v2 API (a part of muster).\n\n\
@@ -21,8 +21,8 @@ pub(super) fn program() -> String {
     text
 }
 
-/// The page of one command or group. `path` is how it is called.
-pub(super) fn page(path: &str, command: &Command) -> String {
+/// Renders the help page of a command or group. `path` is its full name, such as `etcdctl member`.
+pub(super) fn page(path: &str, command: &EtcdctlCommand) -> String {
     let mut text = format!("NAME:\n   {path} - {}\n\nUSAGE:\n   {path}", command.help);
     if !command.commands.is_empty() {
         text.push_str(" command [command options] [arguments...]\n\nCOMMANDS:\n");
@@ -36,8 +36,8 @@ pub(super) fn page(path: &str, command: &Command) -> String {
         text.push_str(" [command options]");
     }
     text.push_str(&format!(" {}\n", command.arguments));
-    if !command.more.is_empty() {
-        text.push_str(&format!("\nDESCRIPTION:\n   {}\n", command.more));
+    if !command.description.is_empty() {
+        text.push_str(&format!("\nDESCRIPTION:\n   {}\n", command.description));
     }
     if !command.flags.is_empty() {
         text.push_str("\nOPTIONS:\n");
@@ -47,24 +47,24 @@ pub(super) fn page(path: &str, command: &Command) -> String {
     text
 }
 
-/// The page of a command that was asked for by name: of a group it says less than the group itself does.
-pub(super) fn topic(path: &str, command: &Command) -> String {
+/// Renders the page for `help COMMAND`. Unlike `--help`, it omits a group's subcommands.
+pub(super) fn topic(path: &str, command: &EtcdctlCommand) -> String {
     if command.commands.is_empty() {
         return page(path, command);
     }
     format!("NAME:\n   {path} - {}\n\nUSAGE:\n   {path} {}\n", command.help, command.arguments)
 }
 
-fn rows(commands: &[Command]) -> Vec<(String, String)> {
+fn rows(commands: &[EtcdctlCommand]) -> Vec<(String, String)> {
     commands.iter().map(|command| (command.name.to_string(), command.help.to_string())).collect()
 }
 
-fn options(groups: &[&[Flag]]) -> String {
+fn options(groups: &[&[EtcdctlFlag]]) -> String {
     let rows: Vec<_> = groups
         .iter()
         .flat_map(|group| group.iter())
         .map(|flag| {
-            let value = if flag.kind == Kind::Bool { "" } else { " value" };
+            let value = if flag.kind == EtcdctlFlagType::Bool { "" } else { " value" };
             let dashes = |name: &str| if name.len() == 1 { "-" } else { "--" };
             let forms: Vec<String> =
                 flag.names.iter().map(|name| format!("{}{name}{value}", dashes(name))).collect();

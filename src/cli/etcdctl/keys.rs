@@ -1,4 +1,4 @@
-//! Keys, as etcdctl's commands read and write them.
+//! etcdctl's commands that read, write and watch keys.
 
 use std::num::NonZeroUsize;
 use std::os::unix::process::CommandExt;
@@ -6,25 +6,27 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 
-use super::flags::Parsed;
-use super::session::Session;
+use super::context::EtcdctlContext;
+use super::flags::EtcdctlArgs;
 use crate::cli::Failure;
 use crate::cli::kv::directory::put_directory;
-use crate::cli::kv::exec_watch::{Signals, run_at_changes};
-use crate::cli::kv::input::value;
+use crate::cli::kv::exec_watch::{TerminationSignals, run_on_changes};
+use crate::cli::kv::input::value_or_stdin;
 use crate::cli::kv::output::bad_argument;
-use crate::cli::kv::watch::{Stopped, print_changes};
+use crate::cli::kv::watch::{PrintChangesError, print_changes};
 use crate::cli::kv::{import, read, remove, write};
-use crate::client::{DeleteOptions, GetOptions, PutOptions, Watch};
+use crate::client::{DeleteOptions, GetOptions, KeyWatch, PutOptions};
 
-/// Exit status by which shells tell of SIGTERM.
-const TERMINATED: u8 = 143;
-/// How many clients an import has when nobody says otherwise.
-const IMPORTERS: i64 = 10;
+/// Exit status that shells report for a process killed by SIGTERM.
+const SIGTERM_STATUS: u8 = 143;
+const DEFAULT_IMPORT_CLIENTS: i64 = 10;
 
-/// Runs one of the commands about keys.
-pub(super) async fn carry_out(command: &str, given: &Parsed, session: &Session) -> Result<(), Failure> {
-    let Session { client, output } = session;
+pub(super) async fn execute(
+    command: &str,
+    given: &EtcdctlArgs,
+    session: &EtcdctlContext,
+) -> Result<(), Failure> {
+    let EtcdctlContext { client, output } = session;
     if command == "exec-watch" {
         return exec_watch(given, session).await;
     }
@@ -33,11 +35,11 @@ pub(super) async fn carry_out(command: &str, given: &Parsed, session: &Session) 
         None if command == "ls" => "/",
         None => return Err(bad_argument("key required")),
     };
-    let words = || value(given.words.get(1).cloned());
+    let words = || value_or_stdin(given.words.get(1).cloned());
     let text = |flag| Some(given.text(flag).to_string()).filter(|text| !text.is_empty());
     match command {
-        "get" => read::get(key, &reading(given), client, output).await,
-        "ls" => read::ls(key, &reading(given), given.on("p"), client, output).await,
+        "get" => read::get(key, &get_options(given), client, output).await,
+        "ls" => read::ls(key, &get_options(given), given.is_true("p"), client, output).await,
         "set" => {
             let options = PutOptions {
                 value: Some(words()?),
@@ -48,7 +50,7 @@ pub(super) async fn carry_out(command: &str, given: &Parsed, session: &Session) 
             };
             write::put(key, &options, client, output).await
         }
-        "mk" if given.on("in-order") => write::post(key, &words()?, ttl(given), client, output).await,
+        "mk" if given.is_true("in-order") => write::post(key, &words()?, ttl(given), client, output).await,
         "mk" | "update" => {
             let options = PutOptions {
                 value: Some(words()?),
@@ -63,8 +65,8 @@ pub(super) async fn carry_out(command: &str, given: &Parsed, session: &Session) 
         "updatedir" => put_directory(key, ttl(given), Some(true), client, output).await,
         "rm" => {
             let options = DeleteOptions {
-                recursive: given.on("recursive"),
-                dir: given.on("dir"),
+                recursive: given.is_true("recursive"),
+                dir: given.is_true("dir"),
                 prev_value: text("with-value"),
                 prev_index: index(given, "with-index"),
             };
@@ -79,42 +81,43 @@ pub(super) async fn carry_out(command: &str, given: &Parsed, session: &Session) 
     }
 }
 
-/// etcdctl always says all three.
-fn reading(given: &Parsed) -> GetOptions {
+/// Sets all three options explicitly, as etcdctl does.
+fn get_options(given: &EtcdctlArgs) -> GetOptions {
     GetOptions {
-        recursive: given.on("recursive"),
-        sorted: given.on("sort"),
-        quorum: Some(given.on("quorum")),
+        recursive: given.is_true("recursive"),
+        sorted: given.is_true("sort"),
+        quorum: Some(given.is_true("quorum")),
     }
 }
 
-/// Sent when it is above zero. etcdctl counts in nanoseconds of 64 bits, which wrap around.
-fn ttl(given: &Parsed) -> Option<u64> {
+/// Returns `--ttl` in seconds if it is positive. Reproduces the overflow of etcdctl's conversion to 64-bit nanoseconds.
+fn ttl(given: &EtcdctlArgs) -> Option<u64> {
     const SECOND: i64 = 1_000_000_000;
     u64::try_from(given.int("ttl").wrapping_mul(SECOND) / SECOND).ok().filter(|ttl| *ttl > 0)
 }
 
-/// An index that is asked for; below zero it wraps around, as in etcdctl.
-fn index(given: &Parsed, flag: &str) -> Option<u64> {
+/// Returns an index flag's value, or `None` for 0. Negative values wrap around, as in etcdctl.
+fn index(given: &EtcdctlArgs, flag: &str) -> Option<u64> {
     Some(given.int(flag).cast_unsigned()).filter(|index| *index != 0)
 }
 
-/// Begins at once: after an index, or now for 0 (and for -1, behind which etcdctl's number wraps around).
-async fn begin(key: &str, given: &Parsed, session: &Session) -> Result<Watch, Failure> {
+/// Starts a watch after `--after-index`. The values 0 and -1 (which wraps around in etcdctl) watch from the current
+/// index.
+async fn start_watch(key: &str, given: &EtcdctlArgs, session: &EtcdctlContext) -> Result<KeyWatch, Failure> {
     let after = index(given, "after-index").filter(|index| *index != u64::MAX);
-    let mut watch = session.client.watch(key, given.on("recursive"), after);
-    watch.begin().await.map_err(|error| session.output.refused(error))?;
+    let mut watch = session.client.watch(key, given.is_true("recursive"), after);
+    watch.start().await.map_err(|error| session.output.store_failure(error))?;
     Ok(watch)
 }
 
-async fn watch(key: &str, given: &Parsed, session: &Session) -> Result<(), Failure> {
+async fn watch(key: &str, given: &EtcdctlArgs, session: &EtcdctlContext) -> Result<(), Failure> {
     let printed = async {
-        let mut watch = begin(key, given, session).await?;
-        let (recursive, forever) = (given.on("recursive"), given.on("forever"));
+        let mut watch = start_watch(key, given, session).await?;
+        let (recursive, forever) = (given.is_true("recursive"), given.is_true("forever"));
         print_changes(&mut watch, recursive, forever, &session.output).await.map_err(
             |stopped| match stopped {
-                Stopped::Refused(error) => session.output.refused(error),
-                Stopped::Ended(failure) => failure,
+                PrintChangesError::Store(error) => session.output.store_failure(error),
+                PrintChangesError::Stdout(failure) => failure,
             },
         )
     };
@@ -124,13 +127,13 @@ async fn watch(key: &str, given: &Parsed, session: &Session) -> Result<(), Failu
     }
 }
 
-async fn exec_watch(given: &Parsed, session: &Session) -> Result<(), Failure> {
+async fn exec_watch(given: &EtcdctlArgs, session: &EtcdctlContext) -> Result<(), Failure> {
     let words = &given.words;
     if words.len() < 2 {
         return Err(bad_argument("key and command to exec required"));
     }
-    // Dashes behind a key end the key. etcdctl understands them only behind a boolean flag, and takes the last word for
-    // the key otherwise.
+    // Accept `KEY -- COMMAND` in all cases; etcdctl accepts it only after a boolean flag. Without `--`, the last
+    // argument is the key.
     let (key, command) = if words.iter().skip(1).any(|word| word == "--") {
         (&words[0], words.get(2..).unwrap_or_default())
     } else if given.before_dashes == Some(1) {
@@ -139,38 +142,38 @@ async fn exec_watch(given: &Parsed, session: &Session) -> Result<(), Failure> {
         (&words[words.len() - 1], &words[..words.len() - 1])
     };
     let command: Vec<_> = command.iter().map(Into::into).collect();
-    let mut signals = Signals::new()?;
+    let mut signals = TerminationSignals::new()?;
     let ended_by = tokio::select! {
-        watch = begin(key, given, session) => {
-            run_at_changes(&mut watch?, &command, &mut signals, &session.output).await?
+        watch = start_watch(key, given, session) => {
+            run_on_changes(&mut watch?, &command, &mut signals, &session.output).await?
         }
         signal = signals.next() => signal,
     };
     if ended_by == Signal::SIGTERM {
-        return Err(end_by_sigterm());
+        return Err(raise_sigterm());
     }
     Ok(())
 }
 
-/// Ends this process by SIGTERM, so that whoever waits for it sees that; etcdctl does nothing about that signal. Once a
-/// signal has had a handler, only another program in this process gets back what it does by itself.
-fn end_by_sigterm() -> Failure {
-    // Only returns if it fails.
+/// Kills this process with SIGTERM, so that the parent sees the same status as with etcdctl. Executes a shell to do so,
+/// because only `exec` removes the installed signal handler.
+fn raise_sigterm() -> Failure {
+    // `exec` returns only on failure.
     let error = std::process::Command::new("/bin/sh").args(["-c", "kill -TERM $$"]).exec();
     errln!("cannot end by SIGTERM: {error}");
-    Failure::with_code(TERMINATED, "")
+    Failure::with_code(SIGTERM_STATUS, "")
 }
 
-/// Writes the keys of a snapshot of etcd 0.4.
-pub(super) async fn import(given: &Parsed, global: &Parsed) -> Result<(), Failure> {
+/// Imports the keys of an etcd 0.4 snapshot.
+pub(super) async fn import(given: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
     let path = given.text("snap");
     if path.is_empty() {
         outln!("no snapshot file provided (use --snap)");
         return Err(Failure::with_code(1, ""));
     }
-    let clients = if given.has("c") { given.int("c") } else { IMPORTERS };
+    let clients = if given.has("c") { given.int("c") } else { DEFAULT_IMPORT_CLIENTS };
     let clients = usize::try_from(clients).ok().and_then(NonZeroUsize::new);
     let clients = clients.ok_or_else(|| bad_argument("-c must be at least 1"))?;
-    let Session { client, output } = Session::synced(global).await?;
+    let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
     import::import(Path::new(path), given.list("hidden"), clients, &client, &output).await
 }

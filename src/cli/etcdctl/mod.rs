@@ -1,50 +1,50 @@
-//! What a link named `etcdctl` does: etcdctl 3.4.23 for the v2 API, whatever `ETCDCTL_API` says. The verbs are those of
-//! `muster kv`; this is another command line in front of them, with etcdctl's output and exit statuses.
-//! Where it differs on purpose: `contrib/doc/etcdctl.md`.
+//! Emulates etcdctl 3.4.23 when invoked through a link named `etcdctl`. Always uses the v2 API, regardless of
+//! `ETCDCTL_API`.
+//!
+//! The commands share their implementation with `muster kv`, but have etcdctl's syntax, output and exit statuses.
+//! `contrib/doc/etcdctl.md` lists the intentional differences.
 
+mod admin;
 mod commands;
+mod context;
 mod endpoints;
 mod flags;
 mod help;
 mod keys;
-mod session;
-mod users;
 
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
 use super::kv::{backup as copy, health};
-use super::{Failure, block_on, ended};
-use commands::{COMMANDS, Command, GLOBAL, HELP, VERSION};
-use flags::{Flag, Parsed, Wrong};
-use session::Session;
+use super::{Failure, block_on, exit_code};
+use commands::{COMMANDS, EtcdctlCommand, GLOBAL, HELP, VERSION};
+use context::EtcdctlContext;
+use flags::{EtcdctlArgs, EtcdctlFlag, ParseFlagsError};
 
-/// Exit status of bad arguments.
-const BAD_ARGUMENTS: u8 = 1;
-/// Exit status of a command that does not exist.
-const UNKNOWN_COMMAND: u8 = 3;
+const USAGE_STATUS: u8 = 1;
+const UNKNOWN_COMMAND_STATUS: u8 = 3;
 
-/// Runs this process's command line; the exit status is etcdctl's.
+/// Entry point of `etcdctl`. Returns etcdctl's exit statuses.
 pub(super) fn main() -> ExitCode {
-    ended(run(std::env::args_os().skip(1)))
+    exit_code(run(std::env::args_os().skip(1)))
 }
 
 fn run(words: impl Iterator<Item = OsString>) -> Result<(), Failure> {
     let words = words
         .map(|word| {
-            word.into_string().map_err(|_| Failure::with_code(BAD_ARGUMENTS, "an argument is not UTF-8"))
+            word.into_string().map_err(|_| Failure::with_code(USAGE_STATUS, "an argument is not UTF-8"))
         })
         .collect::<Result<Vec<_>, _>>()?;
     let global = match flags::parse(&[GLOBAL, HELP, VERSION], &words) {
         Ok(global) => global,
         Err(wrong) => return Err(incorrect_usage(wrong, ".", &help::program())),
     };
-    if global.on("help") {
+    if global.is_true("help") {
         out!("{}", help::program());
         return Ok(());
     }
-    if global.on("version") {
+    if global.is_true("version") {
         out!("{}", help::VERSION_TEXT);
         return Ok(());
     }
@@ -53,35 +53,44 @@ fn run(words: impl Iterator<Item = OsString>) -> Result<(), Failure> {
         return Ok(());
     };
     match commands::find(COMMANDS, name) {
-        Some(group) if !group.commands.is_empty() => in_group(group, rest, &global),
-        Some(command) => one(command, &format!("etcdctl {name}"), rest, &global),
-        None if name == "help" || name == "h" => topic(COMMANDS, "etcdctl", rest.first(), &help::program()),
-        None => topic(COMMANDS, "etcdctl", Some(name), &help::program()),
+        Some(group) if !group.commands.is_empty() => run_group(group, rest, &global),
+        Some(command) => run_command(command, &format!("etcdctl {name}"), rest, &global),
+        None if name == "help" || name == "h" => {
+            print_help(COMMANDS, "etcdctl", rest.first(), &help::program())
+        }
+        None => print_help(COMMANDS, "etcdctl", Some(name), &help::program()),
     }
 }
 
-/// Commands of two words, such as `member list`.
-fn in_group(group: &'static Command, words: &[String], global: &Parsed) -> Result<(), Failure> {
+/// Runs a subcommand of a group, such as `member list`.
+fn run_group(group: &'static EtcdctlCommand, words: &[String], global: &EtcdctlArgs) -> Result<(), Failure> {
     let path = format!("etcdctl {}", group.name);
     let page = help::page(&path, group);
     let parsed = match flags::parse(&[HELP], words) {
         Ok(parsed) => parsed,
         Err(wrong) => return Err(incorrect_usage(wrong, ".", &page)),
     };
-    let Some((name, rest)) = parsed.words.split_first().filter(|_| !parsed.on("help")) else {
+    let Some((name, rest)) = parsed.words.split_first().filter(|_| !parsed.is_true("help")) else {
         out!("{page}");
         return Ok(());
     };
     match commands::find(group.commands, name) {
-        Some(command) => one(command, &format!("{path} {name}"), rest, global),
-        // Without a name this is the page of all commands, in etcdctl as well.
-        None if name == "help" || name == "h" => topic(group.commands, &path, rest.first(), &help::program()),
-        None => topic(group.commands, &path, Some(name), &page),
+        Some(command) => run_command(command, &format!("{path} {name}"), rest, global),
+        // Without a command name, this prints the top-level help, as etcdctl does.
+        None if name == "help" || name == "h" => {
+            print_help(group.commands, &path, rest.first(), &help::program())
+        }
+        None => print_help(group.commands, &path, Some(name), &page),
     }
 }
 
-/// The help of a command, or of all when none is named.
-fn topic(commands: &'static [Command], above: &str, name: Option<&String>, all: &str) -> Result<(), Failure> {
+/// Prints the help of the command `name`, or the page `all` if `name` is `None`.
+fn print_help(
+    commands: &'static [EtcdctlCommand],
+    above: &str,
+    name: Option<&String>,
+    all: &str,
+) -> Result<(), Failure> {
     let Some(name) = name else {
         out!("{all}");
         return Ok(());
@@ -90,63 +99,71 @@ fn topic(commands: &'static [Command], above: &str, name: Option<&String>, all: 
         Some(command) => out!("{}", help::topic(&format!("{above} {name}"), command)),
         None => {
             errln!("No help topic for '{name}'");
-            return Err(Failure::with_code(UNKNOWN_COMMAND, ""));
+            return Err(Failure::with_code(UNKNOWN_COMMAND_STATUS, ""));
         }
     }
     Ok(())
 }
 
-fn one(command: &'static Command, path: &str, words: &[String], global: &Parsed) -> Result<(), Failure> {
-    let known: [&[Flag]; 2] = [command.flags, HELP];
+fn run_command(
+    command: &'static EtcdctlCommand,
+    path: &str,
+    words: &[String],
+    global: &EtcdctlArgs,
+) -> Result<(), Failure> {
+    let known: [&[EtcdctlFlag]; 2] = [command.flags, HELP];
     let page = help::page(path, command);
     let parsed = match flags::parse_reordered(&known, words) {
         Ok(parsed) => parsed,
-        // Behind a command this has the same form as any other mistake.
-        Err(Wrong::Syntax(text) | Wrong::TwoForms(text)) => {
-            return Err(incorrect_usage(Wrong::Syntax(text), ":", &page));
+        // After the command name, a duplicate alias is reported like any other syntax error.
+        Err(ParseFlagsError::Syntax(text) | ParseFlagsError::DuplicateAlias(text)) => {
+            return Err(incorrect_usage(ParseFlagsError::Syntax(text), ":", &page));
         }
     };
-    if parsed.on("help") {
+    if parsed.is_true("help") {
         out!("{page}");
         return Ok(());
     }
     let path = path.strip_prefix("etcdctl ").unwrap_or(path);
-    block_on(carry_out(path, &parsed, global))
+    block_on(execute(path, &parsed, global))
 }
 
-/// Says what is wrong on standard error, and with the help on standard output.
-fn incorrect_usage(wrong: Wrong, stop: &str, page: &str) -> Failure {
+/// Prints the error to standard error, and again with the help page to standard output.
+fn incorrect_usage(wrong: ParseFlagsError, stop: &str, page: &str) -> Failure {
     let said = match &wrong {
-        Wrong::Syntax(text) => {
+        ParseFlagsError::Syntax(text) => {
             crate::cli::terminal::say::text(format_args!("Incorrect Usage{stop} {text}\n\n{page}"))
         }
-        Wrong::TwoForms(text) => crate::cli::terminal::say::text(format_args!("{text}\n{page}")),
+        ParseFlagsError::DuplicateAlias(text) => {
+            crate::cli::terminal::say::text(format_args!("{text}\n{page}"))
+        }
     };
-    let (Wrong::Syntax(text) | Wrong::TwoForms(text)) = wrong;
+    let (ParseFlagsError::Syntax(text) | ParseFlagsError::DuplicateAlias(text)) = wrong;
     errln!("{text}");
-    said.err().unwrap_or_else(|| Failure::with_code(BAD_ARGUMENTS, ""))
+    said.err().unwrap_or_else(|| Failure::with_code(USAGE_STATUS, ""))
 }
 
-async fn carry_out(command: &str, given: &Parsed, global: &Parsed) -> Result<(), Failure> {
-    if let Some(outcome) = users::carry_out(command, given, global).await {
+async fn execute(command: &str, given: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
+    if let Some(outcome) = admin::execute(command, given, global).await {
         return outcome;
     }
     match command {
         "cluster-health" => {
-            let session = Session::plain(global).await?;
-            health::check(given.on("forever"), &session.client, &session.output).await
+            let session = EtcdctlContext::unsynced(global).await?;
+            health::check(given.is_true("forever"), &session.client, &session.output).await
         }
         "backup" => backup(given).await,
         "import" => keys::import(given, global).await,
-        _ => keys::carry_out(command, given, &Session::synced(global).await?).await,
+        _ => keys::execute(command, given, &EtcdctlContext::synced(global).await?).await,
     }
 }
 
-/// Our data has one folder, and nothing of API 3 in it.
-async fn backup(given: &Parsed) -> Result<(), Failure> {
+/// Runs `etcdctl backup`. Rejects the WAL flags and ignores `--with-v3`, because Muster has no separate WAL directory
+/// and no v3 data.
+async fn backup(given: &EtcdctlArgs) -> Result<(), Failure> {
     let refused = |problem: &str| {
         errln!("{problem}");
-        Failure::with_code(BAD_ARGUMENTS, "")
+        Failure::with_code(USAGE_STATUS, "")
     };
     let (from, to) = (given.text("data-dir"), given.text("backup-dir"));
     if from.is_empty() || to.is_empty() {

@@ -1,4 +1,4 @@
-//! fleet's API as fleetctl asks it: this program answers itself, by the store, unless another server is named.
+//! Client of fleet's API. Requests are served in-process from the store unless the flags name another server.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,48 +10,44 @@ use serde::Deserialize;
 use serde_json::Value;
 use url::Url;
 
-use super::line::Line;
-use crate::agent::api::Api;
-use crate::agent::api::fleet::entity::Unit;
+use super::args::FleetctlArgs;
+use crate::agent::api::AgentApi;
+use crate::agent::api::fleet::entity::FleetApiUnit;
 use crate::cli::Failure;
 use crate::cli::terminal::this_machine;
-use crate::client::{Agents, Client, GetOptions, exchange};
+use crate::client::{AgentClient, Client, GetOptions, exchange};
 use crate::config::{ClientFragment, ClientSettings, ClientTls, ClientTlsFragment, Config};
 use crate::ids::{MachineId, UnitName};
 use crate::model::machine::MachineInfo;
 use crate::model::unit::ScheduleRecord;
 use crate::model::{self, MACHINES, MachineKey};
-use crate::serve::Peer;
+use crate::serve::HttpPeer;
 
-/// Where fleet's own daemon listens, and Muster's agent: what is there is known here as well.
-const HERE: [&str; 3] = ["/var/run/fleet.sock", "/run/fleet.sock", "/run/muster/fleet.sock"];
+/// Sockets of fleetd and Muster's agent. Requests for these are served in-process.
+const LOCAL_SOCKETS: [&str; 3] = ["/var/run/fleet.sock", "/run/fleet.sock", "/run/muster/fleet.sock"];
 
-/// Who answers.
-pub(super) enum Fleet {
-    /// This process.
-    Here(Box<Here>),
-    /// A server, at a URL or behind a socket.
-    There(Box<Server>),
+pub(super) enum FleetClient {
+    Local(Box<LocalFleetApi>),
+    /// A server at a URL or Unix socket.
+    Remote(Box<RemoteFleetApi>),
 }
 
-/// What this process answers by.
-pub(super) struct Here {
-    api: Api,
+pub(super) struct LocalFleetApi {
+    api: AgentApi,
     client: Client,
     settings: ClientSettings,
 }
 
-/// A server of fleet's API.
-pub(super) struct Server {
+pub(super) struct RemoteFleetApi {
     url: Url,
-    /// The socket that it is behind.
+    /// Unix socket to connect to instead of the URL's host.
     socket: Option<PathBuf>,
     tls: ClientTls,
 }
 
-/// What a machine's systemd says of a unit.
+/// A unit's systemd state on one machine.
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct State {
+pub(super) struct ListedUnitState {
     pub name: String,
     #[serde(default)]
     pub hash: String,
@@ -65,9 +61,8 @@ pub(super) struct State {
     pub sub: String,
 }
 
-/// A machine.
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Machine {
+pub(super) struct ListedMachine {
     pub id: String,
     #[serde(rename = "primaryIP", default)]
     pub address: String,
@@ -75,9 +70,9 @@ pub(super) struct Machine {
     pub metadata: BTreeMap<String, String>,
 }
 
-impl Fleet {
-    /// Who answers, by the flags.
-    pub(super) fn open(line: &Line) -> Result<Self, Failure> {
+impl FleetClient {
+    /// Selects the local or a remote API from `--endpoint` and `--driver`.
+    pub(super) fn open(line: &FleetctlArgs) -> Result<Self, Failure> {
         if let Some(host) = line.flag("tunnel") {
             return Err(Failure::new(format!(
                 "--tunnel is not there: run it on that machine: ssh {host} fleetctl …"
@@ -88,10 +83,10 @@ impl Fleet {
         if let Some(endpoint) = endpoint.as_deref().filter(|_| !by_store) {
             let path =
                 endpoint.strip_prefix("unix://").or_else(|| endpoint.starts_with('/').then_some(endpoint));
-            if let Some(path) = path.filter(|path| !HERE.contains(path)) {
+            if let Some(path) = path.filter(|path| !LOCAL_SOCKETS.contains(path)) {
                 let url = Url::parse("http://fleet/").map_err(Failure::new)?;
                 let (socket, tls) = (Some(path.into()), ClientTls::default());
-                return Ok(Self::There(Box::new(Server { url, socket, tls })));
+                return Ok(Self::Remote(Box::new(RemoteFleetApi { url, socket, tls })));
             }
             if path.is_none() {
                 let whole =
@@ -99,35 +94,35 @@ impl Fleet {
                 let url = crate::config::parse_url(&whole)
                     .map_err(|error| Failure::new(format!("{endpoint}: {error}")))?;
                 let tls = tls(line).unwrap_or_default().try_into()?;
-                return Ok(Self::There(Box::new(Server { url, socket: None, tls })));
+                return Ok(Self::Remote(Box::new(RemoteFleetApi { url, socket: None, tls })));
             }
         }
         let settings = settings(line, endpoint.filter(|_| by_store))?;
         let client = Client::new(&settings).map_err(Failure::new)?;
-        let api = Api::new(client.clone(), settings.clone(), None).map_err(Failure::new)?;
-        Ok(Self::Here(Box::new(Here { api, client, settings })))
+        let api = AgentApi::new(client.clone(), settings.clone(), None).map_err(Failure::new)?;
+        Ok(Self::Local(Box::new(LocalFleetApi { api, client, settings })))
     }
 
-    /// Asks; the answer's document, `Null` if it has none, or `None` for 404.
-    pub(super) async fn ask(
+    /// Sends a request. Returns the JSON body, `Null` if there is none, or `None` for 404.
+    pub(super) async fn request(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<Option<Value>, Failure> {
-        // A backslash, which units' names may have, is no part of a path as it stands.
+        // Unit names may contain backslashes, which a URL path must escape.
         let path = format!("/fleet/v1/{path}").replace('\\', "%5C");
         let text = body.map(Value::to_string).unwrap_or_default();
         let (status, text) = match self {
-            Self::Here(here) => {
+            Self::Local(here) => {
                 let request =
                     Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
                 let mut request = request.body(Bytes::from(text)).map_err(Failure::new)?;
-                request.extensions_mut().insert(Peer::Socket);
-                let answer = here.api.answer(&request).await;
+                request.extensions_mut().insert(HttpPeer::Socket);
+                let answer = here.api.handle(&request).await;
                 (answer.status().as_u16(), answer.into_body())
             }
-            Self::There(server) => {
+            Self::Remote(server) => {
                 let url = server.url.join(&path).map_err(Failure::new)?;
                 exchange(method, &url, server.socket.as_deref(), &server.tls, text)
                     .await
@@ -139,7 +134,7 @@ impl Fleet {
         match status {
             200..300 => Ok(Some(document)),
             404 => Ok(None),
-            // The words of the library that fleetctl asks with.
+            // Imitates the error text of fleetctl's HTTP library.
             _ => {
                 let message = document["error"]["message"].as_str().unwrap_or(text.trim());
                 Err(Failure::new(format!("googleapi: Error {status}: {message}")))
@@ -147,11 +142,11 @@ impl Fleet {
         }
     }
 
-    /// All things of a list.
-    async fn all<T: for<'a> Deserialize<'a>>(&self, list: &str) -> Result<Vec<T>, Failure> {
+    /// Fetches all pages of a collection.
+    async fn get_all<T: for<'a> Deserialize<'a>>(&self, list: &str) -> Result<Vec<T>, Failure> {
         let (mut all, mut path) = (Vec::new(), list.to_string());
         loop {
-            let mut page = self.ask(Method::GET, &path, None).await?.unwrap_or_default();
+            let mut page = self.request(Method::GET, &path, None).await?.unwrap_or_default();
             let things = if list == "state" { "states" } else { list };
             if let Value::Array(things) = page[things].take() {
                 for thing in things {
@@ -165,67 +160,66 @@ impl Fleet {
         }
     }
 
-    pub(super) async fn units(&self) -> Result<Vec<Unit>, Failure> {
-        self.all("units").await
+    pub(super) async fn units(&self) -> Result<Vec<FleetApiUnit>, Failure> {
+        self.get_all("units").await
     }
 
-    pub(super) async fn states(&self) -> Result<Vec<State>, Failure> {
-        self.all("state").await
+    pub(super) async fn states(&self) -> Result<Vec<ListedUnitState>, Failure> {
+        self.get_all("state").await
     }
 
-    pub(super) async fn machines(&self) -> Result<Vec<Machine>, Failure> {
-        self.all("machines").await
+    pub(super) async fn machines(&self) -> Result<Vec<ListedMachine>, Failure> {
+        self.get_all("machines").await
     }
 
-    pub(super) async fn unit(&self, name: &UnitName) -> Result<Option<Unit>, Failure> {
-        self.one(&format!("units/{name}")).await
+    pub(super) async fn unit(&self, name: &UnitName) -> Result<Option<FleetApiUnit>, Failure> {
+        self.get_one(&format!("units/{name}")).await
     }
 
-    pub(super) async fn state(&self, name: &UnitName) -> Result<Option<State>, Failure> {
-        self.one(&format!("state/{name}")).await
+    pub(super) async fn state(&self, name: &UnitName) -> Result<Option<ListedUnitState>, Failure> {
+        self.get_one(&format!("state/{name}")).await
     }
 
-    async fn one<T: for<'a> Deserialize<'a>>(&self, path: &str) -> Result<Option<T>, Failure> {
-        let found = self.ask(Method::GET, path, None).await?;
+    async fn get_one<T: for<'a> Deserialize<'a>>(&self, path: &str) -> Result<Option<T>, Failure> {
+        let found = self.request(Method::GET, path, None).await?;
         found.map(|thing| serde_json::from_value(thing).map_err(Failure::new)).transpose()
     }
 
-    /// Changes a unit.
     pub(super) async fn put(&self, name: &UnitName, wish: &Value) -> Result<(), Failure> {
-        match self.ask(Method::PUT, &format!("units/{name}"), Some(wish)).await? {
+        match self.request(Method::PUT, &format!("units/{name}"), Some(wish)).await? {
             Some(_) => Ok(()),
             None => Err(Failure::new(format!("{name} has gone"))),
         }
     }
 
-    /// Why a unit has no machine, as far as that can be known here: fleet's API has no words for it.
-    pub(super) async fn reason(&self, name: &UnitName) -> Option<String> {
-        let Self::Here(here) = self else { return None };
-        let answer = here.client.get(&model::schedule(name), &GetOptions::linearizable()).await.ok()?;
+    /// Returns why a unit is not placed. Always `None` for a remote server: fleet's API has no such field.
+    pub(super) async fn unplaced_reason(&self, name: &UnitName) -> Option<String> {
+        let Self::Local(here) = self else { return None };
+        let answer = here.client.get(&model::placement_key(name), &GetOptions::linearizable()).await.ok()?;
         let record: ScheduleRecord = serde_json::from_str(&answer.node.value?).ok()?;
         record.machine.is_none().then_some(record.reason)
     }
 }
 
-impl Fleet {
-    /// Those who tell what their machines know, if they can be found by the store.
-    pub(super) async fn agents(&self) -> Option<Agents> {
-        let Self::Here(here) = self else { return None };
+impl FleetClient {
+    /// Returns a client for the agents; `None` without direct access to the store.
+    pub(super) async fn agents(&self) -> Option<AgentClient> {
+        let Self::Local(here) = self else { return None };
         let machines = here.client.tree(MACHINES).await.ok()?;
-        let infos = machines.files.iter().filter_map(|(key, file)| match model::machine_key(key) {
+        let infos = machines.files.iter().filter_map(|(key, file)| match model::parse_machine_key(key) {
             Some((id, MachineKey::Info)) => {
                 Some((id, serde_json::from_str::<MachineInfo>(&file.value).ok()?))
             }
             _ => None,
         });
         let infos: BTreeMap<MachineId, MachineInfo> = infos.collect();
-        Agents::new(&here.settings, &infos, this_machine::or_this(None).ok()).ok()
+        AgentClient::new(&here.settings, &infos, this_machine::or_local_id(None).ok()).ok()
     }
 }
 
-/// How the store is reached: as the machine's configuration says, but for what the flags name.
-fn settings(line: &Line, endpoint: Option<String>) -> Result<ClientSettings, Failure> {
-    let mut fragment: ClientFragment = Config::usual()?.section()?;
+/// Returns the machine's client settings, overridden by the flags.
+fn settings(line: &FleetctlArgs, endpoint: Option<String>) -> Result<ClientSettings, Failure> {
+    let mut fragment: ClientFragment = Config::load_default()?.section()?;
     if let Some(endpoint) = endpoint {
         fragment.endpoints = Some(endpoint.split(',').map(str::to_string).collect());
     }
@@ -233,8 +227,8 @@ fn settings(line: &Line, endpoint: Option<String>) -> Result<ClientSettings, Fai
     Ok(fragment.try_into()?)
 }
 
-/// What the flags say of TLS, if anything.
-fn tls(line: &Line) -> Option<ClientTlsFragment> {
+/// Returns the TLS settings from the flags, if any.
+fn tls(line: &FleetctlArgs) -> Option<ClientTlsFragment> {
     let file = |name: &str, old: &str| line.flag(name).or_else(|| line.flag(old)).map(PathBuf::from);
     let (authority, cert, key) = (
         file("ca-file", "etcd-cafile"),

@@ -1,46 +1,50 @@
-//! Tables as fleetctl prints them, and a unit's text.
+//! fleetctl's `list-*` and `cat` commands.
 
 use std::collections::BTreeMap;
 
-use super::fleet::{Fleet, Machine};
-use super::line::Line;
-use crate::agent::api::fleet::entity::{self, Unit};
+use super::args::FleetctlArgs;
+use super::fleet::{FleetClient, ListedMachine};
+use crate::agent::api::fleet::entity::{self, FleetApiUnit};
 use crate::cli::Failure;
 use crate::cli::terminal::say;
 use crate::cli::unit::unit_name;
 use crate::model::unitfile;
 
-/// So many characters of a machine's id are shown, and of a hash.
-const SHORT_ID: usize = 8;
-const SHORT_HASH: usize = 7;
+/// Lengths of abbreviated machine ids and hashes.
+const SHORT_ID_LEN: usize = 8;
+const SHORT_HASH_LEN: usize = 7;
 
-/// Spaces between the stops of a tabulator.
-const STOP: usize = 8;
+const TAB_WIDTH: usize = 8;
 
-/// A machine as units' lines name it: `11111111.../10.9.9.1`.
-pub(super) fn place(id: &str, machines: &[Machine], full: bool) -> String {
+/// Formats a machine as `11111111.../10.9.9.1`.
+pub(super) fn machine_label(id: &str, machines: &[ListedMachine], full: bool) -> String {
     let machine = machines.iter().find(|machine| machine.id == id);
-    let short = shown(id, full);
+    let short = format_id(id, full);
     match machine.map(|machine| machine.address.as_str()).filter(|address| !address.is_empty()) {
         Some(address) => format!("{short}/{address}"),
         None => short,
     }
 }
 
-fn shown(id: &str, full: bool) -> String {
+fn format_id(id: &str, full: bool) -> String {
     if full || id.is_empty() {
         id.into()
     } else {
-        format!("{}...", id.chars().take(SHORT_ID).collect::<String>())
+        format!("{}...", id.chars().take(SHORT_ID_LEN).collect::<String>())
     }
 }
 
-fn hash(hash: &str, full: bool) -> String {
-    hash.chars().take(if full { usize::MAX } else { SHORT_HASH }).collect()
+fn format_hash(hash: &str, full: bool) -> String {
+    hash.chars().take(if full { usize::MAX } else { SHORT_HASH_LEN }).collect()
 }
 
-/// Prints the columns that `--fields` names, of rows that know all.
-fn table(line: &Line, usual: &str, known: &[&str], rows: &[BTreeMap<&str, String>]) -> Result<(), Failure> {
+/// Prints the columns selected by `--fields`. `usual` is the default selection.
+fn print_table(
+    line: &FleetctlArgs,
+    usual: &str,
+    known: &[&str],
+    rows: &[BTreeMap<&str, String>],
+) -> Result<(), Failure> {
     let fields = line.flag("fields").unwrap_or_else(|| usual.into());
     let fields: Vec<&str> = fields.split(',').collect();
     if let Some(unknown) = fields.iter().find(|field| !known.contains(field)) {
@@ -58,20 +62,21 @@ fn table(line: &Line, usual: &str, known: &[&str], rows: &[BTreeMap<&str, String
     Ok(())
 }
 
-/// Columns with tabulators between them, as Go's text/tabwriter aligns them.
+/// Aligns columns with tabs, like Go's text/tabwriter.
 fn tabulated(lines: &[Vec<String>]) -> String {
     let count = lines.first().map_or(0, Vec::len);
     let length = |cell: &String| cell.chars().count();
     let widths: Vec<usize> = (0..count)
         .map(|column| {
-            lines.iter().map(|line| length(&line[column])).max().unwrap_or_default() / STOP * STOP + STOP
+            lines.iter().map(|line| length(&line[column])).max().unwrap_or_default() / TAB_WIDTH * TAB_WIDTH
+                + TAB_WIDTH
         })
         .collect();
     let mut text = String::new();
     for line in lines {
         for (cell, width) in line.iter().zip(&widths).take(count.saturating_sub(1)) {
             text.push_str(cell);
-            text.push_str(&"\t".repeat((width - length(cell)).div_ceil(STOP)));
+            text.push_str(&"\t".repeat((width - length(cell)).div_ceil(TAB_WIDTH)));
         }
         text.push_str(line.last().map(String::as_str).unwrap_or_default());
         text.push('\n');
@@ -79,43 +84,46 @@ fn tabulated(lines: &[Vec<String>]) -> String {
     text
 }
 
-/// `list-units`: what machines say.
-pub(super) async fn units(fleet: &Fleet, line: &Line) -> Result<(), Failure> {
+/// `list-units`: the unit states that machines report.
+pub(super) async fn units(fleet: &FleetClient, line: &FleetctlArgs) -> Result<(), Failure> {
     let told = |error: Failure| Failure::new(format!("Error retrieving list of units: {}", error.message));
     let full = line.is_on("full");
     let (states, machines) = (fleet.states().await.map_err(told)?, fleet.machines().await.map_err(told)?);
-    let row = |state: &super::fleet::State| {
+    let row = |state: &super::fleet::ListedUnitState| {
         BTreeMap::from([
             ("unit", state.name.clone()),
-            ("machine", place(&state.machine, &machines, full)),
+            ("machine", machine_label(&state.machine, &machines, full)),
             ("load", state.load.clone()),
             ("active", state.active.clone()),
             ("sub", state.sub.clone()),
-            ("hash", hash(&state.hash, full)),
+            ("hash", format_hash(&state.hash, full)),
         ])
     };
     let known = ["unit", "machine", "load", "active", "sub", "hash"];
-    table(line, "unit,machine,active,sub", &known, &states.iter().map(row).collect::<Vec<_>>())
+    print_table(line, "unit,machine,active,sub", &known, &states.iter().map(row).collect::<Vec<_>>())
 }
 
-/// `list-unit-files`: what is wanted, and where.
-pub(super) async fn files(fleet: &Fleet, line: &Line) -> Result<(), Failure> {
+/// `list-unit-files`: desired states and placements.
+pub(super) async fn files(fleet: &FleetClient, line: &FleetctlArgs) -> Result<(), Failure> {
     let told = |error: Failure| {
         Failure::new(format!("Error retrieving list of repository units: {}", error.message))
     };
     let full = line.is_on("full");
     let (units, machines) = (fleet.units().await.map_err(told)?, fleet.machines().await.map_err(told)?);
-    let row = |unit: &Unit| {
+    let row = |unit: &FleetApiUnit| {
         let options = unit.options.clone().unwrap_or_default();
         let global = is_global(unit);
-        let target =
-            unit.machine_id.as_ref().map(|id| place(id.as_str(), &machines, full)).unwrap_or_default();
+        let target = unit
+            .machine_id
+            .as_ref()
+            .map(|id| machine_label(id.as_str(), &machines, full))
+            .unwrap_or_default();
         let description =
             options.iter().rfind(|option| option.section == "Unit" && option.name == "Description");
-        let text = entity::text(&options).unwrap_or_default();
+        let text = entity::format_options(&options).unwrap_or_default();
         BTreeMap::from([
             ("unit", unit.name.clone().unwrap_or_default()),
-            ("hash", hash(&unitfile::hash(&text), full)),
+            ("hash", format_hash(&unitfile::hash(&text), full)),
             ("dstate", unit.desired_state.clone().unwrap_or_default()),
             ("state", unit.current_state.clone().unwrap_or_default()),
             ("target", if global { "global".into() } else { target.clone() }),
@@ -125,28 +133,27 @@ pub(super) async fn files(fleet: &Fleet, line: &Line) -> Result<(), Failure> {
         ])
     };
     let known = ["unit", "hash", "dstate", "state", "target", "tmachine", "global", "desc"];
-    table(line, "unit,hash,dstate,state,target", &known, &units.iter().map(row).collect::<Vec<_>>())
+    print_table(line, "unit,hash,dstate,state,target", &known, &units.iter().map(row).collect::<Vec<_>>())
 }
 
-/// Whether a unit runs on every machine that may run it: that has no state of its own.
-pub(super) fn is_global(unit: &Unit) -> bool {
+/// Whether a unit is global. fleet's API reports no current state for global units.
+pub(super) fn is_global(unit: &FleetApiUnit) -> bool {
     unit.current_state.is_none()
 }
 
-/// `list-machines`.
-pub(super) async fn machines(fleet: &Fleet, line: &Line) -> Result<(), Failure> {
+pub(super) async fn machines(fleet: &FleetClient, line: &FleetctlArgs) -> Result<(), Failure> {
     let told =
         |error: Failure| Failure::new(format!("Error retrieving list of active machines: {}", error.message));
     let machines = fleet.machines().await.map_err(told)?;
-    let row = |machine: &Machine| {
+    let row = |machine: &ListedMachine| {
         let metadata = machine.metadata.iter().map(|(key, value)| format!("{key}={value}"));
         BTreeMap::from([
-            ("machine", shown(&machine.id, line.is_on("full"))),
+            ("machine", format_id(&machine.id, line.is_on("full"))),
             ("ip", machine.address.clone()),
             ("metadata", metadata.collect::<Vec<_>>().join(",")),
         ])
     };
-    table(
+    print_table(
         line,
         "machine,ip,metadata",
         &["machine", "ip", "metadata"],
@@ -154,12 +161,11 @@ pub(super) async fn machines(fleet: &Fleet, line: &Line) -> Result<(), Failure> 
     )
 }
 
-/// `cat`.
-pub(super) async fn cat(fleet: &Fleet, names: &[String]) -> Result<(), Failure> {
+pub(super) async fn cat(fleet: &FleetClient, names: &[String]) -> Result<(), Failure> {
     let [name] = names else { return Err(Failure::new("One unit file must be provided")) };
     let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
     let unit = fleet.unit(&name).await?.ok_or_else(|| Failure::new(format!("Unit {name} not found")))?;
-    let text = entity::text(&unit.options.unwrap_or_default()).map_err(Failure::new)?;
+    let text = entity::format_options(&unit.options.unwrap_or_default()).map_err(Failure::new)?;
     say::data(&text)?;
     Ok(())
 }
@@ -181,8 +187,8 @@ mod tests {
     #[test]
     fn machines_are_shown_by_the_beginning_of_their_id() {
         let machines =
-            [Machine { id: "1".repeat(32), address: "10.9.9.1".into(), metadata: BTreeMap::new() }];
-        assert_eq!(place(&"1".repeat(32), &machines, false), "11111111.../10.9.9.1");
-        assert_eq!(place(&"2".repeat(32), &machines, false), "22222222...");
+            [ListedMachine { id: "1".repeat(32), address: "10.9.9.1".into(), metadata: BTreeMap::new() }];
+        assert_eq!(machine_label(&"1".repeat(32), &machines, false), "11111111.../10.9.9.1");
+        assert_eq!(machine_label(&"2".repeat(32), &machines, false), "22222222...");
     }
 }

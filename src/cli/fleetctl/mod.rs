@@ -1,8 +1,8 @@
-//! What a link named `fleetctl` does: fleetctl 1.0.0 on this cluster, with its commands, flags, words and exit statuses. Where it differs on
-//! purpose: `contrib/doc/fleet.md`.
+//! Emulates the commands, flags, output and exit statuses of fleetctl 1.0.0 when invoked as `fleetctl`.
+//! `contrib/doc/fleet.md` lists the deliberate differences.
 
+mod args;
 mod fleet;
-mod line;
 mod lists;
 mod remote;
 mod units;
@@ -11,10 +11,9 @@ mod wait;
 use std::process::ExitCode;
 
 use super::{Failure, block_on};
-use fleet::Fleet;
-use line::Line;
+use args::FleetctlArgs;
+use fleet::FleetClient;
 
-/// What it calls itself.
 const VERSION: &str = "fleetctl version 1.0.0";
 
 const HELP: &str = "\
@@ -74,8 +73,8 @@ pub(super) fn main() -> ExitCode {
 }
 
 fn run(words: &[String]) -> Result<(), Failure> {
-    let line = Line::parse(words)?;
-    let (command, names) = match line.words.split_first() {
+    let line = FleetctlArgs::parse(words)?;
+    let (command, names) = match line.positional.split_first() {
         _ if line.is_on("version") => ("version", &[][..]),
         Some((command, names)) if !line.is_on("help") => (command.as_str(), names),
         _ => ("help", &[][..]),
@@ -91,18 +90,18 @@ fn run(words: &[String]) -> Result<(), Failure> {
                 let why = "WARNING: The signed/verified units feature is DEPRECATED and cannot be used.";
                 return Err(Failure::with_code(2, why));
             }
-            return block_on(on_cluster(command, names, &line));
+            return block_on(dispatch(command, names, &line));
         }
     }
     Ok(())
 }
 
-async fn on_cluster(command: &str, names: &[String], line: &Line) -> Result<(), Failure> {
-    let open = || Fleet::open(line);
+async fn dispatch(command: &str, names: &[String], line: &FleetctlArgs) -> Result<(), Failure> {
+    let open = || FleetClient::open(line);
     let needs_units =
         matches!(command, "submit" | "load" | "start" | "stop" | "unload" | "destroy" | "restart");
     if needs_units && names.is_empty() {
-        // With fleetctl that is no failure.
+        // fleetctl exits with 0 here.
         errln!("No units given");
         return Ok(());
     }

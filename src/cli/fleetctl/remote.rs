@@ -1,24 +1,23 @@
-//! What is done on the machine that has a unit: its agent is asked, and where that does not answer, the machine itself: there if this is it, else
-//! by ssh(1) as fleetctl does.
+//! `status`, `journal` and `ssh`. The first two query the agent on the unit's machine. If that fails, they run systemctl
+//! or journalctl locally or, like fleetctl, over ssh(1).
 
 use std::process::Stdio;
 
 use serde::Deserialize;
 use tokio::process::Command;
 
-use super::fleet::{Fleet, Machine};
-use super::line::Line;
+use super::args::FleetctlArgs;
+use super::fleet::{FleetClient, ListedMachine};
 use crate::cli::Failure;
-use crate::cli::failure::as_ended;
+use crate::cli::failure::propagate_status;
 use crate::cli::ssh::is_host;
 use crate::cli::terminal::say::printable;
 use crate::cli::terminal::this_machine;
 use crate::cli::unit::unit_name;
-use crate::client::Lines;
+use crate::client::ResponseLines;
 use crate::ids::UnitName;
 
-/// The machine on which a unit is.
-async fn home(fleet: &Fleet, name: &UnitName) -> Result<Machine, Failure> {
+async fn machine_of_unit(fleet: &FleetClient, name: &UnitName) -> Result<ListedMachine, Failure> {
     let unit = fleet.unit(name).await?.ok_or_else(|| Failure::new(format!("Unit {name} does not exist.")))?;
     let state = fleet.state(name).await?;
     let id = state.map(|state| state.machine).or(unit.machine_id.map(|id| id.to_string()));
@@ -30,10 +29,15 @@ async fn home(fleet: &Fleet, name: &UnitName) -> Result<Machine, Failure> {
         .ok_or_else(|| Failure::new(format!("Unit {name} is on {id}, which is away")))
 }
 
-/// Has a machine's agent tell something. `None`: it cannot be asked, or does not answer.
-async fn ask(fleet: &Fleet, machine: &Machine, page: &str, parameters: &[(&str, String)]) -> Option<Lines> {
+/// Sends a GET request to a machine's agent. Returns `None` if the agent has no address or the request fails.
+async fn query_agent(
+    fleet: &FleetClient,
+    machine: &ListedMachine,
+    page: &str,
+    parameters: &[(&str, String)],
+) -> Option<ResponseLines> {
     let (agents, id) = (fleet.agents().await?, machine.id.parse().ok()?);
-    if !agents.can_ask(&id) {
+    if !agents.has_address(&id) {
         return None;
     }
     match agents.get(&id, page, parameters).await {
@@ -45,16 +49,16 @@ async fn ask(fleet: &Fleet, machine: &Machine, page: &str, parameters: &[(&str, 
     }
 }
 
-/// What an agent says of a unit.
+/// Response of an agent's `status` route.
 #[derive(Deserialize)]
-struct Status {
+struct AgentStatusResponse {
     code: u8,
     text: String,
 }
 
-/// Runs a command on a machine, and ends as that does.
-async fn run(machine: &Machine, words: &[String], line: &Line) -> Result<(), Failure> {
-    let mut command = match is_here(machine) && !words.is_empty() {
+/// Runs a command on a machine and propagates its exit status.
+async fn run(machine: &ListedMachine, words: &[String], line: &FleetctlArgs) -> Result<(), Failure> {
+    let mut command = match is_local(machine) && !words.is_empty() {
         true => {
             let mut command = Command::new(&words[0]);
             command.args(&words[1..]);
@@ -63,18 +67,18 @@ async fn run(machine: &Machine, words: &[String], line: &Line) -> Result<(), Fai
         false => ssh(machine, words, line)?,
     };
     let status = command.stdin(Stdio::inherit()).status().await;
-    as_ended(
+    propagate_status(
         status.map_err(|error| {
             Failure::new(format!("cannot run {:?}: {error}", command.as_std().get_program()))
         })?,
     )
 }
 
-fn is_here(machine: &Machine) -> bool {
-    this_machine::or_this(None).is_ok_and(|id| id.as_str() == machine.id)
+fn is_local(machine: &ListedMachine) -> bool {
+    this_machine::or_local_id(None).is_ok_and(|id| id.as_str() == machine.id)
 }
 
-fn ssh(machine: &Machine, words: &[String], line: &Line) -> Result<Command, Failure> {
+fn ssh(machine: &ListedMachine, words: &[String], line: &FleetctlArgs) -> Result<Command, Failure> {
     if !is_host(&machine.address) {
         return Err(Failure::new(format!("machine {} has no address", machine.id)));
     }
@@ -92,17 +96,20 @@ fn ssh(machine: &Machine, words: &[String], line: &Line) -> Result<Command, Fail
     Ok(command)
 }
 
-/// `status`.
-pub(super) async fn status(fleet: &Fleet, names: &[String], line: &Line) -> Result<(), Failure> {
+pub(super) async fn status(
+    fleet: &FleetClient,
+    names: &[String],
+    line: &FleetctlArgs,
+) -> Result<(), Failure> {
     for (place, name) in names.iter().enumerate() {
         if place > 0 {
             outln!();
         }
         let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
-        let machine = home(fleet, &name).await?;
-        if let Some(answer) = ask(fleet, &machine, "status", &[("unit", name.to_string())]).await {
-            let answer = answer.rest().await.map_err(Failure::new)?;
-            let Status { code, text } = serde_json::from_str(&answer).map_err(Failure::new)?;
+        let machine = machine_of_unit(fleet, &name).await?;
+        if let Some(answer) = query_agent(fleet, &machine, "status", &[("unit", name.to_string())]).await {
+            let answer = answer.read_to_end().await.map_err(Failure::new)?;
+            let AgentStatusResponse { code, text } = serde_json::from_str(&answer).map_err(Failure::new)?;
             for line in text.lines() {
                 outln!("{}", printable(line));
             }
@@ -117,11 +124,14 @@ pub(super) async fn status(fleet: &Fleet, names: &[String], line: &Line) -> Resu
     Ok(())
 }
 
-/// `journal`.
-pub(super) async fn journal(fleet: &Fleet, names: &[String], line: &Line) -> Result<(), Failure> {
+pub(super) async fn journal(
+    fleet: &FleetClient,
+    names: &[String],
+    line: &FleetctlArgs,
+) -> Result<(), Failure> {
     let [name] = names else { return Err(Failure::new("One unit file must be provided.")) };
     let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
-    let machine = home(fleet, &name).await?;
+    let machine = machine_of_unit(fleet, &name).await?;
     let (lines, form) = (line.number("lines", 10)?, line.flag("output").unwrap_or_else(|| "short".into()));
     let parameters = [
         ("unit", name.to_string()),
@@ -129,9 +139,9 @@ pub(super) async fn journal(fleet: &Fleet, names: &[String], line: &Line) -> Res
         ("output", form.clone()),
         ("follow", line.is_on("follow").to_string()),
     ];
-    if let Some(mut answer) = ask(fleet, &machine, "journal", &parameters).await {
+    if let Some(mut answer) = query_agent(fleet, &machine, "journal", &parameters).await {
         while let Some(text) = answer.next().await.map_err(Failure::new)? {
-            // An empty one says that the machine is there still.
+            // Empty lines are keepalives.
             if !text.is_empty() {
                 outln!("{}", printable(&String::from_utf8_lossy(&text)));
             }
@@ -150,8 +160,8 @@ pub(super) async fn journal(fleet: &Fleet, names: &[String], line: &Line) -> Res
     run(&machine, &words, line).await
 }
 
-/// `ssh`: a shell, or a command, on a machine or where a unit is.
-pub(super) async fn shell(fleet: &Fleet, words: &[String], line: &Line) -> Result<(), Failure> {
+/// `ssh`: runs a shell or command on the named machine, or on the named unit's machine.
+pub(super) async fn shell(fleet: &FleetClient, words: &[String], line: &FleetctlArgs) -> Result<(), Failure> {
     let (target, command) = match (line.flag("machine"), line.flag("unit")) {
         (Some(_), Some(_)) => {
             return Err(Failure::new("Both machine and unit flags provided, please specify only one."));
@@ -165,7 +175,8 @@ pub(super) async fn shell(fleet: &Fleet, words: &[String], line: &Line) -> Resul
     };
     let command = command.strip_prefix(&["--".to_string()][..]).unwrap_or(command);
     let machines = fleet.machines().await?;
-    let found: Vec<&Machine> = machines.iter().filter(|machine| machine.id.starts_with(&target)).collect();
+    let found: Vec<&ListedMachine> =
+        machines.iter().filter(|machine| machine.id.starts_with(&target)).collect();
     let by_unit = line.flag("unit").is_some();
     let machine = match found.as_slice() {
         [machine] if !by_unit => (*machine).clone(),
@@ -177,11 +188,11 @@ pub(super) async fn shell(fleet: &Fleet, words: &[String], line: &Line) -> Resul
         }
         _ => {
             let name = unit_name(&target).map_err(|error| Failure::new(error.message))?;
-            home(fleet, &name).await?
+            machine_of_unit(fleet, &name).await?
         }
     };
-    // A shell reads the words there, as behind ssh(1).
-    if is_here(&machine) && !command.is_empty() {
+    // Run a local command through a shell too, as ssh(1) would.
+    if is_local(&machine) && !command.is_empty() {
         return run(&machine, &["sh".into(), "-c".into(), command.join(" ")], line).await;
     }
     run(&machine, command, line).await

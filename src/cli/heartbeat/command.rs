@@ -13,26 +13,29 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
-use super::Checking;
-use crate::cli::failure::as_ended;
+use super::HealthCheckArgs;
+use crate::cli::failure::propagate_status;
 use crate::cli::{Failure, block_on};
-use crate::heartbeat::probe::Health;
-use crate::heartbeat::pulse::Pulse;
-use crate::heartbeat::supervise::{Beater, FAREWELL, changed, silent_for};
-use crate::model::beat::BeatName;
+use crate::heartbeat::probe::HealthMonitor;
+use crate::heartbeat::sender::HeartbeatSender;
+use crate::heartbeat::supervise::{FINAL_REQUEST_TIMEOUT, HeartbeatReporter, changed, unhealthy_for};
+use crate::model::heartbeat_record::HeartbeatName;
 
-/// Signals that are meant for the command.
-const PASSED_ON: [Signal; 6] =
+const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];
 
-/// The heartbeat's name when none is given: the program's.
-pub(super) fn name_of(program: &OsStr) -> Result<BeatName, Failure> {
+/// Returns the default heartbeat name: the program's file name.
+pub(super) fn default_name(program: &OsStr) -> Result<HeartbeatName, Failure> {
     let file = Path::new(program).file_name().unwrap_or(program).to_string_lossy();
     file.parse().map_err(|e| Failure::usage(format!("{e}; give --name NAME")))
 }
 
-/// Runs the command, beats meanwhile, and ends with its status.
-pub(super) fn run(command: &[OsString], pulse: Pulse, checking: Checking) -> Result<(), Failure> {
+/// Runs the command, sends heartbeats while it runs, and propagates its exit status.
+pub(super) fn run(
+    command: &[OsString],
+    pulse: HeartbeatSender,
+    checking: HealthCheckArgs,
+) -> Result<(), Failure> {
     let status = block_on(async {
         let mut signals = listen()?;
         let _learning = pulse.keep_learning();
@@ -40,26 +43,26 @@ pub(super) fn run(command: &[OsString], pulse: Pulse, checking: Checking) -> Res
             .args(&command[1..])
             .spawn()
             .map_err(|e| Failure::with_code(127, format!("cannot run {}: {e}", command[0].display())))?;
-        let mut health = checking.begin(None, pulse.interval());
-        let mut beater = Beater::new(pulse.of_process(child.id()));
+        let mut health = checking.start(None, pulse.interval());
+        let mut beater = HeartbeatReporter::new(pulse.with_pid(child.id()));
         let (status, asked) = tokio::select! {
-            ended = attend(&mut child, &mut signals) => ended?,
-            never = beat(&mut beater, &mut health) => match never {},
+            ended = wait_forwarding_signals(&mut child, &mut signals) => ended?,
+            never = send_heartbeats(&mut beater, &mut health) => match never {},
         };
-        // Who fails did not end on purpose: the key runs out, and watchers hear of it.
+        // Delete the key only after an intended exit. After a failure it expires, so watchers see `lost`.
         if status.success() || asked {
-            let _ = tokio::time::timeout(FAREWELL, beater.stop()).await;
-        } else if health.is_none() && !beater.has_begun() {
-            // It has failed before its first beat.
-            let _ = tokio::time::timeout(FAREWELL, beater.beat()).await;
+            let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, beater.stop()).await;
+        } else if health.is_none() && !beater.has_started() {
+            // The command failed before its first heartbeat. Create the key so that it can expire.
+            let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, beater.beat()).await;
         }
         Ok(status)
     })?;
-    as_ended(status)
+    propagate_status(status)
 }
 
-/// Waits for the command's end and passes signals on until then; tells whether one of them asked it to end.
-async fn attend(
+/// Forwards signals until the command exits. Returns its status and whether it was asked to terminate.
+async fn wait_forwarding_signals(
     child: &mut Child,
     signals: &mut mpsc::UnboundedReceiver<Signal>,
 ) -> Result<(ExitStatus, bool), Failure> {
@@ -68,7 +71,7 @@ async fn attend(
         tokio::select! {
             status = child.wait() => {
                 let status = status.map_err(|e| Failure::new(format!("cannot wait for the command: {e}")))?;
-                // Many read their settings anew by it.
+                // SIGHUP often means reload, so it counts only if it killed the command.
                 return Ok((status, asked || status.signal() == Some(Signal::SIGHUP as i32)));
             }
             Some(signal) = signals.recv() => {
@@ -79,7 +82,7 @@ async fn attend(
                     continue;
                 }
                 if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-                    // A command that has ended in this moment needs no signal.
+                    // Fails harmlessly if the command has just exited.
                     let _ = kill(Pid::from_raw(pid), signal);
                 }
             }
@@ -87,7 +90,10 @@ async fn attend(
     }
 }
 
-async fn beat(beater: &mut Beater, health: &mut Option<Health>) -> std::convert::Infallible {
+async fn send_heartbeats(
+    beater: &mut HeartbeatReporter,
+    health: &mut Option<HealthMonitor>,
+) -> std::convert::Infallible {
     let mut ticks = tokio::time::interval(beater.interval());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -95,17 +101,17 @@ async fn beat(beater: &mut Beater, health: &mut Option<Health>) -> std::convert:
             _ = ticks.tick() => {}
             () = changed(health) => {}
         }
-        match health.as_ref().is_none_or(Health::is_well) {
+        match health.as_ref().is_none_or(HealthMonitor::is_healthy) {
             true => beater.beat().await,
-            false => beater.fade(silent_for(health)).await,
+            false => beater.shorten_ttl(unhealthy_for(health)).await,
         }
     }
 }
 
-/// Every signal of [`PASSED_ON`] that arrives from now on.
+/// Installs handlers for [`FORWARDED_SIGNALS`] and returns a channel of received signals.
 fn listen() -> Result<mpsc::UnboundedReceiver<Signal>, Failure> {
     let (sender, receiver) = mpsc::unbounded_channel();
-    for number in PASSED_ON {
+    for number in FORWARDED_SIGNALS {
         let mut arrivals = signal(SignalKind::from_raw(number as i32))
             .map_err(|e| Failure::new(format!("cannot listen for signals: {e}")))?;
         let sender = sender.clone();
@@ -120,7 +126,7 @@ mod tests {
 
     #[test]
     fn a_command_beats_under_its_programs_name() {
-        assert_eq!(name_of(OsStr::new("/usr/bin/backup")).unwrap().as_str(), "backup");
-        assert!(name_of(OsStr::new("/opt/my\ntool")).unwrap_err().message.contains("--name"));
+        assert_eq!(default_name(OsStr::new("/usr/bin/backup")).unwrap().as_str(), "backup");
+        assert!(default_name(OsStr::new("/opt/my\ntool")).unwrap_err().message.contains("--name"));
     }
 }

@@ -8,17 +8,17 @@ use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::config::{DnsFragment, DnsSettings};
-use crate::heartbeat::discovery;
-use crate::heartbeat::list::{Line, list};
+use crate::heartbeat::export;
+use crate::heartbeat::list::{HeartbeatStatus, list};
 
-/// List who beats now.
+/// List current heartbeats.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "For other programs: -o env, hosts, haproxy or prometheus (file service discovery).")]
 pub(super) struct Args {
-    /// Only those that are found under this name: their own, that without .service, their template's, or their service's
+    /// Filter by heartbeat name (.service is optional), template name or service name
     name: Option<String>,
 
-    /// The same
+    /// Same as the NAME argument
     #[arg(long, value_name = "NAME", conflicts_with = "name")]
     service: Option<String>,
 }
@@ -27,10 +27,10 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
     let name = args.name.or(args.service);
     let listing = block_on(async { list(&client, name.as_deref()).await.map_err(Failure::new) })?;
-    let lines = listing.lines;
-    if let Some(form) = context.form {
+    let lines = listing.heartbeats;
+    if let Some(form) = context.service_format {
         let domain = DnsSettings::try_from(context.section::<DnsFragment>()?)?.domain;
-        say::data(&discovery::render(&lines, form, domain.trim_end_matches('.')))?;
+        say::data(&export::render(&lines, form, domain.trim_end_matches('.')))?;
         return Ok(());
     }
     match context.output {
@@ -40,19 +40,17 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What people see of a heartbeat.
 pub(in crate::cli) const COLUMNS: [&str; 8] =
     ["NAME", "MACHINE", "ADDRESS", "STATE", "LEFT", "FOR", "SOURCE", "PID"];
 
-/// One line for each heartbeat.
-fn table(lines: &[Line], now: Timestamp) -> String {
+fn table(lines: &[HeartbeatStatus], now: Timestamp) -> String {
     table::render(&COLUMNS, &lines.iter().map(|line| cells(line, now)).collect::<Vec<_>>())
 }
 
-/// One heartbeat, in [`COLUMNS`].
-pub(in crate::cli) fn cells(line: &Line, now: Timestamp) -> Vec<String> {
+/// Formats a heartbeat as a row of [`COLUMNS`].
+pub(in crate::cli) fn cells(line: &HeartbeatStatus, now: Timestamp) -> Vec<String> {
     let beat = line.beat.as_ref();
-    let left = line.left.map(table::span).unwrap_or_default();
+    let left = line.left.map(table::format_duration).unwrap_or_default();
     let port = line.port().map(|port| format!(":{port}")).unwrap_or_default();
     let machine = match &line.hostname {
         Some(hostname) => format!("{hostname}/{}", line.machine.short()),
@@ -67,8 +65,8 @@ pub(in crate::cli) fn cells(line: &Line, now: Timestamp) -> Vec<String> {
             None => port,
         },
         line.state.to_string(),
-        beat.map(|beat| format!("{left} of {}", table::span(beat.ttl))).unwrap_or(left),
-        beat.map(|beat| table::span(beat.since.seconds_until(now))).unwrap_or_default(),
+        beat.map(|beat| format!("{left} of {}", table::format_duration(beat.ttl))).unwrap_or(left),
+        beat.map(|beat| table::format_duration(beat.since.seconds_until(now))).unwrap_or_default(),
         beat.map(|beat| beat.source.to_string()).unwrap_or_default(),
         beat.and_then(|beat| beat.pid).map(|pid| pid.to_string()).unwrap_or_default(),
     ]
@@ -77,20 +75,20 @@ pub(in crate::cli) fn cells(line: &Line, now: Timestamp) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::Moment;
-    use crate::model::beat::{Beat, Counts, Place, Source};
+    use crate::model::RecordTime;
+    use crate::model::heartbeat_record::{HeartbeatCounters, HeartbeatRecord, HeartbeatSource, ServiceInfo};
 
     #[test]
     fn a_line_says_who_beats_where_and_how_long_it_may_be_silent() {
-        let beat = Beat {
-            since: Moment::new("2026-01-31T12:00:00Z".parse().unwrap()),
+        let beat = HeartbeatRecord {
+            since: RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap()),
             ttl: 5,
-            source: Source::Unit,
+            source: HeartbeatSource::Unit,
             pid: None,
-            place: Place { port: Some(80), ..Place::default() },
-            counts: Counts::default(),
+            place: ServiceInfo { port: Some(80), ..ServiceInfo::default() },
+            counts: HeartbeatCounters::default(),
         };
-        let line = Line {
+        let line = HeartbeatStatus {
             name: "web".parse().unwrap(),
             machine: "m1".parse().unwrap(),
             hostname: Some("one".into()),

@@ -12,21 +12,21 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use super::terminal::signals::Ending;
+use super::terminal::signals::ShutdownSignals;
 use super::terminal::this_machine;
 use super::unit::unit_name;
 use super::{Context, Failure, block_on, instance, logging, machine_id};
 use crate::client::Client;
-use crate::config::{HeartbeatFragment, HeartbeatSettings, Span};
-use crate::heartbeat::probe::{Health, Prober, Thresholds};
-use crate::heartbeat::pulse::{Beaten, Pulse};
-use crate::heartbeat::supervise::{self, Beater, FAREWELL};
+use crate::config::{HeartbeatFragment, HeartbeatSettings, HumanDuration};
+use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
+use crate::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
+use crate::heartbeat::supervise::{self, FINAL_REQUEST_TIMEOUT, HeartbeatReporter};
 use crate::ids::{MachineId, UnitName};
-use crate::model::beat::{BeatName, Place, Source, expect_tag};
-use crate::model::beating::Check;
+use crate::model::heartbeat_options::HealthCheck;
+use crate::model::heartbeat_record::{HeartbeatName, HeartbeatSource, ServiceInfo, validate_tag};
 use crate::systemd::{Bus, Systemd, systemd1};
 
-/// Keep a key alive while a service is healthy, and watch such keys.
+/// Keep a key alive while a service is healthy, and watch these keys.
 #[derive(clap::Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -36,127 +36,131 @@ use crate::systemd::{Bus, Systemd, systemd1};
         told to end."
 )]
 pub struct Args {
-    /// Beat for as long as systemd calls this unit active; a service if the name has no suffix
+    /// Send heartbeats while this systemd unit is active; the .service suffix is optional
     #[arg(long, value_name = "NAME", conflicts_with = "command")]
     unit: Option<String>,
 
     /// Name of the command's heartbeat [default: the program's name]
     #[arg(long, value_name = "NAME", requires = "command")]
-    name: Option<BeatName>,
+    name: Option<HeartbeatName>,
 
     #[command(flatten)]
-    beat: Beating,
+    beat: HeartbeatArgs,
 
     #[command(flatten)]
-    checking: Checking,
+    checking: HealthCheckArgs,
 
-    /// Run this command and beat for as long as it runs; ends as the command ends
+    /// Run this command, send heartbeats while it runs, and exit with its status
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 
     #[command(subcommand)]
-    action: Option<Action>,
+    action: Option<Command>,
 }
 
 #[derive(Subcommand, Debug)]
-enum Action {
-    /// Send one beat and end: for a service's own loop
+enum Command {
+    /// Send one heartbeat and exit; for use in a service's own loop
     Beat {
         /// Name of the heartbeat, usually the unit's
-        name: BeatName,
+        name: HeartbeatName,
         #[command(flatten)]
-        beat: Beating,
+        beat: HeartbeatArgs,
     },
-    /// List who beats now
+    /// List current heartbeats
     Ls(ls::Args),
     Render(render::Args),
-    /// Tell when a heartbeat is lost, comes back or stops
+    /// Report when a heartbeat is lost, comes back or stops
     Watch(watch::Args),
 }
 
-/// How and where one beats.
+/// Options for sending heartbeats.
 #[derive(clap::Args, Debug)]
-struct Beating {
-    /// Lost after so much silence, in whole seconds [default: 10s]
+struct HeartbeatArgs {
+    /// Time until the heartbeat expires, in whole seconds [default: 10s]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
     ttl: Option<Duration>,
 
-    /// Stand for this machine instead of the one in /etc/machine-id
+    /// Use this machine id instead of the one in /etc/machine-id
     #[arg(long, value_name = "ID")]
     machine: Option<MachineId>,
 
-    /// Port at which the service is reached
+    /// Port of the service
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
 
-    /// Address at which it is reached [default: its machine's]
+    /// Address of the service [default: the machine's address]
     #[arg(long)]
     address: Option<std::net::IpAddr>,
 
-    /// Tell it from others of the service, such as primary or rack=7; may be given several times
-    #[arg(long = "tag", value_name = "WORD", value_parser = |word: &str| expect_tag(word).map(|()| word.to_string()))]
+    /// Tag for this instance, such as primary or rack=7; repeatable
+    #[arg(long = "tag", value_name = "WORD", value_parser = |word: &str| validate_tag(word).map(|()| word.to_string()))]
     tags: Vec<String>,
 }
 
-/// What has to be well beside the unit or the command itself.
+/// Health checks that must pass for heartbeats to be sent.
 #[derive(clap::Args, Debug)]
-struct Checking {
-    /// Beat only while this is well, too: watchdog (the unit feeds systemd's), tcp:PORT, http://…, or /program with its arguments; may be
-    /// given several times
+struct HealthCheckArgs {
+    /// Send heartbeats only while this check passes: watchdog (systemd's), tcp:PORT, http://…, or /program with
+    /// arguments; repeatable
     #[arg(long = "check", value_name = "CHECK")]
-    checks: Vec<Check>,
+    checks: Vec<HealthCheck>,
 
-    /// How many checks in a row have to go well before it beats again
+    /// Consecutive passed checks before heartbeats resume
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     rise: u32,
 
-    /// How many have to fail before it does not
+    /// Consecutive failed checks before heartbeats stop
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     fall: u32,
 }
 
-impl Checking {
-    fn begin(self, systemd: Option<(Systemd, UnitName)>, every: Duration) -> Option<Health> {
-        let thresholds = Thresholds { rise: self.rise, fall: self.fall };
-        let prober = Prober { systemd, bus: None, checks: self.checks, every, thresholds };
-        (!prober.checks.is_empty()).then(|| Health::watch_over(prober))
+impl HealthCheckArgs {
+    fn start(self, systemd: Option<(Systemd, UnitName)>, every: Duration) -> Option<HealthMonitor> {
+        let thresholds = HealthThresholds { rise: self.rise, fall: self.fall };
+        let prober = HealthChecker { systemd, bus: None, checks: self.checks, interval: every, thresholds };
+        (!prober.checks.is_empty()).then(|| HealthMonitor::spawn(prober))
     }
 }
 
-impl Beating {
-    fn pulse(self, name: &BeatName, source: Source, context: &Context) -> Result<Pulse, Failure> {
+impl HeartbeatArgs {
+    fn into_sender(
+        self,
+        name: &HeartbeatName,
+        source: HeartbeatSource,
+        context: &Context,
+    ) -> Result<HeartbeatSender, Failure> {
         let mut fragment: HeartbeatFragment = context.section()?;
-        fragment.ttl = self.ttl.map(Span).or(fragment.ttl);
+        fragment.ttl = self.ttl.map(HumanDuration).or(fragment.ttl);
         let ttl = HeartbeatSettings::try_from(fragment)?.ttl;
-        let machine = this_machine::or_this(self.machine)?;
+        let machine = this_machine::or_local_id(self.machine)?;
         let store = context.machine_settings()?;
         // A wrapped command must run even if its heartbeat is denied.
-        if !matches!(source, Source::Command) {
-            machine_id::expect_matching_certificate(&machine, &store)?;
+        if !matches!(source, HeartbeatSource::Command) {
+            machine_id::require_matching_certificate(&machine, &store)?;
         }
         let client = Client::new(&store).map_err(Failure::new)?;
         let address = self.address.map(|address| address.to_string());
-        let place = Place { address, port: self.port, tags: self.tags, ..Place::default() };
-        Ok(Pulse::new(client, name, &machine, ttl, source).at(place))
+        let place = ServiceInfo { address, port: self.port, tags: self.tags, ..ServiceInfo::default() };
+        Ok(HeartbeatSender::new(client, name, &machine, ttl, source).with_service_info(place))
     }
 }
 
 impl Args {
-    /// Whether it only lists who beats.
-    pub(super) fn lists(&self) -> bool {
-        matches!(self.action, Some(Action::Ls(_)))
+    pub(super) fn is_ls(&self) -> bool {
+        matches!(self.action, Some(Command::Ls(_)))
     }
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match (args.action, args.unit) {
-        (Some(Action::Beat { name, beat }), _) => {
-            // The process that calls this one is the service or its loop.
+        (Some(Command::Beat { name, beat }), _) => {
+            // The parent process is the service or its loop.
             let caller = std::os::unix::process::parent_id();
-            let pulse = beat.pulse(&name, Source::Beat, context)?.of_process(Some(caller));
+            let pulse = beat.into_sender(&name, HeartbeatSource::Beat, context)?.with_pid(Some(caller));
             block_on(async {
                 let beaten = pulse.beat().await.map_err(Failure::new)?;
-                if beaten == Beaten::Began && !pulse.has_address().await {
+                if beaten == HeartbeatOutcome::Created && !pulse.has_address().await {
                     errln!(
                         "muster: {name} beats, but nobody is told where it is, as no agent runs on its machine; give --address"
                     );
@@ -164,18 +168,18 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 Ok(())
             })
         }
-        (Some(Action::Ls(args)), _) => ls::run(args, context),
-        (Some(Action::Render(args)), _) => render::run(args, context),
-        (Some(Action::Watch(args)), _) => watch::run(args, context),
+        (Some(Command::Ls(args)), _) => ls::run(args, context),
+        (Some(Command::Render(args)), _) => render::run(args, context),
+        (Some(Command::Watch(args)), _) => watch::run(args, context),
         (None, Some(unit)) => {
             let unit = unit_name(&unit)?;
-            let name: BeatName = unit.as_str().parse().map_err(Failure::usage)?;
-            let machine = this_machine::or_this(args.beat.machine.clone())?;
-            let pulse = args.beat.pulse(&name, Source::Unit, context)?;
+            let name: HeartbeatName = unit.as_str().parse().map_err(Failure::usage)?;
+            let machine = this_machine::or_local_id(args.beat.machine.clone())?;
+            let pulse = args.beat.into_sender(&name, HeartbeatSource::Unit, context)?;
             logging::init()?;
             let service = format!("muster-heartbeat@{unit}");
             instance::lock_identity(&service, &machine, &context.machine_settings()?)?;
-            block_on(follow(unit, pulse, args.checking))
+            block_on(supervise_unit(unit, pulse, args.checking))
         }
         (None, None) => {
             if args.command.is_empty() {
@@ -185,34 +189,38 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             let name = match args.name {
                 Some(name) => name,
-                None => command::name_of(&args.command[0])?,
+                None => command::default_name(&args.command[0])?,
             };
-            let pulse = args.beat.pulse(&name, Source::Command, context)?;
+            let pulse = args.beat.into_sender(&name, HeartbeatSource::Command, context)?;
             logging::init()?;
             command::run(&args.command, pulse, args.checking)
         }
     }
 }
 
-/// Beats for `unit` until asked to end.
-async fn follow(unit: UnitName, pulse: Pulse, checking: Checking) -> Result<(), Failure> {
-    let mut ending = Ending::listen()?;
+/// Sends heartbeats for `unit` until a termination signal arrives.
+async fn supervise_unit(
+    unit: UnitName,
+    pulse: HeartbeatSender,
+    checking: HealthCheckArgs,
+) -> Result<(), Failure> {
+    let mut ending = ShutdownSignals::listen()?;
     let systemd = systemd1::connect(Bus::system()).await.map_err(Failure::new)?;
     let told = systemd.status(std::slice::from_ref(&unit)).await.map_err(Failure::new)?;
     if told.iter().any(|status| status.load == "not-found") {
         return Err(Failure::usage(format!("there is no unit {unit} on this machine")));
     }
     let _learning = pulse.keep_learning();
-    let health = checking.begin(Some((systemd.clone(), unit.clone())), pulse.interval());
-    let mut beater = Beater::new(pulse);
+    let health = checking.start(Some((systemd.clone(), unit.clone())), pulse.interval());
+    let mut beater = HeartbeatReporter::new(pulse);
     let signal = tokio::select! {
-        () = supervise::unit(&mut beater, &systemd, &unit, health) => unreachable!("it has no end of its own"),
+        () = supervise::supervise_unit(&mut beater, &systemd, &unit, health) => unreachable!("it has no end of its own"),
         signal = ending.recv() => signal,
     };
-    tracing::info!("ending after {signal}");
+    tracing::info!(%signal, "stopping the heartbeat sender");
     if systemd.is_shutting_down().await {
-        // The unit ends with the machine, on purpose.
-        let _ = tokio::time::timeout(FAREWELL, beater.stop()).await;
+        // A system shutdown is an intended stop, so delete the key.
+        let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, beater.stop()).await;
     }
     Ok(())
 }

@@ -10,22 +10,22 @@ use tokio::process::Command;
 use tokio::time::{Instant, timeout};
 
 use crate::cli::terminal::say;
-use crate::cli::terminal::signals::Ending;
+use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::{Context, Failure, block_on, logging};
 use crate::client::Client;
-use crate::heartbeat::copy::Copy;
+use crate::heartbeat::mirror::HeartbeatMirror;
 use crate::heartbeat::render::{check, render};
 
 /// How long `--once` waits for the store.
-const STORE: Duration = Duration::from_secs(30);
-/// However often services come and go, a change waits no longer than so many times the quiet time.
-const MOST: u32 = 10;
-/// Pause before a command that failed is tried again.
-const RETRY: Duration = Duration::from_secs(30);
-/// What a template's name may end in, which its output's does not.
-const SUFFIXES: [&str; 4] = [".j2", ".tmpl", ".template", ".in"];
+const STORE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest delay of an update under continuous changes, in multiples of `--quiet`.
+const MAX_QUIET_PERIODS: u32 = 10;
+/// Delay before a failed update is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Suffixes stripped from the template's name to get the default output file.
+const TEMPLATE_SUFFIXES: [&str; 4] = [".j2", ".tmpl", ".template", ".in"];
 
-/// Write a file from a template whenever services come or go
+/// Render a file from a template whenever service instances change
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "In the template services.web is the list of those that beat as web, and instances the list of all. Each has name, service, \
@@ -33,22 +33,22 @@ const SUFFIXES: [&str; 4] = [".j2", ".tmpl", ".template", ".in"];
         The language is Jinja's (https://docs.rs/minijinja/latest/minijinja/syntax/)."
 )]
 pub(super) struct Args {
-    /// The template
+    /// Template file
     template: PathBuf,
 
-    /// The file to write, - for standard output [default: the template without .j2, .tmpl, .template or .in]
+    /// Output file, - for standard output [default: the template without .j2, .tmpl, .template or .in]
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
 
-    /// Have the shell run this after each change, and once at the start; when it fails the old file is put back, and it is tried again
+    /// Shell command to run at startup and after each change; on failure the old file is restored and the update retried
     #[arg(long, value_name = "COMMAND")]
     exec: Option<String>,
 
-    /// How long nothing has to change before the file does
+    /// Time without changes before the file is updated
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", default_value = "1s")]
     quiet: Duration,
 
-    /// Write it once and end, with status 1 if that or the command fails
+    /// Render once and exit; status 1 if rendering or the command fails
     #[arg(long)]
     once: bool,
 }
@@ -59,26 +59,26 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         None => without_suffix(&args.template)?,
     };
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
-    // So that a mistake in it is told at once.
+    // Report template errors before waiting for the store.
     check(&read(&args.template)?)
         .map_err(|why| Failure::usage(format!("{}: {why}", args.template.display())))?;
     logging::init()?;
     block_on(async {
-        let mut ending = Ending::listen()?;
-        let mut copy = Copy::open(&client);
+        let mut ending = ShutdownSignals::listen()?;
+        let mut copy = HeartbeatMirror::open(&client);
         if args.once {
             let known = async {
-                while copy.lines().is_none() {
+                while copy.statuses().is_none() {
                     copy.changed().await;
                 }
             };
             tokio::select! {
-                known = timeout(STORE, known) => {
+                known = timeout(STORE_TIMEOUT, known) => {
                     known.map_err(|_| Failure::new("the store does not answer"))?;
                 }
                 name = ending.recv() => return Err(Failure::new(format!("ended by {name}"))),
             }
-            return args.bring_up_to_date(&copy, &target, false).await.map(drop);
+            return args.update_file(&copy, &target, false).await.map(drop);
         }
         args.follow(&mut copy, &target, &mut ending).await;
         Ok(())
@@ -86,29 +86,29 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 impl Args {
-    /// Follows until somebody wants it to end, but for that a command that has begun is waited for.
-    async fn follow(&self, copy: &mut Copy, target: &Path, ending: &mut Ending) {
-        // An earlier process may have ended between the file and the command.
+    /// Keeps the file updated until a termination signal arrives. A running `--exec` command finishes first.
+    async fn follow(&self, copy: &mut HeartbeatMirror, target: &Path, ending: &mut ShutdownSignals) {
+        // Always run the command once: a previous process may have written the file and died before running it.
         let mut is_first = true;
         loop {
-            let is_known = copy.lines().is_some();
-            let pause = match self.bring_up_to_date(copy, target, is_first).await {
+            let is_known = copy.statuses().is_some();
+            let pause = match self.update_file(copy, target, is_first).await {
                 Ok(changed) => {
                     is_first &= !is_known;
                     if changed {
-                        tracing::info!("{} was written", target.display());
+                        tracing::info!(file = %target.display(), "rendered file was written");
                     }
                     Duration::MAX
                 }
                 Err(failure) => {
-                    tracing::error!("{}", failure.message);
-                    RETRY
+                    tracing::error!(error = %failure.message, "cannot update the rendered file; retrying");
+                    RETRY_DELAY
                 }
             };
-            // What fails is tried again; what comes together is taken together.
+            // Wait for a change or the retry delay, then debounce.
             let quiet = async {
                 let _ = timeout(pause, copy.changed()).await;
-                let until = Instant::now() + self.quiet * MOST;
+                let until = Instant::now() + self.quiet * MAX_QUIET_PERIODS;
                 while Instant::now() < until && timeout(self.quiet, copy.changed()).await.is_ok() {}
             };
             tokio::select! {
@@ -118,34 +118,40 @@ impl Args {
         }
     }
 
-    /// Writes the file if it is to be another, and has the command run, `in_any_case` also for the same. Says whether the file was written.
-    async fn bring_up_to_date(&self, copy: &Copy, target: &Path, in_any_case: bool) -> Result<bool, Failure> {
-        let Some(lines) = copy.lines() else { return Ok(false) };
+    /// Writes the file and runs `--exec` if the content changed. `in_any_case` runs the command regardless. Returns
+    /// whether the file was written.
+    async fn update_file(
+        &self,
+        copy: &HeartbeatMirror,
+        target: &Path,
+        in_any_case: bool,
+    ) -> Result<bool, Failure> {
+        let Some(lines) = copy.statuses() else { return Ok(false) };
         let text = render(&read(&self.template)?, &lines);
         let text = text.map_err(|why| Failure::new(format!("{}: {why}", self.template.display())))?;
         if target == Path::new("-") {
             say::data(&text)?;
-            return self.reload().await.map(|()| true);
+            return self.run_command().await.map(|()| true);
         }
         let before = fs::read(target).ok();
         if before.as_deref() == Some(text.as_bytes()) {
             if in_any_case {
-                self.reload().await?;
+                self.run_command().await?;
             }
             return Ok(false);
         }
         replace(target, text.as_bytes())?;
-        if let Err(failure) = self.reload().await {
+        if let Err(failure) = self.run_command().await {
             match &before {
                 Some(before) => replace(target, before)?,
-                None => fs::remove_file(target).map_err(|error| failed(target, &error))?,
+                None => fs::remove_file(target).map_err(|error| write_error(target, &error))?,
             }
             return Err(failure);
         }
         Ok(true)
     }
 
-    async fn reload(&self) -> Result<(), Failure> {
+    async fn run_command(&self) -> Result<(), Failure> {
         let Some(command) = &self.exec else { return Ok(()) };
         let status = Command::new("/bin/sh").args(["-c", command]).status().await;
         match status {
@@ -158,8 +164,10 @@ impl Args {
 
 fn without_suffix(template: &Path) -> Result<PathBuf, Failure> {
     let text = template.to_string_lossy();
-    let stem =
-        SUFFIXES.iter().find_map(|suffix| text.strip_suffix(suffix)).filter(|stem| !stem.ends_with('/'));
+    let stem = TEMPLATE_SUFFIXES
+        .iter()
+        .find_map(|suffix| text.strip_suffix(suffix))
+        .filter(|stem| !stem.ends_with('/'));
     stem.map(Into::into)
         .ok_or_else(|| Failure::usage("where is it to go? Give --to FILE, or - for standard output"))
 }
@@ -169,13 +177,13 @@ fn read(path: &Path) -> Result<String, Failure> {
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))
 }
 
-fn failed(path: &Path, error: &std::io::Error) -> Failure {
+fn write_error(path: &Path, error: &std::io::Error) -> Failure {
     Failure::new(format!("cannot write {}: {error}", path.display()))
 }
 
-/// Readers see the old text or the new one, and the file belongs to whom it did.
+/// Replaces a file atomically, keeping its owner and mode.
 fn replace(path: &Path, text: &[u8]) -> Result<(), Failure> {
-    // A link stays one, and what it leads to is written.
+    // Replace a symlink's target, not the link.
     let whole = fs::canonicalize(path).unwrap_or_else(|_| path.into());
     let path = whole.as_path();
     let half =
@@ -192,7 +200,7 @@ fn replace(path: &Path, text: &[u8]) -> Result<(), Failure> {
     };
     write().map_err(|error| {
         let _ = fs::remove_file(&half);
-        failed(path, &error)
+        write_error(path, &error)
     })
 }
 

@@ -6,19 +6,19 @@ use crate::cli::terminal::say;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
-use crate::heartbeat::tracker::BeatChange;
+use crate::heartbeat::tracker::HeartbeatChange;
 use crate::heartbeat::watch::watch;
-use crate::model::Moment;
+use crate::model::RecordTime;
 
-/// Tell when a heartbeat is lost, comes back or stops.
+/// Report when a heartbeat is lost, comes back or stops.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Runs until it is ended, and goes on over outages of the store.")]
 pub(super) struct Args {
-    /// Only those that are found under this name
+    /// Filter by heartbeat, template or service name
     name: Option<String>,
 
-    /// Have the shell run this for every change, one after the other; MUSTER_HEARTBEAT_NAME,
-    /// MUSTER_HEARTBEAT_MACHINE and MUSTER_HEARTBEAT_EVENT (lost, back or stopped) say what happened
+    /// Shell command to run for each change, sequentially, with MUSTER_HEARTBEAT_NAME, MUSTER_HEARTBEAT_MACHINE and
+    /// MUSTER_HEARTBEAT_EVENT (lost, back or stopped)
     #[arg(long, value_name = "COMMAND")]
     exec: Option<String>,
 }
@@ -28,10 +28,10 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let output = context.output;
     block_on(async {
         let command = args.exec.as_deref();
-        let tell = |change: BeatChange| async move {
-            say::formatted(output, &(line(&change, output) + "\n"))?;
+        let tell = |change: HeartbeatChange| async move {
+            say::formatted(output, &(format_change(&change, output) + "\n"))?;
             if let Some(command) = command {
-                hook(command, &change).await;
+                run_hook(command, &change).await;
             }
             Ok::<_, Failure>(())
         };
@@ -40,11 +40,11 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     })
 }
 
-fn line(change: &BeatChange, output: Format) -> String {
-    let at = Moment::new(wall_time());
+fn format_change(change: &HeartbeatChange, output: Format) -> String {
+    let at = RecordTime::new(wall_time());
     match output {
         Format::Json => {
-            let BeatChange { name, machine, event } = change;
+            let HeartbeatChange { name, machine, event } = change;
             serde_json::json!({"at": at, "name": name, "machine": machine, "event": event}).to_string()
         }
         Format::Simple | Format::Extended => {
@@ -53,8 +53,8 @@ fn line(change: &BeatChange, output: Format) -> String {
     }
 }
 
-/// Runs the user's command and waits for it. One that fails is worth a line: the next change has its own.
-async fn hook(command: &str, change: &BeatChange) {
+/// Runs the `--exec` command and waits for it. A failure is printed but not retried.
+async fn run_hook(command: &str, change: &HeartbeatChange) {
     let status = Command::new("/bin/sh")
         .args(["-c", command])
         .env("MUSTER_HEARTBEAT_NAME", change.name.as_str())

@@ -8,7 +8,8 @@ use std::path::Path;
 
 use crate::cli::Failure;
 
-/// Units and generated drop-ins name this path, and their sandboxes hide home directories.
+/// Install path of the binary. It is fixed because units and drop-ins refer to it, and their sandboxes hide home
+/// directories.
 pub(super) const BINARY: &str = "usr/bin/muster";
 const MANIFEST: &str = "usr/lib/muster/installed-files";
 
@@ -18,7 +19,7 @@ macro_rules! embed {
     };
 }
 
-/// Path below the root directory and content of each file but the binary.
+/// Relative path and content of each installed file except the binary.
 const EMBEDDED: [(&str, &str); 13] = [
     embed!("usr/lib/systemd/system/", "muster-agent.service"),
     embed!("usr/lib/systemd/system/", "muster-dns.service"),
@@ -61,7 +62,7 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
                 path.display()
             )));
         }
-        // A link to the running binary, or a private copy of it, is of no use to the services.
+        // Also replace a symlink or a copy with restrictive permissions, which the services could not use.
         if !is_identical
             || existing.is_none_or(|found| !found.is_file() || found.permissions().mode() & mode != mode)
         {

@@ -71,7 +71,7 @@ fn install_command() -> String {
 }
 
 fn install() -> Result<(), Failure> {
-    expect_no_package()?;
+    require_no_package()?;
     if let Err(error) = Command::new("systemd-sysusers").arg("--version").output() {
         return Err(Failure::new(format!(
             "Muster's services need systemd; cannot run systemd-sysusers: {error}"
@@ -94,7 +94,7 @@ fn install() -> Result<(), Failure> {
 }
 
 fn remove() -> Result<(), Failure> {
-    expect_no_package()?;
+    require_no_package()?;
     let root = Path::new("/");
     if files::installed(root)?.is_empty() {
         return Err(Failure::new("nothing to remove: muster install has installed no files on this machine"));
@@ -106,8 +106,9 @@ fn remove() -> Result<(), Failure> {
     Ok(())
 }
 
-/// The manifest is not enough: a package may have been installed over the files that it lists.
-fn expect_no_package() -> Result<(), Failure> {
+/// Fails if a package owns the binary. The manifest cannot tell, because a package may have overwritten the files it
+/// lists.
+fn require_no_package() -> Result<(), Failure> {
     let binary = format!("/{}", files::BINARY);
     for (manager, flag) in OWNER_QUERIES {
         match Command::new(manager).args([flag, &binary]).output() {

@@ -1,4 +1,4 @@
-//! One entry of a journal, as agents send it and as people read it.
+//! Parses and formats the journal entries that agents send.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -8,57 +8,52 @@ use serde_json::Value;
 use crate::cli::terminal::say::printable;
 use crate::ids::MachineId;
 
-/// An entry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(in crate::cli) struct Entry {
-    /// When it was written, in microseconds since 1970, by the clock of its machine.
+pub(in crate::cli) struct JournalEntry {
+    /// Microseconds since the Unix epoch, by the clock of the entry's machine.
     #[serde(rename = "time_us")]
     pub time: i64,
-    /// The machine.
     pub machine: MachineId,
-    /// The unit that has written it, or that it is about.
+    /// The unit that logged the entry or that the entry is about.
     pub unit: String,
-    /// Who has written it: a program's name.
+    /// `SYSLOG_IDENTIFIER`, usually the program name.
     pub identifier: String,
-    /// That program's process.
     pub pid: String,
-    /// From 0, an emergency, to 7, for developers (syslog(3)).
+    /// syslog(3) priority, from 0 (emergency) to 7 (debug).
     pub priority: String,
-    /// The text.
     pub message: String,
-    /// Where it stands in its journal.
+    /// Journal cursor of the entry.
     pub cursor: String,
 }
 
-/// How entries are shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::cli) enum Style {
-    /// As journalctl has them, with the machine in front.
+pub(in crate::cli) enum TimestampStyle {
+    /// journalctl's default timestamp format.
     #[default]
     Short,
-    /// With the date as a whole.
+    /// ISO 8601 with microseconds and offset.
     Long,
 }
 
-/// A line of an agent's answer.
-pub(super) enum Line {
-    Entry(Entry),
-    /// There are no more, and the next will come after this place.
+/// One line of an agent's journal response.
+pub(super) enum JournalItem {
+    Entry(JournalEntry),
+    /// End of the entries, with the cursor to resume from.
     Position(Option<String>),
-    /// It cannot answer, and why.
+    /// The agent failed to run the query.
     Error(String),
 }
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Raw {
-    Entry(Box<Fields>),
+enum RawJournalItem {
+    Entry(Box<JournalFields>),
     Error { error: String },
     Position { position: Option<String> },
 }
 
 #[derive(Deserialize)]
-struct Fields {
+struct JournalFields {
     #[serde(rename = "__CURSOR")]
     cursor: String,
     #[serde(rename = "__REALTIME_TIMESTAMP")]
@@ -79,20 +74,20 @@ struct Fields {
     concerned: Value,
 }
 
-/// Reads a line; `None` for one that says nothing, or nothing that is understood.
-pub(super) fn read(machine: &MachineId, line: &[u8]) -> Option<Line> {
+/// Parses a response line. Returns `None` if it is empty or malformed.
+pub(super) fn parse_line(machine: &MachineId, line: &[u8]) -> Option<JournalItem> {
     if line.is_empty() {
         return None;
     }
     let fields = match serde_json::from_slice(line).ok()? {
-        Raw::Entry(fields) => fields,
-        Raw::Error { error } => return Some(Line::Error(error)),
-        Raw::Position { position } => return Some(Line::Position(position)),
+        RawJournalItem::Entry(fields) => fields,
+        RawJournalItem::Error { error } => return Some(JournalItem::Error(error)),
+        RawJournalItem::Position { position } => return Some(JournalItem::Position(position)),
     };
-    // What systemd says of a unit comes from no unit of that name.
+    // systemd's own messages name the unit in `UNIT`, not in `_SYSTEMD_UNIT`.
     let unit =
         [&fields.about, &fields.concerned, &fields.from].into_iter().map(text).find(|unit| !unit.is_empty());
-    Some(Line::Entry(Entry {
+    Some(JournalItem::Entry(JournalEntry {
         time: fields.time.parse().ok()?,
         machine: machine.clone(),
         unit: unit.unwrap_or_default(),
@@ -104,7 +99,8 @@ pub(super) fn read(machine: &MachineId, line: &[u8]) -> Option<Line> {
     }))
 }
 
-/// A field's value: a text, the bytes of one that is not UTF-8, or several of either (systemd's "Journal JSON Format").
+/// Decodes a field: a string, a byte array, or a list of those, of which the first is used (systemd's "Journal JSON
+/// Format").
 fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -117,15 +113,15 @@ fn text(value: &Value) -> String {
     }
 }
 
-impl Entry {
-    /// The entry for people, of the machine that they call `name`: a line for each of its lines.
-    pub fn shown(&self, name: &str, style: Style) -> String {
+impl JournalEntry {
+    /// Formats the entry. Each line of the message is prefixed with the machine's `name`, the time and the source.
+    pub fn format(&self, name: &str, style: TimestampStyle) -> String {
         let time = Timestamp::from_microsecond(self.time).unwrap_or_default().to_zoned(TimeZone::system());
         let time = match style {
-            Style::Short => time.strftime("%b %d %H:%M:%S"),
-            Style::Long => time.strftime("%Y-%m-%dT%H:%M:%S%.6f%:z"),
+            TimestampStyle::Short => time.strftime("%b %d %H:%M:%S"),
+            TimestampStyle::Long => time.strftime("%Y-%m-%dT%H:%M:%S%.6f%:z"),
         };
-        // A unit's name says more than that of a shell in it.
+        // Prefer the unit name: the identifier is often just a shell.
         let is_systemd = self.identifier == "systemd" && self.pid == "1";
         let writer = if is_systemd {
             &self.identifier
@@ -147,9 +143,9 @@ impl Entry {
 mod tests {
     use super::*;
 
-    fn entry(line: &str) -> Entry {
-        match read(&"m1".parse().unwrap(), line.as_bytes()) {
-            Some(Line::Entry(entry)) => entry,
+    fn entry(line: &str) -> JournalEntry {
+        match parse_line(&"m1".parse().unwrap(), line.as_bytes()) {
+            Some(JournalItem::Entry(entry)) => entry,
             _ => panic!("{line}"),
         }
     }
@@ -171,16 +167,22 @@ mod tests {
             ("web.service", "systemd", "")
         );
         assert!(
-            read(&"m1".parse().unwrap(), b"").is_none()
-                && read(&"m1".parse().unwrap(), b"nonsense").is_none()
+            parse_line(&"m1".parse().unwrap(), b"").is_none()
+                && parse_line(&"m1".parse().unwrap(), b"nonsense").is_none()
         );
-        assert!(matches!(read(&"m1".parse().unwrap(), br#"{"position":null}"#), Some(Line::Position(None))));
-        assert!(matches!(read(&"m1".parse().unwrap(), br#"{"error":"no"}"#), Some(Line::Error(_))));
+        assert!(matches!(
+            parse_line(&"m1".parse().unwrap(), br#"{"position":null}"#),
+            Some(JournalItem::Position(None))
+        ));
+        assert!(matches!(
+            parse_line(&"m1".parse().unwrap(), br#"{"error":"no"}"#),
+            Some(JournalItem::Error(_))
+        ));
     }
 
     #[test]
     fn every_line_has_its_machine_in_front_and_steers_no_terminal() {
-        let entry = Entry {
+        let entry = JournalEntry {
             time: 0,
             machine: "m1".parse().unwrap(),
             unit: "web@1.service".into(),
@@ -191,12 +193,12 @@ mod tests {
             cursor: String::new(),
         };
         assert_eq!(printable("a\u{1b}]0;title\u{7}b\u{1b}]8;;x\u{1b}\\c"), "abc");
-        let shown = entry.shown("m1", Style::Short);
+        let shown = entry.format("m1", TimestampStyle::Short);
         let lines: Vec<&str> = shown.lines().collect();
         assert!(lines[0].starts_with("m1 ") && lines[0].ends_with(" web@1[7]: red\tone"), "{shown}");
         assert!(lines[1].ends_with(" web@1[7]: two"), "{shown}");
         let systemd =
-            Entry { identifier: "systemd".into(), pid: "1".into(), message: String::new(), ..entry };
-        assert!(systemd.shown("m1", Style::Long).ends_with(" systemd[1]: \n"));
+            JournalEntry { identifier: "systemd".into(), pid: "1".into(), message: String::new(), ..entry };
+        assert!(systemd.format("m1", TimestampStyle::Long).ends_with(" systemd[1]: \n"));
     }
 }

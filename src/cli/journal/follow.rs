@@ -1,4 +1,4 @@
-//! What machines write from now on, whichever those are at the time.
+//! Follows the journals of a changing set of machines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -8,168 +8,170 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Answer, Entry, Question, Trouble};
-use crate::client::Agents;
+use super::{JournalEntry, JournalReadError, JournalResponse, LogQuery};
+use crate::client::AgentClient;
 use crate::ids::MachineId;
 
-/// Entries that wait to be shown. Who shows them slowly holds up the machines.
-const WAITING: usize = 256;
+/// Entries buffered for printing. A slow reader applies backpressure to the agents.
+const CHANNEL_CAPACITY: usize = 256;
 
-/// How long a machine is listened to that is not wanted any more: the last words of a unit come after it has gone.
-const FAREWELL: Duration = Duration::from_secs(10);
+/// Time to keep following a deselected machine. A unit's last lines can arrive after it has left.
+const UNFOLLOW_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// First and longest pause before a machine is called again.
-const RETRY: Duration = Duration::from_millis(250);
-const RETRY_MOST: Duration = Duration::from_secs(5);
+/// Bounds of the reconnect backoff.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Machines that are listened to.
-pub(in crate::cli) struct Followers {
-    question: Question,
-    shared: Arc<Shared>,
-    following: BTreeMap<MachineId, Follower>,
-    heard: mpsc::Sender<Heard>,
-    hear: mpsc::Receiver<Heard>,
+/// Merges the live journal streams of several machines.
+pub(in crate::cli) struct JournalFollowers {
+    query: LogQuery,
+    shared: Arc<FollowState>,
+    following: BTreeMap<MachineId, FollowTask>,
+    sender: mpsc::Sender<FollowEvent>,
+    receiver: mpsc::Receiver<FollowEvent>,
 }
 
-/// What there is to be told.
-pub(in crate::cli) enum Heard {
-    /// An entry.
-    Entry(Entry),
-    /// A machine cannot be heard for now, and why. It is called again and again.
-    Lost(MachineId, String),
-    /// A machine refuses, and will again.
+pub(in crate::cli) enum FollowEvent {
+    Entry(JournalEntry),
+    /// The connection to a machine failed with this error. Its task keeps reconnecting.
+    Disconnected(MachineId, String),
+    /// An agent rejected the query; retrying will not help.
     Refused(String),
 }
 
-struct Follower {
-    /// Until when, if it is not wanted any more.
+struct FollowTask {
+    /// End of the grace period, once the machine is deselected.
     until: Option<Instant>,
     _task: AbortOnDropHandle<()>,
 }
 
-struct Shared {
-    agents: Mutex<Agents>,
-    /// How far each machine has been heard.
+struct FollowState {
+    agents: Mutex<AgentClient>,
+    /// Last cursor received from each machine.
     positions: Mutex<BTreeMap<MachineId, Option<String>>>,
-    /// Of those that have not been heard yet only what is of their present boot counts.
+    /// Limits machines without an entry in `positions` to their current boot.
     this_boot: bool,
 }
 
-impl Followers {
-    /// Nobody yet. Those in `positions` will be heard from there. Of others all is told, or all of their present boot: they were not there before.
+impl JournalFollowers {
+    /// Creates an empty set. Machines in `positions` resume from their cursor. Others start at the beginning of their
+    /// journal, or of their current boot if `this_boot` is set.
     pub fn new(
-        agents: Agents,
-        question: Question,
+        agents: AgentClient,
+        question: LogQuery,
         positions: BTreeMap<MachineId, Option<String>>,
         this_boot: bool,
     ) -> Self {
-        let (heard, hear) = mpsc::channel(WAITING);
-        // What was written before has been asked for.
-        let question = Question { lines: None, since: None, until: None, ..question };
+        let (heard, hear) = mpsc::channel(CHANNEL_CAPACITY);
+        // These limits apply only to the history, which is read separately.
+        let question = LogQuery { lines: None, since: None, until: None, ..question };
         let shared =
-            Arc::new(Shared { agents: Mutex::new(agents), positions: Mutex::new(positions), this_boot });
-        Self { question, shared, following: BTreeMap::new(), heard, hear }
+            Arc::new(FollowState { agents: Mutex::new(agents), positions: Mutex::new(positions), this_boot });
+        Self { query: question, shared, following: BTreeMap::new(), sender: heard, receiver: hear }
     }
 
-    /// Has machines be found elsewhere from now on.
-    pub fn find_by(&self, agents: Agents) {
+    /// Replaces the client used for future connections.
+    pub fn set_agents(&self, agents: AgentClient) {
         *self.shared.agents.lock().expect("nobody panics with it") = agents;
     }
 
-    /// Listens to these machines, and for a while to those that were wanted before.
-    pub fn listen_to(&mut self, machines: &BTreeSet<MachineId>) {
+    /// Follows `machines`. Previously followed machines are dropped after a grace period.
+    pub fn set_machines(&mut self, machines: &BTreeSet<MachineId>) {
         for (machine, follower) in &mut self.following {
             match machines.contains(machine) {
                 true => follower.until = None,
                 false => {
-                    follower.until.get_or_insert_with(|| Instant::now() + FAREWELL);
+                    follower.until.get_or_insert_with(|| Instant::now() + UNFOLLOW_GRACE_PERIOD);
                 }
             }
         }
         for machine in
             machines.iter().filter(|machine| !self.following.contains_key(*machine)).collect::<Vec<_>>()
         {
-            let task =
-                follow(self.shared.clone(), machine.clone(), self.question.clone(), self.heard.clone());
+            let task = follow(self.shared.clone(), machine.clone(), self.query.clone(), self.sender.clone());
             let task = AbortOnDropHandle::new(tokio::spawn(task));
-            self.following.insert(machine.clone(), Follower { until: None, _task: task });
+            self.following.insert(machine.clone(), FollowTask { until: None, _task: task });
         }
     }
 
-    /// Ends the listening to a machine that will write no more, and gives back what it has written and was not told yet, with what others have
-    /// told meanwhile.
-    pub async fn finish(&mut self, machine: &MachineId) -> Vec<Heard> {
+    /// Stops following a machine. Returns all buffered events, followed by that machine's remaining entries.
+    pub async fn stop_and_drain(&mut self, machine: &MachineId) -> Vec<FollowEvent> {
         self.following.remove(machine);
         let mut rest = Vec::new();
-        while let Ok(heard) = self.hear.try_recv() {
+        while let Ok(heard) = self.receiver.try_recv() {
             rest.push(heard);
         }
         let agents = self.shared.agents.lock().expect("nobody panics with it").clone();
         let position = self.shared.positions.lock().expect("nobody panics with it").remove(machine).flatten();
-        let mut parameters = self.question.parameters();
+        let mut parameters = self.query.parameters();
         parameters.extend(position.map(|position| ("after", position)));
-        let mut told = async || -> Result<(), Trouble> {
-            let mut answer = Answer::begin(&agents, machine.clone(), &parameters).await?;
+        let mut told = async || -> Result<(), JournalReadError> {
+            let mut answer = JournalResponse::open(&agents, machine.clone(), &parameters).await?;
             while let Some(entry) = answer.next().await? {
-                rest.push(Heard::Entry(entry));
+                rest.push(FollowEvent::Entry(entry));
             }
             Ok(())
         };
-        if let Err(Trouble::Refused(why) | Trouble::Lost(why)) = told().await {
-            rest.push(Heard::Lost(machine.clone(), why));
+        if let Err(JournalReadError::Refused(why) | JournalReadError::Unreachable(why)) = told().await {
+            rest.push(FollowEvent::Disconnected(machine.clone(), why));
         }
         rest
     }
 
-    /// The next entry of any of them, or what keeps them from being heard. May be dropped and called again at any time.
-    pub async fn next(&mut self) -> Heard {
+    /// Returns the next event from any machine. Cancel-safe.
+    pub async fn next(&mut self) -> FollowEvent {
         loop {
             let now = Instant::now();
             self.following.retain(|_, follower| follower.until.is_none_or(|until| until > now));
             let until = self.following.values().filter_map(|follower| follower.until).min();
             tokio::select! {
-                // One sender is ours.
-                Some(heard) = self.hear.recv() => return heard,
+                // The channel never closes, because `self` holds a sender.
+                Some(heard) = self.receiver.recv() => return heard,
                 () = tokio::time::sleep_until(until.unwrap_or(now)), if until.is_some() => {}
             }
         }
     }
 }
 
-/// Follows one machine until nobody listens any more, whatever becomes of the connection.
-async fn follow(shared: Arc<Shared>, machine: MachineId, question: Question, heard: mpsc::Sender<Heard>) {
-    let (mut pause, mut said) = (RETRY, String::new());
+/// Follows one machine, reconnecting until the receiver is dropped or the agent rejects the query.
+async fn follow(
+    shared: Arc<FollowState>,
+    machine: MachineId,
+    question: LogQuery,
+    heard: mpsc::Sender<FollowEvent>,
+) {
+    let (mut pause, mut said) = (MIN_RETRY_DELAY, String::new());
     loop {
         let mut has_told = false;
-        let told = match hear(&shared, &machine, &question, &heard, &mut has_told).await {
-            // Its agent has ended, or nobody listens.
+        let told = match stream_entries(&shared, &machine, &question, &heard, &mut has_told).await {
+            // The agent closed the stream, or the receiver was dropped.
             Ok(()) => Ok(()),
-            Err(Trouble::Refused(why)) => {
-                let _ = heard.send(Heard::Refused(why)).await;
+            Err(JournalReadError::Refused(why)) => {
+                let _ = heard.send(FollowEvent::Refused(why)).await;
                 return;
             }
-            Err(Trouble::Lost(why)) if why == said && !has_told => Ok(()),
-            Err(Trouble::Lost(why)) => {
+            Err(JournalReadError::Unreachable(why)) if why == said && !has_told => Ok(()),
+            Err(JournalReadError::Unreachable(why)) => {
                 said.clone_from(&why);
-                heard.send(Heard::Lost(machine.clone(), why)).await
+                heard.send(FollowEvent::Disconnected(machine.clone(), why)).await
             }
         };
         if told.is_err() || heard.is_closed() {
             return;
         }
-        pause = if has_told { RETRY } else { (pause * 2).min(RETRY_MOST) };
+        pause = if has_told { MIN_RETRY_DELAY } else { (pause * 2).min(MAX_RETRY_DELAY) };
         sleep(pause).await;
     }
 }
 
-/// Follows it over one connection.
-async fn hear(
-    shared: &Shared,
+/// Streams entries over one connection. Sets `has_told` once an entry arrives.
+async fn stream_entries(
+    shared: &FollowState,
     machine: &MachineId,
-    question: &Question,
-    heard: &mpsc::Sender<Heard>,
+    question: &LogQuery,
+    heard: &mpsc::Sender<FollowEvent>,
     has_told: &mut bool,
-) -> Result<(), Trouble> {
+) -> Result<(), JournalReadError> {
     let agents = shared.agents.lock().expect("nobody panics with it").clone();
     let known = shared.positions.lock().expect("nobody panics with it").get(machine).cloned();
     let mut parameters = question.parameters();
@@ -179,10 +181,10 @@ async fn hear(
         None if shared.this_boot => parameters.push(("boot", "true".into())),
         None => {}
     }
-    let mut answer = Answer::begin(&agents, machine.clone(), &parameters).await?;
+    let mut answer = JournalResponse::open(&agents, machine.clone(), &parameters).await?;
     while let Some(entry) = answer.next().await? {
         *has_told = true;
-        if heard.send(Heard::Entry(entry)).await.is_err() {
+        if heard.send(FollowEvent::Entry(entry)).await.is_err() {
             break;
         }
         let position = answer.position.clone();

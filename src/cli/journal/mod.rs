@@ -1,45 +1,41 @@
-//! What is written on many machines, read through their agents and told as one.
+//! Reads the journals of many machines through their agents and merges them.
 
 mod entry;
 mod follow;
-mod moment;
-mod past;
+mod history;
+mod time;
 
 pub(super) use super::terminal::say::printable;
-pub(super) use entry::{Entry, Style};
-pub(super) use follow::{Followers, Heard};
-pub(super) use moment::moment;
-pub(super) use past::past;
+pub(super) use entry::{JournalEntry, TimestampStyle};
+pub(super) use follow::{FollowEvent, JournalFollowers};
+pub(super) use history::read_history;
+pub(super) use time::parse_time;
 
-use crate::client::{Agents, Lines};
+use crate::client::{AgentClient, ResponseLines};
 use crate::ids::{MachineId, UnitName};
 
-/// Which entries are wanted.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Question {
-    /// The units that write them.
+pub(super) struct LogQuery {
     pub units: Vec<UnitName>,
-    /// How many of the last ones; all if nothing is said.
+    /// Number of most recent entries; `None` for all.
     pub lines: Option<u32>,
-    /// Not those before this moment, in microseconds since 1970.
+    /// Earliest time, in microseconds since the Unix epoch.
     pub since: Option<i64>,
-    /// Not those after this one.
+    /// Latest time, in microseconds since the Unix epoch.
     pub until: Option<i64>,
-    /// Only those that match this pattern.
+    /// Regular expression that messages must match.
     pub grep: Option<String>,
 }
 
-/// Why a machine tells nothing more.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Trouble {
-    /// It refuses, and will again.
+enum JournalReadError {
+    /// The agent rejected the query; retrying will not help.
     Refused(String),
-    /// It is not there, or does not answer.
-    Lost(String),
+    Unreachable(String),
 }
 
-impl Question {
-    /// As parameters of an agent's page.
+impl LogQuery {
+    /// Returns the query parameters for the agent's `journal` route.
     fn parameters(&self) -> Vec<(&'static str, String)> {
         let mut all: Vec<_> = self.units.iter().map(|unit| ("unit", unit.to_string())).collect();
         all.extend(self.lines.map(|lines| ("lines", lines.to_string())));
@@ -50,35 +46,36 @@ impl Question {
     }
 }
 
-/// What a machine answers.
-struct Answer {
+/// Stream of entries from one machine.
+struct JournalResponse {
     machine: MachineId,
-    lines: Lines,
-    /// Where to go on afterwards.
+    lines: ResponseLines,
+    /// Cursor to resume from.
     position: Option<String>,
 }
 
-impl Answer {
-    async fn begin(
-        agents: &Agents,
+impl JournalResponse {
+    async fn open(
+        agents: &AgentClient,
         machine: MachineId,
         parameters: &[(&str, String)],
-    ) -> Result<Self, Trouble> {
-        let lines = agents.get(&machine, "journal", parameters).await.map_err(Trouble::Lost)?;
+    ) -> Result<Self, JournalReadError> {
+        let lines =
+            agents.get(&machine, "journal", parameters).await.map_err(JournalReadError::Unreachable)?;
         Ok(Self { machine, lines, position: None })
     }
 
-    /// The next entry; `None` when there will be no more.
-    async fn next(&mut self) -> Result<Option<Entry>, Trouble> {
-        while let Some(line) = self.lines.next().await.map_err(Trouble::Lost)? {
-            match entry::read(&self.machine, &line) {
+    /// Returns the next entry, or `None` at the end of the stream.
+    async fn next(&mut self) -> Result<Option<JournalEntry>, JournalReadError> {
+        while let Some(line) = self.lines.next().await.map_err(JournalReadError::Unreachable)? {
+            match entry::parse_line(&self.machine, &line) {
                 None => {}
-                Some(entry::Line::Entry(entry)) => {
+                Some(entry::JournalItem::Entry(entry)) => {
                     self.position = Some(entry.cursor.clone());
                     return Ok(Some(entry));
                 }
-                Some(entry::Line::Position(reached)) => self.position = reached,
-                Some(entry::Line::Error(error)) => return Err(Trouble::Refused(error)),
+                Some(entry::JournalItem::Position(reached)) => self.position = reached,
+                Some(entry::JournalItem::Error(error)) => return Err(JournalReadError::Refused(error)),
             }
         }
         Ok(None)

@@ -1,4 +1,4 @@
-//! `muster kv backup`: what etcdctl calls a backup. `muster backup` makes better ones.
+//! `muster kv backup`: copies a data directory like `etcdctl backup`. `muster backup` is preferred.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +6,7 @@ use super::output::bad_argument;
 use crate::cli::Failure;
 use crate::store;
 
-/// Copy the data of a node that does not run, for a new cluster
+/// Copy a stopped node's data directory for a new cluster
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The copy has new ids and knows no members. Start the first node of the new cluster from it with \
@@ -17,11 +17,11 @@ use crate::store;
                   muster kv backup --data-dir /var/lib/muster --backup-dir /srv/copy"
 )]
 pub(super) struct Backup {
-    /// The node's data folder; no node may be using it
+    /// Data directory to copy; no node may be using it
     #[arg(long, value_name = "FOLDER")]
     data_dir: PathBuf,
 
-    /// Where the copy goes: a folder that is new or empty
+    /// Destination directory; must be new or empty
     #[arg(long, value_name = "FOLDER")]
     backup_dir: PathBuf,
 }
@@ -32,7 +32,7 @@ impl Backup {
     }
 }
 
-/// Copies the data; says nothing.
+/// Copies a data directory. Prints nothing on success.
 pub(in crate::cli) async fn copy(from: &Path, to: &Path) -> Result<(), Failure> {
-    store::copy(from, to).await.map_err(bad_argument)
+    store::copy_data_dir(from, to).await.map_err(bad_argument)
 }

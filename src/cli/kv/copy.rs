@@ -1,48 +1,47 @@
-//! `muster kv copy`: out of another store, such as etcd 2, into this one.
+//! `muster kv copy`: copies keys from another store, such as etcd 2.
 
 use std::path::PathBuf;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::output::Output;
+use super::output::KvOutput;
 use crate::cli::Failure;
-use crate::client::{Client, GetOptions, Node, PutOptions};
+use crate::client::{Client, GetOptions, KeyNode, PutOptions};
 use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment};
 
-/// Writes under way at a time.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_WRITES: usize = 16;
 
-/// Copy keys from another store of the etcd v2 API, such as etcd 2, or 3.4 with --enable-v2
+/// Copy keys from another store with the etcd v2 API, such as etcd 2, or 3.4 with --enable-v2
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Directories, values and the rest of their time to live are copied; the other store is only read. Keys that are there already \
                   are overwritten, and none is removed, so it can be run again before programs move over. A key whose name begins with _ is hidden, and copied \
                   when it is named, such as /_coreos.com."
 )]
-pub(super) struct Copy {
-    /// Client URLs of the other store
+pub(super) struct CopyKeys {
+    /// Client URLs of the source store
     #[arg(long, required = true, value_name = "URLS", value_delimiter = ',')]
     from: Vec<String>,
 
-    /// Trust certificates of the other store that this authority has signed (PEM) [default: the system's authorities]
+    /// CA certificate for verifying the source store (PEM) [default: the system's CAs]
     #[arg(long, value_name = "FILE")]
     from_cacert: Option<PathBuf>,
 
-    /// Show the other store this certificate (PEM)
+    /// Client certificate for the source store (PEM)
     #[arg(long, value_name = "FILE", requires = "from_key")]
     from_cert: Option<PathBuf>,
 
-    /// The key of that certificate (PEM)
+    /// Private key of --from-cert (PEM)
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
 
-    /// What to copy
+    /// Key or directory to copy
     #[arg(default_value = "/")]
     key: String,
 }
 
-impl Copy {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+impl CopyKeys {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let tls = ClientTlsFragment {
             trusted_ca_file: self.from_cacert,
             cert_file: self.from_cert,
@@ -56,17 +55,20 @@ impl Copy {
             ..ClientFragment::default()
         };
         let other =
-            Client::new(&ClientSettings::try_from(fragment)?).map_err(|error| output.refused(error))?;
+            Client::new(&ClientSettings::try_from(fragment)?).map_err(|error| output.store_failure(error))?;
         let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
-        let read = other.get(&self.key, &options).await.map_err(|error| output.refused(error))?;
+        let read = other.get(&self.key, &options).await.map_err(|error| output.store_failure(error))?;
         let mut steps = Vec::new();
         collect(read.node, &mut steps);
-        let (directories, keys): (Vec<Node>, Vec<Node>) = steps.into_iter().partition(|node| node.dir);
-        // What lies in a directory needs it, and lives no longer than it.
+        let (directories, keys): (Vec<KeyNode>, Vec<KeyNode>) = steps.into_iter().partition(|node| node.dir);
+        // Create directories first, with their TTLs, because their keys expire with them.
         for directory in &directories {
             write(client, directory).await?;
         }
-        stream::iter(&keys).map(Ok).try_for_each_concurrent(AT_ONCE, |key| write(client, key)).await?;
+        stream::iter(&keys)
+            .map(Ok)
+            .try_for_each_concurrent(MAX_CONCURRENT_WRITES, |key| write(client, key))
+            .await?;
         let count = |number: usize, one: &str, several: &str| {
             format!("{number} {}", if number == 1 { one } else { several })
         };
@@ -77,8 +79,8 @@ impl Copy {
     }
 }
 
-/// A node with all below it, those above first; not the root, which is there.
-fn collect(mut node: Node, into: &mut Vec<Node>) {
+/// Flattens a tree, parents first. Skips the root, which always exists.
+fn collect(mut node: KeyNode, into: &mut Vec<KeyNode>) {
     let below = std::mem::take(&mut node.nodes);
     if !node.key.trim_matches('/').is_empty() {
         into.push(node);
@@ -86,19 +88,19 @@ fn collect(mut node: Node, into: &mut Vec<Node>) {
     below.into_iter().for_each(|node| collect(node, into));
 }
 
-async fn write(client: &Client, node: &Node) -> Result<(), Failure> {
-    // One that has no time left expires here as well, as soon as it can.
+async fn write(client: &Client, node: &KeyNode) -> Result<(), Failure> {
+    // A key with no TTL left gets the minimum of one second.
     let ttl = node.ttl.map(|ttl| ttl.max(1).unsigned_abs());
     let options = PutOptions { value: node.value.clone(), dir: node.dir, ttl, ..PutOptions::default() };
     match client.put(&node.key, &options).await {
         Ok(_) => Ok(()),
-        // A directory that is there.
+        // The directory already exists.
         Err(error) if node.dir && error.api().is_some_and(|api| api.code == NOT_A_FILE) => Ok(()),
         Err(error) => Err(Failure::new(format!("{} cannot be written: {error}", node.key))),
     }
 }
 
-/// etcd's error code for a directory in the place of a file (error/error.go).
+/// etcd's error code for a write to a key that is a directory (error/error.go).
 const NOT_A_FILE: u32 = 102;
 
 #[cfg(test)]
@@ -107,7 +109,7 @@ mod tests {
 
     #[test]
     fn directories_come_before_what_lies_in_them() {
-        let node = |key: &str, nodes| Node { key: key.into(), dir: true, nodes, ..Node::default() };
+        let node = |key: &str, nodes| KeyNode { key: key.into(), dir: true, nodes, ..KeyNode::default() };
         let tree = node("/", vec![node("/a", vec![node("/a/b", vec![])]), node("/c", vec![])]);
         let mut steps = Vec::new();
         collect(tree, &mut steps);

@@ -1,48 +1,48 @@
 //! `muster kv mkdir`, `setdir` and `updatedir`.
 
-use super::input::{ttl, wanted};
-use super::output::Output;
+use super::input::{nonzero_ttl, ttl};
+use super::output::KvOutput;
 use crate::cli::Failure;
 use crate::client::{Client, PutOptions};
 
-/// What the three verbs take.
+/// Arguments of `mkdir`, `setdir` and `updatedir`.
 #[derive(clap::Args, Debug)]
-struct Directory {
-    /// The directory
+struct DirectoryArgs {
+    /// Path of the directory
     key: String,
 
-    /// Let it expire with everything in it after so long: seconds, or a length such as 5s or 1m30s
+    /// Time to live of the directory and its contents: seconds, or a duration such as 5s or 1m30s
     #[arg(long, value_parser = ttl, value_name = "TIME")]
     ttl: Option<u64>,
 }
 
-impl Directory {
-    async fn put(self, exists: Option<bool>, client: &Client, output: &Output) -> Result<(), Failure> {
-        put_directory(&self.key, wanted(self.ttl), exists, client, output).await
+impl DirectoryArgs {
+    async fn put(self, exists: Option<bool>, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+        put_directory(&self.key, nonzero_ttl(self.ttl), exists, client, output).await
     }
 }
 
-/// Makes or changes a directory: one that must (not) exist, or either.
+/// Creates or updates a directory. `exists` is the `prevExist` condition.
 pub(in crate::cli) async fn put_directory(
     key: &str,
     ttl: Option<u64>,
     exists: Option<bool>,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
     let options = PutOptions { dir: true, ttl, prev_exist: exists, ..PutOptions::default() };
-    output.quiet_answer(&client.put(key, &options).await.map_err(|error| output.refused(error))?)
+    output.print_unless_simple(&client.put(key, &options).await.map_err(|error| output.store_failure(error))?)
 }
 
-/// Create a directory that must not exist
+/// Create a directory; fail if it exists
 #[derive(clap::Args, Debug)]
 pub(super) struct Mkdir {
     #[command(flatten)]
-    directory: Directory,
+    directory: DirectoryArgs,
 }
 
 impl Mkdir {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         self.directory.put(Some(false), client, output).await
     }
 }
@@ -51,24 +51,24 @@ impl Mkdir {
 #[derive(clap::Args, Debug)]
 pub(super) struct Setdir {
     #[command(flatten)]
-    directory: Directory,
+    directory: DirectoryArgs,
 }
 
 impl Setdir {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         self.directory.put(None, client, output).await
     }
 }
 
-/// Change how long a directory that must exist is kept; without --ttl it no longer expires
+/// Change the TTL of an existing directory; without --ttl it no longer expires
 #[derive(clap::Args, Debug)]
 pub(super) struct Updatedir {
     #[command(flatten)]
-    directory: Directory,
+    directory: DirectoryArgs,
 }
 
 impl Updatedir {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         self.directory.put(Some(true), client, output).await
     }
 }

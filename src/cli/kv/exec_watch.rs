@@ -8,12 +8,12 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
-use super::output::{Output, bad_argument};
-use super::watch::Target;
+use super::output::{KvOutput, bad_argument};
+use super::watch::KeyWatchArgs;
 use crate::cli::Failure;
-use crate::client::{Client, Event, Watch};
+use crate::client::{Client, KeyWatch, WatchEvent};
 
-/// Run a command at every change of a key
+/// Run a command on every change of a key
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The command finds the change in its environment: ETCD_WATCH_ACTION, ETCD_WATCH_KEY, \
@@ -30,34 +30,34 @@ pub(super) struct ExecWatch {
     key: String,
 
     #[command(flatten)]
-    target: Target,
+    target: KeyWatchArgs,
 
-    /// What to run
+    /// Command to run
     #[arg(last = true, required = true, value_name = "CMD")]
     command: Vec<OsString>,
 }
 
 impl ExecWatch {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
-        let mut signals = Signals::new()?;
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+        let mut signals = TerminationSignals::new()?;
         let mut watch = tokio::select! {
             watch = self.target.watch(&self.key, client, output) => watch?,
             _ = signals.next() => return Ok(()),
         };
-        run_at_changes(&mut watch, &self.command, &mut signals, output).await.map(drop)
+        run_on_changes(&mut watch, &self.command, &mut signals, output).await.map(drop)
     }
 }
 
-/// Runs `command` for one change after the other, until a signal comes; returns the signal.
-pub(in crate::cli) async fn run_at_changes(
-    watch: &mut Watch,
+/// Runs `command` for each change in turn until a signal arrives. Returns that signal.
+pub(in crate::cli) async fn run_on_changes(
+    watch: &mut KeyWatch,
     command: &[OsString],
-    signals: &mut Signals,
-    output: &Output,
+    signals: &mut TerminationSignals,
+    output: &KvOutput,
 ) -> Result<Signal, Failure> {
     loop {
         let event = tokio::select! {
-            event = watch.next() => event.map_err(|error| output.refused(error))?,
+            event = watch.next() => event.map_err(|error| output.store_failure(error))?,
             signal = signals.next() => return Ok(signal),
         };
         if event.node.dir {
@@ -70,9 +70,9 @@ pub(in crate::cli) async fn run_at_changes(
     }
 }
 
-/// Starts the command in a process group of its own: a signal that is handed on reaches all that it has started,
-/// and one from the terminal reaches it once.
-fn start(command: &[OsString], event: &Event) -> Result<Child, Failure> {
+/// Starts the command in its own process group, so that forwarded signals reach its children and terminal signals do not
+/// arrive twice.
+fn start(command: &[OsString], event: &WatchEvent) -> Result<Child, Failure> {
     let Some((program, arguments)) = command.split_first() else {
         return Err(bad_argument("key and command to exec required"));
     };
@@ -88,8 +88,8 @@ fn start(command: &[OsString], event: &Event) -> Result<Child, Failure> {
         .map_err(|error| bad_argument(format!("cannot start {}: {error}", program.display())))
 }
 
-/// Waits for the command and hands on what signals come meanwhile; returns the first of them.
-async fn wait(mut child: Child, signals: &mut Signals) -> Result<Option<Signal>, Failure> {
+/// Waits for the command while forwarding signals to it. Returns the first signal received.
+async fn wait(mut child: Child, signals: &mut TerminationSignals) -> Result<Option<Signal>, Failure> {
     let mut first = None;
     loop {
         let signal = tokio::select! {
@@ -105,20 +105,19 @@ async fn wait(mut child: Child, signals: &mut Signals) -> Result<Option<Signal>,
     }
 }
 
-/// The signals that end a watch.
-pub(in crate::cli) struct Signals {
+/// Listens for SIGINT and SIGTERM, which end a watch.
+pub(in crate::cli) struct TerminationSignals {
     interrupt: unix::Signal,
     terminate: unix::Signal,
 }
 
-impl Signals {
-    /// From now on these signals no longer end the process by themselves.
+impl TerminationSignals {
+    /// Installs the handlers, after which these signals no longer terminate the process.
     pub fn new() -> Result<Self, Failure> {
         let listen = |kind| unix::signal(kind).map_err(Failure::new);
         Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
     }
 
-    /// Waits for one of them.
     pub async fn next(&mut self) -> Signal {
         tokio::select! {
             _ = self.interrupt.recv() => Signal::SIGINT,

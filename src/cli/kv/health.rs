@@ -5,63 +5,71 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::output::{Output, REFUSED};
+use super::output::{KvOutput, STORE_ERROR_STATUS};
 use crate::cli::Failure;
-use crate::client::{Attempt, Client, ClientError, Member};
+use crate::client::{Client, ClientError, FailedAttempt, MemberInfo};
 
 /// Exit status when a member is not healthy.
-const NOT_HEALTHY: u8 = 5;
-/// Between two checks with `--forever`.
-const PAUSE: Duration = Duration::from_secs(10);
+const UNHEALTHY_STATUS: u8 = 5;
+/// Interval between checks with `--forever`.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Ask every member for its health
+/// Check the health of every member
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit status: 0 all members are healthy; 4 the members cannot be listed; 5 not all are healthy."
 )]
 pub(super) struct ClusterHealth {
-    /// Again every 10 seconds until interrupted
+    /// Repeat every 10 seconds until interrupted
     #[arg(short, long)]
     forever: bool,
 }
 
 impl ClusterHealth {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         check(self.forever, client, output).await
     }
 }
 
-/// Prints the members' health once, or again and again until interrupted.
-pub(in crate::cli) async fn check(forever: bool, client: &Client, output: &Output) -> Result<(), Failure> {
+/// Prints the members' health. With `forever`, repeats until interrupted.
+pub(in crate::cli) async fn check(forever: bool, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let members = match client.members().await {
         Ok(members) => members,
         Err(error) => {
             outln!("cluster may be unhealthy: failed to list members");
-            return Err(output.refused(error));
+            return Err(output.store_failure(error));
         }
     };
     let interrupted = tokio::signal::ctrl_c();
     tokio::select! {
-        outcome = rounds(forever, &members, client, output) => outcome,
-        outcome = interrupted, if forever => outcome.map_err(|e| Failure::with_code(REFUSED, e)),
+        outcome = run_checks(forever, &members, client, output) => outcome,
+        outcome = interrupted, if forever => outcome.map_err(|e| Failure::with_code(STORE_ERROR_STATUS, e)),
     }
 }
 
-async fn rounds(forever: bool, members: &[Member], client: &Client, output: &Output) -> Result<(), Failure> {
+async fn run_checks(
+    forever: bool,
+    members: &[MemberInfo],
+    client: &Client,
+    output: &KvOutput,
+) -> Result<(), Failure> {
     loop {
         let mut reports = Vec::new();
         for member in members {
-            reports.push(report(member, client).await);
+            reports.push(check_member(member, client).await);
         }
-        let healthy = reports.iter().filter(|report| report.state == State::Healthy).count();
+        let healthy = reports.iter().filter(|report| report.state == MemberHealthState::Healthy).count();
         let whole = cluster_state(healthy, members.len());
-        let text: String = reports.iter().map(Report::text).collect();
-        output.lines(&format!("{text}cluster is {whole}\n"), &Whole { cluster: whole, members: &reports })?;
+        let text: String = reports.iter().map(MemberHealthReport::text).collect();
+        output.print_text_or_json(
+            &format!("{text}cluster is {whole}\n"),
+            &ClusterHealthReport { cluster: whole, members: &reports },
+        )?;
         if !forever {
-            return if whole == "healthy" { Ok(()) } else { Err(Failure::with_code(NOT_HEALTHY, "")) };
+            return if whole == "healthy" { Ok(()) } else { Err(Failure::with_code(UNHEALTHY_STATUS, "")) };
         }
-        output.lines("\nnext check after 10 second...\n\n", &())?;
-        tokio::time::sleep(PAUSE).await;
+        output.print_text_or_json("\nnext check after 10 second...\n\n", &())?;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -75,72 +83,71 @@ fn cluster_state(healthy: usize, members: usize) -> &'static str {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum State {
+enum MemberHealthState {
     Healthy,
     Unhealthy,
     Unreachable,
 }
 
-/// What came of asking one member.
 #[derive(Debug, Serialize)]
-struct Report<'a> {
+struct MemberHealthReport<'a> {
     id: &'a str,
-    state: State,
+    state: MemberHealthState,
     /// The URL of the endpoint that answered.
     url: Option<&'a str>,
-    /// Client URLs that gave no answer of use, each with the reason.
+    /// Client URLs whose health check failed, each with its error.
     problems: Vec<(&'a str, String)>,
 }
 
 #[derive(Serialize)]
-struct Whole<'a> {
+struct ClusterHealthReport<'a> {
     cluster: &'a str,
-    members: &'a [Report<'a>],
+    members: &'a [MemberHealthReport<'a>],
 }
 
-/// `true` as etcd 2.0 said it, or `"true"` as it has been said since.
+/// Value of the `health` field: a boolean in etcd 2.0, a string in later versions.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Flag {
+enum BoolOrText {
     Text(String),
     Bool(bool),
 }
 
 #[derive(Deserialize)]
-struct Health {
-    health: Option<Flag>,
+struct EtcdHealthResponse {
+    health: Option<BoolOrText>,
 }
 
-async fn report<'a>(member: &'a Member, client: &Client) -> Report<'a> {
+async fn check_member<'a>(member: &'a MemberInfo, client: &Client) -> MemberHealthReport<'a> {
     let mut problems = Vec::new();
     for url in &member.client_urls {
-        match ask(url, client).await {
+        match fetch_health(url, client).await {
             Ok(healthy) => {
-                let state = if healthy { State::Healthy } else { State::Unhealthy };
-                return Report { id: &member.id, state, url: Some(url), problems };
+                let state = if healthy { MemberHealthState::Healthy } else { MemberHealthState::Unhealthy };
+                return MemberHealthReport { id: &member.id, state, url: Some(url), problems };
             }
             Err(problem) => problems.push((url.as_str(), problem)),
         }
     }
-    Report { id: &member.id, state: State::Unreachable, url: None, problems }
+    MemberHealthReport { id: &member.id, state: MemberHealthState::Unreachable, url: None, problems }
 }
 
-async fn ask(url: &str, client: &Client) -> Result<bool, String> {
+async fn fetch_health(url: &str, client: &Client) -> Result<bool, String> {
     let endpoint = Url::parse(url).map_err(|error| error.to_string())?;
     let (_, body) = client.get_raw(&endpoint, "/health").await.map_err(|error| match error {
-        ClientError::Unavailable { attempts } if attempts.len() == 1 => in_gos_words(url, &attempts[0]),
+        ClientError::Unavailable { attempts } if attempts.len() == 1 => as_go_error(url, &attempts[0]),
         error => error.to_string(),
     })?;
-    let health: Health = serde_json::from_str(&body).map_err(|error| error.to_string())?;
+    let health: EtcdHealthResponse = serde_json::from_str(&body).map_err(|error| error.to_string())?;
     Ok(match health.health {
-        Some(Flag::Text(text)) => text == "true",
-        Some(Flag::Bool(healthy)) => healthy,
+        Some(BoolOrText::Text(text)) => text == "true",
+        Some(BoolOrText::Bool(healthy)) => healthy,
         None => false,
     })
 }
 
-/// etcdctl prints this on standard output as Go's HTTP client words it.
-fn in_gos_words(url: &str, attempt: &Attempt) -> String {
+/// Formats a failed request like Go's HTTP client, because etcdctl prints that text to standard output.
+fn as_go_error(url: &str, attempt: &FailedAttempt) -> String {
     let endpoint = &attempt.endpoint;
     let host = endpoint.host_str().unwrap_or_default().replace("localhost", "127.0.0.1");
     let port = endpoint.port_or_known_default().unwrap_or_default();
@@ -152,7 +159,7 @@ fn in_gos_words(url: &str, attempt: &Attempt) -> String {
     format!("Get \"{url}/health\": {problem}")
 }
 
-impl Report<'_> {
+impl MemberHealthReport<'_> {
     fn text(&self) -> String {
         let Self { id, url, problems, .. } = self;
         if problems.is_empty() && url.is_none() {
@@ -164,9 +171,11 @@ impl Report<'_> {
             .collect();
         let url = url.unwrap_or_default();
         text.push_str(&match self.state {
-            State::Healthy => format!("member {id} is healthy: got healthy result from {url}\n"),
-            State::Unhealthy => format!("member {id} is unhealthy: got unhealthy result from {url}\n"),
-            State::Unreachable => {
+            MemberHealthState::Healthy => format!("member {id} is healthy: got healthy result from {url}\n"),
+            MemberHealthState::Unhealthy => {
+                format!("member {id} is unhealthy: got unhealthy result from {url}\n")
+            }
+            MemberHealthState::Unreachable => {
                 let urls: Vec<&str> = problems.iter().map(|(url, _)| *url).collect();
                 format!("member {id} is unreachable: [{}] are all unreachable\n", urls.join(" "))
             }
@@ -188,18 +197,22 @@ mod tests {
 
     #[test]
     fn a_member_is_told_of_as_etcdctl_does() {
-        let report = |state, url, problems| Report { id: "8e", state, url, problems };
+        let report = |state, url, problems| MemberHealthReport { id: "8e", state, url, problems };
         assert_eq!(
-            report(State::Healthy, Some("http://a:1"), vec![]).text(),
+            report(MemberHealthState::Healthy, Some("http://a:1"), vec![]).text(),
             "member 8e is healthy: got healthy result from http://a:1\n"
         );
         assert_eq!(
-            report(State::Unreachable, None, vec![]).text(),
+            report(MemberHealthState::Unreachable, None, vec![]).text(),
             "member 8e is unreachable: no available published client urls\n"
         );
         assert_eq!(
-            report(State::Unreachable, None, vec![("http://a:1", "x".into()), ("http://b:2", "y".into())])
-                .text(),
+            report(
+                MemberHealthState::Unreachable,
+                None,
+                vec![("http://a:1", "x".into()), ("http://b:2", "y".into())]
+            )
+            .text(),
             "failed to check the health of member 8e on http://a:1: x\n\
              failed to check the health of member 8e on http://b:2: y\n\
              member 8e is unreachable: [http://a:1 http://b:2] are all unreachable\n"
@@ -208,9 +221,9 @@ mod tests {
 
     #[test]
     fn health_is_a_text_or_a_truth_value() {
-        let health = |text| serde_json::from_str::<Health>(text).expect("health").health;
-        assert!(matches!(health(r#"{"health": "true"}"#), Some(Flag::Text(text)) if text == "true"));
-        assert!(matches!(health(r#"{"health":true}"#), Some(Flag::Bool(true))));
+        let health = |text| serde_json::from_str::<EtcdHealthResponse>(text).expect("health").health;
+        assert!(matches!(health(r#"{"health": "true"}"#), Some(BoolOrText::Text(text)) if text == "true"));
+        assert!(matches!(health(r#"{"health":true}"#), Some(BoolOrText::Bool(true))));
         assert!(health("{}").is_none());
     }
 }

@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::old_snapshot::{Snapshot, Step};
-use super::output::{Output, REFUSED};
+use super::etcd04_snapshot::{Etcd04Snapshot, ImportStep};
+use super::output::{KvOutput, STORE_ERROR_STATUS};
 use crate::cli::Failure;
 use crate::client::{Client, PutOptions};
 use crate::clock::wall_time;
 
-/// The shortest time to live that a key gets: those that are about to expire would be gone before anybody uses them.
-const SHORTEST_TTL_S: i64 = 300;
+/// Shorter TTLs are raised to this value, so that imported keys do not expire before clients use them.
+const MIN_TTL_SECONDS: i64 = 300;
 
-/// Write the keys of a snapshot of etcd 0.4 to the store
+/// Import the keys of an etcd 0.4 snapshot
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The snapshot is a file of etcd's data folder (snapshot/TERM_INDEX.ss) or what a running etcd 0.4 gives at\n\
@@ -22,38 +22,38 @@ const SHORTEST_TTL_S: i64 = 300;
                   are overwritten."
 )]
 pub(super) struct Import {
-    /// The snapshot
+    /// Snapshot file
     #[arg(long, value_name = "FILE")]
     snap: PathBuf,
 
-    /// A hidden key whose tree is wanted, too; may be given several times
+    /// Also import this hidden key and everything below it; may be repeated
     #[arg(long, value_name = "KEY")]
     hidden: Vec<String>,
 
-    /// How many clients write at once
+    /// Number of concurrent writers
     #[arg(short = 'c', default_value = "10", value_name = "COUNT")]
     clients: NonZeroUsize,
 }
 
 impl Import {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         import(&self.snap, &self.hidden, self.clients, client, output).await
     }
 }
 
-/// Writes what the snapshot holds, as far as it is not hidden, and the hidden trees that are named.
+/// Imports the snapshot's visible keys and the trees listed in `hidden`.
 pub(in crate::cli) async fn import(
     path: &Path,
     hidden: &[String],
     clients: NonZeroUsize,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
     let Ok(bytes) = tokio::fs::read(path).await else {
         outln!("cannot read snapshot file {}", path.display());
         return Err(Failure::with_code(1, ""));
     };
-    let snapshot = Snapshot::parse(&bytes).map_err(|problem| {
+    let snapshot = Etcd04Snapshot::parse(&bytes).map_err(|problem| {
         errln!("cannot use {}: {problem}", path.display());
         Failure::with_code(1, "")
     })?;
@@ -63,37 +63,37 @@ pub(in crate::cli) async fn import(
     for tree in std::iter::once("/").chain(hidden.iter().map(String::as_str)) {
         let Some(found) = snapshot.steps(tree, now) else {
             errln!("Error:  100: Key not found ({tree}) [{}]", snapshot.index());
-            return Err(Failure::with_code(REFUSED, ""));
+            return Err(Failure::with_code(STORE_ERROR_STATUS, ""));
         };
         steps.extend(found);
     }
-    let keys = steps.iter().filter(|step| matches!(step, Step::Write { .. })).count();
+    let keys = steps.iter().filter(|step| matches!(step, ImportStep::Write { .. })).count();
     stream::iter(steps)
         .map(Ok)
-        .try_for_each_concurrent(clients.get(), |step| carry_out(step, client, output))
+        .try_for_each_concurrent(clients.get(), |step| apply_step(step, client, output))
         .await?;
     outln!("finished importing {keys} keys");
     Ok(())
 }
 
-async fn carry_out(step: Step, client: &Client, output: &Output) -> Result<(), Failure> {
+async fn apply_step(step: ImportStep, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let (key, value, ttl) = match step {
-        Step::Enter(dir) => {
+        ImportStep::EnterDirectory(dir) => {
             errln!("entering dir: {dir}");
             return Ok(());
         }
-        Step::Write { key, value, ttl } => (key, value, ttl),
+        ImportStep::Write { key, value, ttl } => (key, value, ttl),
     };
     errln!("copying key: {key}");
     let ttl = ttl.filter(|ttl| *ttl != 0).map(|ttl| {
-        if ttl < SHORTEST_TTL_S {
-            errln!("extending key {key}'s ttl to {SHORTEST_TTL_S} seconds");
+        if ttl < MIN_TTL_SECONDS {
+            errln!("extending key {key}'s ttl to {MIN_TTL_SECONDS} seconds");
         }
-        ttl.max(SHORTEST_TTL_S).unsigned_abs()
+        ttl.max(MIN_TTL_SECONDS).unsigned_abs()
     });
     let options = PutOptions { value: Some(value), ttl, ..PutOptions::default() };
     client.put(&key, &options).await.map(drop).map_err(|error| {
-        errln!("failed to copy key: {}", output.words(&error));
+        errln!("failed to copy key: {}", output.error_text(&error));
         Failure::with_code(1, "")
     })
 }

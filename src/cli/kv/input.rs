@@ -1,4 +1,4 @@
-//! Arguments that need more than their text: values from standard input, times to live.
+//! Parses TTL arguments and reads values from standard input.
 
 use std::io::Read;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::output::bad_argument;
 use crate::cli::Failure;
 
-/// Parses a time to live: seconds, or a length such as `5s` or `1m30s`, in whole seconds.
+/// Parses a TTL into whole seconds. Accepts a number of seconds or a duration such as `5s` or `1m30s`.
 pub(super) fn ttl(text: &str) -> Result<u64, String> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) && !text.is_empty() {
         return text.parse().map_err(|_| "too large".to_string());
@@ -19,13 +19,13 @@ pub(super) fn ttl(text: &str) -> Result<u64, String> {
     Ok(length.as_secs())
 }
 
-/// The TTL to send: 0 asks for none, as with etcdctl.
-pub(super) fn wanted(ttl: Option<u64>) -> Option<u64> {
+/// Treats a TTL of 0 as no TTL, as etcdctl does.
+pub(super) fn nonzero_ttl(ttl: Option<u64>) -> Option<u64> {
     ttl.filter(|seconds| *seconds > 0)
 }
 
-/// The value given, or else all of standard input.
-pub(in crate::cli) fn value(given: Option<String>) -> Result<String, Failure> {
+/// Returns `given`, or else all of standard input, which must not be empty.
+pub(in crate::cli) fn value_or_stdin(given: Option<String>) -> Result<String, Failure> {
     if let Some(value) = given {
         return Ok(value);
     }

@@ -1,12 +1,12 @@
-//! `muster kv member`: members in the words of etcdctl. `muster member` knows more.
+//! `muster kv member`: membership commands with etcdctl's output. `muster member` has more features.
 
 use clap::Subcommand;
 use serde_json::json;
 
-use super::output::Output;
+use super::output::KvOutput;
 use crate::cli::Failure;
-use crate::cli::terminal::say::Voice;
-use crate::client::{Client, Member};
+use crate::cli::terminal::say::MessageStyle;
+use crate::client::{Client, MemberInfo};
 
 /// List, add, remove and update members, as etcdctl does
 #[derive(clap::Args, Debug)]
@@ -17,28 +17,28 @@ use crate::client::{Client, Member};
 )]
 pub(super) struct MemberCommand {
     #[command(subcommand)]
-    verb: Verb,
+    verb: Command,
 }
 
 #[derive(Subcommand, Debug)]
-enum Verb {
+enum Command {
     /// List the members
     List,
     /// Add a member, to be started afterwards
     Add {
-        /// What it will be called
+        /// Name of the new member
         name: String,
-        /// Where other members will reach it
+        /// Peer URL of the new member
         peer_url: String,
     },
     /// Remove a member
     Remove {
-        /// Its id, as member list prints it
+        /// Member ID, as printed by member list
         id: String,
     },
-    /// Change where other members reach a member
+    /// Change a member's peer URLs
     Update {
-        /// Its id, as member list prints it
+        /// Member ID, as printed by member list
         id: String,
         /// The new URLs, separated by commas
         peer_urls: String,
@@ -46,37 +46,36 @@ enum Verb {
 }
 
 impl MemberCommand {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         match self.verb {
-            Verb::List => list(client, output).await,
-            Verb::Add { name, peer_url } => add(&name, &peer_url, client, output).await,
-            Verb::Remove { id } => remove(&id, client, output).await,
-            Verb::Update { id, peer_urls } => update(&id, &peer_urls, client, output).await,
+            Command::List => list(client, output).await,
+            Command::Add { name, peer_url } => add(&name, &peer_url, client, output).await,
+            Command::Remove { id } => remove(&id, client, output).await,
+            Command::Update { id, peer_urls } => update(&id, &peer_urls, client, output).await,
         }
     }
 }
 
-/// Prints all members.
-pub(in crate::cli) async fn list(client: &Client, output: &Output) -> Result<(), Failure> {
-    let members = client.members().await.map_err(|error| output.declined(error))?;
+pub(in crate::cli) async fn list(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    let members = client.members().await.map_err(|error| output.admin_failure(error))?;
     let leader = client.leader().await.map_err(|error| {
-        errln!("Failed to get leader:  {}", output.words(&error));
+        errln!("Failed to get leader:  {}", output.error_text(&error));
         Failure::with_code(1, "")
     })?;
     let text: String = members.iter().map(|member| line(member, member.id == leader.id)).collect();
     let rows: Vec<_> = members
         .iter()
         .map(|member| {
-            let Member { id, name, peer_urls, client_urls, .. } = member;
+            let MemberInfo { id, name, peer_urls, client_urls, .. } = member;
             json!({"id": id, "name": name, "peerURLs": peer_urls, "clientURLs": client_urls,
                 "isLeader": *id == leader.id})
         })
         .collect();
-    output.lines(&text, &rows)
+    output.print_text_or_json(&text, &rows)
 }
 
-fn line(member: &Member, leads: bool) -> String {
-    let Member { id, name, peer_urls, client_urls, .. } = member;
+fn line(member: &MemberInfo, leads: bool) -> String {
+    let MemberInfo { id, name, peer_urls, client_urls, .. } = member;
     let (peer_urls, client_urls) = (peer_urls.join(","), client_urls.join(","));
     if name.is_empty() {
         return format!("{id}[unstarted]: peerURLs={peer_urls}\n");
@@ -89,17 +88,19 @@ pub(in crate::cli) async fn add(
     name: &str,
     peer_url: &str,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
-    let added =
-        client.add_member(&[peer_url.to_string()], false).await.map_err(|error| output.declined(error))?;
+    let added = client
+        .add_member(&[peer_url.to_string()], false)
+        .await
+        .map_err(|error| output.admin_failure(error))?;
     let first = format!("Added member named {name} with ID {} to cluster\n", added.id);
     let members = match client.members().await {
         Ok(members) => members,
         Err(error) => {
-            // It is there all the same.
-            output.lines(&first, &json!({"id": added.id}))?;
-            return Err(output.declined(error));
+            // The member was added despite this error.
+            output.print_text_or_json(&first, &json!({"id": added.id}))?;
+            return Err(output.admin_failure(error));
         }
     };
     let entries: Vec<String> = members
@@ -110,7 +111,7 @@ pub(in crate::cli) async fn add(
         })
         .collect();
     let cluster = entries.join(",");
-    output.lines(
+    output.print_text_or_json(
         &format!(
             "{first}\nETCD_NAME={name:?}\nETCD_INITIAL_CLUSTER={cluster:?}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n"
         ),
@@ -118,10 +119,10 @@ pub(in crate::cli) async fn add(
     )
 }
 
-/// Removes a member; one that is not there is refused without asking the store to.
-pub(in crate::cli) async fn remove(id: &str, client: &Client, output: &Output) -> Result<(), Failure> {
+/// Removes a member after checking that its ID is in the member list.
+pub(in crate::cli) async fn remove(id: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let members = client.members().await.map_err(|error| {
-        errln!("Error while verifying ID against known members: {}", output.words(&error));
+        errln!("Error while verifying ID against known members: {}", output.error_text(&error));
         Failure::with_code(1, "")
     })?;
     for member in members.iter().filter(|member| member.name == id) {
@@ -135,13 +136,13 @@ pub(in crate::cli) async fn remove(id: &str, client: &Client, output: &Output) -
         errln!("Couldn't find a member in the cluster with an ID of {id}.");
         return Err(Failure::with_code(1, ""));
     }
-    // Whoever knows of force is told why a member stays; etcd's own words do not say it.
-    let force = (output.voice == Voice::Muster).then_some(false);
+    // An explicit `force=false` makes the server explain a refusal, which etcd's own error message does not.
+    let force = (output.style == MessageStyle::Muster).then_some(false);
     client.remove_member(id, force).await.map_err(|error| {
-        errln!("Received an error trying to remove member {id}: {}", output.words(&error));
+        errln!("Received an error trying to remove member {id}: {}", output.error_text(&error));
         Failure::with_code(1, "")
     })?;
-    output.lines(&format!("Removed member {id} from cluster\n"), &json!({"id": id}))
+    output.print_text_or_json(&format!("Removed member {id} from cluster\n"), &json!({"id": id}))
 }
 
 /// Changes a member's peer URLs.
@@ -149,11 +150,14 @@ pub(in crate::cli) async fn update(
     id: &str,
     peer_urls: &str,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
     let urls: Vec<String> = peer_urls.split(',').map(str::to_string).collect();
-    client.update_member(id, &urls).await.map_err(|error| output.declined(error))?;
-    output.lines(&format!("Updated member with ID {id} in cluster\n"), &json!({"id": id, "peerURLs": urls}))
+    client.update_member(id, &urls).await.map_err(|error| output.admin_failure(error))?;
+    output.print_text_or_json(
+        &format!("Updated member with ID {id} in cluster\n"),
+        &json!({"id": id, "peerURLs": urls}),
+    )
 }
 
 #[cfg(test)]
@@ -163,7 +167,7 @@ mod tests {
     #[test]
     fn a_member_that_never_started_has_no_name_and_no_client_urls() {
         let mut member =
-            Member { id: "8e".into(), peer_urls: vec!["http://a:1".into()], ..Member::default() };
+            MemberInfo { id: "8e".into(), peer_urls: vec!["http://a:1".into()], ..MemberInfo::default() };
         assert_eq!(line(&member, false), "8e[unstarted]: peerURLs=http://a:1\n");
         member.name = "one".into();
         member.client_urls = vec!["http://a:2".into(), "http://b:2".into()];

@@ -1,16 +1,17 @@
-//! `muster kv`: keys from the command line, with the verbs, output forms and exit statuses of etcdctl for API 2.
-//! Each file holds a group of verbs: their flags for `muster kv`, and what they do, which the link `etcdctl`
-//! (`cli::etcdctl`) does as well.
+//! `muster kv`: key commands with the names, output formats and exit statuses of etcdctl for API v2.
+//!
+//! Each file holds the flags and the implementation of a group of commands. `cli::etcdctl` calls the same
+//! implementations.
 
 pub(super) mod backup;
 mod copy;
 pub(super) mod directory;
+mod etcd04_snapshot;
 pub(super) mod exec_watch;
 pub(super) mod health;
 pub(super) mod import;
 pub(super) mod input;
 pub(super) mod member;
-mod old_snapshot;
 pub(super) mod output;
 pub(super) mod read;
 pub(super) mod remove;
@@ -23,9 +24,9 @@ pub(super) mod write;
 use clap::Subcommand;
 
 use super::{Context, Failure, block_on};
-use crate::cli::terminal::say::Voice;
+use crate::cli::terminal::say::MessageStyle;
 use crate::client::Client;
-use output::{Form, Output};
+use output::{KvOutput, KvOutputFormat};
 
 /// Read, write and watch keys
 #[derive(clap::Args, Debug)]
@@ -43,93 +44,97 @@ use output::{Form, Output};
 )]
 pub struct Args {
     #[command(subcommand)]
-    verb: Verb,
+    verb: Command,
 }
 
 #[derive(Subcommand, Debug)]
-enum Verb {
+enum Command {
     /// List a directory's keys, one per line
     Ls(read::Ls),
     /// Print a key's value
     Get(read::Get),
     /// Write a key, whether it exists or not
     Set(write::Set),
-    /// Create a key that must not exist
+    /// Create a key; fail if it exists
     Mk(write::Mk),
-    /// Change a key that must exist
+    /// Change an existing key
     Update(write::Update),
-    /// Create a directory that must not exist
+    /// Create a directory; fail if it exists
     Mkdir(directory::Mkdir),
     /// Create a directory, or turn a key into one
     Setdir(directory::Setdir),
-    /// Change how long a directory that must exist is kept
+    /// Change the TTL of an existing directory
     Updatedir(directory::Updatedir),
-    /// Remove a key, or with --recursive a directory with everything in it
+    /// Remove a key, or a whole directory with --recursive
     Rm(remove::Rm),
     /// Remove an empty directory or a key
     Rmdir(remove::Rmdir),
     /// Wait for a change and print it
     Watch(watch::Watch),
-    /// Run a command at every change
+    /// Run a command on every change
     ExecWatch(exec_watch::ExecWatch),
-    /// Ask every member for its health
+    /// Check the health of every member
     ClusterHealth(health::ClusterHealth),
     /// List, add, remove and update members, as etcdctl does
     Member(member::MemberCommand),
     /// Manage users and their roles
     User(user::UserCommand),
-    /// Manage roles and their rights
+    /// Manage roles and their permissions
     Role(role::RoleCommand),
-    /// Turn access control on and off
+    /// Enable or disable access control
     Auth(role::AuthCommand),
-    /// Copy the data of a node that does not run, for a new cluster
+    /// Copy a stopped node's data directory for a new cluster
     Backup(backup::Backup),
     /// Copy keys from another store, such as etcd 2
-    Copy(copy::Copy),
-    /// Write the keys of a snapshot of etcd 0.4 to the store
+    Copy(copy::CopyKeys),
+    /// Import the keys of an etcd 0.4 snapshot
     Import(import::Import),
 }
 
 /// `muster user` is short for `muster kv user`.
 impl From<user::UserCommand> for Args {
     fn from(command: user::UserCommand) -> Self {
-        Self { verb: Verb::User(command) }
+        Self { verb: Command::User(command) }
     }
 }
 
 /// `muster role` is short for `muster kv role`.
 impl From<role::RoleCommand> for Args {
     fn from(command: role::RoleCommand) -> Self {
-        Self { verb: Verb::Role(command) }
+        Self { verb: Command::Role(command) }
     }
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let unreachable_hint = context.no_cluster_hint();
-    let output = Output { form: Form::Known(context.output), voice: Voice::Muster, unreachable_hint };
-    let client = Client::new(&context.client_settings()?).map_err(|error| output.refused(error))?;
+    let output = KvOutput {
+        form: KvOutputFormat::Known(context.output),
+        style: MessageStyle::Muster,
+        unreachable_hint,
+    };
+    let client = Client::new(&context.client_settings()?).map_err(|error| output.store_failure(error))?;
     block_on(async {
         match args.verb {
-            Verb::Ls(verb) => verb.run(&client, &output).await,
-            Verb::Get(verb) => verb.run(&client, &output).await,
-            Verb::Set(verb) => verb.run(&client, &output).await,
-            Verb::Mk(verb) => verb.run(&client, &output).await,
-            Verb::Update(verb) => verb.run(&client, &output).await,
-            Verb::Mkdir(verb) => verb.run(&client, &output).await,
-            Verb::Setdir(verb) => verb.run(&client, &output).await,
-            Verb::Updatedir(verb) => verb.run(&client, &output).await,
-            Verb::Rm(verb) => verb.run(&client, &output).await,
-            Verb::Rmdir(verb) => verb.run(&client, &output).await,
-            Verb::Watch(verb) => verb.run(&client, &output).await,
-            Verb::ExecWatch(verb) => verb.run(&client, &output).await,
-            Verb::ClusterHealth(verb) => verb.run(&client, &output).await,
-            Verb::Member(verb) => verb.run(&client, &output).await,
-            Verb::User(verb) => verb.run(&client, &output).await,
-            Verb::Role(verb) => verb.run(&client, &output).await,
-            Verb::Auth(verb) => verb.run(&client, &output).await,
-            Verb::Backup(verb) => verb.run().await,
-            Verb::Copy(verb) => verb.run(&client, &output).await,
-            Verb::Import(verb) => verb.run(&client, &output).await,
+            Command::Ls(verb) => verb.run(&client, &output).await,
+            Command::Get(verb) => verb.run(&client, &output).await,
+            Command::Set(verb) => verb.run(&client, &output).await,
+            Command::Mk(verb) => verb.run(&client, &output).await,
+            Command::Update(verb) => verb.run(&client, &output).await,
+            Command::Mkdir(verb) => verb.run(&client, &output).await,
+            Command::Setdir(verb) => verb.run(&client, &output).await,
+            Command::Updatedir(verb) => verb.run(&client, &output).await,
+            Command::Rm(verb) => verb.run(&client, &output).await,
+            Command::Rmdir(verb) => verb.run(&client, &output).await,
+            Command::Watch(verb) => verb.run(&client, &output).await,
+            Command::ExecWatch(verb) => verb.run(&client, &output).await,
+            Command::ClusterHealth(verb) => verb.run(&client, &output).await,
+            Command::Member(verb) => verb.run(&client, &output).await,
+            Command::User(verb) => verb.run(&client, &output).await,
+            Command::Role(verb) => verb.run(&client, &output).await,
+            Command::Auth(verb) => verb.run(&client, &output).await,
+            Command::Backup(verb) => verb.run().await,
+            Command::Copy(verb) => verb.run(&client, &output).await,
+            Command::Import(verb) => verb.run(&client, &output).await,
         }
     })
 }

@@ -1,14 +1,14 @@
 //! `muster kv get` and `ls`.
 
-use super::output::Output;
+use super::output::KvOutput;
 use crate::cli::Failure;
 use crate::client::{Client, GetOptions};
 
-/// How fresh a read must be.
+/// Consistency of a read.
 #[derive(clap::Args, Debug)]
-struct Freshness {
-    /// Whether a majority must agree on the answer; =false takes the copy of the node that is asked, which works
-    /// without a majority and may be old [default: what the store does by itself]
+struct QuorumArgs {
+    /// Require a quorum read; =false reads the node's local copy, which works without a quorum but may be stale
+    /// [default: the store's default]
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     quorum: Option<bool>,
 }
@@ -20,29 +20,29 @@ pub(super) struct Get {
     key: String,
 
     #[command(flatten)]
-    freshness: Freshness,
+    freshness: QuorumArgs,
 }
 
 impl Get {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = GetOptions { quorum: self.freshness.quorum, ..GetOptions::default() };
         get(&self.key, &options, client, output).await
     }
 }
 
-/// Prints a file; a directory is refused with status 1.
+/// Prints a key's value. Fails with status 1 for a directory.
 pub(in crate::cli) async fn get(
     key: &str,
     options: &GetOptions,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
-    let answer = client.get(key, options).await.map_err(|error| output.refused(error))?;
+    let answer = client.get(key, options).await.map_err(|error| output.store_failure(error))?;
     if answer.node.dir {
         errln!("{}: is a directory", answer.node.key);
         return Err(Failure::with_code(1, ""));
     }
-    output.answer(&answer)
+    output.print_response(&answer)
 }
 
 /// List a directory's keys, one per line
@@ -52,38 +52,38 @@ pub(super) struct Ls {
     #[arg(default_value = "/")]
     key: String,
 
-    /// List what is in its directories, too
+    /// List subdirectories recursively
     #[arg(short, long)]
     recursive: bool,
 
-    /// In the order of keys
+    /// Sort by key
     #[arg(long)]
     sort: bool,
 
-    /// Put a slash behind directories
+    /// Append a slash to directories
     #[arg(short = 'p')]
     mark_directories: bool,
 
     #[command(flatten)]
-    freshness: Freshness,
+    freshness: QuorumArgs,
 }
 
 impl Ls {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options =
             GetOptions { recursive: self.recursive, sorted: self.sort, quorum: self.freshness.quorum };
         ls(&self.key, &options, self.mark_directories, client, output).await
     }
 }
 
-/// Prints the keys of a directory, or a file's own.
+/// Prints the keys in a directory, or `key` itself if it is not a directory.
 pub(in crate::cli) async fn ls(
     key: &str,
     options: &GetOptions,
     mark_directories: bool,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
-    let answer = client.get(key, options).await.map_err(|error| output.refused(error))?;
-    output.listing(&answer, mark_directories)
+    let answer = client.get(key, options).await.map_err(|error| output.store_failure(error))?;
+    output.print_listing(&answer, mark_directories)
 }

@@ -1,10 +1,10 @@
 //! `muster kv rm` and `rmdir`.
 
-use super::output::Output;
+use super::output::KvOutput;
 use crate::cli::Failure;
 use crate::client::{Client, DeleteOptions};
 
-/// Remove a key, or with --recursive a directory with everything in it
+/// Remove a key, or a whole directory with --recursive
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
                         muster kv rm /app/greeting\n  \
@@ -32,7 +32,7 @@ pub(super) struct Rm {
 }
 
 impl Rm {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = DeleteOptions {
             recursive: self.recursive,
             dir: self.dir,
@@ -51,7 +51,7 @@ pub(super) struct Rmdir {
 }
 
 impl Rmdir {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         remove(&self.key, &DeleteOptions { dir: true, ..DeleteOptions::default() }, client, output).await
     }
 }
@@ -61,8 +61,8 @@ pub(in crate::cli) async fn remove(
     key: &str,
     options: &DeleteOptions,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
-    let answer = client.delete(key, options).await.map_err(|error| output.refused(error))?;
-    if answer.node.dir { output.quiet_answer(&answer) } else { output.answer(&answer) }
+    let answer = client.delete(key, options).await.map_err(|error| output.store_failure(error))?;
+    if answer.node.dir { output.print_unless_simple(&answer) } else { output.print_response(&answer) }
 }

@@ -1,7 +1,8 @@
-//! The output forms of etcdctl for API 2. Pure text: knows no standard output, no client and no flags.
+//! Renders the output formats of etcdctl for API v2. Performs no I/O.
 //!
-//! `simple` is the value, or the value before for a delete. `extended` puts the key and its numbers before it. `json` is
-//! one line, with the members in the order and the escapes of etcdctl (which are not quite those of the API itself).
+//! - `simple`: the value, or the previous value for a delete.
+//! - `extended`: the key, indexes and TTL, then the value.
+//! - `json`: one line with etcdctl's field order and escapes, which differ slightly from the API's.
 
 use std::io;
 
@@ -9,36 +10,36 @@ use serde::Serialize;
 use serde_json::ser::{CharEscape, CompactFormatter, Formatter, Serializer};
 
 use crate::cli::Format;
-use crate::client::{Answer, Event, Node};
+use crate::client::{KeyNode, KeyResponse, WatchEvent};
 
-/// The action whose value of interest is the one before.
+/// Action for which the previous value is printed.
 const DELETE: &str = "delete";
 
-/// What there is to show of an answer or an event.
-pub(in crate::cli) struct Shown<'a> {
+/// Fields common to a response and a watch event.
+pub(in crate::cli) struct KeyResponseView<'a> {
     action: &'a str,
-    node: &'a Node,
-    prev_node: Option<&'a Node>,
+    node: &'a KeyNode,
+    prev_node: Option<&'a KeyNode>,
     index: u64,
 }
 
-impl<'a> From<&'a Answer> for Shown<'a> {
-    fn from(answer: &'a Answer) -> Self {
-        let Answer { action, node, prev_node, index, .. } = answer;
+impl<'a> From<&'a KeyResponse> for KeyResponseView<'a> {
+    fn from(answer: &'a KeyResponse) -> Self {
+        let KeyResponse { action, node, prev_node, index, .. } = answer;
         Self { action, node, prev_node: prev_node.as_ref(), index: *index }
     }
 }
 
-/// An event's index is that at which the watch was accepted.
-impl<'a> From<&'a Event> for Shown<'a> {
-    fn from(event: &'a Event) -> Self {
-        let Event { action, node, prev_node, index } = event;
+/// For an event, `index` is the store index at which the watch was accepted.
+impl<'a> From<&'a WatchEvent> for KeyResponseView<'a> {
+    fn from(event: &'a WatchEvent) -> Self {
+        let WatchEvent { action, node, prev_node, index } = event;
         Self { action, node, prev_node: prev_node.as_ref(), index: *index }
     }
 }
 
-/// A read, a write or a change.
-pub(in crate::cli) fn response(shown: &Shown<'_>, format: Format) -> String {
+/// Renders a response or a watch event.
+pub(in crate::cli) fn response(shown: &KeyResponseView<'_>, format: Format) -> String {
     let value_before = shown.prev_node.map(value);
     match format {
         Format::Simple if shown.action == DELETE => {
@@ -64,14 +65,14 @@ pub(in crate::cli) fn response(shown: &Shown<'_>, format: Format) -> String {
     }
 }
 
-/// The line before a change of a recursive watch.
-pub(in crate::cli) fn heading(event: &Event) -> String {
+/// Renders the line that precedes each event of a recursive watch.
+pub(in crate::cli) fn heading(event: &WatchEvent) -> String {
     format!("[{}] {}\n", event.action, event.node.key)
 }
 
-/// The keys below `node`, each directory followed by what is in it; a file's own key.
-pub(in crate::cli) fn listing(node: &Node, mark_directories: bool) -> String {
-    fn add(node: &Node, mark_directories: bool, to: &mut String) {
+/// Lists the keys below `node` depth first, or its own key if it is not a directory.
+pub(in crate::cli) fn listing(node: &KeyNode, mark_directories: bool) -> String {
+    fn add(node: &KeyNode, mark_directories: bool, to: &mut String) {
         let mark = if node.dir && mark_directories { "/" } else { "" };
         to.push_str(&format!("{}{mark}\n", node.key));
         node.nodes.iter().for_each(|child| add(child, mark_directories, to));
@@ -84,26 +85,26 @@ pub(in crate::cli) fn listing(node: &Node, mark_directories: bool) -> String {
     text
 }
 
-fn value(node: &Node) -> &str {
+fn value(node: &KeyNode) -> &str {
     node.value.as_deref().unwrap_or_default()
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ResponseForm<'a> {
+struct KeyResponseDocument<'a> {
     action: &'a str,
-    node: NodeForm<'a>,
-    prev_node: Option<NodeForm<'a>>,
+    node: NodeDocument<'a>,
+    prev_node: Option<NodeDocument<'a>>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct NodeForm<'a> {
+struct NodeDocument<'a> {
     key: &'a str,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     dir: bool,
     value: &'a str,
-    nodes: Option<Vec<NodeForm<'a>>>,
+    nodes: Option<Vec<NodeDocument<'a>>>,
     created_index: u64,
     modified_index: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -112,13 +113,13 @@ struct NodeForm<'a> {
     ttl: Option<i64>,
 }
 
-impl<'a> From<&'a Node> for NodeForm<'a> {
-    fn from(node: &'a Node) -> Self {
+impl<'a> From<&'a KeyNode> for NodeDocument<'a> {
+    fn from(node: &'a KeyNode) -> Self {
         Self {
             key: &node.key,
             dir: node.dir,
             value: value(node),
-            nodes: Some(node.nodes.iter().map(NodeForm::from).collect())
+            nodes: Some(node.nodes.iter().map(NodeDocument::from).collect())
                 .filter(|nodes: &Vec<_>| !nodes.is_empty()),
             created_index: node.created_index,
             modified_index: node.modified_index,
@@ -128,11 +129,11 @@ impl<'a> From<&'a Node> for NodeForm<'a> {
     }
 }
 
-fn json(shown: &Shown<'_>) -> String {
-    let form = ResponseForm {
+fn json(shown: &KeyResponseView<'_>) -> String {
+    let form = KeyResponseDocument {
         action: shown.action,
         node: shown.node.into(),
-        prev_node: shown.prev_node.map(NodeForm::from),
+        prev_node: shown.prev_node.map(NodeDocument::from),
     };
     let mut text = Vec::new();
     let written = form.serialize(&mut Serializer::with_formatter(&mut text, GoEscapes));
@@ -141,7 +142,7 @@ fn json(shown: &Shown<'_>) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// JSON as Go writes it: `<`, `>`, `&`, the two Unicode line ends, backspace and form feed by number.
+/// JSON formatter that, like Go, writes `<`, `>`, `&`, U+2028, U+2029, backspace and form feed as Unicode escapes.
 struct GoEscapes;
 
 impl Formatter for GoEscapes {
@@ -170,12 +171,12 @@ impl Formatter for GoEscapes {
 mod tests {
     use super::*;
 
-    fn node(json: &str) -> Node {
+    fn node(json: &str) -> KeyNode {
         serde_json::from_str(json).expect("a node")
     }
 
-    fn answer(action: &str, index: u64, now: &str, before: Option<&str>) -> Answer {
-        Answer {
+    fn answer(action: &str, index: u64, now: &str, before: Option<&str>) -> KeyResponse {
+        KeyResponse {
             action: action.into(),
             node: node(now),
             prev_node: before.map(node),
@@ -185,8 +186,8 @@ mod tests {
         }
     }
 
-    fn shown(answer: &Answer, format: Format) -> String {
-        response(&Shown::from(answer), format)
+    fn shown(answer: &KeyResponse, format: Format) -> String {
+        response(&KeyResponseView::from(answer), format)
     }
 
     #[test]

@@ -1,116 +1,116 @@
-//! `muster kv role` and `auth`: what roles allow, and whether that counts.
+//! `muster kv role` and `auth`: manage role permissions, and enable or disable access control.
 
 use clap::Subcommand;
 use serde_json::json;
 
-use super::output::Output;
+use super::output::KvOutput;
 use crate::cli::Failure;
-use crate::cli::terminal::machines::Machines;
-use crate::client::{AuthRole, Client, ClientError, Right};
+use crate::cli::terminal::machines::MachineLookup;
+use crate::client::{AuthRole, Client, ClientError, PermissionKind};
 use crate::ids::MachineId;
-use crate::model::rights;
+use crate::model::builtin_roles;
 
-/// Manage roles and their rights
+/// Manage roles and their permissions
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub(in crate::cli) struct RoleCommand {
     #[command(subcommand)]
-    verb: Verb,
+    verb: Command,
 }
 
-/// A role and a right.
+/// A role and a permission to grant or revoke.
 #[derive(clap::Args, Debug)]
 struct PermissionChange {
-    /// The role
+    /// Role name
     #[arg(value_name = "ROLE")]
     name: String,
-    /// The key the right is about; with * at its end, all keys that begin so
+    /// Key that the permission covers; a trailing * matches all keys with that prefix
     #[arg(long, value_parser = canonical)]
     path: String,
     #[command(flatten)]
-    kind: Kind,
+    kind: PermissionArgs,
 }
 
 #[derive(clap::Args, Debug)]
 #[group(required = true, multiple = false)]
-struct Kind {
-    /// The right to read
+struct PermissionArgs {
+    /// Read permission
     #[arg(long)]
     read: bool,
-    /// The right to write
+    /// Write permission
     #[arg(long)]
     write: bool,
-    /// Both rights
+    /// Read and write permission
     #[arg(long, alias = "rw")]
     readwrite: bool,
 }
 
-impl Kind {
-    fn right(&self) -> Right {
+impl PermissionArgs {
+    fn right(&self) -> PermissionKind {
         match (self.read, self.write) {
-            (true, _) => Right::Read,
-            (_, true) => Right::Write,
-            _ => Right::Both,
+            (true, _) => PermissionKind::Read,
+            (_, true) => PermissionKind::Write,
+            _ => PermissionKind::ReadWrite,
         }
     }
 }
 
 #[derive(Subcommand, Debug)]
-enum Verb {
+enum Command {
     /// Create a role
     Add {
-        /// Its name
-        #[arg(value_parser = super::user::usable)]
+        /// Role name
+        #[arg(value_parser = super::user::parse_name)]
         name: String,
     },
     /// Remove a role
     Remove {
-        /// The role
+        /// Role name
         #[arg(value_name = "ROLE")]
         name: String,
     },
-    /// Show a role's rights
+    /// Show a role's permissions
     Get {
-        /// The role
+        /// Role name
         #[arg(value_name = "ROLE")]
         name: String,
     },
-    /// List the roles and say what those are for that Muster knows
+    /// List the roles, with the purpose of each built-in role
     #[command(visible_alias = "ls")]
     List,
-    /// Give a role a right
+    /// Grant a permission to a role
     Grant(PermissionChange),
-    /// Take a right from a role
+    /// Revoke a permission from a role
     Revoke(PermissionChange),
-    /// Make the roles that Muster's helpers and people need, or mend them: machine, operator and viewer, and machine:ID
-    /// for what is one machine's own. What others were added to these is taken away
+    /// Create or reset the built-in roles: machine, operator, viewer, and machine:ID for each machine's own keys.
+    /// Permissions added to them are removed
     Setup {
-        /// The machines, by id, host name or the beginning of either; ids of machines that are yet to come as a whole
-        /// [default: all that are present]
+        /// Machines by ID, host name or a prefix of either; a machine that has not joined needs its full ID [default:
+        /// all present machines]
         #[arg(value_name = "MACHINE")]
         machines: Vec<String>,
     },
 }
 
 impl RoleCommand {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         match self.verb {
-            Verb::Add { name } => add(&name, client, output).await,
-            Verb::Remove { name } => remove(&name, client, output).await,
-            Verb::Get { name } => get(&name, client, output).await,
-            Verb::List => explain(client, output).await,
-            Verb::Grant(PermissionChange { name, path, kind }) => {
+            Command::Add { name } => add(&name, client, output).await,
+            Command::Remove { name } => remove(&name, client, output).await,
+            Command::Get { name } => get(&name, client, output).await,
+            Command::List => list_with_purpose(client, output).await,
+            Command::Grant(PermissionChange { name, path, kind }) => {
                 grant(&name, &path, kind.right(), client, output).await
             }
-            Verb::Revoke(PermissionChange { name, path, kind }) => {
+            Command::Revoke(PermissionChange { name, path, kind }) => {
                 revoke(&name, &path, kind.right(), client, output).await
             }
-            Verb::Setup { machines } => setup(&machines, client, output).await,
+            Command::Setup { machines } => setup(&machines, client, output).await,
         }
     }
 }
 
-/// The path as access control wants it: absolute, without empty components, `.` and `..`, a slash at its end kept.
+/// Normalizes a permission path: absolute, without empty, `.` or `..` components. Keeps a trailing slash.
 pub(in crate::cli) fn canonical_path(path: &str) -> String {
     let mut components: Vec<&str> = Vec::new();
     for component in path.split('/') {
@@ -131,65 +131,64 @@ fn canonical(path: &str) -> Result<String, String> {
     if wanted == path { Ok(wanted) } else { Err(format!("write it as {wanted}")) }
 }
 
-/// Creates a role that must not exist.
-pub(in crate::cli) async fn add(name: &str, client: &Client, output: &Output) -> Result<(), Failure> {
+/// Creates a role. Fails if it exists.
+pub(in crate::cli) async fn add(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     if client.role(name).await.is_ok() {
         errln!("Role {name} already exists");
         return Err(Failure::with_code(1, ""));
     }
-    client.add_role(name).await.map_err(|error| output.declined(error))?;
-    output.done("Role", name, "created")
+    client.add_role(name).await.map_err(|error| output.admin_failure(error))?;
+    output.print_change("Role", name, "created")
 }
 
-/// Removes a role.
-pub(in crate::cli) async fn remove(name: &str, client: &Client, output: &Output) -> Result<(), Failure> {
-    client.remove_role(name).await.map_err(|error| output.declined(error))?;
-    output.done("Role", name, "removed")
+pub(in crate::cli) async fn remove(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    client.remove_role(name).await.map_err(|error| output.admin_failure(error))?;
+    output.print_change("Role", name, "removed")
 }
 
-/// Prints what a role allows.
-pub(in crate::cli) async fn get(name: &str, client: &Client, output: &Output) -> Result<(), Failure> {
-    let role = client.role(name).await.map_err(|error| output.declined(error))?;
-    output.lines(&text(&role), &json(&role))
+/// Prints a role's permissions.
+pub(in crate::cli) async fn get(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    let role = client.role(name).await.map_err(|error| output.admin_failure(error))?;
+    output.print_text_or_json(&text(&role), &json(&role))
 }
 
 fn text(role: &AuthRole) -> String {
     let lines = |paths: &[String]| paths.iter().map(|path| format!("\t{path}\n")).collect::<String>();
-    let (read, write) = (lines(&role.rights.read), lines(&role.rights.write));
+    let (read, write) = (lines(&role.permissions.read), lines(&role.permissions.write));
     format!("Role: {}\nKV Read:\n{read}KV Write:\n{write}", role.name)
 }
 
 fn json(role: &AuthRole) -> serde_json::Value {
-    json!({"role": role.name, "read": role.rights.read, "write": role.rights.write})
+    json!({"role": role.name, "read": role.permissions.read, "write": role.permissions.write})
 }
 
 /// Prints the names of all roles.
-pub(in crate::cli) async fn list(client: &Client, output: &Output) -> Result<(), Failure> {
-    output.names(&client.roles().await.map_err(|error| output.declined(error))?)
+pub(in crate::cli) async fn list(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    output.print_names(&client.roles().await.map_err(|error| output.admin_failure(error))?)
 }
 
-/// Prints the names of all roles, and what those are for that Muster knows.
-async fn explain(client: &Client, output: &Output) -> Result<(), Failure> {
-    let names = client.roles().await.map_err(|error| output.declined(error))?;
+/// Prints all role names, with the purpose of each built-in role.
+async fn list_with_purpose(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    let names = client.roles().await.map_err(|error| output.admin_failure(error))?;
     let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0);
-    let line = |name: &String| match rights::purpose(name) {
+    let line = |name: &String| match builtin_roles::purpose(name) {
         Some(purpose) => format!("{name:width$}  {purpose}\n"),
         None => format!("{name}\n"),
     };
-    output.lines(&names.iter().map(line).collect::<String>(), &names)
+    output.print_text_or_json(&names.iter().map(line).collect::<String>(), &names)
 }
 
-/// Makes the roles that Muster needs what they should be.
-async fn setup(named: &[String], client: &Client, output: &Output) -> Result<(), Failure> {
-    let known = Machines::load(client, []).await?;
+/// Creates Muster's built-in roles or resets their permissions.
+async fn setup(named: &[String], client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    let known = MachineLookup::load(client, []).await?;
     let machines: Vec<MachineId> = if named.is_empty() {
-        known.all_present().cloned().collect()
+        known.present_ids().cloned().collect()
     } else {
         named.iter().map(|text| known.find_or_parse(text)).collect::<Result<_, _>>()?
     };
-    let mut changed = client.ensure_shared_roles().await.map_err(|error| output.declined(error))?;
-    for role in machines.iter().map(rights::machine) {
-        if client.ensure_role(&role).await.map_err(|error| output.declined(error))? {
+    let mut changed = client.ensure_shared_roles().await.map_err(|error| output.admin_failure(error))?;
+    for role in machines.iter().map(builtin_roles::machine_role) {
+        if client.ensure_role(&role).await.map_err(|error| output.admin_failure(error))? {
             changed.push(role.name);
         }
     }
@@ -197,80 +196,81 @@ async fn setup(named: &[String], client: &Client, output: &Output) -> Result<(),
     if text.is_empty() {
         text = "All roles are as they should be\n".into();
     }
-    output.lines(&text, &changed)
+    output.print_text_or_json(&text, &changed)
 }
 
-/// Gives a role a right.
 pub(in crate::cli) async fn grant(
     name: &str,
     path: &str,
-    right: Right,
+    right: PermissionKind,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
     let before = client.role(name).await;
-    updated(before, client.grant_right(name, path, right), "granted", output).await
+    apply_role_change(before, client.grant_permission(name, path, right), "granted", output).await
 }
 
-/// Takes a right from a role.
 pub(in crate::cli) async fn revoke(
     name: &str,
     path: &str,
-    right: Right,
+    right: PermissionKind,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
     let before = client.role(name).await;
-    updated(before, client.revoke_right(name, path, right), "revoked", output).await
+    apply_role_change(before, client.revoke_permission(name, path, right), "revoked", output).await
 }
 
-/// Makes a change of a role's rights, unless the role could not be read, and says whether it was one.
-async fn updated(
+/// Runs `change` unless reading the role failed, and prints whether the permissions changed.
+async fn apply_role_change(
     before: Result<AuthRole, ClientError>,
     change: impl Future<Output = Result<AuthRole, ClientError>>,
     what: &str,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
-    let before = before.map_err(|error| output.declined(error))?;
-    let after = change.await.map_err(|error| output.declined(error))?;
-    // Without a line end in etcdctl, too.
+    let before = before.map_err(|error| output.admin_failure(error))?;
+    let after = change.await.map_err(|error| output.admin_failure(error))?;
+    // etcdctl also omits the line feed here.
     let unchanged = if before == after { format!("Role unchanged; already {what}") } else { String::new() };
-    output.lines(&format!("{unchanged}Role {} updated\n", after.name), &json(&after))
+    output.print_text_or_json(&format!("{unchanged}Role {} updated\n", after.name), &json(&after))
 }
 
-/// Turn access control on and off
+/// Enable or disable access control
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub(super) struct AuthCommand {
     #[command(subcommand)]
-    verb: Switch,
+    verb: AuthSubcommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Switch {
-    /// Demand what users' roles allow; there must be a user named root
+enum AuthSubcommand {
+    /// Enforce role permissions; requires a user named root
     Enable,
-    /// Let everybody do everything
+    /// Give all clients full access
     Disable,
 }
 
 impl AuthCommand {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
-        control(matches!(self.verb, Switch::Enable), client, output).await
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+        set_auth_enabled(matches!(self.verb, AuthSubcommand::Enable), client, output).await
     }
 }
 
-/// Turns access control on or off.
-pub(in crate::cli) async fn control(on: bool, client: &Client, output: &Output) -> Result<(), Failure> {
-    client.control_access(on).await.map_err(|error| output.declined(error))?;
+pub(in crate::cli) async fn set_auth_enabled(
+    on: bool,
+    client: &Client,
+    output: &KvOutput,
+) -> Result<(), Failure> {
+    client.set_auth_enabled(on).await.map_err(|error| output.admin_failure(error))?;
     let text = if on { "Authentication Enabled\n" } else { "Authentication Disabled\n" };
-    output.lines(text, &json!({"enabled": on}))
+    output.print_text_or_json(text, &json!({"enabled": on}))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::Rights;
+    use crate::client::RolePermissions;
 
     #[test]
     fn paths_are_made_canonical_as_etcdctl_does() {
@@ -283,8 +283,8 @@ mod tests {
 
     #[test]
     fn a_role_is_shown_with_a_line_for_each_right() {
-        let rights = Rights { read: vec!["/a".into(), "/b*".into()], write: vec![] };
-        let role = AuthRole { name: "r".into(), rights };
+        let rights = RolePermissions { read: vec!["/a".into(), "/b*".into()], write: vec![] };
+        let role = AuthRole { name: "r".into(), permissions: rights };
         assert_eq!(text(&role), "Role: r\nKV Read:\n\t/a\n\t/b*\nKV Write:\n");
     }
 }

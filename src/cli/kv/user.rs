@@ -5,90 +5,94 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::output::Output;
+use super::output::KvOutput;
 use crate::cli::terminal::password;
-use crate::cli::terminal::say::Voice;
+use crate::cli::terminal::say::MessageStyle;
 use crate::cli::{Failure, cert};
 use crate::client::Client;
-use crate::model::rights;
+use crate::model::builtin_roles;
 
 /// Manage users and their roles
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub(in crate::cli) struct UserCommand {
     #[command(subcommand)]
-    verb: Verb,
+    verb: Command,
 }
 
-/// A user and roles.
+/// A user and the roles to grant or revoke.
 #[derive(clap::Args, Debug)]
-struct Roles {
-    /// The user
+struct UserRolesArgs {
+    /// User name
     #[arg(value_name = "USER")]
     name: String,
-    /// Roles; may be given several times
+    /// Role name; may be repeated
     #[arg(long, required = true, value_name = "ROLE")]
     roles: Vec<String>,
 }
 
 #[derive(Subcommand, Debug)]
-enum Verb {
-    /// Create a user, or change the password of one that exists
+enum Command {
+    /// Create a user, or change an existing user's password
     Add {
-        /// Its name; with :PASSWORD the password, which others can then see in the list of processes, else it is asked for
-        #[arg(value_parser = of_a_person)]
+        /// User name, optionally with :PASSWORD (visible in the process list); otherwise prompts for the password
+        #[arg(value_parser = parse_user)]
         name: String,
     },
-    /// Make a certificate for a person or a program, who then is a user of the store by that name
+    /// Issue a client certificate, and create its user if needed
     ///
-    /// On a member of the store, whose root may sign. What the user may do is said by its roles (`muster user grant`).
+    /// Run this as root on a store member. The user's roles determine its permissions (`muster user grant`).
     Cert {
-        /// The user
+        /// User name
         #[arg(value_name = "USER")]
         name: String,
-        /// Where NAME.crt and NAME.key are written
+        /// Directory for NAME.crt and NAME.key
         #[arg(long, value_name = "FOLDER", default_value = ".")]
         out: PathBuf,
     },
     /// Remove a user
     Remove {
-        /// The user
+        /// User name
         #[arg(value_name = "USER")]
         name: String,
     },
     /// Show a user's roles
     Get {
-        /// The user
+        /// User name
         #[arg(value_name = "USER")]
         name: String,
     },
     /// List the users
     #[command(visible_alias = "ls")]
     List,
-    /// Give a user roles
-    Grant(Roles),
-    /// Take roles from a user
-    Revoke(Roles),
+    /// Grant roles to a user
+    Grant(UserRolesArgs),
+    /// Revoke roles from a user
+    Revoke(UserRolesArgs),
     /// Change a user's password
     Passwd {
-        /// The user
+        /// User name
         #[arg(value_name = "USER", value_parser = without_colon)]
         name: String,
     },
 }
 
-/// A name that can stand in a URL and in a line.
-pub(super) fn usable(name: &str) -> Result<String, String> {
+/// Accepts a user or role name that is safe in a URL path and in a line of output.
+pub(super) fn parse_name(name: &str) -> Result<String, String> {
     if matches!(name, "" | "." | "..") || name.contains(|one: char| one == '/' || one.is_control()) {
         return Err("a name is not empty, . or .., and has no slashes and control characters".into());
     }
     Ok(name.into())
 }
 
-/// The user of a machine or of a store node has no password that anybody knows, and what stands behind the colon is none.
-fn of_a_person(given: &str) -> Result<String, String> {
-    usable(given.split(':').next().unwrap_or_default())?;
-    if [rights::MACHINE, rights::STORE].iter().any(|kind| given.starts_with(kind)) {
+/// Validates `NAME[:PASSWORD]`. Rejects the names of machine and store node users, whose ID after the colon would be
+/// taken for a password.
+fn parse_user(given: &str) -> Result<String, String> {
+    parse_name(given.split(':').next().unwrap_or_default())?;
+    if [builtin_roles::MACHINE_USER_PREFIX, builtin_roles::STORE_USER_PREFIX]
+        .iter()
+        .any(|kind| given.starts_with(kind))
+    {
         return without_colon(given);
     }
     Ok(given.into())
@@ -104,89 +108,88 @@ fn without_colon(name: &str) -> Result<String, String> {
 }
 
 impl UserCommand {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         match self.verb {
-            Verb::Add { name } => add(&name, client, output).await,
-            Verb::Cert { name, out } => cert::create(client, &name, &out).await,
-            Verb::Remove { name } => {
-                client.user(&name).await.map_err(|error| output.declined(error))?;
-                // First: when this breaks off, it can be done again as long as there is a user.
-                cert::bar_person(client, &name).await?;
+            Command::Add { name } => add(&name, client, output).await,
+            Command::Cert { name, out } => cert::issue_user_certificate(client, &name, &out).await,
+            Command::Remove { name } => {
+                client.user(&name).await.map_err(|error| output.admin_failure(error))?;
+                // Revoke first: an interrupted command can be repeated only while the user exists.
+                cert::revoke_user(client, &name).await?;
                 remove(&name, client, output).await
             }
-            Verb::Get { name } => get(&name, client, output).await,
-            Verb::List => list(client, output).await,
-            Verb::Grant(Roles { name, roles }) => {
-                // The store would take any word.
+            Command::Get { name } => get(&name, client, output).await,
+            Command::List => list(client, output).await,
+            Command::Grant(UserRolesArgs { name, roles }) => {
+                // The store does not check that the roles exist.
                 for role in &roles {
-                    client.role(role).await.map_err(|error| output.declined(error))?;
+                    client.role(role).await.map_err(|error| output.admin_failure(error))?;
                 }
                 grant(&name, &roles, client, output).await
             }
-            Verb::Revoke(Roles { name, roles }) => revoke(&name, &roles, client, output).await,
-            Verb::Passwd { name } => passwd(&name, client, output).await,
+            Command::Revoke(UserRolesArgs { name, roles }) => revoke(&name, &roles, client, output).await,
+            Command::Passwd { name } => passwd(&name, client, output).await,
         }
     }
 }
 
-/// Creates a user: `name:password`, or a name whose password is asked for.
-pub(in crate::cli) async fn add(given: &str, client: &Client, output: &Output) -> Result<(), Failure> {
+/// Creates a user from `NAME[:PASSWORD]`, and prompts for the password if it is omitted.
+pub(in crate::cli) async fn add(given: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let (name, password) = match given.split_once(':') {
         Some((name, password)) => (name, password.to_string()),
-        None => (given, password::ask("New password: ", output.voice)?),
+        None => (given, password::prompt("New password: ", output.style)?),
     };
-    client.put_user(name, &password).await.map_err(|error| output.declined(error))?;
-    output.done("User", name, "created")
+    client.put_user(name, &password).await.map_err(|error| output.admin_failure(error))?;
+    output.print_change("User", name, "created")
 }
 
-/// Removes a user.
-pub(in crate::cli) async fn remove(name: &str, client: &Client, output: &Output) -> Result<(), Failure> {
-    client.remove_user(name).await.map_err(|error| output.declined(error))?;
-    output.done("User", name, "removed")
+pub(in crate::cli) async fn remove(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    client.remove_user(name).await.map_err(|error| output.admin_failure(error))?;
+    output.print_change("User", name, "removed")
 }
 
 /// Prints a user's roles.
-pub(in crate::cli) async fn get(name: &str, client: &Client, output: &Output) -> Result<(), Failure> {
-    let user = client.user(name).await.map_err(|error| output.declined(error))?;
-    // etcdctl puts one more blank in front for each role.
-    let blanks = if output.voice == Voice::Etcdctl { " ".repeat(user.roles.len()) } else { String::new() };
-    output.lines(
+pub(in crate::cli) async fn get(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    let user = client.user(name).await.map_err(|error| output.admin_failure(error))?;
+    // etcdctl prints one extra leading space per role.
+    let blanks =
+        if output.style == MessageStyle::Etcdctl { " ".repeat(user.roles.len()) } else { String::new() };
+    output.print_text_or_json(
         &format!("User: {}\nRoles: {blanks}{}\n", user.name, user.roles.join(" ")),
         &json!({"user": user.name, "roles": user.roles}),
     )
 }
 
 /// Prints the names of all users.
-pub(in crate::cli) async fn list(client: &Client, output: &Output) -> Result<(), Failure> {
-    output.names(&client.users().await.map_err(|error| output.declined(error))?)
+pub(in crate::cli) async fn list(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    output.print_names(&client.users().await.map_err(|error| output.admin_failure(error))?)
 }
 
-/// Gives a user roles.
 pub(in crate::cli) async fn grant(
     name: &str,
     roles: &[String],
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
-    client.grant_roles(name, roles).await.map_err(|error| output.declined(error))?;
-    output.done("User", name, "updated")
+    client.grant_roles(name, roles).await.map_err(|error| output.admin_failure(error))?;
+    output.print_change("User", name, "updated")
 }
 
-/// Takes roles from a user.
 pub(in crate::cli) async fn revoke(
     name: &str,
     roles: &[String],
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
-    client.revoke_roles(name, roles).await.map_err(|error| output.declined(error))?;
-    output.done("User", name, "updated")
+    client.revoke_roles(name, roles).await.map_err(|error| output.admin_failure(error))?;
+    output.print_change("User", name, "updated")
 }
 
-/// Asks for a new password of a user that exists and sets it. (etcdctl creates others, and then says that it failed.)
-pub(in crate::cli) async fn passwd(name: &str, client: &Client, output: &Output) -> Result<(), Failure> {
-    let password = password::ask("New password: ", output.voice)?;
-    client.user(name).await.map_err(|error| output.declined(error))?;
-    client.put_user(name, &password).await.map_err(|error| output.declined(error))?;
-    output.lines("Password updated\n", &json!({"user": name}))
+/// Prompts for a new password and sets it. Fails for an unknown user, whereas etcdctl creates the user and then reports
+/// an error.
+pub(in crate::cli) async fn passwd(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    let password = password::prompt("New password: ", output.style)?;
+    client.user(name).await.map_err(|error| output.admin_failure(error))?;
+    client.put_user(name, &password).await.map_err(|error| output.admin_failure(error))?;
+    output.print_text_or_json("Password updated\n", &json!({"user": name}))
 }

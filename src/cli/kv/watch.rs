@@ -1,29 +1,34 @@
 //! `muster kv watch`.
 
-use super::output::Output;
+use super::output::KvOutput;
 use crate::cli::Failure;
 use crate::client::{self, Client, ClientError, GetOptions};
 
-/// What is watched, and from when.
+/// Scope and start index of a watch.
 #[derive(clap::Args, Debug)]
-pub(super) struct Target {
-    /// Watch everything below the key, too
+pub(super) struct KeyWatchArgs {
+    /// Also watch everything below the key
     #[arg(short, long)]
     recursive: bool,
 
-    /// Begin with the first change after this index instead of now
+    /// Start after this index instead of the current one
     #[arg(long, value_name = "INDEX")]
     after_index: Option<u64>,
 }
 
-impl Target {
-    /// Begins to watch. Fails when the store cannot be reached; once begun, a watch waits for it to come back.
-    pub async fn watch(&self, key: &str, client: &Client, output: &Output) -> Result<client::Watch, Failure> {
+impl KeyWatchArgs {
+    /// Starts a watch. Fails if the store is unreachable now; once started, the watch survives outages.
+    pub async fn watch(
+        &self,
+        key: &str,
+        client: &Client,
+        output: &KvOutput,
+    ) -> Result<client::KeyWatch, Failure> {
         let now = match client.get(key, &GetOptions::linearizable()).await {
             Ok(answer) => answer.index,
             Err(error) => match error.api() {
                 Some(api) if error.is_not_found() => api.index,
-                _ => return Err(output.refused(error)),
+                _ => return Err(output.store_failure(error)),
             },
         };
         Ok(client.watch(key, self.recursive, Some(self.after_index.unwrap_or(now))))
@@ -47,15 +52,15 @@ pub(super) struct Watch {
     key: String,
 
     #[command(flatten)]
-    target: Target,
+    target: KeyWatchArgs,
 
-    /// Go on after the first change
+    /// Keep watching after the first change
     #[arg(short, long)]
     forever: bool,
 }
 
 impl Watch {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let interrupted = tokio::signal::ctrl_c();
         tokio::select! {
             outcome = self.print_changes(client, output) => outcome,
@@ -63,44 +68,43 @@ impl Watch {
         }
     }
 
-    async fn print_changes(&self, client: &Client, output: &Output) -> Result<(), Failure> {
+    async fn print_changes(&self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let mut watch = self.target.watch(&self.key, client, output).await?;
         loop {
             match print_changes(&mut watch, self.target.recursive, self.forever, output).await {
                 Ok(()) => return Ok(()),
-                Err(Stopped::Ended(failure)) => return Err(failure),
-                Err(Stopped::Refused(ClientError::Cleared { refusal })) if self.forever => {
+                Err(PrintChangesError::Stdout(failure)) => return Err(failure),
+                Err(PrintChangesError::Store(ClientError::HistoryCleared { refusal })) if self.forever => {
                     let after = watch.index().unwrap_or_default();
                     errln!("muster: {refusal}: changes between index {after} and {} are lost", refusal.index);
                     watch = client.watch(&self.key, self.target.recursive, Some(refusal.index));
                 }
-                Err(Stopped::Refused(error)) => return Err(output.refused(error)),
+                Err(PrintChangesError::Store(error)) => return Err(output.store_failure(error)),
             }
         }
     }
 }
 
-/// Why no more changes are printed.
-pub(in crate::cli) enum Stopped {
-    /// The store will not serve the watch.
-    Refused(ClientError),
+pub(in crate::cli) enum PrintChangesError {
+    /// The store rejected the watch.
+    Store(ClientError),
     /// Standard output cannot be written.
-    Ended(Failure),
+    Stdout(Failure),
 }
 
-/// Prints changes as they come: the first one, or all of them for ever. Those of directories are passed over.
+/// Prints the first change, or every change with `forever`. Skips changes to directories.
 pub(in crate::cli) async fn print_changes(
-    watch: &mut client::Watch,
+    watch: &mut client::KeyWatch,
     recursive: bool,
     forever: bool,
-    output: &Output,
-) -> Result<(), Stopped> {
+    output: &KvOutput,
+) -> Result<(), PrintChangesError> {
     loop {
-        let event = watch.next().await.map_err(Stopped::Refused)?;
+        let event = watch.next().await.map_err(PrintChangesError::Store)?;
         if event.node.dir {
             continue;
         }
-        output.event(&event, recursive).map_err(Stopped::Ended)?;
+        output.print_event(&event, recursive).map_err(PrintChangesError::Stdout)?;
         if !forever {
             return Ok(());
         }

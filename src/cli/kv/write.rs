@@ -1,7 +1,7 @@
 //! `muster kv set`, `mk` and `update`.
 
-use super::input::{ttl, value, wanted};
-use super::output::Output;
+use super::input::{nonzero_ttl, ttl, value_or_stdin};
+use super::output::KvOutput;
 use crate::cli::Failure;
 use crate::client::{Client, PutOptions};
 
@@ -16,11 +16,11 @@ pub(super) struct Set {
     /// The key to write
     key: String,
 
-    /// Its new value; standard input when left out
+    /// New value; read from standard input if omitted
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
 
-    /// Let the key expire after so long: seconds, or a length such as 5s or 1m30s
+    /// Time to live: seconds, or a duration such as 5s or 1m30s
     #[arg(long, value_parser = ttl, value_name = "TIME")]
     ttl: Option<u64>,
 
@@ -34,10 +34,10 @@ pub(super) struct Set {
 }
 
 impl Set {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = PutOptions {
-            value: Some(value(self.value)?),
-            ttl: wanted(self.ttl),
+            value: Some(value_or_stdin(self.value)?),
+            ttl: nonzero_ttl(self.ttl),
             prev_value: self.swap_with_value,
             prev_index: self.swap_with_index,
             ..PutOptions::default()
@@ -46,28 +46,28 @@ impl Set {
     }
 }
 
-/// Writes a key and prints what it holds then.
+/// Writes a key and prints the result.
 pub(in crate::cli) async fn put(
     key: &str,
     options: &PutOptions,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
-    output.answer(&client.put(key, options).await.map_err(|error| output.refused(error))?)
+    output.print_response(&client.put(key, options).await.map_err(|error| output.store_failure(error))?)
 }
 
-/// Creates a numbered key below `dir` and prints what it holds.
+/// Creates an in-order key below `dir` and prints the result.
 pub(in crate::cli) async fn post(
     dir: &str,
     value: &str,
     ttl: Option<u64>,
     client: &Client,
-    output: &Output,
+    output: &KvOutput,
 ) -> Result<(), Failure> {
-    output.answer(&client.post(dir, value, ttl).await.map_err(|error| output.refused(error))?)
+    output.print_response(&client.post(dir, value, ttl).await.map_err(|error| output.store_failure(error))?)
 }
 
-/// Create a key that must not exist
+/// Create a key; fail if it exists
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
                         muster kv mk --ttl 10s /app/leader node-1\n  \
@@ -76,22 +76,22 @@ pub(super) struct Mk {
     /// The key to create
     key: String,
 
-    /// Its value; standard input when left out
+    /// Value; read from standard input if omitted
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
 
-    /// Create a key below KEY instead, named so that keys sort by the order of their creation
+    /// Create a numbered key below KEY, so that keys sort in creation order
     #[arg(long)]
     in_order: bool,
 
-    /// Let the key expire after so long: seconds, or a length such as 5s or 1m30s
+    /// Time to live: seconds, or a duration such as 5s or 1m30s
     #[arg(long, value_parser = ttl, value_name = "TIME")]
     ttl: Option<u64>,
 }
 
 impl Mk {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
-        let (value, ttl) = (value(self.value)?, wanted(self.ttl));
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+        let (value, ttl) = (value_or_stdin(self.value)?, nonzero_ttl(self.ttl));
         if self.in_order {
             return post(&self.key, &value, ttl, client, output).await;
         }
@@ -101,26 +101,26 @@ impl Mk {
     }
 }
 
-/// Change a key that must exist; without --ttl it no longer expires
+/// Change an existing key; without --ttl it no longer expires
 #[derive(clap::Args, Debug)]
 pub(super) struct Update {
     /// The key to change
     key: String,
 
-    /// Its new value; standard input when left out
+    /// New value; read from standard input if omitted
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
 
-    /// Let the key expire after so long: seconds, or a length such as 5s or 1m30s
+    /// Time to live: seconds, or a duration such as 5s or 1m30s
     #[arg(long, value_parser = ttl, value_name = "TIME")]
     ttl: Option<u64>,
 }
 
 impl Update {
-    pub async fn run(self, client: &Client, output: &Output) -> Result<(), Failure> {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = PutOptions {
-            value: Some(value(self.value)?),
-            ttl: wanted(self.ttl),
+            value: Some(value_or_stdin(self.value)?),
+            ttl: nonzero_ttl(self.ttl),
             prev_exist: Some(true),
             ..PutOptions::default()
         };

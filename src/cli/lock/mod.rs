@@ -1,10 +1,10 @@
 //! `muster lock` and `muster elect`.
 
-mod inside;
+mod holder;
+mod launcher;
 mod observe;
-mod outside;
 
-pub(super) use inside::ticket;
+pub(super) use holder::new_ticket;
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -13,15 +13,15 @@ use clap::Subcommand;
 
 use super::{Context, Failure};
 
-/// Exit status when the lock was not had in time, or was lost (sysexits.h: `EX_TEMPFAIL`).
-const NOT_HELD: u8 = 75;
-/// The shortest TTL: its parts have to be long enough for a store that elects a leader, and for systemd.
-const TTL_MIN: Duration = Duration::from_secs(15);
+/// Exit status if the lock was not acquired in time or was lost (sysexits.h: `EX_TEMPFAIL`).
+const NOT_HELD_STATUS: u8 = 75;
+/// The timeouts derived from the TTL must be long enough for a leader election and for systemd.
+const MIN_TTL: Duration = Duration::from_secs(15);
 
-/// Run a command while it holds a lock in the store.
+/// Run a command while holding a lock in the store.
 ///
-/// No two commands ever hold it at one time: when this machine cannot reach the store the command is ended before anybody else gets the lock.
-/// Whoever came first gets it first.
+/// The lock is exclusive by default and granted in request order. If this machine cannot reach the store, the command is
+/// terminated before the lock passes to the next waiter.
 #[derive(clap::Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -34,112 +34,118 @@ pub struct Args {
     /// The lock's name
     name: Option<String>,
 
-    /// How many commands may hold it at a time; the same for all who use it
+    /// Number of commands that may hold the lock at once; all users of the lock must agree
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     slots: u32,
 
     #[command(flatten)]
-    holding: Holding,
+    holding: HoldArgs,
 
     #[command(subcommand)]
-    action: Option<Action>,
+    action: Option<Command>,
 }
 
 #[derive(Subcommand, Debug)]
-enum Action {
-    /// List who holds locks and who waits
+enum Command {
+    /// List lock holders and waiters
     Ls {
         /// Only this lock
         name: Option<String>,
     },
 }
 
-/// Run a command on one machine at a time, and let others know where.
+/// Run a command on one elected machine at a time, and publish the leader.
 ///
-/// The command begins when this machine is elected, and ends when it is no longer.
+/// The command starts when this machine is elected and is terminated when it loses leadership.
 #[derive(clap::Args, Debug)]
 #[command(args_conflicts_with_subcommands = true, arg_required_else_help = false)]
 pub struct ElectArgs {
     /// The election's name
     name: Option<String>,
 
-    /// What others read who look for the leader, such as its address [default: the host name]
+    /// Value to publish as leader, such as an address [default: the host name]
     #[arg(long, value_name = "TEXT")]
     value: Option<String>,
 
     #[command(flatten)]
-    holding: Holding,
+    holding: HoldArgs,
 
     #[command(subcommand)]
-    action: Option<ElectAction>,
+    action: Option<ElectCommand>,
 }
 
 #[derive(Subcommand, Debug)]
-enum ElectAction {
-    /// Print who leads, and again whenever that changes
+enum ElectCommand {
+    /// Print the current leader and every change
     Observe {
         /// The election's name
         name: String,
-        /// Print it once; status 1 if nobody leads
+        /// Print the leader and exit; status 1 if there is none
         #[arg(long)]
         once: bool,
     },
 }
 
-/// How a command holds a lock.
+/// Options shared by `muster lock` and `muster elect`.
 #[derive(clap::Args, Debug)]
-struct Holding {
-    /// How long nobody else gets the lock after this machine was last heard of; the command has ended after two thirds of it
+struct HoldArgs {
+    /// Time after the last refresh at which the lock expires; the command is terminated within two thirds of it
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", default_value = "30s")]
     ttl: Duration,
 
-    /// How long to wait for the lock [default: for ever]
+    /// How long to wait for the lock [default: forever]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
     wait: Option<Duration>,
 
-    /// Run the command as a child of this process, without systemd: if this process is stopped or killed, the command may go on without the
-    /// lock
+    /// Run without systemd; if this process is stopped or killed, the command may continue without the lock
     #[arg(long)]
     unguarded: bool,
 
-    /// This is the process that systemd looks after
+    /// Internal: this process already runs in the transient unit
     #[arg(long, hide = true)]
     inside: bool,
 
-    /// The command
+    /// Command to run
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
-/// What is to be held, and by what.
 #[derive(Debug)]
-struct Wanted {
+struct LockRequest {
     name: String,
     slots: u32,
     value: Option<String>,
-    holding: Holding,
+    options: HoldArgs,
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    if let Some(Action::Ls { name }) = args.action {
+    if let Some(Command::Ls { name }) = args.action {
         return observe::list(name, context);
     }
-    let name = named(args.name, &args.holding, "muster lock NAME -- COMMAND, or muster lock ls")?;
-    hold(Wanted { name, slots: args.slots, value: None, holding: args.holding }, context)
+    let name =
+        require_name_and_command(args.name, &args.holding, "muster lock NAME -- COMMAND, or muster lock ls")?;
+    run_holder(LockRequest { name, slots: args.slots, value: None, options: args.holding }, context)
 }
 
 pub(super) fn elect(args: ElectArgs, context: &Context) -> Result<(), Failure> {
-    if let Some(ElectAction::Observe { name, once }) = args.action {
+    if let Some(ElectCommand::Observe { name, once }) = args.action {
         return observe::leader(&name, once, context);
     }
     let hostname = || nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
     let value = args.value.or_else(hostname);
-    let name = named(args.name, &args.holding, "muster elect NAME -- COMMAND, or muster elect observe NAME")?;
-    hold(Wanted { name, slots: 1, value, holding: args.holding }, context)
+    let name = require_name_and_command(
+        args.name,
+        &args.holding,
+        "muster elect NAME -- COMMAND, or muster elect observe NAME",
+    )?;
+    run_holder(LockRequest { name, slots: 1, value, options: args.holding }, context)
 }
 
-/// The name, if there is a command as well.
-fn named(name: Option<String>, holding: &Holding, usage: &str) -> Result<String, Failure> {
+fn require_name_and_command(
+    name: Option<String>,
+    holding: &HoldArgs,
+    usage: &str,
+) -> Result<String, Failure> {
     match name {
         Some(name) if !holding.command.is_empty() => Ok(name),
         Some(name) => Err(Failure::usage(format!("{name}: which command? Say {usage}"))),
@@ -147,17 +153,17 @@ fn named(name: Option<String>, holding: &Holding, usage: &str) -> Result<String,
     }
 }
 
-fn hold(wanted: Wanted, context: &Context) -> Result<(), Failure> {
-    check(&wanted.name)?;
-    let Holding { ttl, unguarded, inside, .. } = &wanted.holding;
-    if *ttl < TTL_MIN || ttl.subsec_nanos() > 0 {
-        return Err(Failure::usage(format!("--ttl: expected whole seconds, at least {}", TTL_MIN.as_secs())));
+fn run_holder(wanted: LockRequest, context: &Context) -> Result<(), Failure> {
+    validate_name(&wanted.name)?;
+    let HoldArgs { ttl, unguarded, inside, .. } = &wanted.options;
+    if *ttl < MIN_TTL || ttl.subsec_nanos() > 0 {
+        return Err(Failure::usage(format!("--ttl: expected whole seconds, at least {}", MIN_TTL.as_secs())));
     }
-    if *inside || *unguarded { inside::run(wanted, context) } else { outside::run(&wanted) }
+    if *inside || *unguarded { holder::run(wanted, context) } else { launcher::run(&wanted) }
 }
 
-/// Names are one part of a key.
-fn check(name: &str) -> Result<(), Failure> {
+/// Checks that a lock name is usable as one key component.
+fn validate_name(name: &str) -> Result<(), Failure> {
     let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:@".contains(&byte);
     if (1..=128).contains(&name.len()) && name.bytes().all(is_good) && !name.starts_with(['.', '_']) {
         return Ok(());
@@ -171,9 +177,9 @@ mod tests {
 
     #[test]
     fn a_name_is_one_part_of_a_key() {
-        assert!(check("db-backup").is_ok());
+        assert!(validate_name("db-backup").is_ok());
         for bad in ["", "a/b", "..", "_x", "a b"] {
-            assert_eq!(check(bad).unwrap_err().code, super::super::failure::USAGE, "{bad}");
+            assert_eq!(validate_name(bad).unwrap_err().code, super::super::failure::EX_USAGE, "{bad}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Who holds locks, and who leads.
+//! Lists locks and observes elections.
 
 use crate::cli::terminal::say;
 use crate::cli::terminal::table;
@@ -6,8 +6,8 @@ use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::{Client, ClientError};
 use crate::clock::wall_time;
 use crate::model;
-use crate::session::queue::{Place, Standing, standing};
-use crate::session::{names, read};
+use crate::session::queue::{LockQueueEntry, QueuePosition, queue_position};
+use crate::session::{lock_names, read_queue};
 
 /// `muster lock ls`.
 pub(super) fn list(name: Option<String>, context: &Context) -> Result<(), Failure> {
@@ -15,11 +15,14 @@ pub(super) fn list(name: Option<String>, context: &Context) -> Result<(), Failur
     let queues = block_on(async {
         let names = match name {
             Some(name) => vec![name],
-            None => names(&client).await.map_err(Failure::new)?,
+            None => lock_names(&client).await.map_err(Failure::new)?,
         };
         let mut queues = Vec::new();
         for name in names {
-            queues.push((name.clone(), read(&client, &model::lock(&name)).await.map_err(Failure::new)?.0));
+            queues.push((
+                name.clone(),
+                read_queue(&client, &model::lock_dir(&name)).await.map_err(Failure::new)?.0,
+            ));
         }
         Ok(queues)
     })?;
@@ -29,15 +32,15 @@ pub(super) fn list(name: Option<String>, context: &Context) -> Result<(), Failur
         return Ok(());
     }
     let now = wall_time();
-    let row = |name: &str, queue: &[Place], place: &Place| {
-        let holds = matches!(standing(queue, &place.key), Standing::Holds(_));
+    let row = |name: &str, queue: &[LockQueueEntry], place: &LockQueueEntry| {
+        let holds = matches!(queue_position(queue, &place.key), QueuePosition::Holding(_));
         let ticket = &place.ticket;
         vec![
             name.to_string(),
             if holds { "holds" } else { "waits" }.into(),
             ticket.hostname.clone(),
             ticket.pid.to_string(),
-            table::span(ticket.since.seconds_until(now)),
+            table::format_duration(ticket.since.seconds_until(now)),
             ticket.value.clone().unwrap_or_default(),
         ]
     };
@@ -51,17 +54,17 @@ pub(super) fn list(name: Option<String>, context: &Context) -> Result<(), Failur
 
 /// `muster elect observe`.
 pub(super) fn leader(name: &str, once: bool, context: &Context) -> Result<(), Failure> {
-    super::check(name)?;
+    super::validate_name(name)?;
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
-    let folder = model::lock(name);
+    let folder = model::lock_dir(name);
     block_on(async {
-        let mut said: Option<Option<Place>> = None;
+        let mut said: Option<Option<LockQueueEntry>> = None;
         loop {
-            let (queue, index) = read(&client, &folder).await.map_err(Failure::new)?;
+            let (queue, index) = read_queue(&client, &folder).await.map_err(Failure::new)?;
             let leads = queue.into_iter().next();
             let is_said_as_error = once && leads.is_none() && context.output != Format::Json;
             if said.as_ref() != Some(&leads) && !is_said_as_error {
-                say(leads.as_ref(), context.output)?;
+                print_leader(leads.as_ref(), context.output)?;
             }
             if once {
                 return if leads.is_some() {
@@ -72,14 +75,14 @@ pub(super) fn leader(name: &str, once: bool, context: &Context) -> Result<(), Fa
             }
             said = Some(leads);
             match client.watch(&folder, true, Some(index)).next().await {
-                Ok(_) | Err(ClientError::Cleared { .. }) => {}
+                Ok(_) | Err(ClientError::HistoryCleared { .. }) => {}
                 Err(error) => return Err(Failure::new(error)),
             }
         }
     })
 }
 
-fn say(leads: Option<&Place>, output: Format) -> Result<(), Failure> {
+fn print_leader(leads: Option<&LockQueueEntry>, output: Format) -> Result<(), Failure> {
     match (leads, output) {
         (leads, Format::Json) => jsonln!(serde_json::json!(leads)),
         (Some(place), _) => match &place.ticket.value {

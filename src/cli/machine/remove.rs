@@ -4,34 +4,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::agent::facts;
-use crate::cli::terminal::machines::{Enrolled, Machines};
+use crate::cli::terminal::machines::{EnrolledMachines, MachineLookup};
 use crate::cli::terminal::tree::tree;
 use crate::cli::{Failure, cert};
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, Member};
+use crate::client::{Client, ClientError, DeleteOptions, GetOptions, MemberInfo};
 use crate::ids::{MachineId, UnitName};
-use crate::model::seat::{SEATS, Seat, Seats};
-use crate::model::unit::{AssignmentRecord, Desired};
-use crate::model::{self, ASSIGNMENTS, DUPLICATES, HEARTBEATS, MACHINES, REBOOT, guard, rights};
-use crate::reboot::farewell;
+use crate::model::store_nodes::{STORE_NODES, StoreNodeEntry, StoreNodes};
+use crate::model::unit::{AssignmentRecord, DesiredUnitState};
+use crate::model::{
+    self, ASSIGNMENTS, HEARTBEATS, MACHINES, REBOOT, REFUSED_MACHINES, builtin_roles, partition,
+};
+use crate::reboot::cleanup;
 use crate::schedule::budget;
 
-/// Between two looks at whether a machine has a guard still.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Takes the machine that `text` names out of the cluster, whether it is there or not. With `force` its certificates are barred
-/// even if its node cannot leave the store now.
+/// Removes the machine named by `text`, present or not. With `force`, revokes its certificates even if its store member
+/// cannot be removed.
 pub(super) async fn remove(client: &Client, text: &str, force: bool) -> Result<(), Failure> {
-    let machines = Machines::load(client, barred(client).await?).await?;
+    let machines = MachineLookup::load(client, revoked_machines(client).await?).await?;
     let id = machines.find(text)?;
     let name = machines.name(&id);
     if facts::machine_id().is_ok_and(|own| own == id) {
         return Err(Failure::new(format!("{name} is this machine: muster leave takes it out")));
     }
-    // First, because a store that would lose its quorum keeps it: whoever is barred before cannot help any more.
-    let seat = seat(client, &id).await?;
+    // Remove the store member first: the store may need it for quorum, and a revoked member cannot vote.
+    let seat = store_member_record(client, &id).await?;
     let members = if seat.is_some() { client.members().await.map_err(Failure::new)? } else { Vec::new() };
     let is_its =
-        |member: &Member| seat.as_ref().is_some_and(|seat| member.peer_urls.contains(&seat.peer_url));
+        |member: &MemberInfo| seat.as_ref().is_some_and(|seat| member.peer_urls.contains(&seat.peer_url));
     let member = members.into_iter().find(is_its);
     let mut left = None;
     if let Some(member) = &member {
@@ -45,7 +46,7 @@ pub(super) async fn remove(client: &Client, text: &str, force: bool) -> Result<(
             }
         }
     }
-    if cert::bar(client, &id).await? {
+    if cert::revoke_machine(client, &id).await? {
         outln!("{name}: its certificates are barred");
     }
     if seat.is_some() {
@@ -54,16 +55,16 @@ pub(super) async fn remove(client: &Client, text: &str, force: bool) -> Result<(
              of the store now: that makes it worthless"
         );
     }
-    for user in [rights::machine_name(&id), rights::store_name(&id)] {
-        unless_missing(client.remove_user(&user).await)?;
+    for user in [builtin_roles::machine_user_name(&id), builtin_roles::store_user_name(&id)] {
+        ignore_not_found(client.remove_user(&user).await)?;
     }
-    unless_missing(client.remove_role(&rights::machine_name(&id)).await)?;
-    forget(client, &model::machine_dir(&id)).await?;
-    farewell::forget(client, &id).await.map_err(Failure::new)?;
-    budget::forget(client, &id).await.map_err(Failure::new)?;
-    outlast(client, &id, &name).await?;
-    forget(client, &model::assignments(&id)).await?;
-    clean_up(client, &id).await?;
+    ignore_not_found(client.remove_role(&builtin_roles::machine_user_name(&id)).await)?;
+    delete_recursive(client, &model::machine_dir(&id)).await?;
+    cleanup::remove_machine(client, &id).await.map_err(Failure::new)?;
+    budget::remove_machine(client, &id).await.map_err(Failure::new)?;
+    wait_for_guarded_units(client, &id, &name).await?;
+    delete_recursive(client, &model::assignments_dir(&id)).await?;
+    delete_machine_keys(client, &id).await?;
     if let (Some(error), Some(member)) = (left, member) {
         return Err(Failure::new(format!(
             "{name} is locked out, and its node is still a member of the store ({error}): muster member remove {} once others run",
@@ -74,14 +75,14 @@ pub(super) async fn remove(client: &Client, text: &str, force: bool) -> Result<(
     Ok(())
 }
 
-/// The machines that are barred, with their host names unless another has them now: a removal may have been broken off.
-async fn barred(client: &Client) -> Result<BTreeMap<MachineId, Option<String>>, Failure> {
-    let Enrolled { members, barred } = Enrolled::load(client).await?;
+/// Returns the revoked machines, so that an interrupted removal can be repeated. Skips those whose host name was reused.
+async fn revoked_machines(client: &Client) -> Result<BTreeMap<MachineId, Option<String>>, Failure> {
+    let EnrolledMachines { admitted: members, revoked: barred } = EnrolledMachines::load(client).await?;
     let is_free = |name: &String| !members.values().any(|other| other == name);
     Ok(barred.into_iter().filter(|(_, name)| is_free(name)).map(|(id, name)| (id, Some(name))).collect())
 }
 
-async fn forget(client: &Client, folder: &str) -> Result<(), Failure> {
+async fn delete_recursive(client: &Client, folder: &str) -> Result<(), Failure> {
     let whole = DeleteOptions { recursive: true, ..DeleteOptions::default() };
     match client.delete(folder, &whole).await {
         Err(error) if !error.is_not_found() => Err(Failure::new(error)),
@@ -89,23 +90,24 @@ async fn forget(client: &Client, folder: &str) -> Result<(), Failure> {
     }
 }
 
-/// Removes whatever else is the machine's own to write: a TTL may not end it, and others would go by it. What it has said of people's commands stays
-/// for those.
-async fn clean_up(client: &Client, id: &MachineId) -> Result<(), Failure> {
-    forget(client, &model::guard(id)).await?;
-    let own = rights::machine(id).rights.write;
-    for folder in [MACHINES, DUPLICATES, HEARTBEATS, REBOOT] {
+/// Deletes the remaining keys that the machine could write: they may lack a TTL and mislead readers. Keeps its `muster
+/// run` results.
+async fn delete_machine_keys(client: &Client, id: &MachineId) -> Result<(), Failure> {
+    delete_recursive(client, &model::lease_guard_key(id)).await?;
+    let own = builtin_roles::machine_role(id).permissions.write;
+    for folder in [MACHINES, REFUSED_MACHINES, HEARTBEATS, REBOOT] {
         let files = tree(client, folder).await?.files;
-        let its = |key: &String| own.iter().find_map(|pattern| covered(pattern, key)).map(str::to_string);
+        let its =
+            |key: &String| own.iter().find_map(|pattern| matching_prefix(pattern, key)).map(str::to_string);
         for key in files.keys().filter_map(its).collect::<BTreeSet<_>>() {
-            forget(client, &key).await?;
+            delete_recursive(client, &key).await?;
         }
     }
     Ok(())
 }
 
-/// The beginning of `key` that is what `pattern` stands for, in which `*` is any name.
-fn covered<'a>(pattern: &str, key: &'a str) -> Option<&'a str> {
+/// Returns the prefix of `key` that matches `pattern`, in which `*` matches one component.
+fn matching_prefix<'a>(pattern: &str, key: &'a str) -> Option<&'a str> {
     let (mut parts, mut length) = (key.split('/'), 0);
     for wanted in pattern.strip_suffix("/*").unwrap_or(pattern).split('/') {
         let part = parts.next().filter(|part| wanted == "*" || wanted == *part)?;
@@ -114,20 +116,20 @@ fn covered<'a>(pattern: &str, key: &'a str) -> Option<&'a str> {
     key.get(..length - 1)
 }
 
-/// Waits until units that must not run twice have ended on a machine that has lost its certificates. What it was told of them is what keeps
-/// others from starting them meanwhile.
-async fn outlast(client: &Client, id: &MachineId, name: &str) -> Result<(), Failure> {
+/// Waits until units that must not run twice have stopped on the revoked machine. Its assignments must remain until
+/// then: they keep other machines from starting those units.
+async fn wait_for_guarded_units(client: &Client, id: &MachineId, name: &str) -> Result<(), Failure> {
     let mut there = BTreeMap::new();
     let mut elsewhere = BTreeSet::new();
     for (key, file) in tree(client, ASSIGNMENTS).await?.files {
         let (Some((machine, unit)), Ok(told)) =
-            (model::assignment_key(&key), serde_json::from_str::<AssignmentRecord>(&file.value))
+            (model::parse_assignment_key(&key), serde_json::from_str::<AssignmentRecord>(&file.value))
         else {
             continue;
         };
         if machine == *id && told.stop_within.is_some() {
-            there.insert(unit, told.bound());
-        } else if machine != *id && told.desired > Desired::Inactive {
+            there.insert(unit, told.stop_bound_seconds());
+        } else if machine != *id && told.desired > DesiredUnitState::Inactive {
             elsewhere.insert(unit);
         }
     }
@@ -141,38 +143,38 @@ async fn outlast(client: &Client, id: &MachineId, name: &str) -> Result<(), Fail
         );
     }
     let Some(bound) = there.values().flatten().max() else { return Ok(()) };
-    let rest = Duration::from_secs(*bound) + guard::MARGIN;
+    let rest = Duration::from_secs(*bound) + partition::STOP_GRACE_PERIOD;
     let units: Vec<&str> = there.keys().map(UnitName::as_str).collect();
-    let most = (guard::TTL + rest).as_secs();
+    let most = (partition::LEASE_TTL + rest).as_secs();
     errln!("{name}: waiting for the certain end of {} there, {most} s at most", units.join(", "));
-    // Nobody keeps it alive any more, and one that somebody has written without a TTL is none.
-    let expired = Instant::now() + guard::TTL;
+    // The lease guard's key can no longer be refreshed. Wait one TTL at most, in case it was written without a TTL.
+    let expired = Instant::now() + partition::LEASE_TTL;
     while Instant::now() < expired {
-        match client.get(&model::guard(id), &GetOptions::linearizable()).await {
+        match client.get(&model::lease_guard_key(id), &GetOptions::linearizable()).await {
             Err(error) if error.is_not_found() => break,
             Err(error) => return Err(Failure::new(error)),
-            Ok(_) => tokio::time::sleep(LOOK_EVERY).await,
+            Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
     tokio::time::sleep(rest).await;
     Ok(())
 }
 
-/// What is known of the machine's node of the store, if it has been given one.
-async fn seat(client: &Client, id: &MachineId) -> Result<Option<Seat>, Failure> {
-    let seats = match client.get(SEATS, &GetOptions::linearizable()).await {
+/// Returns the record of the machine's store member, if any.
+async fn store_member_record(client: &Client, id: &MachineId) -> Result<Option<StoreNodeEntry>, Failure> {
+    let seats = match client.get(STORE_NODES, &GetOptions::linearizable()).await {
         Ok(answer) => answer.node.value.unwrap_or_default(),
         Err(error) if error.is_not_found() => return Ok(None),
         Err(error) => return Err(Failure::new(error)),
     };
-    let mut seats: Seats = serde_json::from_str(&seats)
-        .map_err(|error| Failure::new(format!("nothing was changed: cannot parse {SEATS}: {error}")))?;
+    let mut seats: StoreNodes = serde_json::from_str(&seats)
+        .map_err(|error| Failure::new(format!("nothing was changed: cannot parse {STORE_NODES}: {error}")))?;
     Ok(seats.0.remove(id))
 }
 
-fn unless_missing(outcome: Result<(), ClientError>) -> Result<(), Failure> {
+fn ignore_not_found(outcome: Result<(), ClientError>) -> Result<(), Failure> {
     match outcome {
-        Ok(()) | Err(ClientError::Declined { status: 404, .. }) => Ok(()),
+        Ok(()) | Err(ClientError::Http { status: 404, .. }) => Ok(()),
         Err(error) => Err(Failure::new(error)),
     }
 }
@@ -183,8 +185,8 @@ mod tests {
 
     #[test]
     fn what_is_a_machines_own_is_found_however_deep_it_lies() {
-        let own = rights::machine(&"m4".parse().unwrap()).rights.write;
-        let of = |key| own.iter().find_map(|pattern| covered(pattern, key));
+        let own = builtin_roles::machine_role(&"m4".parse().unwrap()).permissions.write;
+        let of = |key| own.iter().find_map(|pattern| matching_prefix(pattern, key));
         assert_eq!(of("/muster/heartbeats/db/m4"), Some("/muster/heartbeats/db/m4"));
         assert_eq!(of("/muster/heartbeats/db/m4/junk"), Some("/muster/heartbeats/db/m4"));
         assert_eq!(of("/muster/reboot/default/requests/m4/a/b"), Some("/muster/reboot/default/requests/m4"));

@@ -1,19 +1,19 @@
-//! What users set on machines: cordon, drain, metadata.
+//! Changes machine settings: cordon, drain and metadata.
 
 use std::time::Duration;
 
 use super::find;
 use crate::cli::Failure;
-use crate::cli::unit::{Caution, drain};
+use crate::cli::unit::{DryRunArgs, drain};
 use crate::client::Client;
-use crate::registry::set_machine;
-use crate::schedule::Cluster;
+use crate::registry::update_machine_settings;
+use crate::schedule::ClusterState;
 
-/// Keeps new units away from machines, or lets them come again.
 pub(super) async fn cordon(client: &Client, machines: &[String], cordon: bool) -> Result<(), Failure> {
     for (id, name) in find(client, machines).await? {
-        let changed =
-            set_machine(client, &id, |settings| std::mem::replace(&mut settings.cordon, cordon) != cordon);
+        let changed = update_machine_settings(client, &id, |settings| {
+            std::mem::replace(&mut settings.cordon, cordon) != cordon
+        });
         outln!(
             "{name}: {}",
             match (changed.await?, cordon) {
@@ -27,25 +27,26 @@ pub(super) async fn cordon(client: &Client, machines: &[String], cordon: bool) -
     Ok(())
 }
 
-/// Has all that runs on a machine run elsewhere, and keeps it free until [`undrain`]. Without `patience` nobody waits for that.
+/// Moves all units off a machine and keeps it empty until [`undrain`]. Waits up to `patience`, or not at all if `None`.
 pub(super) async fn drain_one(
     client: &Client,
     machine: &str,
     patience: Option<Duration>,
-    caution: &Caution,
+    caution: &DryRunArgs,
 ) -> Result<(), Failure> {
     let found = find(client, std::slice::from_ref(&machine.to_string())).await?;
     let Some((id, name)) = found.into_iter().next() else { return Ok(()) };
-    let drained = |cluster: &mut Cluster| {
+    let drained = |cluster: &mut ClusterState| {
         if let Some(machine) = cluster.machines.get_mut(&id) {
             machine.drained = true;
         }
     };
-    if !caution.allows(client, drained).await? {
+    if !caution.confirm(client, drained).await? {
         return Ok(());
     }
     let ask = async || {
-        set_machine(client, &id, |settings| !std::mem::replace(&mut settings.drain, true)).await?;
+        update_machine_settings(client, &id, |settings| !std::mem::replace(&mut settings.drain, true))
+            .await?;
         Ok(())
     };
     let Some(patience) = patience else {
@@ -55,7 +56,7 @@ pub(super) async fn drain_one(
     };
     let drained = drain(client, &id, patience, ask).await?;
     let moved = drained.moved.len();
-    if drained.left.is_empty() && !drained.failed.is_empty() {
+    if drained.remaining.is_empty() && !drained.failed.is_empty() {
         let failed: Vec<&str> = drained.failed.iter().map(|(unit, _)| unit.as_str()).collect();
         return Err(Failure::new(format!(
             "{name} is drained, {moved} units run elsewhere, and {} left it and do not run: {} (muster unit status says why)",
@@ -63,11 +64,11 @@ pub(super) async fn drain_one(
             failed.join(" ")
         )));
     }
-    if drained.left.is_empty() {
+    if drained.remaining.is_empty() {
         outln!("{name}: drained, {moved} units run elsewhere; muster machine undrain lets them come again");
         return Ok(());
     }
-    let left: Vec<String> = drained.left.iter().map(|(unit, why)| format!("{unit} ({why})")).collect();
+    let left: Vec<String> = drained.remaining.iter().map(|(unit, why)| format!("{unit} ({why})")).collect();
     Err(Failure::new(format!(
         "{name} still runs {}: {}. It takes no new units, and these go as soon as there is another place for them; \
          muster machine undrain ends that",
@@ -76,16 +77,16 @@ pub(super) async fn drain_one(
     )))
 }
 
-/// Lets units come again to machines that were drained.
 pub(super) async fn undrain(client: &Client, machines: &[String]) -> Result<(), Failure> {
     for (id, name) in find(client, machines).await? {
-        let was = set_machine(client, &id, |settings| std::mem::take(&mut settings.drain)).await?;
+        let was =
+            update_machine_settings(client, &id, |settings| std::mem::take(&mut settings.drain)).await?;
         outln!("{name}: {}", if was { "takes units again" } else { "was not drained" });
     }
     Ok(())
 }
 
-/// Sets metadata over what a machine's configuration says: `KEY=VALUE`, `KEY=` to hide it, `KEY-` to go back to the configuration's.
+/// Overrides configured metadata: `KEY=VALUE` sets a value, `KEY=` hides it, `KEY-` restores it.
 pub(super) async fn label(client: &Client, machine: &str, changes: &[String]) -> Result<(), Failure> {
     let mut parsed = Vec::new();
     for text in changes {
@@ -109,7 +110,7 @@ pub(super) async fn label(client: &Client, machine: &str, changes: &[String]) ->
         }
     }
     for (id, name) in find(client, std::slice::from_ref(&machine.to_string())).await? {
-        set_machine(client, &id, |settings| {
+        update_machine_settings(client, &id, |settings| {
             let before = settings.metadata.clone();
             for (key, value) in &parsed {
                 match value {

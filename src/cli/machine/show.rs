@@ -1,8 +1,8 @@
 //! `muster machine status`.
 
-use super::{absent_document, document, find, refusal, refused};
+use super::{absent_document, document, duplicate_note, duplicates_of, find};
 use crate::cli::terminal::say::printable;
-use crate::cli::unit::{View, rows, table};
+use crate::cli::unit::{ClusterView, rows, table};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::MachineId;
@@ -10,7 +10,7 @@ use crate::model::machine;
 
 pub(super) async fn status(client: &Client, named: &[String], format: Format) -> Result<(), Failure> {
     let machines = find(client, named).await?;
-    let view = View::load(client).await?;
+    let view = ClusterView::load(client).await?;
     if format == Format::Json {
         let all: Vec<_> = machines
             .iter()
@@ -22,12 +22,12 @@ pub(super) async fn status(client: &Client, named: &[String], format: Format) ->
         jsonln!(serde_json::to_string_pretty(&all).map_err(Failure::new)?);
         return Ok(());
     }
-    let blocks: Vec<String> = machines.iter().map(|(id, name)| block(&view, id, name)).collect();
+    let blocks: Vec<String> = machines.iter().map(|(id, name)| format_status(&view, id, name)).collect();
     out!("{}", blocks.join("\n"));
     Ok(())
 }
 
-fn block(view: &View, id: &MachineId, name: &str) -> String {
+fn format_status(view: &ClusterView, id: &MachineId, name: &str) -> String {
     let mut lines = vec![name.to_string()];
     let mut say = |what: &str, text: String| lines.push(format!("  {what:<11}{}", printable(&text)));
     say("Machine-id:", format!(" {id}"));
@@ -49,7 +49,7 @@ fn block(view: &View, id: &MachineId, name: &str) -> String {
             say("State:", format!(" {state} since {}", info.since));
             say("Takes:", format!(" {takes}"));
             say("Addresses:", format!(" {}", info.addresses.join(", ")));
-            let metadata = machine::metadata(info, &settings);
+            let metadata = machine::effective_metadata(info, &settings);
             let metadata: Vec<String> =
                 metadata.iter().map(|(key, value)| format!("{key}={value}")).collect();
             if !metadata.is_empty() {
@@ -61,8 +61,8 @@ fn block(view: &View, id: &MachineId, name: &str) -> String {
             say("Boot:", format!(" {}", info.boot_id));
         }
     }
-    for other in refused(view, id) {
-        say("Refused:", format!(" {}", refusal(other)));
+    for other in duplicates_of(view, id) {
+        say("Refused:", format!(" {}", duplicate_note(other)));
     }
     let here: Vec<_> = rows(view, true).into_iter().filter(|row| row.machine.as_ref() == Some(id)).collect();
     if !here.is_empty() {

@@ -1,11 +1,12 @@
-//! The user documentation as text of a manual page.
+//! Converts the Markdown documentation to roff for manual pages.
 
 use std::borrow::Cow;
 
 use clap_mangen::roff::{Inline, Roff, bold, italic, roman};
 use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 
-/// The parts of a document that have these headings of the second level, in the order given; or all of it.
+/// Extracts the sections with the given level-2 headings, in that order. Returns the whole document if `headings` is
+/// empty.
 pub(super) fn sections<'a>(document: &'a str, headings: &[&str]) -> Cow<'a, str> {
     if headings.is_empty() {
         return document.into();
@@ -19,9 +20,10 @@ pub(super) fn sections<'a>(document: &'a str, headings: &[&str]) -> Cow<'a, str>
     headings.iter().map(section).collect::<String>().into()
 }
 
-/// Writes a document without its title.
+/// Appends a document to `roff`, without its title.
 pub(super) fn render(document: &str, roff: &mut Roff) {
-    let mut page = Page { roff, words: Vec::new(), style: roman, head: Vec::new(), cells: Vec::new() };
+    let mut page =
+        RoffRenderer { roff, words: Vec::new(), style: roman, head: Vec::new(), cells: Vec::new() };
     for event in Parser::new_ext(document, Options::ENABLE_TABLES) {
         match event {
             Event::Start(tag) => page.begin(&tag),
@@ -34,17 +36,17 @@ pub(super) fn render(document: &str, roff: &mut Roff) {
     }
 }
 
-struct Page<'a> {
+struct RoffRenderer<'a> {
     roff: &'a mut Roff,
-    /// What was read since the last paragraph, heading or cell began.
+    /// Text of the current paragraph, heading or table cell.
     words: Vec<Inline>,
     style: fn(String) -> Inline,
-    /// The headings of a table's columns, and what its present line has.
+    /// Column headings of the current table.
     head: Vec<String>,
     cells: Vec<Vec<Inline>>,
 }
 
-impl Page<'_> {
+impl RoffRenderer<'_> {
     fn begin(&mut self, tag: &Tag<'_>) {
         match tag {
             Tag::Strong => self.style = bold,
@@ -62,7 +64,7 @@ impl Page<'_> {
             TagEnd::Heading(HeadingLevel::H1) => self.words.clear(),
             TagEnd::Heading(level) => {
                 let (text, second) = (plain(&self.words), level == HeadingLevel::H2);
-                // A table of the configuration is called as it is written.
+                // Headings that name a configuration section, such as `[agent]`, keep their case.
                 let text = if second && !text.starts_with('[') { text.to_uppercase() } else { text };
                 self.roff.control(if second { "SH" } else { "SS" }, [text.as_str()]);
                 self.words.clear();
@@ -85,7 +87,8 @@ impl Page<'_> {
         }
     }
 
-    /// A line of a table: its first cell, and below that the others, those in the middle with their columns' names.
+    /// Renders a table row as a paragraph tagged with the first cell. Middle cells are labelled with their column
+    /// headings.
     fn row(&mut self) {
         let mut cells = std::mem::take(&mut self.cells).into_iter();
         self.roff.control("TP", []).text(cells.next().unwrap_or_default());

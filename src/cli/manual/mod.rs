@@ -1,5 +1,5 @@
-//! `muster manual`: a page for each command, made from what the command line knows of itself and from the user documentation, and
-//! pages of files.
+//! `muster manual`: generates manual pages for commands and file formats from the clap definitions and the
+//! documentation.
 
 mod markdown;
 mod plain;
@@ -28,9 +28,8 @@ const SETTINGS: &str = include_str!("../../../contrib/doc/settings.md");
 const STORE: &str = include_str!("../../../contrib/doc/store.md");
 const RUN: &str = include_str!("../../../contrib/doc/run.md");
 
-/// What the documentation says beyond a command's own help: the command, a document, and those of its sections that are meant, if
-/// not all are.
-const MORE: [(&str, &str, &[&str]); 8] = [
+/// Documentation appended to a command's page: command, document and section headings (empty for the whole document).
+const EXTRA_SECTIONS: [(&str, &str, &[&str]); 8] = [
     ("agent", UNITS, &["On a machine", "Placement", "Names that are the machine's own", "Logs", "Machines"]),
     ("agent", SETTINGS, &["[agent]"]),
     ("budget", REBOOTS, &["Budgets"]),
@@ -41,11 +40,11 @@ const MORE: [(&str, &str, &[&str]); 8] = [
     ("store", STORE, &[]),
 ];
 
-/// Documents, and those of their sections that are meant.
-type Parts = &'static [(&'static str, &'static [&'static str])];
+/// Documents, each with the headings of the sections to include (empty for all).
+type DocSections = &'static [(&'static str, &'static [&'static str])];
 
-/// Pages of files: what they are, and where the documentation says more.
-const FILES: [(&str, &str, Parts); 2] = [
+/// Pages in section 5: name, summary and content.
+const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
     ("muster.toml", "settings of Muster", &[(SETTINGS, &[])]),
     (
         "muster.unit",
@@ -57,19 +56,19 @@ const FILES: [(&str, &str, Parts); 2] = [
     ),
 ];
 
-/// Pages of the other programs that a link makes of this one.
-const LINKS: [(&str, &str, Parts); 4] = [
+/// Pages of the emulated programs: name, summary and content.
+const MULTICALL_PAGES: [(&str, &str, DocSections); 4] = [
     ("etcd", "etcd's command line on Muster's store", &[(STORE, &["Settings", "Differences from etcd"])]),
     ("etcdctl", "etcdctl's command line on Muster's client", &[(ETCDCTL, &[])]),
     ("fleetctl", "fleetctl's command line on Muster's units", &[(FLEET, &[])]),
     ("locksmithctl", "locksmithctl's command line on Muster's reboot lock", &[(REBOOTS, &["locksmithctl"])]),
 ];
 
-/// Write the manual pages of all commands into a folder.
+/// Write the manual pages of all commands to a directory.
 #[derive(clap::Args, Debug)]
 #[command(hide = true)]
 pub struct Args {
-    /// The folder; made if it is not there
+    /// Output directory; created if missing
     #[arg(value_name = "FOLDER")]
     folder: PathBuf,
 }
@@ -83,24 +82,31 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// All pages, by the names of their files.
+/// Returns the file name and content of every page.
 fn pages() -> Vec<(String, Vec<u8>)> {
     let mut whole = Cli::command().disable_help_subcommand(true);
     whole.build();
     let commands = whole.get_subcommands().filter(|command| !command.is_hide_set());
-    let mut pages: Vec<_> = commands.map(page).collect();
-    let mut index = String::from_utf8_lossy(&written(|text| man(&whole, "1").render(text))).into_owned();
+    let mut pages: Vec<_> = commands.map(command_page).collect();
+    let mut index =
+        String::from_utf8_lossy(&render_to_bytes(|text| man(&whole, "1").render(text))).into_owned();
     for service in SERVICES {
         index = index.replace(&format!("muster\\-{service}(1)"), &format!("muster\\-{service}(8)"));
     }
     pages.push(("muster.1".into(), index.into_bytes()));
-    pages.extend(FILES.map(|(name, what, parts)| (format!("{name}.5"), file(name, "5", what, parts))));
-    pages.extend(LINKS.map(|(name, what, parts)| (format!("{name}.1"), file(name, "1", what, parts))));
+    pages.extend(
+        FILE_FORMAT_PAGES
+            .map(|(name, what, parts)| (format!("{name}.5"), document_page(name, "5", what, parts))),
+    );
+    pages.extend(
+        MULTICALL_PAGES
+            .map(|(name, what, parts)| (format!("{name}.1"), document_page(name, "1", what, parts))),
+    );
     pages
 }
 
-/// A page that the documentation alone makes.
-fn file(name: &str, section: &str, what: &str, parts: Parts) -> Vec<u8> {
+/// Renders a page from the documentation alone, without a clap command.
+fn document_page(name: &str, section: &str, what: &str, parts: DocSections) -> Vec<u8> {
     let mut roff = Roff::new();
     roff.control("TH", [name.to_uppercase().as_str(), section, "", &version(), "Muster"]);
     roff.control("SH", ["NAME"]).text([roman(format!("{name} - {what}"))]);
@@ -110,27 +116,27 @@ fn file(name: &str, section: &str, what: &str, parts: Parts) -> Vec<u8> {
     roff.to_roff().into_bytes()
 }
 
-fn page(command: &Command) -> (String, Vec<u8>) {
+fn command_page(command: &Command) -> (String, Vec<u8>) {
     let name = command.get_name();
     let section = if SERVICES.contains(&name) { "8" } else { "1" };
-    let text = written(|text| {
+    let text = render_to_bytes(|text| {
         let page = man(command, section);
         page.render_title(text)?;
         page.render_name_section(text)?;
         page.render_synopsis_section(text)?;
         page.render_description_section(text)?;
         if command.get_after_help().is_some() {
-            write!(text, ".PP\n{}", below(&page, Man::render_extra_section))?;
+            write!(text, ".PP\n{}", section_body(&page, Man::render_extra_section))?;
         }
         let parts: Vec<&Command> = command.get_subcommands().filter(|part| !part.is_hide_set()).collect();
         if !parts.is_empty() {
             writeln!(text, ".SH COMMANDS")?;
         }
         for part in parts {
-            describe(text, part, section)?;
+            render_subcommand(text, part, section)?;
         }
         page.render_options_section(text)?;
-        for (_, document, sections) in MORE.iter().filter(|(of, ..)| *of == name) {
+        for (_, document, sections) in EXTRA_SECTIONS.iter().filter(|(of, ..)| *of == name) {
             let mut roff = Roff::new();
             markdown::render(&markdown::sections(document, sections), &mut roff);
             text.write_all(roff.to_roff().as_bytes())?;
@@ -140,9 +146,8 @@ fn page(command: &Command) -> (String, Vec<u8>) {
     (format!("muster-{name}.{section}"), text)
 }
 
-/// One command of a group of them.
-fn describe(text: &mut dyn Write, command: &Command, section: &str) -> std::io::Result<()> {
-    // The group's page has those that all have.
+fn render_subcommand(text: &mut dyn Write, command: &Command, section: &str) -> std::io::Result<()> {
+    // Hide the global options, which the page lists once.
     let own = command.clone().mut_args(|argument| {
         let is_global = argument.is_global_set() || matches!(argument.get_id().as_str(), "help" | "version");
         argument.hide(is_global)
@@ -150,13 +155,13 @@ fn describe(text: &mut dyn Write, command: &Command, section: &str) -> std::io::
     let page = man(&own, section);
     writeln!(text, ".SS \"{}\"", command.get_bin_name().unwrap_or(command.get_name()))?;
     for part in [Man::render_synopsis_section, Man::render_description_section, Man::render_options_section] {
-        write!(text, ".PP\n{}", below(&page, part))?;
+        write!(text, ".PP\n{}", section_body(&page, part))?;
     }
     if own.get_after_help().is_some() {
-        write!(text, ".PP\n{}", below(&page, Man::render_extra_section))?;
+        write!(text, ".PP\n{}", section_body(&page, Man::render_extra_section))?;
     }
     for part in command.get_subcommands().filter(|part| !part.is_hide_set()) {
-        describe(text, part, section)?;
+        render_subcommand(text, part, section)?;
     }
     Ok(())
 }
@@ -170,16 +175,16 @@ fn version() -> String {
     format!("muster {}", env!("CARGO_PKG_VERSION"))
 }
 
-/// A section of a page without its heading.
-fn below(page: &Man, render: fn(&Man, &mut dyn Write) -> std::io::Result<()>) -> String {
-    let text = written(|text| render(page, text));
+/// Renders a section without its heading.
+fn section_body(page: &Man, render: fn(&Man, &mut dyn Write) -> std::io::Result<()>) -> String {
+    let text = render_to_bytes(|text| render(page, text));
     let text = String::from_utf8_lossy(&text);
     text.lines().filter(|line| !line.starts_with(".SH ")).map(|line| format!("{line}\n")).collect()
 }
 
-fn written(write: impl FnOnce(&mut Vec<u8>) -> std::io::Result<()>) -> Vec<u8> {
+fn render_to_bytes(write: impl FnOnce(&mut Vec<u8>) -> std::io::Result<()>) -> Vec<u8> {
     let mut text = Vec::new();
-    // Into memory: it always succeeds.
+    // Writing to a `Vec` cannot fail.
     let _ = write(&mut text);
     text
 }

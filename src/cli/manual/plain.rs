@@ -1,15 +1,16 @@
-//! The user documentation as text for a terminal.
+//! Converts the Markdown documentation to plain text for a terminal.
 
 use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 
 use crate::cli::terminal::table::wrapped;
 
-/// How far code, and what is said in a table's further columns, is indented.
+/// Indentation of code blocks and of table cells after the first.
 const INDENTATION: &str = "    ";
 
-/// Renders a document in lines of at most `width` characters, but for code. Behind a link to another document stands what `topic` calls that.
+/// Renders a document wrapped to `width` characters, except for code. `topic` maps a linked file to the help topic
+/// printed after the link.
 pub(super) fn render(document: &str, width: usize, topic: fn(&str) -> Option<&'static str>) -> String {
-    let mut page = Page {
+    let mut page = TextRenderer {
         topic,
         target: None,
         text: String::new(),
@@ -32,26 +33,26 @@ pub(super) fn render(document: &str, width: usize, topic: fn(&str) -> Option<&'s
     page.text.trim_start().to_string()
 }
 
-struct Page {
+struct TextRenderer {
     topic: fn(&str) -> Option<&'static str>,
-    /// The document that the present link leads to.
+    /// Help topic that the current link points to.
     target: Option<&'static str>,
     text: String,
-    /// What was read since the last paragraph, heading or cell began.
+    /// Text of the current paragraph, heading or table cell.
     words: String,
     cells: Vec<String>,
-    /// The headings of a table's columns.
+    /// Column headings of the current table.
     head: Vec<String>,
     width: usize,
-    /// The lists that are open, with the number of the next item where they have numbers.
+    /// Stack of open lists, with the next item number for ordered lists.
     lists: Vec<Option<u64>>,
 }
 
-impl Page {
+impl TextRenderer {
     fn begin(&mut self, tag: &Tag<'_>) {
         match tag {
             Tag::List(first) => {
-                // A list in an item follows on the item's own words.
+                // Flush the parent item's text before a nested list.
                 self.paragraph();
                 self.lists.push(*first);
             }
@@ -93,7 +94,7 @@ impl Page {
         }
     }
 
-    /// What was read, in lines; an item of a list has a mark.
+    /// Writes the pending text as a wrapped paragraph, with a bullet or number inside a list.
     fn paragraph(&mut self) {
         let words = std::mem::take(&mut self.words);
         if words.is_empty() {
@@ -117,7 +118,8 @@ impl Page {
         }
     }
 
-    /// A line of a table: its first cell, and below that the others, those in the middle with their columns' names.
+    /// Renders a table row: the first cell, then the others indented below it. Middle cells are labelled with their
+    /// column headings.
     fn row(&mut self) {
         let cells = std::mem::take(&mut self.cells);
         let last = cells.len().saturating_sub(1);
@@ -125,7 +127,7 @@ impl Page {
         let said: Vec<String> = said
             .map(|(column, cell)| match self.head.get(column) {
                 Some(head) if column < last => format!("{head}: {cell}."),
-                // "Meaning" goes without saying; "who calls" does not.
+                // Label the last cell too, unless its heading is generic.
                 Some(head) if last > 1 && !matches!(head.as_str(), "" | "meaning" | "command") => {
                     format!("{head}: {cell}")
                 }

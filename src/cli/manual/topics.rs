@@ -1,4 +1,4 @@
-//! `muster help TOPIC`: the user documentation at the terminal.
+//! `muster help TOPIC`: shows the documentation in the terminal.
 
 use std::io::{IsTerminal, Write};
 use std::process::{ExitCode, Stdio};
@@ -7,18 +7,18 @@ use clap::{Command, CommandFactory};
 
 use super::plain;
 use crate::cli::terminal::screen;
-use crate::cli::{Cli, Failure, ended};
+use crate::cli::{Cli, Failure, exit_code};
 use crate::model::nearest::nearest;
 
-/// How wide text is at most: longer lines are hard to read.
-const WIDEST: usize = 100;
+/// Maximum line length in characters; longer lines are hard to read.
+const MAX_WIDTH: usize = 100;
 
 macro_rules! topics {
     ($($name:literal, $file:literal;)*) => {
-        /// Each topic with its page.
+        /// Name and Markdown text of each topic.
         const TOPICS: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../../contrib/doc/", $file, ".md")))),*];
 
-        /// The topic that a file of the documentation is.
+        /// Returns the topic name of a documentation file.
         fn topic_of(file: &str) -> Option<&'static str> {
             [$((concat!($file, ".md"), $name)),*].into_iter().find_map(|(known, name)| (known == file).then_some(name))
         }
@@ -53,12 +53,12 @@ topics! {
     "upgrade", "upgrade";
 }
 
-/// Answers `muster help TOPIC`; `None` for everything else, such as the help of a command.
+/// Handles `muster help TOPIC`. Returns `None` for any other command line, including `muster help COMMAND`.
 pub(in crate::cli) fn help() -> Option<ExitCode> {
     let words: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let [help, topic] = words.as_slice() else { return None };
-    // `install` is both; its page also describes the command.
+    // A topic wins over a command of the same name: the `install` page also describes the command.
     let is_topic = TOPICS.iter().any(|(name, _)| name == topic);
     if help != "help"
         || topic.starts_with('-')
@@ -66,10 +66,10 @@ pub(in crate::cli) fn help() -> Option<ExitCode> {
     {
         return None;
     }
-    Some(ended(print(topic)))
+    Some(exit_code(print(topic)))
 }
 
-/// The command line with everything that may follow `muster help`, for whoever completes it: clap knows of commands alone.
+/// Adds the topics as subcommands of `help`, so that shell completion offers them.
 pub(in crate::cli) fn with_topics(command: Command) -> Command {
     let commands: Vec<Command> = command.get_subcommands().cloned().collect();
     let is_command = |name: &str| commands.iter().any(|command| command.get_name() == name);
@@ -97,16 +97,18 @@ fn print(topic: &str) -> Result<(), Failure> {
             "there is no command or topic \"{topic}\"{hint} (muster help topics lists them)"
         )));
     };
-    let text = plain::render(page, screen::width().map_or(WIDEST, |width| width.min(WIDEST)), topic_of);
-    show(&format!("{text}\nA word in [brackets] behind another is a page as well: muster help WORD.\n"))
+    let text = plain::render(page, screen::width().map_or(MAX_WIDTH, |width| width.min(MAX_WIDTH)), topic_of);
+    show_in_pager(&format!(
+        "{text}\nA word in [brackets] behind another is a page as well: muster help WORD.\n"
+    ))
 }
 
 fn title(page: &str) -> &str {
     page.lines().next().unwrap_or_default().trim_start_matches("# ")
 }
 
-/// On a terminal page by page, as systemctl(1) does, if there is a pager.
-fn show(text: &str) -> Result<(), Failure> {
+/// Shows the text in a pager on a terminal, as systemctl(1) does. Prints it directly otherwise, or if the pager fails.
+fn show_in_pager(text: &str) -> Result<(), Failure> {
     if std::io::stdout().is_terminal() {
         let pager =
             std::env::var("PAGER").ok().filter(|pager| !pager.is_empty()).unwrap_or_else(|| "less".into());
@@ -116,7 +118,7 @@ fn show(text: &str) -> Result<(), Failure> {
             .stdin(Stdio::piped())
             .spawn();
         if let Ok(mut pager) = pager {
-            // Who has read enough leaves.
+            // Ignore write errors: the user may quit the pager early.
             let written = pager.stdin.take().map(|mut input| input.write_all(text.as_bytes()));
             if written.is_some() && pager.wait().is_ok_and(|status| status.success()) {
                 return Ok(());

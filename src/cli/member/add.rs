@@ -6,47 +6,47 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use url::Url;
 
-use super::Shown;
+use super::MemberDocument;
 use crate::cli::{Failure, Format};
-use crate::client::{Client, Member};
+use crate::client::{Client, MemberInfo};
 
-/// Where clients reach a node that says nothing else: at its host, on this port.
+/// Port of the client URLs suggested for the new member.
 const CLIENT_PORT: u16 = 2379;
-/// How often the members are listed before a name counts as taken, for a member may list one that was just removed.
-const LOOKS: usize = 10;
-/// The pause between two looks.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Number of checks before a name counts as taken. A lagging node may still list a member that was just removed.
+const MAX_NAME_CHECKS: usize = 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Add a member, and print how to start it
 ///
-/// The new node gets every change once it runs, and votes by itself when it has caught up. Until then nobody needs it.
+/// The new node starts as a learner and becomes a voter once it has caught up. Until then it does not count toward the
+/// quorum.
 #[derive(clap::Args, Debug)]
 pub struct Add {
-    /// The name that the new node will have
+    /// Name of the new member
     name: String,
 
-    /// Where other members will reach it, such as http://10.0.0.4:2380
+    /// Peer URLs of the new member, such as http://10.0.0.4:2380
     #[arg(value_delimiter = ',', required = true, value_name = "PEER-URLS")]
     urls: Vec<String>,
 
-    /// Let it get every change and serve clients, but never vote
+    /// Add a read replica, which replicates and serves clients but never votes
     #[arg(long)]
     read_replica: bool,
 }
 
-/// What starts the node, for programs.
+/// JSON output of `muster member add`.
 #[derive(Serialize)]
-struct Page<'a> {
+struct AddedMemberDocument<'a> {
     #[serde(flatten)]
-    member: Shown<'a>,
-    environment: Environment,
+    member: MemberDocument<'a>,
+    environment: EtcdEnvironment,
     command: String,
 }
 
-/// The variables that start the node, as etcd reads them.
+/// `ETCD_*` variables with which to start the new node.
 #[derive(Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-struct Environment {
+struct EtcdEnvironment {
     etcd_name: String,
     etcd_initial_cluster: String,
     etcd_initial_cluster_state: &'static str,
@@ -60,20 +60,20 @@ impl Add {
         if let Some(advice) = self.urls.iter().find_map(|url| crate::config::missing_brackets(url)) {
             return Err(Failure::new(advice));
         }
-        let before = self.expect_free_name(client).await?;
+        let before = self.require_free_name(client).await?;
         let mut added = client.add_member(&self.urls, self.read_replica).await.map_err(Failure::new)?;
         added.name.clone_from(&self.name);
-        // It was added: what follows only helps to start it.
+        // The member is already added, so a failure to list the members must not fail the command.
         let members = client.members().await.unwrap_or_else(|error| {
             errln!("muster: cannot list the members again; using the list from before the change: {error}");
             before
         });
-        let environment = Environment {
+        let environment = EtcdEnvironment {
             etcd_name: self.name.clone(),
             etcd_initial_cluster: initial_cluster(&members, &added),
             etcd_initial_cluster_state: "existing",
         };
-        let command = command(&those_that_answer(client).await, &added, self.read_replica);
+        let command = start_command(&reachable_endpoints(client).await, &added, self.read_replica);
         match format {
             Format::Simple | Format::Extended => Ok(format!(
                 "Added member named {} with ID {} to cluster\n\n\
@@ -86,15 +86,16 @@ impl Add {
                 environment.etcd_initial_cluster_state,
             )),
             Format::Json => {
-                let page = Page { member: Shown::new(&added), environment, command };
+                let page = AddedMemberDocument { member: MemberDocument::new(&added), environment, command };
                 serde_json::to_string(&page).map(|text| text + "\n").map_err(Failure::new)
             }
         }
     }
 
-    /// Refuses a name that a member has already: a list with both would start neither. Returns the current members.
-    async fn expect_free_name(&self, client: &Client) -> Result<Vec<Member>, Failure> {
-        let mut left = LOOKS;
+    /// Fails if a member already has the name, because a duplicate makes the initial cluster list unusable. Returns the
+    /// current members.
+    async fn require_free_name(&self, client: &Client) -> Result<Vec<MemberInfo>, Failure> {
+        let mut left = MAX_NAME_CHECKS;
         loop {
             let members = client.members().await.map_err(Failure::new)?;
             let Some(taken) = members.iter().find(|member| member.name == self.name) else {
@@ -107,13 +108,13 @@ impl Add {
                     taken.id, taken.name
                 )));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// The endpoints that answer now; all if none does.
-async fn those_that_answer(client: &Client) -> Vec<Url> {
+/// Returns the endpoints that respond, or all of them if none does.
+async fn reachable_endpoints(client: &Client) -> Vec<Url> {
     let all = client.endpoints();
     let answers = join_all(all.iter().map(|endpoint| client.get_raw(endpoint, "/version"))).await;
     let alive: Vec<Url> =
@@ -121,8 +122,8 @@ async fn those_that_answer(client: &Client) -> Vec<Url> {
     if alive.is_empty() { all } else { alive }
 }
 
-/// Every member that has a name, and the new one under its name to be.
-fn initial_cluster(members: &[Member], added: &Member) -> String {
+/// Builds `ETCD_INITIAL_CLUSTER` from the named members and the new one.
+fn initial_cluster(members: &[MemberInfo], added: &MemberInfo) -> String {
     let others = members.iter().filter(|member| member.id != added.id && !member.name.is_empty());
     let pairs = others
         .chain([added])
@@ -130,8 +131,8 @@ fn initial_cluster(members: &[Member], added: &Member) -> String {
     pairs.collect::<Vec<_>>().join(",")
 }
 
-/// What starts the node, with client URLs at the hosts of its peer URLs.
-fn command(endpoints: &[Url], added: &Member, read_replica: bool) -> String {
+/// Returns the command line that starts the new node. Its client URLs use the hosts of its peer URLs.
+fn start_command(endpoints: &[Url], added: &MemberInfo, read_replica: bool) -> String {
     let endpoints: Vec<&str> = endpoints.iter().map(|url| url.as_str().trim_end_matches('/')).collect();
     let peers = added.peer_urls.join(",");
     let mut clients = Vec::new();
@@ -153,12 +154,12 @@ fn command(endpoints: &[Url], added: &Member, read_replica: bool) -> String {
 mod tests {
     use super::*;
 
-    fn member(id: &str, name: &str) -> Member {
-        Member {
+    fn member(id: &str, name: &str) -> MemberInfo {
+        MemberInfo {
             id: id.into(),
             name: name.into(),
             peer_urls: vec![format!("http://{id}:2380")],
-            ..Member::default()
+            ..MemberInfo::default()
         }
     }
 
@@ -174,7 +175,7 @@ mod tests {
         added.peer_urls =
             ["http://10.0.0.4:2380", "http://10.0.0.4:7001", "http://[::2]:2380"].map(Into::into).into();
         let endpoints = [Url::parse("http://10.0.0.1:2379").unwrap()];
-        let command = command(&endpoints, &added, true);
+        let command = start_command(&endpoints, &added, true);
         assert!(
             command.starts_with("muster store --name new --join http://10.0.0.1:2379 --read-replica "),
             "{command}"

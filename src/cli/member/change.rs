@@ -1,47 +1,47 @@
 //! `muster member remove`, `update`, `promote` and `move-leader`.
 
-use super::{find, told};
+use super::{find, render_result};
 use crate::cli::{Failure, Format};
 use crate::client::{Client, ClientError};
 
-/// Remove a member for good; its node stops
+/// Remove a member permanently; its node stops
 ///
-/// A leader hands over first. What would lose the quorum is refused: if the members that run would no longer be a
-/// majority, start or remove those that do not run first.
+/// A leader transfers leadership first. The removal is refused if the running members would lose the quorum. In that
+/// case, first start or remove the stopped members.
 #[derive(clap::Args, Debug)]
 pub struct Remove {
-    /// Its ID or name
+    /// Member ID or name
     member: String,
 
-    /// Remove it even if that loses the quorum; its vote counts until the others can do without it
+    /// Remove the member even if that loses the quorum; it keeps voting until the others no longer need its vote
     #[arg(long)]
     force: bool,
 }
 
-/// Give a member other peer URLs
+/// Change a member's peer URLs
 ///
-/// The others reach it there from then on. Change what it listens on and restart it.
+/// The other members use the new URLs from then on. Update the member's listen URLs and restart it.
 #[derive(clap::Args, Debug)]
 pub struct Update {
-    /// Its ID or name
+    /// Member ID or name
     member: String,
 
-    /// Where other members reach it, such as http://10.0.0.4:2380
+    /// New peer URLs, such as http://10.0.0.4:2380
     #[arg(value_delimiter = ',', required = true, value_name = "PEER-URLS")]
     urls: Vec<String>,
 }
 
-/// Let a read replica vote
+/// Promote a read replica to a voter
 #[derive(clap::Args, Debug)]
 pub struct Promote {
-    /// Its ID or name
+    /// Member ID or name
     member: String,
 }
 
-/// Have another member lead: the one that is named, or the one that is best prepared
+/// Transfer leadership to another member
 #[derive(clap::Args, Debug)]
 pub struct MoveLeader {
-    /// Its ID or name [default: the member that is best prepared]
+    /// ID or name of the new leader [default: the most up-to-date voter]
     member: Option<String>,
 }
 
@@ -49,18 +49,18 @@ impl Remove {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         let member = match find(client, &self.member).await {
             Ok(member) => member,
-            // The server knows whether such a member was removed before.
+            // Send the request anyway: the server reports whether the member was already removed.
             Err(unknown) => {
                 return match client.remove_member(&self.member, Some(self.force)).await {
-                    Err(ClientError::Declined { status: 410, message }) => Err(Failure::new(message)),
+                    Err(ClientError::Http { status: 410, message }) => Err(Failure::new(message)),
                     Err(_) => Err(unknown),
-                    // The node that listed the members had not heard of it yet.
+                    // The member existed, but the member list was stale.
                     Ok(()) => Ok(format!("Removed member {} from cluster\n", self.member)),
                 };
             }
         };
         client.remove_member(&member.id, Some(self.force)).await.map_err(Failure::new)?;
-        told(format, &member, format!("Removed member {} from cluster", member.id))
+        render_result(format, &member, format!("Removed member {} from cluster", member.id))
     }
 }
 
@@ -72,7 +72,7 @@ impl Update {
         let mut member = find(client, &self.member).await?;
         client.update_member(&member.id, &self.urls).await.map_err(Failure::new)?;
         member.peer_urls = self.urls;
-        told(format, &member, format!("Updated member with ID {} in cluster", member.id))
+        render_result(format, &member, format!("Updated member with ID {} in cluster", member.id))
     }
 }
 
@@ -80,7 +80,7 @@ impl Promote {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         let member = find(client, &self.member).await?;
         client.promote_member(&member.id).await.map_err(Failure::new)?;
-        told(format, &member, format!("Member {} votes as soon as it has caught up", member.id))
+        render_result(format, &member, format!("Member {} votes as soon as it has caught up", member.id))
     }
 }
 
@@ -91,6 +91,6 @@ impl MoveLeader {
             None => None,
         };
         let leader = client.move_leader(to.as_deref()).await.map_err(Failure::new)?;
-        told(format, &leader, format!("Member {} ({}) leads", leader.id, leader.name))
+        render_result(format, &leader, format!("Member {} ({}) leads", leader.id, leader.name))
     }
 }

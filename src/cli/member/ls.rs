@@ -2,26 +2,27 @@
 
 use serde::Serialize;
 
-use super::Shown;
+use super::MemberDocument;
 use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
-use crate::client::{Client, Member, MemberStatus, Reachability, Role};
+use crate::client::{Client, MemberInfo, MemberStatus, Reachability, ReportedMemberRole};
 
-/// The members as a table or as JSON.
+/// Renders the member list as a table or as JSON.
 pub async fn list(client: &Client, format: Format) -> Result<String, Failure> {
     let (members, version) = match client.member_statuses().await.map_err(Failure::new)? {
         Some(statuses) => (statuses.members, statuses.version),
-        None => (of_another_server(client).await?, None),
+        None => (etcd_member_statuses(client).await?, None),
     };
-    let rows: Vec<Row> = members.iter().map(|status| Row::new(status, version.as_deref())).collect();
+    let rows: Vec<MemberListRow> =
+        members.iter().map(|status| MemberListRow::new(status, version.as_deref())).collect();
     match format {
         Format::Simple | Format::Extended => Ok(render(&rows)),
         Format::Json => serde_json::to_string(&rows).map(|text| text + "\n").map_err(Failure::new),
     }
 }
 
-/// What any server of the v2 API tells: who there is and who leads.
-async fn of_another_server(client: &Client) -> Result<Vec<MemberStatus>, Failure> {
+/// Builds member statuses from the plain v2 API, which reports only the members and the leader.
+async fn etcd_member_statuses(client: &Client) -> Result<Vec<MemberStatus>, Failure> {
     let members = client.members().await.map_err(Failure::new)?;
     // Without a leader the list is still worth showing.
     let leader = match client.leader().await {
@@ -29,10 +30,10 @@ async fn of_another_server(client: &Client) -> Result<Vec<MemberStatus>, Failure
         Err(error) if error.is_unavailable() => None,
         Err(error) => return Err(Failure::new(error)),
     };
-    let stand = |member: Member| MemberStatus {
+    let stand = |member: MemberInfo| MemberStatus {
         leader: leader.as_ref() == Some(&member.id),
         member,
-        role: Role::Voter,
+        role: ReportedMemberRole::Voter,
         running: None,
         lag: None,
         version: None,
@@ -42,11 +43,10 @@ async fn of_another_server(client: &Client) -> Result<Vec<MemberStatus>, Failure
     Ok(members.into_iter().map(stand).collect())
 }
 
-/// One member as it is shown.
 #[derive(Serialize)]
-struct Row<'a> {
+struct MemberListRow<'a> {
     #[serde(flatten)]
-    member: Shown<'a>,
+    member: MemberDocument<'a>,
     leader: bool,
     role: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -63,17 +63,17 @@ struct Row<'a> {
     round_trip_ms: Option<u64>,
 }
 
-impl<'a> Row<'a> {
+impl<'a> MemberListRow<'a> {
     fn new(status: &'a MemberStatus, cluster_version: Option<&'a str>) -> Self {
         let MemberStatus { member, leader, role, running, lag, version, .. } = status;
         let role = match role {
-            Role::Voter => "voter",
-            Role::Learner => "learner",
-            Role::Replica => "replica",
+            ReportedMemberRole::Voter => "voter",
+            ReportedMemberRole::Learner => "learner",
+            ReportedMemberRole::Replica => "replica",
         };
         let (leader, running, lag, version) = (*leader, *running, *lag, version.as_deref());
         Self {
-            member: Shown::new(member),
+            member: MemberDocument::new(member),
             leader,
             role,
             running,
@@ -85,8 +85,8 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// The role in words, with what is worth knowing of it.
-    fn words(&self) -> String {
+    /// Returns the ROLE cell, such as "voter, not running".
+    fn role_text(&self) -> String {
         let role = match (self.leader, self.role) {
             (true, _) => "leader",
             (false, "replica") => "read replica",
@@ -97,7 +97,8 @@ impl<'a> Row<'a> {
             (Some(false) | None, Some(Reachability::Refused), _) => "not running",
             (_, Some(Reachability::Refused | Reachability::Unreachable), _) => "unreachable from here",
             (Some(false), ..) => "unreachable from the leader",
-            // Nobody leads who would know. Other servers than Muster's never tell.
+            // Only a leader knows whether a member runs. A member without a version belongs to a non-Muster server,
+            // which never reports it.
             (None, ..) if self.version.is_some() => "no leader",
             (.., Some(lag)) if self.role == "learner" => &format!("{lag} entries behind"),
             _ => return role.to_string(),
@@ -106,29 +107,30 @@ impl<'a> Row<'a> {
     }
 }
 
-fn render(rows: &[Row<'_>]) -> String {
+fn render(rows: &[MemberListRow<'_>]) -> String {
     let cells: Vec<Vec<String>> = rows
         .iter()
         .map(|row| {
-            let Shown { id, name, peer_urls, client_urls } = row.member;
+            let MemberDocument { id, name, peer_urls, client_urls } = row.member;
             let version = row.version.unwrap_or_default();
             vec![
                 id.into(),
                 name.into(),
                 peer_urls.join(","),
                 client_urls.join(","),
-                row.words(),
+                row.role_text(),
                 version.into(),
             ]
         })
         .collect();
-    table::render(&["ID", "NAME", "PEER URLS", "CLIENT URLS", "ROLE", "VERSION"], &cells) + &reached(rows)
+    table::render(&["ID", "NAME", "PEER URLS", "CLIENT URLS", "ROLE", "VERSION"], &cells)
+        + &cluster_version_line(rows)
 }
 
-/// The cluster's version, and who cannot do more when others can; nothing of servers that have none.
-fn reached(rows: &[Row<'_>]) -> String {
+/// Formats the cluster version and the members that keep it from rising. Empty if the server reports no version.
+fn cluster_version_line(rows: &[MemberListRow<'_>]) -> String {
     let Some(cluster) = rows.iter().find_map(|row| row.cluster_version) else { return String::new() };
-    let (behind, ahead): (Vec<&Row>, Vec<&Row>) =
+    let (behind, ahead): (Vec<&MemberListRow>, Vec<&MemberListRow>) =
         rows.iter().partition(|row| row.version.is_none_or(|version| version == cluster));
     if ahead.is_empty() {
         return format!("Cluster version: {cluster}\n");
@@ -150,11 +152,11 @@ mod tests {
     #[test]
     fn roles_say_who_leads_and_who_is_behind_and_an_unstarted_member_has_dashes() {
         let stand = |id: &str, name: &str, leader, role, running, lag| MemberStatus {
-            member: Member {
+            member: MemberInfo {
                 id: id.into(),
                 name: name.into(),
                 peer_urls: vec![format!("http://{id}:2380")],
-                ..Member::default()
+                ..MemberInfo::default()
             },
             leader,
             role,
@@ -165,18 +167,22 @@ mod tests {
             round_trip_ms: None,
         };
         let member_statuses = [
-            stand("a1", "one", true, Role::Voter, true, Some(0)),
-            stand("b2", "two", false, Role::Voter, false, Some(9)),
-            stand("c3", "three", false, Role::Learner, true, Some(120)),
-            stand("d4", "four", false, Role::Replica, true, Some(0)),
-            stand("e5", "", false, Role::Learner, false, None),
+            stand("a1", "one", true, ReportedMemberRole::Voter, true, Some(0)),
+            stand("b2", "two", false, ReportedMemberRole::Voter, false, Some(9)),
+            stand("c3", "three", false, ReportedMemberRole::Learner, true, Some(120)),
+            stand("d4", "four", false, ReportedMemberRole::Replica, true, Some(0)),
+            stand("e5", "", false, ReportedMemberRole::Learner, false, None),
             MemberStatus {
                 reachability: Some(Reachability::Unreachable),
-                ..stand("f6", "six", false, Role::Voter, false, None)
+                ..stand("f6", "six", false, ReportedMemberRole::Voter, false, None)
             },
-            MemberStatus { running: None, ..stand("g7", "seven", false, Role::Voter, true, None) },
+            MemberStatus {
+                running: None,
+                ..stand("g7", "seven", false, ReportedMemberRole::Voter, true, None)
+            },
         ];
-        let rows: Vec<Row> = member_statuses.iter().map(|status| Row::new(status, Some("0.1"))).collect();
+        let rows: Vec<MemberListRow> =
+            member_statuses.iter().map(|status| MemberListRow::new(status, Some("0.1"))).collect();
         assert_eq!(
             render(&rows),
             "ID  NAME   PEER URLS       CLIENT URLS  ROLE                          VERSION\n\
@@ -192,10 +198,10 @@ mod tests {
         let said = |versions: [Option<&'static str>; 3]| {
             let names = ["one", "two", ""];
             let row = |(version, name)| {
-                let first = Row::new(&member_statuses[0], Some("0.1"));
-                Row { member: Shown { name, ..first.member }, version, ..first }
+                let first = MemberListRow::new(&member_statuses[0], Some("0.1"));
+                MemberListRow { member: MemberDocument { name, ..first.member }, version, ..first }
             };
-            reached(&versions.into_iter().zip(names).map(row).collect::<Vec<_>>())
+            cluster_version_line(&versions.into_iter().zip(names).map(row).collect::<Vec<_>>())
         };
         let next = Some("0.2");
         assert_eq!(said([next, Some("0.1"), None]), "Cluster version: 0.1, held by two, a1\n");

@@ -1,4 +1,4 @@
-//! `muster member`: the nodes of the store's cluster.
+//! `muster member`: lists and changes the store's members.
 
 mod add;
 mod change;
@@ -9,9 +9,9 @@ use clap::Subcommand;
 
 use super::{Context, Failure, Format, block_on};
 use crate::cli::terminal::say;
-use crate::client::{Client, Member};
+use crate::client::{Client, MemberInfo};
 
-/// Look at the members of the store's cluster and change them
+/// List and change the store's members
 #[derive(clap::Args, Debug)]
 #[command(
     subcommand_required = true,
@@ -26,22 +26,22 @@ use crate::client::{Client, Member};
 )]
 pub struct Args {
     #[command(subcommand)]
-    verb: Verb,
+    verb: Command,
 }
 
 #[derive(Subcommand, Debug)]
-enum Verb {
-    /// List the members: ID, name, URLs, who leads, and what each does
+enum Command {
+    /// List the members with their IDs, names, URLs and roles
     Ls,
     /// Add a member, and print how to start it
     Add(add::Add),
-    /// Remove a member for good; its node stops
+    /// Remove a member permanently; its node stops
     Remove(change::Remove),
-    /// Give a member other peer URLs
+    /// Change a member's peer URLs
     Update(change::Update),
-    /// Let a read replica vote
+    /// Promote a read replica to a voter
     Promote(change::Promote),
-    /// Have another member lead: the one that is named, or the one that is best prepared
+    /// Transfer leadership to another member
     MoveLeader(change::MoveLeader),
     Restart(restart::Restart),
 }
@@ -51,29 +51,29 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let format = context.output;
     let text = block_on(async {
         match args.verb {
-            Verb::Ls => ls::list(&client, format).await,
-            Verb::Add(verb) => verb.run(&client, format).await,
-            Verb::Remove(verb) => verb.run(&client, format).await,
-            Verb::Update(verb) => verb.run(&client, format).await,
-            Verb::Promote(verb) => verb.run(&client, format).await,
-            Verb::MoveLeader(verb) => verb.run(&client, format).await,
-            Verb::Restart(verb) => verb.run(client).await,
+            Command::Ls => ls::list(&client, format).await,
+            Command::Add(verb) => verb.run(&client, format).await,
+            Command::Remove(verb) => verb.run(&client, format).await,
+            Command::Update(verb) => verb.run(&client, format).await,
+            Command::Promote(verb) => verb.run(&client, format).await,
+            Command::MoveLeader(verb) => verb.run(&client, format).await,
+            Command::Restart(verb) => verb.run(client).await,
         }
     })?;
     say::formatted(format, &text)
 }
 
-/// The member with this id or, if there is none, the one with this name.
-async fn find(client: &Client, named: &str) -> Result<Member, Failure> {
+/// Finds a member by ID, or else by name.
+async fn find(client: &Client, named: &str) -> Result<MemberInfo, Failure> {
     let members = client.members().await.map_err(Failure::new)?;
-    pick(members, named).map_err(Failure::new)
+    find_by_id_or_name(members, named).map_err(Failure::new)
 }
 
-fn pick(members: Vec<Member>, named: &str) -> Result<Member, String> {
+fn find_by_id_or_name(members: Vec<MemberInfo>, named: &str) -> Result<MemberInfo, String> {
     let as_id = named.to_lowercase();
     let as_id = as_id.trim_start_matches('0');
     let (found, others): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.id == as_id);
-    let mut found: Vec<Member> = match found.is_empty() {
+    let mut found: Vec<MemberInfo> = match found.is_empty() {
         true => others.into_iter().filter(|member| !named.is_empty() && member.name == named).collect(),
         false => found,
     };
@@ -86,9 +86,9 @@ fn pick(members: Vec<Member>, named: &str) -> Result<Member, String> {
     }
 }
 
-/// A member as other programs are told of it.
+/// A member in JSON output.
 #[derive(Clone, Copy, serde::Serialize)]
-struct Shown<'a> {
+struct MemberDocument<'a> {
     id: &'a str,
     name: &'a str,
     #[serde(rename = "peerURLs")]
@@ -97,19 +97,19 @@ struct Shown<'a> {
     client_urls: &'a [String],
 }
 
-impl<'a> Shown<'a> {
-    fn new(member: &'a Member) -> Self {
-        let Member { id, name, peer_urls, client_urls, .. } = member;
+impl<'a> MemberDocument<'a> {
+    fn new(member: &'a MemberInfo) -> Self {
+        let MemberInfo { id, name, peer_urls, client_urls, .. } = member;
         Self { id, name, peer_urls, client_urls }
     }
 }
 
-/// One line for people, or the member for programs.
-fn told(format: Format, member: &Member, line: String) -> Result<String, Failure> {
+/// Returns `line` for text output, or the member as JSON.
+fn render_result(format: Format, member: &MemberInfo, line: String) -> Result<String, Failure> {
     match format {
         Format::Simple | Format::Extended => Ok(line + "\n"),
         Format::Json => {
-            serde_json::to_string(&Shown::new(member)).map(|text| text + "\n").map_err(Failure::new)
+            serde_json::to_string(&MemberDocument::new(member)).map(|text| text + "\n").map_err(Failure::new)
         }
     }
 }
@@ -118,17 +118,17 @@ fn told(format: Format, member: &Member, line: String) -> Result<String, Failure
 mod tests {
     use super::*;
 
-    fn member(id: &str, name: &str) -> Member {
-        Member { id: id.into(), name: name.into(), ..Member::default() }
+    fn member(id: &str, name: &str) -> MemberInfo {
+        MemberInfo { id: id.into(), name: name.into(), ..MemberInfo::default() }
     }
 
     #[test]
     fn members_are_named_by_id_first_and_then_by_name() {
         let members = || vec![member("a1", "one"), member("b2", "a1"), member("c3", ""), member("d4", "one")];
-        assert_eq!(pick(members(), "a1").map(|m| m.id), Ok("a1".into()));
-        assert_eq!(pick(members(), "00A1").map(|m| m.id), Ok("a1".into()));
-        assert!(pick(members(), "one").unwrap_err().contains("several"));
-        assert!(pick(members(), "").is_err());
-        assert!(pick(members(), "two").unwrap_err().contains("muster member ls"));
+        assert_eq!(find_by_id_or_name(members(), "a1").map(|m| m.id), Ok("a1".into()));
+        assert_eq!(find_by_id_or_name(members(), "00A1").map(|m| m.id), Ok("a1".into()));
+        assert!(find_by_id_or_name(members(), "one").unwrap_err().contains("several"));
+        assert!(find_by_id_or_name(members(), "").is_err());
+        assert!(find_by_id_or_name(members(), "two").unwrap_err().contains("muster member ls"));
     }
 }

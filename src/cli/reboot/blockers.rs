@@ -6,22 +6,22 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::ids::MachineId;
-use crate::model::reboot::{Holder, Method, Phase};
-use crate::reboot::forecast::Candidate;
-use crate::reboot::gate::QUORUM_AT_RISK;
-use crate::reboot::overview::{Line, Overview};
+use crate::model::reboot::{RebootMethod, RebootPhase, RebootRecord};
+use crate::reboot::forecast::RebootCandidate;
+use crate::reboot::health::QUORUM_AT_RISK;
+use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 use crate::reboot::records::Indexed;
 
-/// Time beyond its usual reboot after which an absent lock holder is overdue.
-const RETURN_GRACE: Duration = Duration::from_secs(30);
+/// Time beyond its usual reboot duration after which an absent lock holder is overdue.
+const RETURN_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Blocked machines, each with the reason.
-pub(super) type Blockers = BTreeMap<MachineId, String>;
+pub(super) type RebootBlockers = BTreeMap<MachineId, String>;
 
 /// A group's state at one time.
 pub(super) struct GroupSnapshot<'a> {
-    pub overview: &'a Overview,
-    pub holders: &'a BTreeMap<MachineId, Indexed<Holder>>,
+    pub overview: &'a RebootGroupStatus,
+    pub holders: &'a BTreeMap<MachineId, Indexed<RebootRecord>>,
     /// Candidates that are known to be down.
     pub absent: &'a BTreeSet<MachineId>,
     pub now: Timestamp,
@@ -29,116 +29,122 @@ pub(super) struct GroupSnapshot<'a> {
 
 impl GroupSnapshot<'_> {
     /// Returns the blocked candidates and the number of slots that the others can use.
-    pub(super) fn blockers(&self, candidates: &[Candidate]) -> (Blockers, usize) {
+    pub(super) fn blockers(&self, candidates: &[RebootCandidate]) -> (RebootBlockers, usize) {
         let own = candidates.iter().filter_map(|it| Some((it.id.clone(), self.own_blocker(it)?)));
-        let mut blocked: Blockers = own.collect();
-        if candidates.iter().any(|it| it.holds && !blocked.contains_key(&it.id)) {
+        let mut blocked: RebootBlockers = own.collect();
+        if candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
             // Quorum and budgets recover when the running reboot ends.
             blocked.retain(|_, why| !why.starts_with(QUORUM_AT_RISK) && !why.starts_with("budget "));
         }
         let lines = &self.overview.machines;
         let occupied: Vec<String> =
-            lines.iter().filter_map(|line| self.lasting_hold(line, &blocked)).collect();
+            lines.iter().filter_map(|line| self.indefinite_hold(line, &blocked)).collect();
         let slots = usize::try_from(self.overview.max).unwrap_or(1).saturating_sub(occupied.len());
         let common = match lines.iter().find(|line| line.stuck) {
             Some(line) => Some(format!("the roll-out has stopped at {}: {}", line.machine, failure(line))),
             None => (slots == 0).then(|| format!("the lock is held by {}", occupied.join(", "))),
         };
         if let Some(why) = common {
-            for waiting in candidates.iter().filter(|it| !it.holds) {
+            for waiting in candidates.iter().filter(|it| !it.holds_slot) {
                 blocked.entry(waiting.id.clone()).or_insert_with(|| why.clone());
             }
         }
         (blocked, slots)
     }
 
-    /// Describes a lock holder if there is no telling when it releases its slot.
-    fn lasting_hold(&self, line: &Line, blocked: &Blockers) -> Option<String> {
+    /// Describes a lock holder whose release time cannot be predicted.
+    fn indefinite_hold(&self, line: &MachineRebootStatus, blocked: &RebootBlockers) -> Option<String> {
         let why = match blocked.get(&line.machine) {
             Some(why) => why.as_str(),
-            None if line.is_under_way() => return None,
+            None if line.is_pending() => return None,
             None if self.overview.external.contains(&line.machine) => "a FleetLock or locksmith client",
             None => "locked by an operator or another program",
         };
         line.holds.then(|| format!("{} ({why})", line.machine))
     }
 
-    fn own_blocker(&self, candidate: &Candidate) -> Option<String> {
+    fn own_blocker(&self, candidate: &RebootCandidate) -> Option<String> {
         let id = &candidate.id;
         let holder = self.holders.get(id).map(|(holder, _)| holder);
         if self.absent.contains(id)
-            && !holder.is_some_and(|holder| self.is_expected_back(holder, candidate.takes))
+            && !holder.is_some_and(|holder| self.is_expected_back(holder, candidate.duration))
         {
-            return Some(match candidate.holds {
+            return Some(match candidate.holds_slot {
                 true => format!("absent; if it will not return: muster reboot unlock {id}"),
                 false => "absent: the machine or its agent is down".into(),
             });
         }
-        let line = self.overview.machines.iter().find(|line| line.machine == *id && line.is_under_way())?;
+        let line = self.overview.machines.iter().find(|line| line.machine == *id && line.is_pending())?;
         match holder {
             _ if line.stuck => Some(format!("unhealthy: {}", failure(line))),
             None => line.waits_for.clone().filter(|_| !line.is_newly_requested(self.now)),
             Some(holder) => {
-                let is_held_back =
-                    !holder.ready && matches!(holder.phase, Phase::WaitingForLock | Phase::Leaving);
+                let is_held_back = !holder.ready
+                    && matches!(holder.phase, RebootPhase::WaitingForLock | RebootPhase::Leaving);
                 holder.waits_for.clone().filter(|_| is_held_back)
             }
         }
     }
 
-    fn is_expected_back(&self, holder: &Holder, usual: Duration) -> bool {
-        let limit = usual.saturating_add(RETURN_GRACE).as_secs();
-        holder.method != Some(Method::PowerOff)
+    fn is_expected_back(&self, holder: &RebootRecord, usual: Duration) -> bool {
+        let limit = usual.saturating_add(RETURN_GRACE_PERIOD).as_secs();
+        holder.method != Some(RebootMethod::PowerOff)
             && holder.left.is_some_and(|left| left.seconds_until(self.now) <= limit)
     }
 }
 
-fn failure(line: &Line) -> &str {
+fn failure(line: &MachineRebootStatus) -> &str {
     line.waits_for.as_deref().unwrap_or("no reason recorded")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::Moment;
-    use crate::model::reboot::Group;
-    use crate::reboot::semaphore::Semaphore;
+    use crate::model::RecordTime;
+    use crate::model::reboot::RebootGroup;
+    use crate::reboot::semaphore::RebootSemaphore;
 
-    fn record(phase: Phase, waits_for: Option<&str>) -> Holder {
-        let start = Moment::new(Timestamp::UNIX_EPOCH);
-        let left = (phase >= Phase::Leaving).then_some(start);
-        Holder {
+    fn record(phase: RebootPhase, waits_for: Option<&str>) -> RebootRecord {
+        let start = RecordTime::new(Timestamp::UNIX_EPOCH);
+        let left = (phase >= RebootPhase::Leaving).then_some(start);
+        RebootRecord {
             phase,
             left,
             waits_for: waits_for.map(Into::into),
-            ..Holder::new(start, "boot".into(), "test".into())
+            ..RebootRecord::new(start, "boot".into(), "test".into())
         }
     }
 
-    fn queued() -> Holder {
-        Holder { ready: true, ..record(Phase::WaitingForLock, Some("the lock is taken")) }
+    fn queued() -> RebootRecord {
+        RebootRecord { ready: true, ..record(RebootPhase::WaitingForLock, Some("the lock is taken")) }
     }
 
     /// Returns the blockers of the machines `a` and `b`, which share one slot and usually take 60 s.
-    fn blockers(records: [Holder; 2], is_a_absent: bool, seconds: i64) -> [String; 2] {
+    fn blockers(records: [RebootRecord; 2], is_a_absent: bool, seconds: i64) -> [String; 2] {
         let ids: [MachineId; 2] = ["a", "b"].map(|id| id.parse().unwrap());
         let holders: BTreeMap<_, _> = ids.iter().cloned().zip(records.map(|record| (record, 1))).collect();
-        let (mut semaphore, mut candidates) = (Semaphore::default(), Vec::new());
+        let (mut semaphore, mut candidates) = (RebootSemaphore::default(), Vec::new());
         for (id, (holder, _)) in &holders {
-            let holds = holder.phase >= Phase::Draining && semaphore.acquire(id).is_ok();
-            candidates.push(Candidate {
+            let holds = holder.phase >= RebootPhase::Draining && semaphore.acquire(id).is_ok();
+            candidates.push(RebootCandidate {
                 id: id.clone(),
                 since: holder.since,
                 windows: vec![],
                 blackouts: vec![],
                 paused_until: None,
-                takes: Duration::from_secs(60),
-                holds,
-                stores: false,
+                duration: Duration::from_secs(60),
+                holds_slot: holds,
+                runs_store_member: false,
             });
         }
-        let overview =
-            Overview::new(&Group::default(), &semaphore, &holders, &[].into(), &[].into(), &[].into());
+        let overview = RebootGroupStatus::new(
+            &RebootGroup::default(),
+            &semaphore,
+            &holders,
+            &[].into(),
+            &[].into(),
+            &[].into(),
+        );
         let absent = is_a_absent.then(|| ids[0].clone()).into_iter().collect();
         let now = Timestamp::from_second(seconds).unwrap();
         let (mut blocked, _) = GroupSnapshot { overview: &overview, holders: &holders, absent: &absent, now }
@@ -148,8 +154,8 @@ mod tests {
 
     #[test]
     fn an_absent_holder_blocks_the_queue_unless_it_is_within_its_usual_reboot() {
-        assert_eq!(blockers([record(Phase::Leaving, None), queued()], true, 90), ["", ""]);
-        for (phase, seconds) in [(Phase::Leaving, 91), (Phase::Draining, 1)] {
+        assert_eq!(blockers([record(RebootPhase::Leaving, None), queued()], true, 90), ["", ""]);
+        for (phase, seconds) in [(RebootPhase::Leaving, 91), (RebootPhase::Draining, 1)] {
             let [a, b] = blockers([record(phase, None), queued()], true, seconds);
             assert_eq!(a, "absent; if it will not return: muster reboot unlock a");
             assert_eq!(b, format!("the lock is held by a ({a})"));
@@ -158,8 +164,11 @@ mod tests {
 
     #[test]
     fn an_inhibitor_blocks_one_machine_and_a_stopped_rollout_blocks_all() {
-        assert_eq!(blockers([record(Phase::WaitingForLock, Some("apt")), queued()], false, 1), ["apt", ""]);
-        let stuck = Holder { stuck: true, ..record(Phase::Checking, Some("degraded")) };
+        assert_eq!(
+            blockers([record(RebootPhase::WaitingForLock, Some("apt")), queued()], false, 1),
+            ["apt", ""]
+        );
+        let stuck = RebootRecord { stuck: true, ..record(RebootPhase::Checking, Some("degraded")) };
         assert_eq!(
             blockers([stuck, queued()], false, 1),
             ["unhealthy: degraded", "the roll-out has stopped at a: degraded"]
@@ -168,8 +177,8 @@ mod tests {
 
     #[test]
     fn the_quorum_blocks_only_if_no_running_reboot_will_restore_it() {
-        let waiting = || record(Phase::WaitingForLock, Some(QUORUM_AT_RISK));
-        assert_eq!(blockers([record(Phase::Leaving, None), waiting()], true, 1), ["", ""]);
+        let waiting = || record(RebootPhase::WaitingForLock, Some(QUORUM_AT_RISK));
+        assert_eq!(blockers([record(RebootPhase::Leaving, None), waiting()], true, 1), ["", ""]);
         assert_eq!(blockers([queued(), waiting()], false, 1), ["", QUORUM_AT_RISK]);
     }
 }

@@ -4,7 +4,7 @@ use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::reboot::outdated;
 
-/// Lists the programs that use files which were replaced; fails without a word if there are some.
+/// Lists processes that use replaced files. Exits with status 1, without an error message, if there are any.
 pub(super) fn run(output: Format) -> Result<(), Failure> {
     let found = outdated::find()
         .map_err(|error| Failure::with_code(2, format!("cannot look at the processes: {error}")))?;

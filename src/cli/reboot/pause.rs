@@ -6,23 +6,23 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use super::Chosen;
-use super::render::local;
+use super::SelectedMachines;
+use super::render::local_time;
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::clock::wall_time;
-use crate::model::Moment;
-use crate::model::reboot::{Group, Pause};
-use crate::reboot::lock::Lock;
-use crate::reboot::records::Records;
+use crate::model::RecordTime;
+use crate::model::reboot::{RebootGroup, RebootPause};
+use crate::reboot::lock::RebootLock;
+use crate::reboot::records::RebootRecords;
 
-/// Longest pause with an end; etcd overflows on very long TTLs.
+/// Longest timed pause; etcd overflows on very long TTLs.
 const MAX_PAUSE: Duration = Duration::from_secs(3653 * 86_400);
 
-/// Let nobody reboot for now.
+/// Pause reboots of the group or of individual machines.
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
-    /// Why, for people who look
+    /// Reason to show in status output
     #[arg(long, value_name = "TEXT")]
     reason: String,
 
@@ -31,19 +31,19 @@ pub(super) struct Args {
     until: Option<String>,
 
     #[command(flatten)]
-    whom: Whom,
+    whom: PauseTargetArgs,
 }
 
-/// Whom it is about.
+/// Machines to pause or resume.
 #[derive(clap::Args, Debug)]
-pub(super) struct Whom {
-    /// Only these machines, by id, host name or the beginning of either [default: the whole group]
+pub(super) struct PauseTargetArgs {
+    /// Only these machines: id, host name, or a prefix of either [default: the whole group]
     #[arg(long = "machine", value_name = "MACHINE", value_delimiter = ',')]
     machines: Vec<String>,
 }
 
-pub(super) async fn pause(args: Args, client: Client, group: Group) -> Result<(), Failure> {
-    let records = Records::new(client.clone(), group.clone());
+pub(super) async fn pause(args: Args, client: Client, group: RebootGroup) -> Result<(), Failure> {
+    let records = RebootRecords::new(client.clone(), group.clone());
     let now = wall_time();
     let until = args
         .until
@@ -52,41 +52,42 @@ pub(super) async fn pause(args: Args, client: Client, group: Group) -> Result<()
                 .map_err(|why| Failure::usage(format!("--until {text}: {why}")))
         })
         .transpose()?;
-    let pause = Pause { since: Moment::new(now), reason: args.reason, until: until.map(Moment::new) };
-    let end = until.map(|until| format!("{} or ", local(until))).unwrap_or_default();
+    let pause =
+        RebootPause { since: RecordTime::new(now), reason: args.reason, until: until.map(RecordTime::new) };
+    let end = until.map(|until| format!("{} or ", local_time(until))).unwrap_or_default();
     if args.whom.machines.is_empty() {
-        Lock::new(client, &group).expect().await.map_err(Failure::new)?;
+        RebootLock::new(client, &group).require_exists().await.map_err(Failure::new)?;
         records.put_pause(None, &pause).await.map_err(Failure::new)?;
         outln!("nobody of group {group} reboots until {end}muster reboot resume: {}", pause.reason);
         return Ok(());
     }
-    let chosen = Chosen::read(&client, &group, &args.whom.machines).await?;
+    let chosen = SelectedMachines::read(&client, &group, &args.whom.machines).await?;
     for id in &chosen.machines {
         records.put_pause(Some(id), &pause).await.map_err(Failure::new)?;
-        let name = chosen.known.name(id);
+        let name = chosen.lookup.name(id);
         outln!("{name} does not reboot until {end}muster reboot resume --machine {name}: {}", pause.reason);
     }
     Ok(())
 }
 
-pub(super) async fn resume(whom: Whom, client: Client, group: Group) -> Result<(), Failure> {
-    let records = Records::new(client.clone(), group.clone());
+pub(super) async fn resume(whom: PauseTargetArgs, client: Client, group: RebootGroup) -> Result<(), Failure> {
+    let records = RebootRecords::new(client.clone(), group.clone());
     if whom.machines.is_empty() {
-        Lock::new(client, &group).expect().await.map_err(Failure::new)?;
+        RebootLock::new(client, &group).require_exists().await.map_err(Failure::new)?;
         if !records.remove_pause(None).await.map_err(Failure::new)? {
-            let paused = !records.paused().await.map_err(Failure::new)?.is_empty();
+            let paused = !records.machine_pauses().await.map_err(Failure::new)?.is_empty();
             let but = if paused { ", but those of single machines are: --machine" } else { "" };
             return Err(Failure::new(format!("the reboots of group {group} are not paused{but}")));
         }
         outln!("group {group} reboots again when it is wanted");
         return Ok(());
     }
-    let chosen = Chosen::read(&client, &group, &whom.machines).await?;
+    let chosen = SelectedMachines::read(&client, &group, &whom.machines).await?;
     let mut others = Vec::new();
     for id in &chosen.machines {
         match records.remove_pause(Some(id)).await.map_err(Failure::new)? {
-            true => outln!("{} reboots again when it is wanted", chosen.known.name(id)),
-            false => others.push(chosen.known.name(id)),
+            true => outln!("{} reboots again when it is wanted", chosen.lookup.name(id)),
+            false => others.push(chosen.lookup.name(id)),
         }
     }
     if others.is_empty() { Ok(()) } else { Err(Failure::new(format!("not paused: {}", others.join(", ")))) }

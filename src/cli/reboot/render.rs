@@ -1,17 +1,17 @@
-//! A group's reboot lock as people see it.
+//! Formats a reboot group's status as text.
 
 use jiff::Timestamp;
 
-use crate::cli::terminal::machines::Machines;
+use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::table;
 use crate::clock::wall_time;
 use crate::ids::MachineId;
-use crate::model::Moment;
-use crate::model::reboot::Group;
-use crate::reboot::overview::{Line, Overview};
+use crate::model::RecordTime;
+use crate::model::reboot::RebootGroup;
+use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 
-/// The lock and everybody who has to do with it.
-pub(super) fn overview(overview: &Overview, known: &Machines) -> String {
+/// Formats the output of `muster reboot status`.
+pub(super) fn overview(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
     let share = overview.share.as_ref().map(|share| format!(" ({share} of the group)")).unwrap_or_default();
     let mut text = format!("Available: {}\nMax: {}{share}\n", overview.available, overview.max);
     text.push_str(&notices(overview, known));
@@ -28,7 +28,7 @@ pub(super) fn overview(overview: &Overview, known: &Machines) -> String {
 }
 
 /// Lines for the group's pause and for each machine that needs a manual reboot.
-pub(in crate::cli) fn notices(overview: &Overview, known: &Machines) -> String {
+pub(in crate::cli) fn notices(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
     let paused =
         overview.paused.iter().map(|why| format!("Paused: {why}{}\n", pause_end(overview.paused_until)));
     let required = overview.required.iter().map(|(id, required)| {
@@ -44,7 +44,7 @@ pub(in crate::cli) fn notices(overview: &Overview, known: &Machines) -> String {
 
 /// The command line that requests a reboot of `machine`.
 pub(in crate::cli) fn request_command(group: &str, machine: &str) -> String {
-    let group = if group == Group::default().as_str() {
+    let group = if group == RebootGroup::default().as_str() {
         String::new()
     } else {
         format!(" --group '{}'", group.replace('\'', r"'\''"))
@@ -53,17 +53,17 @@ pub(in crate::cli) fn request_command(group: &str, machine: &str) -> String {
 }
 
 /// Suffix for the reason of a pause; empty if the pause has no end.
-pub(super) fn pause_end(until: Option<Moment>) -> String {
-    until.map(|until| format!(", until {}", local(until.into()))).unwrap_or_default()
+pub(super) fn pause_end(until: Option<RecordTime>) -> String {
+    until.map(|until| format!(", until {}", local_time(until.into()))).unwrap_or_default()
 }
 
-/// A time as people read it, in this machine's time zone.
-pub(super) fn local(time: Timestamp) -> String {
+/// Formats a time in this machine's time zone.
+pub(super) fn local_time(time: Timestamp) -> String {
     time.to_zoned(jiff::tz::TimeZone::system()).strftime("%a %Y-%m-%d %H:%M %Z").to_string()
 }
 
-/// One line for each machine that does not reboot now.
-pub(super) fn pauses(overview: &Overview, known: &Machines) -> String {
+/// Returns one line per paused machine.
+pub(super) fn pauses(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
     let line = |(id, why): (&MachineId, &String)| {
         let name = known.name(id);
         let end = pause_end(overview.pauses_until.get(id).copied());
@@ -72,8 +72,12 @@ pub(super) fn pauses(overview: &Overview, known: &Machines) -> String {
     overview.pauses.iter().map(line).collect()
 }
 
-/// One line for each machine that holds the lock, is on its way or was asked to go.
-pub(in crate::cli) fn machines(overview: &Overview, known: &Machines, now: Timestamp) -> String {
+/// Formats the table of lock holders and pending reboots.
+pub(in crate::cli) fn machines(
+    overview: &RebootGroupStatus,
+    known: &MachineLookup,
+    now: Timestamp,
+) -> String {
     let rows: Vec<Vec<String>> = overview
         .machines
         .iter()
@@ -82,18 +86,18 @@ pub(in crate::cli) fn machines(overview: &Overview, known: &Machines, now: Times
                 known.name(&line.machine),
                 if line.holds { "held".into() } else { String::new() },
                 line.phase.clone(),
-                line.since.map(|since| table::span(since.seconds_until(now))).unwrap_or_default(),
+                line.since.map(|since| table::format_duration(since.seconds_until(now))).unwrap_or_default(),
                 line.reason.clone().unwrap_or_default(),
-                line.waits_for.as_deref().map(|why| known.told(why)).unwrap_or_default(),
-                remark(line, overview.external.contains(&line.machine)).into(),
+                line.waits_for.as_deref().map(|why| known.with_host_names(why)).unwrap_or_default(),
+                note_cell(line, overview.external.contains(&line.machine)).into(),
             ]
         })
         .collect();
     table::render(&["MACHINE", "LOCK", "PHASE", "FOR", "REASON", "WAITS BECAUSE", "NOTE"], &rows)
 }
 
-/// What else there is to say of a machine.
-fn remark(line: &Line, is_external: bool) -> &'static str {
+/// Returns the text of the NOTE column.
+fn note_cell(line: &MachineRebootStatus, is_external: bool) -> &'static str {
     match (line.stuck, line.holds && !line.present) {
         (true, _) => "nobody else goes",
         (false, true) if is_external => "FleetLock or locksmith client; releases its slot after its reboot",
@@ -112,41 +116,41 @@ mod tests {
 
     #[test]
     fn a_free_lock_is_two_lines() {
-        let free = Overview {
+        let free = RebootGroupStatus {
             group: "default".into(),
             available: 1,
             max: 1,
             machines: vec![],
-            ..Overview::default()
+            ..RebootGroupStatus::default()
         };
-        assert_eq!(overview(&free, &Machines::default()), "Available: 1\nMax: 1\n");
+        assert_eq!(overview(&free, &MachineLookup::default()), "Available: 1\nMax: 1\n");
     }
 
     #[test]
     fn a_machine_that_waits_says_why() {
         let id: MachineId = "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap();
-        let line = Line {
+        let line = MachineRebootStatus {
             machine: id.clone(),
             hostname: None,
             holds: true,
             phase: "checking".into(),
-            since: Some(Moment::new(at("2026-01-31T12:00:00Z"))),
+            since: Some(RecordTime::new(at("2026-01-31T12:00:00Z"))),
             reason: Some("kernel".into()),
             waits_for: Some("systemd says degraded".into()),
             present: true,
             stuck: true,
         };
-        let held = Overview {
+        let held = RebootGroupStatus {
             group: "default".into(),
             available: 0,
             max: 1,
             machines: vec![line],
-            ..Overview::default()
+            ..RebootGroupStatus::default()
         };
         let info =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"b"}}"#)).unwrap();
         assert_eq!(
-            machines(&held, &Machines::present([(&id, &info)]), at("2026-01-31T12:01:30Z")),
+            machines(&held, &MachineLookup::present([(&id, &info)]), at("2026-01-31T12:01:30Z")),
             "MACHINE      LOCK  PHASE     FOR    REASON  WAITS BECAUSE          NOTE\n\
              m1/8cd4acaf  held  checking  1m30s  kernel  systemd says degraded  nobody else goes\n"
         );

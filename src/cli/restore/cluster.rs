@@ -1,4 +1,4 @@
-//! A backup back into the running cluster.
+//! Restores a backup into the running cluster.
 
 use std::io::{IsTerminal, Read};
 use std::path::Path;
@@ -6,16 +6,15 @@ use std::path::Path;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::super::backup::{Progress, checksum, name, open, render, verify};
+use super::super::backup::{ProgressLine, display_name, format_checksum, open, render, verify};
 use super::super::{Context, Failure, Format, block_on};
-use crate::client::{Client, TransferError, Upload};
+use crate::client::{BackupTransferError, Client, RestoreUpload};
 use crate::store::{BackupReader, BackupSummary};
 
-/// Read from the file at a time.
-const READ_BYTES: usize = 1 << 20;
+const READ_BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Serialize)]
-struct Page {
+struct RestoreDocument {
     index: u64,
     keys: u64,
     directories: u64,
@@ -30,10 +29,10 @@ pub(super) fn run(path: &Path, yes: bool, context: &Context) -> Result<(), Failu
     }
     let index = block_on(restore(path, &summary, &client))?;
     let counts = summary.counts;
-    let sha256 = checksum(&summary.sha256);
+    let sha256 = format_checksum(&summary.sha256);
     match context.output {
         Format::Json => {
-            let page = Page { index, keys: counts.keys, directories: counts.directories, sha256 };
+            let page = RestoreDocument { index, keys: counts.keys, directories: counts.directories, sha256 };
             jsonln!(serde_json::to_string(&page).map_err(Failure::new)?);
         }
         Format::Simple | Format::Extended => {
@@ -43,7 +42,7 @@ pub(super) fn run(path: &Path, yes: bool, context: &Context) -> Result<(), Failu
     Ok(())
 }
 
-/// Asks whoever sits there.
+/// Prompts for confirmation. Fails if standard input is not a terminal.
 fn confirm(path: &Path, summary: &BackupSummary, client: &Client) -> Result<(), Failure> {
     if !std::io::stdin().is_terminal() {
         return Err(Failure::usage(
@@ -61,37 +60,37 @@ fn confirm(path: &Path, summary: &BackupSummary, client: &Client) -> Result<(), 
 
 async fn restore(path: &Path, summary: &BackupSummary, client: &Client) -> Result<u64, Failure> {
     let mut upload = client.restore();
-    upload.begin(&summary.needs.to_string()).await.map_err(|e| unchanged(&e))?;
+    upload.begin(&summary.required_version.to_string()).await.map_err(|e| aborted_failure(&e))?;
     if let Err(failure) = send(path, &mut upload).await {
         upload.abort().await;
         return Err(failure);
     }
-    // The checksum of the first reading: a file that has changed since is refused.
-    upload.commit(&summary.chain).await.map_err(|error| match &error {
-        TransferError::Client(_) => Failure::new(format!(
+    // Commit with the checksum from the verification pass, so that a file changed since then is rejected.
+    upload.commit(&summary.chunks_checksum).await.map_err(|error| match &error {
+        BackupTransferError::Client(_) => Failure::new(format!(
             "it is not known whether the keys were replaced: {error}; look at them, or restore again"
         )),
-        TransferError::Refused(_) | TransferError::NoSuchPage(_) | TransferError::BrokeOff(_) => {
-            unchanged(&error)
-        }
+        BackupTransferError::Refused(_)
+        | BackupTransferError::Unsupported(_)
+        | BackupTransferError::Interrupted(_) => aborted_failure(&error),
     })
 }
 
-async fn send(path: &Path, upload: &mut Upload) -> Result<(), Failure> {
-    let damaged = |e| Failure::new(format!("{}: {e}; nothing was changed", name(path)));
+async fn send(path: &Path, upload: &mut RestoreUpload) -> Result<(), Failure> {
+    let damaged = |e| Failure::new(format!("{}: {e}; nothing was changed", display_name(path)));
     let mut input = open(path)?;
     let mut reader = BackupReader::default();
-    let mut progress = Progress::new("sent");
-    let mut bytes = vec![0; READ_BYTES];
+    let mut progress = ProgressLine::new("sent");
+    let mut bytes = vec![0; READ_BUFFER_BYTES];
     loop {
         let length = match input.read(&mut bytes) {
             Ok(0) => break,
             Ok(length) => length,
-            Err(error) => return Err(Failure::new(format!("cannot read {}: {error}", name(path)))),
+            Err(error) => return Err(Failure::new(format!("cannot read {}: {error}", display_name(path)))),
         };
         reader.push(&bytes[..length]);
-        while let Some(chunk) = reader.chunk().map_err(damaged)? {
-            upload.chunk(Bytes::clone(&chunk)).await.map_err(|e| unchanged(&e))?;
+        while let Some(chunk) = reader.next_chunk().map_err(damaged)? {
+            upload.chunk(Bytes::clone(&chunk)).await.map_err(|e| aborted_failure(&e))?;
         }
         let (bytes, counts) = reader.progress();
         progress.show(bytes, Some(counts));
@@ -99,6 +98,6 @@ async fn send(path: &Path, upload: &mut Upload) -> Result<(), Failure> {
     reader.finish().map_err(damaged).map(drop)
 }
 
-fn unchanged(error: &TransferError) -> Failure {
+fn aborted_failure(error: &BackupTransferError) -> Failure {
     Failure::new(format!("{error}; nothing was changed"))
 }

@@ -1,39 +1,39 @@
-//! `muster restore`: a backup back into the running cluster, or into the data folders of a new one.
+//! `muster restore`: restores a backup into the running cluster or into a new data directory.
 
 mod cluster;
-mod folder;
+mod data_dir;
 
 use std::path::PathBuf;
 
 use super::{Context, Failure};
 
-/// Replace all keys of the running cluster by those of a backup, or start a new cluster with them.
+/// Replace all keys of the running cluster with a backup, or create a new cluster from it.
 ///
-/// The file is checked whole before anything is sent, and again by every member. The keys are replaced on all members
-/// at once, between two writes; members stay who they are. Whoever watches is told to read anew. Keys that run out
-/// have as much time left from then on as they had when the backup was taken.
+/// The whole file is verified before it is sent, and again by every member. The keys are replaced atomically on all
+/// members, and the membership does not change. Watchers are told to read again. Keys resume with the TTL that they had
+/// left when the backup was taken.
 ///
-/// With --data-dir no server is asked: the data folder of one member of a new cluster is made. Do that with the same
-/// file and --initial-cluster for each member, then start them with `muster store` and the same flags.
+/// With --data-dir, the command works offline and creates the data directory of one member of a new cluster. Run it for
+/// each member with the same file and --initial-cluster. Then start the members with `muster store` and the same flags.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// The backup
+    /// Backup file
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
-    /// Do not ask before all keys are replaced
+    /// Replace all keys without asking for confirmation
     #[arg(long, short, conflicts_with = "data_dir")]
     yes: bool,
 
     #[command(flatten)]
-    new: New,
+    new: NewMemberArgs,
 }
 
-/// The member whose data folder is to be made.
+/// The member whose data directory is created.
 #[derive(clap::Args, Debug)]
 #[command(next_help_heading = "Options of a new cluster")]
-struct New {
-    /// Make this data folder, which must be empty or not exist, instead of changing a running cluster
+struct NewMemberArgs {
+    /// Restore into this new or empty data directory instead of a running cluster
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
@@ -41,15 +41,15 @@ struct New {
     #[arg(long, requires = "data_dir")]
     name: Option<String>,
 
-    /// Where other members reach it [default: http://localhost:2380]
+    /// Peer URLs to advertise to other members [default: http://localhost:2380]
     #[arg(long, value_name = "URLS", value_delimiter = ',', requires = "data_dir")]
     initial_advertise_peer_urls: Option<Vec<String>>,
 
-    /// The first members, the same for each: a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,...
+    /// Initial members, identical for every member: a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,...
     #[arg(long, value_name = "NAME=URL,...", requires = "data_dir")]
     initial_cluster: Option<String>,
 
-    /// Keeps clusters with the same URLs apart [default: etcd-cluster]
+    /// Token that distinguishes clusters with the same URLs [default: etcd-cluster]
     #[arg(long, value_name = "TOKEN", requires = "data_dir")]
     initial_cluster_token: Option<String>,
 }
@@ -59,7 +59,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         return Err(Failure::usage("a backup is read twice: save it to a file first"));
     }
     if args.new.data_dir.is_some() {
-        folder::run(&args.file, args.new, context)
+        data_dir::run(&args.file, args.new, context)
     } else {
         cluster::run(&args.file, args.yes, context)
     }

@@ -1,26 +1,26 @@
-//! Shows how a run goes on, until it is over.
+//! Prints a run's output and progress until it ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
-use super::{begin, list};
-use crate::cli::journal::{Entry, Followers, Heard, Question};
-use crate::cli::terminal::lines::Lines;
+use super::{control, list};
+use crate::cli::journal::{FollowEvent, JournalEntry, JournalFollowers, LogQuery};
+use crate::cli::terminal::status_lines::StatusLines;
 use crate::cli::terminal::{signals, table, this_machine};
-use crate::cli::unit::View;
+use crate::cli::unit::ClusterView;
 use crate::cli::{Failure, Format};
-use crate::client::{Agents, Client, Mirror};
+use crate::client::{AgentClient, Client, Mirror};
 use crate::config::ClientSettings;
 use crate::ids::MachineId;
-use crate::model::run::{Outcome, Progress, RunId, Turn};
-use crate::model::tree::Tree;
+use crate::model::run::{ExecutionOutcome, ExecutionRecord, RunId, RunProgress};
+use crate::model::tree::DirectoryTree;
 
-/// Lines that a machine writes down itself, at most.
-const LAST_WORDS: usize = 10;
+/// Maximum number of output lines that an agent saves in the store.
+const MAX_TAIL_LINES: usize = 10;
 
-/// Bytes of output that are kept of a machine for a document.
-const KEPT: usize = 1 << 20;
+/// Limit per machine on the output collected for JSON.
+const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
 pub(super) async fn follow(
     client: &Client,
@@ -28,39 +28,39 @@ pub(super) async fn follow(
     id: &RunId,
     format: Format,
 ) -> Result<(), Failure> {
-    // This thread may wait for whoever reads its output.
-    signals::end_with(format!(
+    // Handle signals on a separate thread, because this one can block on stdout.
+    signals::exit_on_signal(format!(
         "muster: it goes on: muster run attach {id} shows the rest, muster run stop {id} ends it"
     ))?;
-    let first = begin::progress(client, id).await?;
-    let view = View::load(client).await?;
-    let here = this_machine::or_this(None).ok();
-    let agents = Agents::new(settings, &view.machines, here).map_err(Failure::new)?;
-    let question = Question { units: vec![id.unit()], ..Question::default() };
-    let mut screen = Screen {
-        followers: Followers::new(agents.clone(), question, BTreeMap::new(), false),
+    let first = control::read_progress(client, id).await?;
+    let view = ClusterView::load(client).await?;
+    let here = this_machine::or_local_id(None).ok();
+    let agents = AgentClient::new(settings, &view.machines, here).map_err(Failure::new)?;
+    let question = LogQuery { units: vec![id.unit()], ..LogQuery::default() };
+    let mut screen = RunPrinter {
+        followers: JournalFollowers::new(agents.clone(), question, BTreeMap::new(), false),
         agents,
         names: view.names(),
         view,
-        told: BTreeSet::new(),
+        printed: BTreeSet::new(),
         output: BTreeMap::new(),
-        lines: Lines::new(),
+        lines: StatusLines::new(),
         format,
     };
-    let mut copy = Mirror::open(client, &id.folder());
+    let mut copy = Mirror::open(client, &id.dir());
     let mut progress = first;
     loop {
         screen.update(&progress).await?;
-        if progress.is_over() {
+        if progress.is_finished() {
             break;
         }
         progress = loop {
             tokio::select! {
-                heard = screen.followers.next() => screen.hear(heard, &progress)?,
+                heard = screen.followers.next() => screen.handle_event(heard, &progress)?,
                 () = copy.changed() => {
-                    let read = |tree: &Tree| {
+                    let read = |tree: &DirectoryTree| {
                         let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
-                        (tree.exists, Progress::read(files).remove(id))
+                        (tree.exists, RunProgress::read(files).remove(id))
                     };
                     match copy.read(read) {
                         Some((_, Some(progress))) => break progress,
@@ -72,75 +72,74 @@ pub(super) async fn follow(
         };
     }
     screen.lines.clear();
-    screen.sum_up(id, &progress)
+    screen.print_summary(id, &progress)
 }
 
-/// What is shown.
-struct Screen {
-    followers: Followers,
-    agents: Agents,
-    view: View,
-    /// What machines are called in front of lines.
+struct RunPrinter {
+    followers: JournalFollowers,
+    agents: AgentClient,
+    view: ClusterView,
+    /// Machine names used as line prefixes.
     names: BTreeMap<MachineId, String>,
-    /// Machines of which all is told.
-    told: BTreeSet<MachineId>,
-    /// What machines have printed, for a document.
+    /// Machines whose output has been printed completely.
+    printed: BTreeSet<MachineId>,
+    /// Output per machine, collected for JSON.
     output: BTreeMap<MachineId, String>,
-    lines: Lines,
+    lines: StatusLines,
     format: Format,
 }
 
-impl Screen {
-    /// Listens to those that have begun, and tells the rest of those that have done.
-    async fn update(&mut self, progress: &Progress) -> Result<(), Failure> {
+impl RunPrinter {
+    /// Follows machines that have started and prints the remaining output of those that have finished.
+    async fn update(&mut self, progress: &RunProgress) -> Result<(), Failure> {
         let begun = progress
-            .turns
+            .executions
             .keys()
-            .filter(|machine| !self.told.contains(*machine) && self.agents.can_ask(machine));
+            .filter(|machine| !self.printed.contains(*machine) && self.agents.has_address(machine));
         let begun: BTreeSet<MachineId> = begun.cloned().collect();
-        self.followers.listen_to(&begun);
-        for (machine, turn) in progress.turns.iter().filter(|(_, turn)| turn.is_over()) {
-            if !self.told.insert(machine.clone()) {
+        self.followers.set_machines(&begun);
+        for (machine, turn) in progress.executions.iter().filter(|(_, turn)| turn.is_finished()) {
+            if !self.printed.insert(machine.clone()) {
                 continue;
             }
             if begun.contains(machine) && !turn.boot_id.is_empty() {
-                for heard in self.followers.finish(machine).await {
-                    self.hear(heard, progress)?;
+                for heard in self.followers.stop_and_drain(machine).await {
+                    self.handle_event(heard, progress)?;
                 }
             } else if !turn.last_words.is_empty() {
-                self.tell_last_words(machine, turn)?;
+                self.print_tail(machine, turn)?;
             }
         }
-        self.show(progress);
+        self.show_progress(progress);
         Ok(())
     }
 
-    fn hear(&mut self, heard: Heard, progress: &Progress) -> Result<(), Failure> {
+    fn handle_event(&mut self, heard: FollowEvent, progress: &RunProgress) -> Result<(), Failure> {
         match heard {
-            Heard::Entry(entry) => self.tell(&entry, progress),
-            Heard::Lost(machine, why) => {
+            FollowEvent::Entry(entry) => self.print_entry(&entry, progress),
+            FollowEvent::Disconnected(machine, why) => {
                 self.lines.clear();
                 errln!("muster: what {} says cannot be read: {why}", self.view.name(&machine));
                 Ok(())
             }
-            Heard::Refused(why) => Err(Failure::new(why)),
+            FollowEvent::Refused(why) => Err(Failure::new(why)),
         }
     }
 
-    fn tell(&mut self, entry: &Entry, progress: &Progress) -> Result<(), Failure> {
-        // What systemd says of it is in the end of this.
+    fn print_entry(&mut self, entry: &JournalEntry, progress: &RunProgress) -> Result<(), Failure> {
+        // Skip systemd's messages; the summary shows the result.
         if entry.identifier == "systemd" && entry.pid == "1" {
             return Ok(());
         }
         self.print(&entry.machine, &entry.message)?;
-        self.show(progress);
+        self.show_progress(progress);
         Ok(())
     }
 
     fn print(&mut self, machine: &MachineId, text: &str) -> Result<(), Failure> {
         if self.format == Format::Json {
             let output = self.output.entry(machine.clone()).or_default();
-            if output.len() + text.len() < KEPT {
+            if output.len() + text.len() < MAX_OUTPUT_BYTES {
                 output.push_str(text);
                 output.push('\n');
             }
@@ -154,10 +153,10 @@ impl Screen {
         Ok(())
     }
 
-    /// What a machine has written down itself, for those who cannot read its journal.
-    fn tell_last_words(&mut self, machine: &MachineId, turn: &Turn) -> Result<(), Failure> {
+    /// Prints the last lines saved in the store, for a machine whose journal cannot be read.
+    fn print_tail(&mut self, machine: &MachineId, turn: &ExecutionRecord) -> Result<(), Failure> {
         turn.last_words.iter().try_for_each(|line| self.print(machine, line))?;
-        if turn.last_words.len() >= LAST_WORDS {
+        if turn.last_words.len() >= MAX_TAIL_LINES {
             self.lines.clear();
             let name = self.view.name(machine);
             errln!(
@@ -171,12 +170,12 @@ impl Screen {
         self.names.get(machine).cloned().unwrap_or_else(|| self.view.name(machine))
     }
 
-    /// How far it is, on a terminal.
-    fn show(&mut self, progress: &Progress) {
-        let over = progress.turns.values().filter(|turn| turn.is_over()).count();
-        let running = progress.turns.len() - over;
+    /// Updates the progress line on a terminal.
+    fn show_progress(&mut self, progress: &RunProgress) {
+        let over = progress.executions.values().filter(|turn| turn.is_finished()).count();
+        let running = progress.executions.len() - over;
         let text = format!("{over} of {} done, {running} running", progress.run.machines.len());
-        let waits = progress.obstacle.as_ref().map(|obstacle| {
+        let waits = progress.blocked_reason.as_ref().map(|obstacle| {
             let names = self.names.iter();
             let named = names.fold(obstacle.clone(), |text, (id, name)| text.replace(id.as_str(), name));
             format!("the next waits: {named}")
@@ -184,18 +183,18 @@ impl Screen {
         self.lines.show([text].into_iter().chain(waits));
     }
 
-    /// The table in the end, or the document.
+    /// Prints the final table or JSON document.
     ///
     /// # Errors
-    /// It has not done everywhere: with the status of the worst.
-    fn sum_up(&self, id: &RunId, progress: &Progress) -> Result<(), Failure> {
+    /// The command did not succeed on every machine. The error carries the highest exit status.
+    fn print_summary(&self, id: &RunId, progress: &RunProgress) -> Result<(), Failure> {
         if self.format == Format::Json {
-            let mut document = list::document(id, progress);
+            let mut document = list::json_document(id, progress);
             document["output"] = json!(self.output);
             jsonln!(serde_json::to_string_pretty(&document).map_err(Failure::new)?);
         } else {
             let row = |machine: &MachineId| {
-                let turn = progress.turns.get(machine);
+                let turn = progress.executions.get(machine);
                 let outcome = turn.and_then(|turn| turn.outcome.as_ref());
                 let result = outcome.map_or_else(|| "did not begin".into(), ToString::to_string);
                 let took = turn
@@ -212,11 +211,11 @@ impl Screen {
             out!("\n{}", table::render(&["MACHINE", "RESULT", "TOOK"], &rows));
         }
         let codes = progress.run.machines.iter().map(|machine| {
-            let outcome = progress.turns.get(machine).and_then(|turn| turn.outcome.as_ref());
-            // Whoever did not begin has not done it either.
+            let outcome = progress.executions.get(machine).and_then(|turn| turn.outcome.as_ref());
+            // A machine that never started counts as failed.
             outcome.map_or(1, |outcome| outcome.code())
         });
-        let absent = progress.run.absent.iter().map(|_| Outcome::Refused(String::new()).code());
+        let absent = progress.run.absent.iter().map(|_| ExecutionOutcome::Refused(String::new()).code());
         match codes.chain(absent).max().unwrap_or_default() {
             0 => Ok(()),
             worst => Err(Failure::with_code(worst, "")),

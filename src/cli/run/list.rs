@@ -1,4 +1,4 @@
-//! Which runs there are.
+//! Lists and looks up runs.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,16 @@ use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::clock::wall_time;
-use crate::model::run::{Progress, RUNS, RunId, Turn};
+use crate::model::run::{ExecutionRecord, RUNS, RunId, RunProgress};
 
-async fn all(client: &Client) -> Result<BTreeMap<RunId, Progress>, Failure> {
+async fn read_runs(client: &Client) -> Result<BTreeMap<RunId, RunProgress>, Failure> {
     let tree = client.tree(RUNS).await.map_err(Failure::new)?;
-    Ok(Progress::read(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()))))
+    Ok(RunProgress::read(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()))))
 }
 
-/// The run that a person means; the last one if none is named.
+/// Resolves a run id prefix. Returns the latest run if `named` is `None`.
 pub(super) async fn find(client: &Client, named: Option<&str>) -> Result<RunId, Failure> {
-    let all = all(client).await?;
+    let all = read_runs(client).await?;
     let Some(text) = named else {
         let last = all.into_iter().max_by_key(|(id, progress)| (progress.run.since, id.clone()));
         return last.map(|(id, _)| id).ok_or_else(|| Failure::new("nothing was run in the last week"));
@@ -35,19 +35,19 @@ pub(super) async fn find(client: &Client, named: Option<&str>) -> Result<RunId, 
 }
 
 pub(super) async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
-    let all = all(client).await?;
+    let all = read_runs(client).await?;
     if format == Format::Json {
-        let documents: Vec<_> = all.iter().map(|(id, progress)| document(id, progress)).collect();
+        let documents: Vec<_> = all.iter().map(|(id, progress)| json_document(id, progress)).collect();
         jsonln!(serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
         return Ok(());
     }
-    let mut newest: Vec<(&RunId, &Progress)> = all.iter().collect();
+    let mut newest: Vec<(&RunId, &RunProgress)> = all.iter().collect();
     newest.sort_by_key(|(_, progress)| std::cmp::Reverse(progress.run.since));
-    let row = |(id, progress): (&RunId, &Progress)| {
-        let Progress { run, turns, .. } = progress;
-        let count = |such: fn(&Turn) -> bool| turns.values().filter(|turn| such(turn)).count();
+    let row = |(id, progress): (&RunId, &RunProgress)| {
+        let RunProgress { run, executions: turns, .. } = progress;
+        let count = |such: fn(&ExecutionRecord) -> bool| turns.values().filter(|turn| such(turn)).count();
         let done = count(|turn| turn.outcome.as_ref().is_some_and(|outcome| outcome.is_success()));
-        let state = match (progress.is_over(), run.stopped) {
+        let state = match (progress.is_finished(), run.stopped) {
             (_, true) => "stopped",
             (true, _) => "over",
             (false, _) => "runs",
@@ -55,7 +55,7 @@ pub(super) async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
         let failed = count(|turn| turn.outcome.as_ref().is_some_and(|outcome| !outcome.is_success()));
         vec![
             id.to_string(),
-            format!("{} ago", table::span(run.since.seconds_until(wall_time()))),
+            format!("{} ago", table::format_duration(run.since.seconds_until(wall_time()))),
             state.into(),
             format!("{done}/{}", run.machines.len()),
             if failed == 0 { String::new() } else { failed.to_string() },
@@ -68,13 +68,12 @@ pub(super) async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A run for programs.
-pub(super) fn document(id: &RunId, progress: &Progress) -> serde_json::Value {
+pub(super) fn json_document(id: &RunId, progress: &RunProgress) -> serde_json::Value {
     json!({
         "id": id,
         "run": progress.run,
-        "over": progress.is_over(),
-        "obstacle": progress.obstacle,
-        "machines": progress.turns,
+        "over": progress.is_finished(),
+        "obstacle": progress.blocked_reason,
+        "machines": progress.executions,
     })
 }

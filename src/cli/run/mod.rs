@@ -1,6 +1,6 @@
 //! `muster run`.
 
-mod begin;
+mod control;
 mod follow;
 mod list;
 
@@ -10,17 +10,20 @@ use clap::Subcommand;
 
 use super::{Context, Failure, Format, block_on};
 use crate::client::Client;
-use crate::model::budget::Limit;
+use crate::model::budget::MaxUnavailable;
 
-/// Run a command on many machines, and see what it says and how it ends
+/// Run a command on many machines and show its output and results
 ///
-/// Each machine runs it as a systemd service of its own, as root if nobody else is named. What it prints comes at once, with the machine's name in
-/// front, and in the end a line for each machine. The command goes on when this one is interrupted: muster run attach shows the rest.
+/// Each machine runs the command as a systemd service, as root by default. Output is streamed with the machine's name as
+/// a prefix, followed by one result line per machine. The run continues if you interrupt muster; muster run attach shows
+/// the rest.
 ///
-/// All machines begin at once unless --max-away or --budget says how many may be at it. Those count as away then, as machines do that reboot: reboots,
-/// moves of units and commands of others share the same budgets, and the store keeps its quorum. A machine that has done is back once its units run.
+/// All machines start at once unless --max-away or --budget limits them. With a limit, a machine counts as unavailable
+/// until the command has finished and its units are running. Reboots, unit moves and other runs share the same budgets,
+/// and the store keeps its quorum.
 ///
-/// No machine begins twice, whoever crashes in between. Where nobody knows what came of it, --again says so and begins anew.
+/// The command starts at most once per machine, even after crashes. If a result is unknown, muster run attach --again
+/// retries.
 #[derive(clap::Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -31,68 +34,68 @@ use crate::model::budget::Limit;
 )]
 pub struct Args {
     #[command(flatten)]
-    new: New,
+    new: NewRunArgs,
 
     #[command(subcommand)]
-    action: Option<Action>,
+    action: Option<Command>,
 }
 
-/// What is to be run, and where.
+/// The command to run and the machines to run it on.
 #[derive(clap::Args, Debug)]
-struct New {
-    /// Only on machines with this metadata; may be given several times, and all of it counts [default: on all machines]
+struct NewRunArgs {
+    /// Run only on machines with this metadata; repeatable, all pairs must match [default: all machines]
     #[arg(long, value_name = "KEY=VALUE")]
     on: Vec<String>,
 
-    /// Only on this machine, by host name, machine-id or the beginning of either; may be given several times
+    /// Run only on this machine: host name, machine-id, or a prefix of either; repeatable
     #[arg(short, long = "machine", value_name = "MACHINE", value_delimiter = ',')]
     machines: Vec<String>,
 
-    /// How many of the machines may be at it, or away for other reasons, at a time: a number, or a part such as 25%
+    /// Maximum machines running the command or otherwise unavailable: a number, or a percentage such as 25%
     #[arg(long, value_name = "N")]
-    max_away: Option<Limit>,
+    max_away: Option<MaxUnavailable>,
 
-    /// As many at a time as this budget allows, which counts machines or units on them
+    /// Limit concurrency by this budget, which must cover the machines or their units
     #[arg(long, value_name = "NAME", conflicts_with = "max_away")]
     budget: Option<String>,
 
-    /// Let nobody else begin after a failure
+    /// Start on no further machines after a failure
     #[arg(long)]
     fail_fast: bool,
 
-    /// How long it may take on a machine, such as 10m [default: for ever]
+    /// Time limit per machine, such as 10m [default: none]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
     limit: Option<Duration>,
 
-    /// Whom it runs as [default: root]
+    /// User to run the command as [default: root]
     #[arg(short, long, value_name = "USER")]
     as_user: Option<String>,
 
-    /// Do not wait: print the run's name
+    /// Print the run's id and exit without waiting
     #[arg(short, long)]
     detach: bool,
 
-    /// The command
+    /// Command to run
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
 #[derive(Subcommand, Debug)]
-enum Action {
-    /// Show what a run has printed and how it goes on
+enum Command {
+    /// Show a run's output and follow its progress
     Attach {
-        /// The run's name, or its beginning [default: the last run]
+        /// Run id or a prefix of it [default: the latest run]
         run: Option<String>,
-        /// Begin anew where it has failed, where nobody knows what came of it, and where the machine was absent
+        /// Retry on machines that failed, have an unknown result or were absent
         #[arg(long)]
         again: bool,
     },
     /// List the runs of the last week
     #[command(visible_alias = "list")]
     Ls,
-    /// End a run: nobody else begins, and where it runs it is stopped
+    /// Stop a run: terminate the running commands and start no more
     Stop {
-        /// The run's name, or its beginning
+        /// Run id or a prefix of it
         run: String,
     },
 }
@@ -106,7 +109,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 Err(Failure::usage("say muster run [OPTIONS] -- COMMAND, or muster run attach, ls or stop"))
             }
             None => {
-                let run = begin::begin(&client, &args.new).await?;
+                let run = control::create_run(&client, &args.new).await?;
                 if args.new.detach {
                     match context.output {
                         Format::Json => jsonln!(serde_json::json!({ "id": run })),
@@ -116,17 +119,17 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 }
                 follow::follow(&client, &settings, &run, context.output).await
             }
-            Some(Action::Attach { run, again }) => {
+            Some(Command::Attach { run, again }) => {
                 let run = list::find(&client, run.as_deref()).await?;
                 if again {
-                    begin::again(&client, &run).await?;
+                    control::retry_unsuccessful(&client, &run).await?;
                 }
                 follow::follow(&client, &settings, &run, context.output).await
             }
-            Some(Action::Ls) => list::ls(&client, context.output).await,
-            Some(Action::Stop { run }) => {
+            Some(Command::Ls) => list::ls(&client, context.output).await,
+            Some(Command::Stop { run }) => {
                 let run = list::find(&client, Some(&run)).await?;
-                begin::stop(&client, &run).await?;
+                control::stop(&client, &run).await?;
                 outln!("{run}: is stopped");
                 Ok(())
             }

@@ -1,81 +1,85 @@
-//! The screen of `muster status`.
+//! Renders the screen of `muster status`.
 
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use url::Url;
 
-use super::health::{Health, judge};
-use super::report::{MemberLine, Part, Report};
-use crate::cli::terminal::machines::Machines;
-use crate::cli::terminal::screen::{Colour, Paint};
+use super::health::{OverallHealth, assess};
+use super::report::{MemberReport, ReportPart, StatusReport};
+use crate::cli::terminal::machines::MachineLookup;
+use crate::cli::terminal::screen::{Colour, ColourMode};
 use crate::cli::terminal::{screen, table};
 use crate::cli::{heartbeat, machine, reboot, unit};
-use crate::config::is_open;
-use crate::reboot::overview::Overview;
+use crate::config::is_plaintext_remote;
+use crate::reboot::overview::RebootGroupStatus;
 
-/// A list that is longer is told in numbers, with the lines of those that are not well.
-const SHORT: usize = 10;
-/// How many of those have a line.
-const MOST: usize = 15;
+/// Longer tables are reduced to counts and the rows with a problem or note.
+const MAX_FULL_ROWS: usize = 10;
+/// Maximum rows shown in a summarized table.
+const MAX_PROBLEM_ROWS: usize = 15;
 
-/// How the screen looks.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Look {
-    pub paint: Paint,
-    /// Every line of every list.
+pub(super) struct RenderOptions {
+    pub paint: ColourMode,
+    /// Show long tables in full.
     pub all: bool,
 }
 
-/// How much a line says to somebody who looks for what is wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mark {
-    Well,
-    Noted,
-    Amiss,
+enum RowSeverity {
+    Normal,
+    Notice,
+    Problem,
 }
 
-/// A list on the screen: its lines, and each in a word, to be counted when they are many.
-struct List<'a> {
+/// One table on the screen. Each row has cells, a severity, and a status word that the summary counts.
+struct StatusTable<'a> {
     title: &'a str,
     columns: &'a [&'a str],
-    rows: Vec<(Vec<String>, Mark, String)>,
-    /// What lists all of it.
+    rows: Vec<(Vec<String>, RowSeverity, String)>,
+    /// Command that prints the full table.
     command: &'a str,
 }
 
-/// How well the cluster is, and a paragraph for each part.
-pub(super) fn screen(report: &Report, now: Timestamp, look: Look) -> String {
+/// Renders the health headline and all sections.
+pub(super) fn screen(report: &StatusReport, now: Timestamp, look: RenderOptions) -> String {
     let paragraphs = [
-        paragraph("Members", &report.members, look, |lines| members(lines, now, look)),
-        paragraph("Machines", &report.cluster, look, |cluster| {
+        section("Members", &report.members, look, |lines| members(lines, now, look)),
+        section("Machines", &report.cluster, look, |cluster| {
             let line = |row: Vec<String>| {
                 let note = row.last().cloned().unwrap_or_default();
-                let mark = mark(machine::is_amiss(&row), !note.is_empty());
+                let mark = severity(machine::needs_attention(&row), !note.is_empty());
                 (row, mark, if note.is_empty() { "present".into() } else { note })
             };
             let rows = machine::rows(&cluster.view, false).into_iter().map(line).collect();
-            List { title: "Machines", columns: &machine::COLUMNS, rows, command: "muster machine ls" }
-                .show(look)
+            StatusTable { title: "Machines", columns: &machine::COLUMNS, rows, command: "muster machine ls" }
+                .render(look)
         }),
-        paragraph("Units", &report.cluster, look, |cluster| {
-            let line = |row: &unit::Row| {
+        section("Units", &report.cluster, look, |cluster| {
+            let line = |row: &unit::UnitRow| {
                 let state = row.state.as_ref().map_or("waiting", |state| &state.active);
-                let mark = mark(row.is_amiss(&cluster.view), !row.note.is_empty());
+                let mark = severity(row.needs_attention(&cluster.view), !row.note.is_empty());
                 (unit::cells(&cluster.view, row), mark, state.to_string())
             };
             let rows = cluster.units.iter().map(line).collect();
-            List { title: "Units", columns: &unit::COLUMNS, rows, command: "muster unit ls" }.show(look)
+            StatusTable { title: "Units", columns: &unit::COLUMNS, rows, command: "muster unit ls" }
+                .render(look)
         }),
-        lock(&report.reboot, &known(report), now, look),
-        paragraph("Heartbeats", &report.heartbeats, look, |lines| {
+        reboot_section(&report.reboot, &machine_lookup(report), now, look),
+        section("Heartbeats", &report.heartbeats, look, |lines| {
             let line = |line| {
                 let row = heartbeat::cells(line, now);
-                (row, mark(false, line.state != "alive"), line.state.to_string())
+                (row, severity(false, line.state != "alive"), line.state.to_string())
             };
             let rows = lines.iter().map(line).collect();
-            List { title: "Heartbeats", columns: &heartbeat::COLUMNS, rows, command: "muster heartbeat ls" }
-                .show(look)
+            StatusTable {
+                title: "Heartbeats",
+                columns: &heartbeat::COLUMNS,
+                rows,
+                command: "muster heartbeat ls",
+            }
+            .render(look)
         }),
     ];
     let mut text = format!("{}\n{}", headline(report, now, look), paragraphs.join("\n"));
@@ -86,22 +90,22 @@ pub(super) fn screen(report: &Report, now: Timestamp, look: Look) -> String {
     text
 }
 
-fn mark(is_amiss: bool, is_noted: bool) -> Mark {
+fn severity(is_amiss: bool, is_noted: bool) -> RowSeverity {
     match (is_amiss, is_noted) {
-        (true, _) => Mark::Amiss,
-        (false, true) => Mark::Noted,
-        (false, false) => Mark::Well,
+        (true, _) => RowSeverity::Problem,
+        (false, true) => RowSeverity::Notice,
+        (false, false) => RowSeverity::Normal,
     }
 }
 
-/// The first line: all there is to know when all is well. Otherwise a line for each thing that is not.
-fn headline(report: &Report, now: Timestamp, look: Look) -> String {
-    let (health, problems) = judge(report, now);
+/// Renders the overall health and one line per problem.
+fn headline(report: &StatusReport, now: Timestamp, look: RenderOptions) -> String {
+    let (health, problems) = assess(report, now);
     let (word, colour) = match health {
-        Health::Well => ("Well", Colour::Green),
-        Health::Degraded => ("Degraded", Colour::Yellow),
-        Health::NoQuorum => ("No quorum", Colour::Red),
-        Health::Refused => ("Refused", Colour::Red),
+        OverallHealth::Well => ("Well", Colour::Green),
+        OverallHealth::Degraded => ("Degraded", Colour::Yellow),
+        OverallHealth::NoQuorum => ("No quorum", Colour::Red),
+        OverallHealth::Refused => ("Refused", Colour::Red),
     };
     match problems.as_slice() {
         [] => look.paint.paint("Well\n", colour),
@@ -110,21 +114,28 @@ fn headline(report: &Report, now: Timestamp, look: Look) -> String {
     }
 }
 
-fn paragraph<T>(title: &str, part: &Part<T>, look: Look, show: impl Fn(&T) -> Option<String>) -> String {
+fn section<T>(
+    title: &str,
+    part: &ReportPart<T>,
+    look: RenderOptions,
+    show: impl Fn(&T) -> Option<String>,
+) -> String {
     match part {
-        Part::Read(value) => show(value).unwrap_or_else(|| format!("{title}: none\n")),
-        Part::Missing { error } => look.paint.paint(&format!("{title}: not known: {error}\n"), Colour::Red),
+        ReportPart::Read(value) => show(value).unwrap_or_else(|| format!("{title}: none\n")),
+        ReportPart::Missing { error } => {
+            look.paint.paint(&format!("{title}: not known: {error}\n"), Colour::Red)
+        }
     }
 }
 
-impl List<'_> {
-    /// The whole list if it is short; otherwise how many there are of what, and those that somebody should look at. `None` if it is empty.
-    fn show(self, look: Look) -> Option<String> {
+impl StatusTable<'_> {
+    /// Renders a short table in full, and a long one as counts plus notable rows. Returns `None` if it is empty.
+    fn render(self, look: RenderOptions) -> Option<String> {
         let count = self.rows.len();
         if count == 0 {
             return None;
         }
-        if count <= SHORT || look.all {
+        if count <= MAX_FULL_ROWS || look.all {
             return Some(format!(
                 "{}{}",
                 look.paint.paint(&format!("{}\n", self.title), Colour::Bold),
@@ -138,37 +149,40 @@ impl List<'_> {
         let mut words: Vec<_> = words.into_iter().collect();
         words.sort_by_key(|(word, count)| (std::cmp::Reverse(*count), *word));
         let said: Vec<String> =
-            words.iter().take(SHORT / 2).map(|(word, count)| format!("{count} {word}")).collect();
+            words.iter().take(MAX_FULL_ROWS / 2).map(|(word, count)| format!("{count} {word}")).collect();
         let mut text = look.paint.paint(&format!("{}: {count}\n", self.title), Colour::Bold);
         text.push_str(&format!("  {}\n", said.join(", ")));
-        // What is amiss comes first.
-        let of = |mark: Mark| self.rows.iter().filter(move |row| row.1 == mark);
-        let odd: Vec<_> = of(Mark::Amiss).chain(of(Mark::Noted)).cloned().collect();
+        let of = |mark: RowSeverity| self.rows.iter().filter(move |row| row.1 == mark);
+        let odd: Vec<_> = of(RowSeverity::Problem).chain(of(RowSeverity::Notice)).cloned().collect();
         if !odd.is_empty() {
-            text.push_str(&self.lines(&odd[..odd.len().min(MOST)], look));
+            text.push_str(&self.lines(&odd[..odd.len().min(MAX_PROBLEM_ROWS)], look));
         }
-        if odd.len() > MOST {
-            text.push_str(&format!("  … and {} more: {} lists them all\n", odd.len() - MOST, self.command));
+        if odd.len() > MAX_PROBLEM_ROWS {
+            text.push_str(&format!(
+                "  … and {} more: {} lists them all\n",
+                odd.len() - MAX_PROBLEM_ROWS,
+                self.command
+            ));
         }
         Some(text)
     }
 
-    fn lines(&self, rows: &[(Vec<String>, Mark, String)], look: Look) -> String {
+    fn lines(&self, rows: &[(Vec<String>, RowSeverity, String)], look: RenderOptions) -> String {
         let cells: Vec<Vec<String>> = rows.iter().map(|(row, ..)| row.clone()).collect();
-        let marks = std::iter::once(Mark::Well).chain(rows.iter().map(|(_, mark, _)| *mark));
+        let marks = std::iter::once(RowSeverity::Normal).chain(rows.iter().map(|(_, mark, _)| *mark));
         let lines = table::lines(self.columns, &cells, screen::width());
-        let line = |(line, mark): (String, Mark)| match mark {
-            Mark::Amiss => look.paint.paint(&indented(&line), Colour::Red),
-            Mark::Noted => look.paint.paint(&indented(&line), Colour::Yellow),
-            Mark::Well => indented(&line),
+        let line = |(line, mark): (String, RowSeverity)| match mark {
+            RowSeverity::Problem => look.paint.paint(&indented(&line), Colour::Red),
+            RowSeverity::Notice => look.paint.paint(&indented(&line), Colour::Yellow),
+            RowSeverity::Normal => indented(&line),
         };
         lines.into_iter().zip(marks).map(line).collect()
     }
 }
 
-fn members(lines: &[MemberLine], now: Timestamp, look: Look) -> Option<String> {
+fn members(lines: &[MemberReport], now: Timestamp, look: RenderOptions) -> Option<String> {
     let secured = lines.iter().any(|line| line.certificate_ends.is_some());
-    let row = |line: &MemberLine| {
+    let row = |line: &MemberReport| {
         let health = if line.healthy { "healthy" } else { "not healthy" };
         let mut row = vec![
             line.name.clone(),
@@ -182,25 +196,28 @@ fn members(lines: &[MemberLine], now: Timestamp, look: Look) -> Option<String> {
         if secured {
             row.push(line.certificate_ends.map(|ends| validity(ends, now)).unwrap_or_default());
         }
-        (row, mark(!line.healthy, false), health.to_string())
+        (row, severity(!line.healthy, false), health.to_string())
     };
     let titles = ["NAME", "ID", "ROLE", "HEALTH", "INDEX", "CLIENTS", "PEERS", "CERTIFICATE"];
     let columns = &titles[..titles.len() - usize::from(!secured)];
     let rows = lines.iter().map(row).collect();
-    let mut text = List { title: "Members", columns, rows, command: "muster member ls" }.show(look)?;
+    let mut text =
+        StatusTable { title: "Members", columns, rows, command: "muster member ls" }.render(look)?;
     if lines.len() == 2 {
         text.push_str("  With two members the store may stop when one is away: a third one changes that\n");
     }
     let urls = lines.iter().flat_map(|line| line.client_urls.iter().chain(&line.peer_urls));
-    let open: Vec<&str> =
-        urls.filter(|url| Url::parse(url).is_ok_and(|url| is_open(&url))).map(String::as_str).collect();
+    let open: Vec<&str> = urls
+        .filter(|url| Url::parse(url).is_ok_and(|url| is_plaintext_remote(&url)))
+        .map(String::as_str)
+        .collect();
     if !open.is_empty() {
         text.push_str(&format!("  Without TLS, readable by whoever is on the network: {}\n", open.join(" ")));
     }
     Some(text)
 }
 
-/// How long a certificate is good, for people.
+/// Formats a certificate's remaining lifetime.
 fn validity(ends: i64, now: Timestamp) -> String {
     match ends - now.as_second() {
         ..0 => "expired".into(),
@@ -209,16 +226,21 @@ fn validity(ends: i64, now: Timestamp) -> String {
     }
 }
 
-/// The machines that are present, as far as they could be read.
-fn known(report: &Report) -> Machines {
+/// Returns a name lookup of the present machines; empty if they could not be read.
+fn machine_lookup(report: &StatusReport) -> MachineLookup {
     match &report.cluster {
-        Part::Read(cluster) => Machines::present(&cluster.view.machines),
-        Part::Missing { .. } => Machines::default(),
+        ReportPart::Read(cluster) => MachineLookup::present(&cluster.view.machines),
+        ReportPart::Missing { .. } => MachineLookup::default(),
     }
 }
 
-fn lock(part: &Part<Overview>, known: &Machines, now: Timestamp, look: Look) -> String {
-    paragraph("Reboot lock", part, look, |overview| {
+fn reboot_section(
+    part: &ReportPart<RebootGroupStatus>,
+    known: &MachineLookup,
+    now: Timestamp,
+    look: RenderOptions,
+) -> String {
+    section("Reboot lock", part, look, |overview| {
         let title = format!("Reboot lock: {} of {} free\n", overview.available, overview.max);
         let mut text = look.paint.paint(&title, Colour::Bold);
         text.push_str(&indented(&reboot::notices(overview, known)));
@@ -236,13 +258,13 @@ fn indented(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::status::report::Cluster;
-    use crate::cli::unit::View;
+    use crate::cli::status::report::MachinesAndUnits;
+    use crate::cli::unit::ClusterView;
 
-    const PLAIN: fn() -> Look = || Look { paint: Paint::fixed(false), all: false };
+    const PLAIN: fn() -> RenderOptions = || RenderOptions { paint: ColourMode::fixed(false), all: false };
 
-    fn member(name: &str, scheme: &str, certificate_ends: Option<i64>) -> MemberLine {
-        MemberLine {
+    fn member(name: &str, scheme: &str, certificate_ends: Option<i64>) -> MemberReport {
+        MemberReport {
             id: "8e".into(),
             name: name.into(),
             client_urls: vec![format!("{scheme}://h:2379")],
@@ -254,8 +276,8 @@ mod tests {
         }
     }
 
-    fn lock_of_one() -> Overview {
-        Overview {
+    fn lock_of_one() -> RebootGroupStatus {
+        RebootGroupStatus {
             group: "default".into(),
             available: 1,
             max: 1,
@@ -264,21 +286,21 @@ mod tests {
             share: None,
             pauses: BTreeMap::new(),
             machines: vec![],
-            ..Overview::default()
+            ..RebootGroupStatus::default()
         }
     }
 
     #[test]
     fn what_is_missing_is_named_and_the_rest_is_shown() {
-        let report = Report {
+        let report = StatusReport {
             authority: vec!["It is being changed".into()],
             denied: false,
             slow_links: Vec::new(),
             removed: false,
-            members: Part::Read(vec![member("m1", "http", None)]),
-            cluster: Part::Missing { error: "no endpoint answers".into() },
-            reboot: Part::Read(lock_of_one()),
-            heartbeats: Part::Read(vec![]),
+            members: ReportPart::Read(vec![member("m1", "http", None)]),
+            cluster: ReportPart::Missing { error: "no endpoint answers".into() },
+            reboot: ReportPart::Read(lock_of_one()),
+            heartbeats: ReportPart::Read(vec![]),
         };
         assert_eq!(
             screen(&report, Timestamp::UNIX_EPOCH, PLAIN()),
@@ -302,8 +324,8 @@ mod tests {
         );
     }
 
-    /// Machines and units of a cluster: each unit is on a machine, and the last one has failed there.
-    fn cluster(machines: usize, units: usize) -> Cluster {
+    /// Builds a cluster in which every unit is placed and the last unit has failed.
+    fn cluster(machines: usize, units: usize) -> MachinesAndUnits {
         let machine =
             |number| format!(r#""{number:04}":{{"id":"{number:04}","hostname":"m{number}","boot_id":"b"}}"#);
         let unit = |number| {
@@ -324,27 +346,27 @@ mod tests {
             let all: Vec<String> = (1..=count).map(text).collect();
             serde_json::from_str(&format!("{{{}}}", all.join(","))).unwrap()
         }
-        let view = View {
+        let view = ClusterView {
             machines: of(machines, machine),
             units: of(units, unit),
             schedule: of(units, place),
             states: of(units, state),
             absent: [("9999".parse().unwrap(), Some("gone".into()))].into(),
-            ..View::default()
+            ..ClusterView::default()
         };
-        Cluster { machines: vec![], units: unit::rows(&view, false), view }
+        MachinesAndUnits { machines: vec![], units: unit::rows(&view, false), view }
     }
 
-    fn report(cluster: Cluster) -> Report {
-        Report {
+    fn report(cluster: MachinesAndUnits) -> StatusReport {
+        StatusReport {
             authority: vec![],
             denied: false,
             slow_links: Vec::new(),
             removed: false,
-            members: Part::Read(vec![member("m1", "https", Some(86_400))]),
-            cluster: Part::Read(cluster),
-            reboot: Part::Read(lock_of_one()),
-            heartbeats: Part::Read(vec![]),
+            members: ReportPart::Read(vec![member("m1", "https", Some(86_400))]),
+            cluster: ReportPart::Read(cluster),
+            reboot: ReportPart::Read(lock_of_one()),
+            heartbeats: ReportPart::Read(vec![]),
         }
     }
 
@@ -361,13 +383,13 @@ mod tests {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(text.lines().count() <= 24, "{text}");
-        let all = screen(&report, Timestamp::UNIX_EPOCH, Look { all: true, ..PLAIN() });
+        let all = screen(&report, Timestamp::UNIX_EPOCH, RenderOptions { all: true, ..PLAIN() });
         assert!(all.lines().count() > 1300);
     }
 
     #[test]
     fn what_is_amiss_is_red() {
-        let look = Look { paint: Paint::fixed(true), all: false };
+        let look = RenderOptions { paint: ColourMode::fixed(true), all: false };
         let text = screen(&report(cluster(2, 2)), Timestamp::UNIX_EPOCH, look);
         let red: Vec<&str> = text.lines().filter(|line| line.starts_with("\x1b[31m")).collect();
         assert!(red.len() == 2 && red[0].contains("gone") && red[1].contains("u2.service"), "{text}");

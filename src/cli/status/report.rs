@@ -1,80 +1,68 @@
-//! What `muster status` knows, put together from what the store says.
+//! The data that `muster status` shows.
 
 use serde::Serialize;
 
-use crate::cli::unit::{Row, View};
-use crate::client::{Member, MemberStatus, MemberStatuses};
-use crate::heartbeat::list::Line as Heartbeat;
-use crate::reboot::gate::Seen;
-use crate::reboot::overview::Overview;
+use crate::cli::unit::{ClusterView, UnitRow};
+use crate::client::{MemberInfo, MemberStatus, MemberStatuses};
+use crate::heartbeat::list::HeartbeatStatus as Heartbeat;
+use crate::reboot::health::StoreMemberHealth;
+use crate::reboot::overview::RebootGroupStatus;
 
-/// What was read, or why it could not be.
+/// One part of the report, or the error from fetching it.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case", untagged)]
-pub(super) enum Part<T> {
-    /// It was read.
+pub(super) enum ReportPart<T> {
     Read(T),
-    /// It was not.
-    Missing {
-        /// Why there is nothing to show.
-        error: String,
-    },
+    Missing { error: String },
 }
 
-/// Everything on the screen.
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
-    /// The store's members.
-    pub members: Part<Vec<MemberLine>>,
-    /// Machines and units.
-    pub cluster: Part<Cluster>,
+pub(super) struct StatusReport {
+    pub members: ReportPart<Vec<MemberReport>>,
+    pub cluster: ReportPart<MachinesAndUnits>,
     /// The reboot lock of one group.
-    pub reboot: Part<Overview>,
-    /// The heartbeats there are.
-    pub heartbeats: Part<Vec<Heartbeat>>,
-    /// What somebody should know or do about the cluster's own authority.
+    pub reboot: ReportPart<RebootGroupStatus>,
+    pub heartbeats: ReportPart<Vec<Heartbeat>>,
+    /// Warnings and advice about the cluster CA.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub authority: Vec<String>,
     /// One sentence for each member whose round trip exceeds the election timeout.
     #[serde(skip)]
     pub slow_links: Vec<String>,
-    /// The store refuses whoever asks.
+    /// The store denied access.
     #[serde(skip)]
     pub denied: bool,
-    /// The cluster does not let this machine in any more.
+    /// This machine has been removed from the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
 }
 
-/// One member of the store.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct MemberLine {
+pub(super) struct MemberReport {
     pub id: String,
     pub name: String,
     pub client_urls: Vec<String>,
     pub peer_urls: Vec<String>,
     pub leader: bool,
     pub healthy: bool,
-    /// The index that its own copy has reached.
+    /// Index of the member's local keyspace.
     pub index: Option<u64>,
-    /// Seconds since 1970 until which its certificate is good, if it shows one.
+    /// Expiry of the member's TLS certificate, in seconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_ends: Option<i64>,
 }
 
-/// The machines that are present, and the units that users want.
 #[derive(Debug, Serialize)]
-pub(super) struct Cluster {
-    /// What was read of them.
+pub(super) struct MachinesAndUnits {
     #[serde(skip)]
-    pub view: View,
-    /// As `muster machine ls` tells of them.
+    pub view: ClusterView,
+    /// Same JSON as `muster machine ls`.
     pub machines: Vec<serde_json::Value>,
-    /// As `muster unit ls` tells of them.
-    pub units: Vec<Row>,
+    /// Same rows as `muster unit ls`.
+    pub units: Vec<UnitRow>,
 }
 
-impl<T> Part<T> {
+impl<T> ReportPart<T> {
     pub fn error(&self) -> Option<&str> {
         match self {
             Self::Read(_) => None,
@@ -83,7 +71,7 @@ impl<T> Part<T> {
     }
 }
 
-impl<T, E: std::fmt::Display> From<Result<T, E>> for Part<T> {
+impl<T, E: std::fmt::Display> From<Result<T, E>> for ReportPart<T> {
     fn from(read: Result<T, E>) -> Self {
         match read {
             Ok(value) => Self::Read(value),
@@ -92,24 +80,28 @@ impl<T, E: std::fmt::Display> From<Result<T, E>> for Part<T> {
     }
 }
 
-impl Report {
-    /// Why nothing at all is known, if so.
-    pub fn unreachable(&self) -> Option<&str> {
-        self.members.error().filter(|_| self.without_keys().is_some())
+impl StatusReport {
+    /// Returns an error if neither the members nor any key could be read.
+    pub fn unreachable_error(&self) -> Option<&str> {
+        self.members.error().filter(|_| self.key_read_error().is_some())
     }
 
-    /// Why no key could be read, if so.
-    pub fn without_keys(&self) -> Option<&str> {
+    /// Returns an error if all key reads failed.
+    pub fn key_read_error(&self) -> Option<&str> {
         let errors = [self.cluster.error(), self.reboot.error(), self.heartbeats.error()];
         errors.into_iter().collect::<Option<Vec<_>>>().map(|errors| errors[0])
     }
 }
 
-/// Members with what each said of itself.
-pub(super) fn members(members: &[Member], leader: Option<&str>, seen: &[Seen]) -> Vec<MemberLine> {
-    let line = |member: &Member| {
+/// Combines the member list with the probe results, sorted by name.
+pub(super) fn members(
+    members: &[MemberInfo],
+    leader: Option<&str>,
+    seen: &[StoreMemberHealth],
+) -> Vec<MemberReport> {
+    let line = |member: &MemberInfo| {
         let said = seen.iter().find(|seen| seen.id == member.id);
-        MemberLine {
+        MemberReport {
             id: member.id.clone(),
             name: member.name.clone(),
             client_urls: member.client_urls.clone(),
@@ -120,7 +112,7 @@ pub(super) fn members(members: &[Member], leader: Option<&str>, seen: &[Seen]) -
             certificate_ends: None,
         }
     };
-    let mut lines: Vec<MemberLine> = members.iter().map(line).collect();
+    let mut lines: Vec<MemberReport> = members.iter().map(line).collect();
     lines.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     lines
 }
@@ -143,9 +135,11 @@ mod tests {
 
     #[test]
     fn one_leader_is_marked_and_silent_members_are_not_healthy() {
-        let member = |id: &str, name: &str| Member { id: id.into(), name: name.into(), ..Member::default() };
+        let member =
+            |id: &str, name: &str| MemberInfo { id: id.into(), name: name.into(), ..MemberInfo::default() };
         let (id, name) = ("1".into(), "b".into());
-        let seen = Seen { id, name, here: false, unresolved: false, healthy: true, index: Some(7) };
+        let seen =
+            StoreMemberHealth { id, name, is_local: false, unresolved: false, healthy: true, index: Some(7) };
         let lines = members(&[member("1", "b"), member("2", "a")], Some("1"), &[seen]);
         let told: Vec<_> =
             lines.iter().map(|line| (line.name.as_str(), line.leader, line.healthy, line.index)).collect();

@@ -1,44 +1,44 @@
-//! Asking for a password: at a terminal without showing what is typed, else from standard input.
+//! Reads a password from standard input, without echo on a terminal.
 
 use std::io::{self, BufRead, ErrorKind, IsTerminal, Stdin};
 
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
 
 use crate::cli::Failure;
-use crate::cli::terminal::say::Voice;
+use crate::cli::terminal::say::MessageStyle;
 
-/// What Ctrl-C sends to a terminal that makes no signal of it.
-const INTERRUPT: u8 = 3;
-/// Exit status of a program that was interrupted, as shells report it.
-const INTERRUPTED: u8 = 130;
+/// Byte that Ctrl-C produces while the terminal's `ISIG` flag is off.
+const CTRL_C: u8 = 3;
+/// Exit status that shells report for a process killed by SIGINT.
+const SIGINT_STATUS: u8 = 130;
 
-/// Prints `prompt` and reads a line. No line at all is an empty password. etcdctl asks on standard output; we ask where it
-/// is not taken for a value.
+/// Prints `prompt` and reads one line; end of input gives an empty password. The prompt goes to standard error, or to
+/// standard output in etcdctl's style.
 ///
 /// # Errors
-/// Standard input cannot be read: status 1. Interrupted at the terminal: silently, status 130.
-pub(in crate::cli) fn ask(prompt: &str, voice: Voice) -> Result<String, Failure> {
+/// Fails with status 1 on a read error, and silently with status 130 on Ctrl-C.
+pub(in crate::cli) fn prompt(prompt: &str, voice: MessageStyle) -> Result<String, Failure> {
     match voice {
-        Voice::Muster => err!("{prompt}"),
-        Voice::Etcdctl => out!("{prompt}"),
+        MessageStyle::Muster => err!("{prompt}"),
+        MessageStyle::Etcdctl => out!("{prompt}"),
     }
     let line = read().map_err(|error| match error.kind() {
-        ErrorKind::Interrupted => Failure::with_code(INTERRUPTED, ""),
+        ErrorKind::Interrupted => Failure::with_code(SIGINT_STATUS, ""),
         _ => Failure::new(format!("cannot read the password from standard input: {error}")),
     });
     match voice {
-        Voice::Muster => errln!(),
-        Voice::Etcdctl => outln!(),
+        MessageStyle::Muster => errln!(),
+        MessageStyle::Etcdctl => outln!(),
     }
     line
 }
 
 fn read() -> io::Result<String> {
     let input = io::stdin();
-    let _quiet = if input.is_terminal() { Some(Quiet::new(&input)?) } else { None };
+    let _quiet = if input.is_terminal() { Some(NoEchoGuard::new(&input)?) } else { None };
     let mut line = Vec::new();
     input.lock().read_until(b'\n', &mut line)?;
-    if line.contains(&INTERRUPT) {
+    if line.contains(&CTRL_C) {
         return Err(ErrorKind::Interrupted.into());
     }
     let line = String::from_utf8(line).map_err(|_| io::Error::other("it is not UTF-8"))?;
@@ -46,27 +46,27 @@ fn read() -> io::Result<String> {
     Ok(line.strip_suffix('\r').unwrap_or(line).to_string())
 }
 
-/// A terminal that shows nothing; as before once dropped. Ctrl-C ends the line instead of the process, which could
-/// not set the terminal back otherwise.
-struct Quiet<'a> {
+/// Disables terminal echo until dropped. Ctrl-C ends the line instead of killing the process, so that the terminal gets
+/// restored.
+struct NoEchoGuard<'a> {
     input: &'a Stdin,
     before: Termios,
 }
 
-impl<'a> Quiet<'a> {
+impl<'a> NoEchoGuard<'a> {
     fn new(input: &'a Stdin) -> io::Result<Self> {
         let before = tcgetattr(input)?;
         let mut quiet = before.clone();
         quiet.local_flags.remove(LocalFlags::ECHO | LocalFlags::ISIG);
-        quiet.control_chars[SpecialCharacterIndices::VEOL as usize] = INTERRUPT;
+        quiet.control_chars[SpecialCharacterIndices::VEOL as usize] = CTRL_C;
         tcsetattr(input, SetArg::TCSAFLUSH, &quiet)?;
         Ok(Self { input, before })
     }
 }
 
-impl Drop for Quiet<'_> {
+impl Drop for NoEchoGuard<'_> {
     fn drop(&mut self) {
-        // Nothing better can be done about a terminal that has gone.
+        // If the terminal is gone, there is nothing to restore.
         let _ = tcsetattr(self.input, SetArg::TCSANOW, &self.before);
     }
 }

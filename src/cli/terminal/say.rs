@@ -1,38 +1,38 @@
-//! The only way to standard output and standard error; `tests/layout.rs` enforces that.
+//! All writes to standard output and standard error go through this module; `tests/layout.rs` enforces that.
 //!
-//! Host names, reasons and errors come from other machines, so `out!`, `outln!`, `err!` and `errln!` remove whatever controls a terminal.
-//! Data that programs read bypasses the filter through `jsonln!`, [`formatted`] or [`data`]. Nothing here panics on a closed pipe.
+//! Host names, reasons and errors come from other machines, so `out!`, `outln!`, `err!` and `errln!` strip terminal
+//! control sequences. Machine-readable data bypasses the filter through `jsonln!`, [`formatted`] or [`data`]. Nothing
+//! here panics on a closed pipe.
 
 use std::fmt::Arguments;
 use std::io::{ErrorKind, IsTerminal, Write};
 
 use crate::cli::Failure;
 
-/// Exit status of a program whose reader went away: 128 and the number of SIGPIPE, as shells report it.
-const READER_GONE: u8 = 141;
+/// Exit status that shells report for a process killed by SIGPIPE.
+const BROKEN_PIPE_STATUS: u8 = 141;
 
-/// How values are printed.
+/// Output format selected by `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
-    /// For people: values and tables
+    /// Human-readable values and tables.
     #[default]
     Simple,
-    /// Simple with more columns or headers
+    /// Like `Simple`, with more columns or headers.
     Extended,
-    /// For programs: one JSON document
+    /// One JSON document.
     Json,
 }
 
-/// Who speaks: that is heard on standard error only.
+/// Selects Muster's or etcdctl's conventions for messages and prompts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cli) enum Voice {
-    /// `muster kv`.
+pub(in crate::cli) enum MessageStyle {
     Muster,
-    /// The link `etcdctl`, whose words scripts may look for.
+    /// Imitates etcdctl, whose messages scripts may match.
     Etcdctl,
 }
 
-/// A line without what steers a terminal: colours, and whatever else begins with an escape (ECMA-48).
+/// Strips escape sequences (ECMA-48) and all control characters except tabs from a line.
 pub(in crate::cli) fn printable(line: &str) -> String {
     let mut plain = String::new();
     let mut characters = line.chars();
@@ -42,10 +42,10 @@ pub(in crate::cli) fn printable(line: &str) -> String {
                 let rest = characters.as_str();
                 if rest.starts_with('[') {
                     characters.next();
-                    // It ends with the first letter, or a few other characters.
+                    // A CSI sequence ends with the first character from `@` to `~`.
                     let _ = characters.find(|character| ('@'..='~').contains(character));
                 } else if rest.starts_with([']', 'P', '^', '_']) {
-                    // A text for the terminal, such as a title, to the next bell or escape.
+                    // A control string, such as a window title, ends at the next BEL or ESC.
                     let _ = characters.find(|character| ['\u{7}', '\u{1b}'].contains(character));
                     characters =
                         characters.as_str().strip_prefix('\\').unwrap_or(characters.as_str()).chars();
@@ -100,21 +100,21 @@ pub(in crate::cli) fn data(text: &str) -> Result<(), Failure> {
 /// Prints text to standard output without filtering it.
 ///
 /// # Errors
-/// Standard output cannot be written; when its reader has gone, silently with status 141.
+/// Fails on a write error. A closed pipe fails silently with status 141.
 pub(in crate::cli) fn verbatim(text: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(|error| match error.kind() {
-        ErrorKind::BrokenPipe => Failure::with_code(READER_GONE, ""),
+        ErrorKind::BrokenPipe => Failure::with_code(BROKEN_PIPE_STATUS, ""),
         _ => Failure::new(format!("cannot write to standard output: {error}")),
     })
 }
 
-/// `print!` for commands: gives up with `?` when standard output cannot be written.
+/// Filtered `print!` that propagates a write error with `?`.
 macro_rules! out {
     ($($what:tt)*) => { $crate::cli::terminal::say::text(format_args!($($what)*))? };
 }
 
-/// `println!` for commands: gives up with `?` when standard output cannot be written.
+/// Filtered `println!` that propagates a write error with `?`.
 macro_rules! outln {
     () => { $crate::cli::terminal::say::text(format_args!("\n"))? };
     ($($what:tt)+) => { $crate::cli::terminal::say::text(format_args!("{}\n", format_args!($($what)+)))? };

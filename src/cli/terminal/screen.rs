@@ -1,61 +1,61 @@
-//! What a terminal is asked and told: its size, colours, and a text that takes the place of the one before.
+//! Terminal size, colours and full-screen redrawing.
 
 use std::io::{IsTerminal, stdout};
 
 use super::say::{self, printable_lines};
 use crate::cli::{Failure, Format};
 
-/// How large a terminal is that does not say so.
-const USUAL: (usize, usize) = (80, 24);
-/// What many a list is indented by.
+/// Columns and rows assumed if the terminal reports no size.
+const DEFAULT_SIZE: (usize, usize) = (80, 24);
+/// Columns reserved for the indentation of lists.
 const INDENTATION: usize = 2;
 
-/// How many characters a line of a list may have on standard output; `None` where that is no terminal.
+/// Returns the usable line width in characters, or `None` if standard output is not a terminal.
 pub(in crate::cli) fn width() -> Option<usize> {
     stdout().is_terminal().then(|| size().0.saturating_sub(INDENTATION))
 }
 
-/// Columns and rows of the terminal that standard output is.
+/// Returns the columns and rows of the terminal on standard output.
 fn size() -> (usize, usize) {
     let size = rustix::termios::tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
-    size.map_or(USUAL, |size| (size.ws_col.into(), size.ws_row.into()))
+    size.map_or(DEFAULT_SIZE, |size| (size.ws_col.into(), size.ws_row.into()))
 }
 
-/// Escape sequences that [`Paint::paint`] emits.
+/// Escape sequences that [`ColourMode::paint`] emits.
 const PALETTE: [&str; 5] = ["\x1b[0m", "\x1b[1m", "\x1b[31m", "\x1b[32m", "\x1b[33m"];
 
-/// What colours say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::cli) enum Colour {
-    /// All is well.
+    /// Marks a healthy state.
     Green,
-    /// Somebody should look at it.
+    /// Marks a state that needs attention.
     Yellow,
-    /// It does not work.
+    /// Marks a failure.
     Red,
-    /// A heading.
+    /// Marks a heading.
     Bold,
 }
 
-/// Whether there are colours.
+/// Whether output is coloured.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::cli) struct Paint(bool);
+pub(in crate::cli) struct ColourMode(bool);
 
-impl Paint {
-    /// Colours on a terminal, unless `NO_COLOR` is set (<https://no-color.org>) or the terminal has none.
+impl ColourMode {
+    /// Enables colours if standard output is a terminal that supports them and `NO_COLOR` is not set
+    /// (<https://no-color.org>).
     pub fn for_output() -> Self {
         let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let is_dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
         Self(stdout().is_terminal() && !is_refused && !is_dumb)
     }
 
-    /// No colours at all, or always.
+    /// Forces colours on or off.
     #[cfg(test)]
     pub fn fixed(on: bool) -> Self {
         Self(on)
     }
 
-    /// Each line of a text in a colour.
+    /// Colours each line of `text` if colours are enabled.
     pub fn paint(self, text: &str, colour: Colour) -> String {
         if !self.0 {
             return text.into();
@@ -93,31 +93,28 @@ impl Paint {
     }
 }
 
-/// A text that is shown again whenever it changes: on a terminal in the place of the last one, elsewhere below it.
+/// Displays changing text. Each update replaces the previous one on a terminal, and is appended otherwise.
 #[derive(Debug, Default)]
-pub(in crate::cli) struct Screen {
+pub(in crate::cli) struct RefreshingScreen {
     last: Option<String>,
     is_json: bool,
 }
 
-impl Screen {
+impl RefreshingScreen {
     /// Creates a screen for text rendered in `format`. JSON is not filtered.
     pub fn new(format: Format) -> Self {
         Self { last: None, is_json: format == Format::Json }
     }
 
-    /// Shows a text.
-    ///
-    /// # Errors
-    /// Standard output cannot be written.
+    /// Displays `text` unless it is unchanged.
     pub fn show(&mut self, text: String) -> Result<(), Failure> {
-        let text = if self.is_json { text } else { Paint::for_output().filter(&text) };
+        let text = if self.is_json { text } else { ColourMode::for_output().filter(&text) };
         if self.last.as_ref() == Some(&text) {
             return Ok(());
         }
         if stdout().is_terminal() {
             let begin = if self.last.is_none() { "\x1b[2J" } else { "" };
-            say::verbatim(&format!("{begin}{}", over(&text, size().1)))?;
+            say::verbatim(&format!("{begin}{}", redraw(&text, size().1)))?;
         } else {
             say::verbatim(&format!("{}{text}", if self.last.is_none() { "" } else { "\n" }))?;
         }
@@ -126,9 +123,9 @@ impl Screen {
     }
 }
 
-/// A text over the one before, as much as fits into `height` lines: each line is written over the old one and the rest of it wiped, so that nothing
-/// flickers. Long lines are cut by the terminal itself meanwhile, which counts letters best.
-fn over(text: &str, height: usize) -> String {
+/// Returns the terminal output that replaces the screen with `text`, limited to `height` rows. Overwrites each row in
+/// place to avoid flicker. Leaves cutting long lines to the terminal, which knows the character widths.
+fn redraw(text: &str, height: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
     let room = height.saturating_sub(1).max(1);
     let shown = if lines.len() > room { room - 1 } else { lines.len() };
@@ -136,7 +133,7 @@ fn over(text: &str, height: usize) -> String {
     if lines.len() > shown {
         screen.push_str(&format!("… and {} more lines\x1b[K\n", lines.len() - shown));
     }
-    // Home, no line wrap; then wipe what is below, and wrap lines again (xterm's control sequences).
+    // xterm sequences: cursor home and wrapping off before the text; erase below and wrapping on after it.
     format!("\x1b[H\x1b[?7l{screen}\x1b[J\x1b[?7h")
 }
 
@@ -146,24 +143,27 @@ mod tests {
 
     #[test]
     fn the_filter_keeps_only_the_palette() {
-        let paint = Paint::fixed(true);
+        let paint = ColourMode::fixed(true);
         for colour in [Colour::Green, Colour::Yellow, Colour::Red, Colour::Bold] {
             let text = paint.paint("a\x1b[32m", colour) + "\x1b[8m\x1b[2Jb";
             assert_eq!(paint.filter(&text), paint.paint("a", colour) + "b");
-            assert_eq!(Paint::fixed(false).filter(&text), "ab");
+            assert_eq!(ColourMode::fixed(false).filter(&text), "ab");
         }
     }
 
     #[test]
     fn a_text_is_written_over_the_last_one_and_leaves_no_screen() {
-        assert_eq!(over("a\nb\n", 24), "\x1b[H\x1b[?7la\x1b[K\nb\x1b[K\n\x1b[J\x1b[?7h");
-        let long = over("a\nb\nc\nd\n", 4);
+        assert_eq!(redraw("a\nb\n", 24), "\x1b[H\x1b[?7la\x1b[K\nb\x1b[K\n\x1b[J\x1b[?7h");
+        let long = redraw("a\nb\nc\nd\n", 4);
         assert!(long.contains("b\x1b[K\n… and 2 more lines") && !long.contains('c'), "{long:?}");
     }
 
     #[test]
     fn each_line_has_its_colour() {
-        assert_eq!(Paint::fixed(true).paint("a\nb\n", Colour::Red), "\x1b[31ma\x1b[0m\n\x1b[31mb\x1b[0m\n");
-        assert_eq!(Paint::fixed(false).paint("a\n", Colour::Red), "a\n");
+        assert_eq!(
+            ColourMode::fixed(true).paint("a\nb\n", Colour::Red),
+            "\x1b[31ma\x1b[0m\n\x1b[31mb\x1b[0m\n"
+        );
+        assert_eq!(ColourMode::fixed(false).paint("a\n", Colour::Red), "a\n");
     }
 }

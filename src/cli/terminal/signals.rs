@@ -1,26 +1,27 @@
-//! The signals by which a daemon is asked to end.
+//! Handles the signals that request a shutdown.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::Failure;
 
-/// Listens for SIGTERM and SIGINT, and for what else comes from a terminal if that is wanted.
-pub(in crate::cli) struct Ending {
+/// Listens for SIGTERM and SIGINT, and optionally for SIGHUP and SIGQUIT.
+pub(in crate::cli) struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
-    /// SIGHUP, when the terminal goes away, and SIGQUIT.
+    /// Listeners for SIGHUP and SIGQUIT.
     terminal: Option<(Signal, Signal)>,
 }
 
-impl Ending {
-    /// From now on these signals no longer end the process by themselves.
+impl ShutdownSignals {
+    /// Installs handlers for SIGTERM and SIGINT, which then no longer terminate the process.
     pub fn listen() -> Result<Self, Failure> {
-        let (terminate, interrupt) = (on(SignalKind::terminate())?, on(SignalKind::interrupt())?);
+        let (terminate, interrupt) =
+            (install_handler(SignalKind::terminate())?, install_handler(SignalKind::interrupt())?);
         Ok(Self { terminate, interrupt, terminal: None })
     }
 
-    /// A token that is cancelled by the first of them. Must be called inside a tokio runtime.
+    /// Returns a token that SIGTERM or SIGINT cancels. Must be called inside a tokio runtime.
     pub fn token() -> Result<CancellationToken, Failure> {
         let (mut ending, stop) = (Self::listen()?, CancellationToken::new());
         let stopping = stop.clone();
@@ -31,13 +32,13 @@ impl Ending {
         Ok(stop)
     }
 
-    /// As [`Ending::listen`], also for the end of the terminal.
-    pub fn listen_to_terminal() -> Result<Self, Failure> {
-        let terminal = Some((on(SignalKind::hangup())?, on(SignalKind::quit())?));
+    /// Like [`Self::listen`], but also handles SIGHUP and SIGQUIT.
+    pub fn with_terminal_signals() -> Result<Self, Failure> {
+        let terminal = Some((install_handler(SignalKind::hangup())?, install_handler(SignalKind::quit())?));
         Ok(Self { terminal, ..Self::listen()? })
     }
 
-    /// Waits for one of them and returns its name.
+    /// Waits for the next signal and returns its name.
     pub async fn recv(&mut self) -> &'static str {
         let from_terminal = async {
             match &mut self.terminal {
@@ -56,31 +57,31 @@ impl Ending {
     }
 }
 
-/// What a shell says of a program that SIGINT has ended: 128 and the signal's number.
-pub(in crate::cli) const INTERRUPTED: u8 = 130;
+/// Exit status that shells report for a process killed by SIGINT.
+pub(in crate::cli) const SIGINT_STATUS: u8 = 130;
 
-/// Ends this program with `words` on standard error as soon as somebody asks for that, whatever it is waiting for.
-pub(in crate::cli) fn end_with(words: String) -> Result<(), Failure> {
+/// Spawns a thread that, on SIGTERM or SIGINT, prints `words` to standard error and exits with status 130.
+pub(in crate::cli) fn exit_on_signal(words: String) -> Result<(), Failure> {
     let (ready, is_ready) = std::sync::mpsc::channel();
     let wait = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("a thread of its own may have a runtime");
         runtime.block_on(async {
-            let mut ending = match Ending::listen() {
+            let mut ending = match ShutdownSignals::listen() {
                 Ok(ending) => ending,
                 Err(failure) => return drop(ready.send(Err(failure))),
             };
-            // Whoever has started this waits for it.
+            // The caller blocks until the handlers are installed.
             let _ = ready.send(Ok(()));
             ending.recv().await;
             errln!("{words}");
-            std::process::exit(INTERRUPTED.into());
+            std::process::exit(SIGINT_STATUS.into());
         });
     };
     std::thread::Builder::new().name("signals".into()).spawn(wait).map_err(Failure::new)?;
     is_ready.recv().unwrap_or_else(|error| Err(Failure::new(error)))
 }
 
-fn on(kind: SignalKind) -> Result<Signal, Failure> {
+fn install_handler(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::new(format!("cannot listen for signals: {error}")))
 }

@@ -1,25 +1,25 @@
-//! What screens are made of: aligned columns, and lengths of time.
+//! Formats tables and durations.
 
 use super::screen;
 
-/// What a column keeps when there is no room for all: enough for the ends of a unit's name or of a machine's.
-const NARROWEST: usize = 16;
-/// What the last column keeps at least, whose words go on below.
-const SENTENCE: usize = 30;
+/// Width below which a column is not shrunk. It still shows both ends of a unit or machine name.
+const MIN_COLUMN_WIDTH: usize = 16;
+/// Width below which the last column, whose text wraps, is not shrunk.
+const MIN_LAST_COLUMN_WIDTH: usize = 30;
 
-/// Renders `rows` under `header`: columns are as wide as their widest cell and two blanks apart, an empty cell
-/// shows as `-`, and no line ends in blanks. On a terminal no line is longer than that is wide.
+/// Renders a table with two spaces between columns, `-` for empty cells and no trailing spaces. On a terminal, shrinks
+/// the columns to fit its width.
 pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
     lines(header, rows, screen::width()).concat()
 }
 
-/// As [`render`], with nothing left out for want of room.
-pub fn whole(header: &[&str], rows: &[Vec<String>]) -> String {
+/// Like [`render`], but ignores the terminal's width.
+pub fn render_full(header: &[&str], rows: &[Vec<String>]) -> String {
     lines(header, rows, None).concat()
 }
 
-/// The header and each row as text that ends with its line. With a `limit`, in characters, the widest columns lose their middle and the last one goes
-/// on in further lines. Machines choose their names: what would steer a terminal is not passed on.
+/// Renders the header and each row as a newline-terminated string. To fit `limit` characters, wraps the last column and
+/// shortens the widest others. Replaces control characters, because cells hold untrusted names.
 pub fn lines(header: &[&str], rows: &[Vec<String>], limit: Option<usize>) -> Vec<String> {
     let head: Vec<String> = header.iter().map(|cell| cell.to_string()).collect();
     let shown = |cell: &String| {
@@ -37,15 +37,16 @@ pub fn lines(header: &[&str], rows: &[Vec<String>], limit: Option<usize>) -> Vec
     cells.iter().map(|row| line(row, &widths)).collect()
 }
 
-/// Makes columns narrower until all have room in a line, as far as that goes.
+/// Shrinks the columns until a row fits in `limit` characters or they reach their minimum widths.
 fn fit(widths: &mut [usize], limit: usize) {
     let room = limit.saturating_sub(2 * widths.len().saturating_sub(1));
     let excess = |widths: &[usize]| widths.iter().sum::<usize>().saturating_sub(room);
     let Some(last) = widths.len().checked_sub(1) else { return };
-    widths[last] = widths[last].saturating_sub(excess(widths)).max(widths[last].min(SENTENCE));
+    widths[last] = widths[last].saturating_sub(excess(widths)).max(widths[last].min(MIN_LAST_COLUMN_WIDTH));
     while excess(widths) > 0 {
-        let widest =
-            (0..last).max_by_key(|column| widths[*column]).filter(|column| widths[*column] > NARROWEST);
+        let widest = (0..last)
+            .max_by_key(|column| widths[*column])
+            .filter(|column| widths[*column] > MIN_COLUMN_WIDTH);
         let Some(widest) = widest else { return };
         widths[widest] -= 1;
     }
@@ -60,7 +61,7 @@ fn line(row: &[String], widths: &[usize]) -> String {
         .iter()
         .zip(widths)
         .take(last)
-        .map(|(cell, width)| pad(&shortened(cell, *width), *width))
+        .map(|(cell, width)| pad(&elide_middle(cell, *width), *width))
         .collect();
     let before: String = before.iter().map(|cell| format!("{cell}  ")).collect();
     let words = row.get(last).map(|cell| wrapped(cell, widths[last])).unwrap_or_default();
@@ -72,8 +73,8 @@ fn line(row: &[String], widths: &[usize]) -> String {
     text
 }
 
-/// A cell without its middle, if it has no room: names differ at their ends.
-fn shortened(cell: &str, width: usize) -> String {
+/// Shortens a cell to `width` by cutting out its middle, because names tend to differ at their ends.
+fn elide_middle(cell: &str, width: usize) -> String {
     let length = cell.chars().count();
     if length <= width {
         return cell.into();
@@ -82,7 +83,7 @@ fn shortened(cell: &str, width: usize) -> String {
     cell.chars().take(begin).chain(['…']).chain(cell.chars().skip(length - end)).collect()
 }
 
-/// A text in lines of at most `width` characters, broken between words where that goes.
+/// Wraps text to `width` characters, breaking between words where possible.
 pub fn wrapped(text: &str, width: usize) -> Vec<String> {
     if text.chars().count() <= width {
         return vec![text.into()];
@@ -105,8 +106,8 @@ pub fn wrapped(text: &str, width: usize) -> Vec<String> {
     lines.into_iter().flat_map(broken).collect()
 }
 
-/// A length of time in its two largest units, such as `1h5m`.
-pub fn span(seconds: u64) -> String {
+/// Formats a duration in its two largest units, such as `1h5m`.
+pub fn format_duration(seconds: u64) -> String {
     let parts =
         [(seconds / 86_400, "d"), (seconds / 3600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
     let first = parts.iter().position(|(count, _)| *count > 0).unwrap_or(3);
@@ -150,7 +151,7 @@ mod tests {
         for (seconds, shown) in
             [(0, "0s"), (59, "59s"), (60, "1m"), (61, "1m1s"), (3600, "1h"), (3661, "1h1m"), (90_000, "1d1h")]
         {
-            assert_eq!(span(seconds), shown);
+            assert_eq!(format_duration(seconds), shown);
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Which machine a command stands for when nobody says.
+//! Defaults a machine argument to the local machine.
 
 use crate::agent::facts;
 use crate::cli::Failure;
 use crate::ids::MachineId;
 
-/// `given`, or this machine's id (machine-id(5)).
-pub(in crate::cli) fn or_this(given: Option<MachineId>) -> Result<MachineId, Failure> {
+/// Returns `given`, or else this machine's ID (machine-id(5)).
+pub(in crate::cli) fn or_local_id(given: Option<MachineId>) -> Result<MachineId, Failure> {
     match given {
         Some(id) => Ok(id),
         None => facts::machine_id()

@@ -1,13 +1,10 @@
-//! A folder of the store with everything below it.
+//! Recursive reads of store directories.
 
 use crate::cli::Failure;
 use crate::client::Client;
-use crate::model::tree::Tree;
+use crate::model::tree::DirectoryTree;
 
-/// The folder `dir` as it is now; an empty tree if it is missing.
-///
-/// # Errors
-/// The store does not answer.
-pub(in crate::cli) async fn tree(client: &Client, dir: &str) -> Result<Tree, Failure> {
+/// Reads `dir` recursively. Returns an empty tree if it does not exist.
+pub(in crate::cli) async fn tree(client: &Client, dir: &str) -> Result<DirectoryTree, Failure> {
     client.tree(dir).await.map_err(Failure::new)
 }

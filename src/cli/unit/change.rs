@@ -1,50 +1,50 @@
-//! Commands that change what is wanted: submit, start, stop, destroy.
+//! `muster unit submit`, `start`, `stop` and `destroy`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
 
 use super::failures::{aborted, with_unit_names};
-use super::progress::Goal;
+use super::progress::UnitGoal;
 use super::source;
 use super::verify::{verify, verify_new_files};
-use super::view::View;
-use super::{Wait, names, summary, unit_name, unit_names, wait};
-use crate::cli::terminal::machines::Machines;
+use super::view::ClusterView;
+use super::{WaitArgs, combine_failures, names, unit_name, unit_names, wait};
+use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::{Failure, budget};
 use crate::client::Client;
 use crate::ids::UnitName;
-use crate::model::options::Options;
-use crate::model::unit::{Desired, UnitRecord};
+use crate::model::options::UnitOptions;
+use crate::model::reserved_units::reserved_reason;
+use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::model::unitfile;
-use crate::model::vital::vital;
 use crate::registry::{
-    self, RegistryError, Stored, Text, change, change_all, change_seen, drop_texts, forget_all, put_new,
+    self, ParsedUnit, RegistryError, StoredUnit, change, change_all, change_cached, create_unit, delete_all,
+    delete_unused_texts,
 };
 
-/// For how many units something is asked at a time.
-const AT_A_TIME: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 pub(super) async fn submit(client: &Client, arguments: &[String], replace: bool) -> Result<(), Failure> {
     let abort = aborted("submitted", arguments);
-    let view = expect_free_names(client, &unit_names(arguments)?).await.map_err(abort)?;
+    let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     verify_new_files(arguments, &view, replace).await.map_err(abort)?;
     let submit_one = async |argument: &String| {
         let unit = unit_name(argument)?;
-        let word = match registry::stored(client, &unit).await? {
+        let word = match registry::read_record(client, &unit).await? {
             None => {
                 let text = source::find(client, argument, &unit).await?;
                 create(client, argument, &unit, text).await?;
                 "submitted"
             }
-            Some(stored) => match another_text(client, argument, &unit, &stored, replace).await? {
+            Some(stored) => match changed_text(client, argument, &unit, &stored, replace).await? {
                 None => "known already",
                 Some(_) if !replace => {
                     return Err(Failure::new(format!("{unit} is stored with another text; see --replace")));
                 }
                 Some(text) => {
-                    put_in_place(client, &unit, &text, |_| {}).await?;
-                    tell_instances(&view, &unit, &text);
+                    replace_text(client, &unit, &text, |_| {}).await?;
+                    warn_outdated_instances(&view, &unit, &text);
                     "replaced"
                 }
             },
@@ -52,42 +52,42 @@ pub(super) async fn submit(client: &Client, arguments: &[String], replace: bool)
         outln!("{unit}: {word}");
         Ok(())
     };
-    all(arguments, submit_one).await.map(drop)
+    try_run_all(arguments, submit_one).await.map(drop)
 }
 
 pub(super) async fn start(
     client: &Client,
     arguments: &[String],
     replace: bool,
-    how: Wait,
+    how: WaitArgs,
 ) -> Result<(), Failure> {
     let abort = aborted("started", arguments);
-    let arguments = &names::with_patterns(client, arguments).await.map_err(abort)?;
-    let view = expect_free_names(client, &unit_names(arguments)?).await.map_err(abort)?;
+    let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
+    let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     for argument in arguments {
-        source::runnable(argument, &view)?;
+        source::parse_runnable(argument, &view)?;
     }
     verify_new_files(arguments, &view, replace).await.map_err(abort)?;
-    let launch = |record: &mut UnitRecord| record.desired = Desired::Launched;
+    let launch = |record: &mut UnitRecord| record.desired = DesiredUnitState::Launched;
     let ask = async |argument: &String| {
         let unit = unit_name(argument)?;
         let mut seen = view.stored(&unit);
         if seen.is_none() && view.unreadable.contains_key(&unit) {
-            seen = registry::stored(client, &unit).await?;
+            seen = registry::read_record(client, &unit).await?;
         }
         match &seen {
             None => {
                 let mut text = source::find(client, argument, &unit).await?;
-                text.record.desired = Desired::Launched;
+                text.record.desired = DesiredUnitState::Launched;
                 if let Some(generation) = create(client, argument, &unit, text).await? {
-                    return Ok((unit, Goal::Started(generation)));
+                    return Ok((unit, UnitGoal::Started(generation)));
                 }
             }
-            Some(stored) => match another_text(client, argument, &unit, stored, replace).await? {
+            Some(stored) => match changed_text(client, argument, &unit, stored, replace).await? {
                 Some(text) if replace => {
-                    // Text and start are one request: the machine starts it once.
-                    let generation = put_in_place(client, &unit, &text, launch).await?;
-                    return Ok((unit, Goal::Started(generation)));
+                    // Replace and start in one request, so that the unit starts only once.
+                    let generation = replace_text(client, &unit, &text, launch).await?;
+                    return Ok((unit, UnitGoal::Started(generation)));
                 }
                 Some(_) => {
                     errln!(
@@ -98,33 +98,33 @@ pub(super) async fn start(
                 None => {}
             },
         }
-        let generation = change_seen(client, &unit, seen, launch).await?;
-        Ok((unit, Goal::Started(generation)))
+        let generation = change_cached(client, &unit, seen, launch).await?;
+        Ok((unit, UnitGoal::Started(generation)))
     };
-    // systemd refuses a socket whose service runs already.
+    // Start services last: systemd refuses to start a socket whose service is already running.
     let (services, others): (Vec<String>, Vec<String>) = arguments
         .iter()
         .cloned()
         .partition(|argument| unit_name(argument).is_ok_and(|unit| unit.suffix() == "service"));
-    // Nor does it start a socket or a timer before it knows the service of that.
+    // systemd starts a socket or timer only if its service is loaded, so load those services first.
     let stem = |argument: &String| unit_name(argument).map(|unit| unit.stem().to_string()).ok();
     let is_needed = |service: &&String| others.iter().any(|other| stem(other) == stem(service));
     let needed: Vec<String> = services.iter().filter(is_needed).cloned().collect();
     let prepare = async |argument: &String| {
         let unit = create_if_new(client, argument).await?;
-        let load = |record: &mut UnitRecord| record.desired = record.desired.max(Desired::Loaded);
+        let load = |record: &mut UnitRecord| record.desired = record.desired.max(DesiredUnitState::Loaded);
         change(client, &unit, load).await.map_err(Failure::from)
     };
-    summary(both(&needed, prepare).await.1).map_err(abort)?;
-    let (mut goals, mut failures) = both(&others, &ask).await;
-    let (more, worse) = both(&services, &ask).await;
+    combine_failures(run_all(&needed, prepare).await.1).map_err(abort)?;
+    let (mut goals, mut failures) = run_all(&others, &ask).await;
+    let (more, worse) = run_all(&services, &ask).await;
     goals.extend(more);
     failures.extend(worse);
-    finish(client, goals, failures, how).await
+    wait_and_report(client, goals, failures, how).await
 }
 
-/// Instances keep the text that their template had when they were made.
-fn tell_instances(view: &View, template: &UnitName, text: &Text) {
+/// Warns about instances that keep the old text of a replaced template.
+fn warn_outdated_instances(view: &ClusterView, template: &UnitName, text: &ParsedUnit) {
     let is_behind = |(unit, record): &(&UnitName, &UnitRecord)| {
         let is_own = view.indices.contains_key(*unit);
         is_own && unit.template().as_ref() == Some(template) && record.hash != text.record.hash
@@ -138,42 +138,47 @@ fn tell_instances(view: &View, template: &UnitName, text: &Text) {
     }
 }
 
-/// Refuses units whose names belong to the machines, as far as that is known, or would be seen by nobody, before
-/// anything is done.
-async fn expect_free_names(client: &Client, units: &[UnitName]) -> Result<View, Failure> {
-    units.iter().try_for_each(expect_visible)?;
-    let vital = |unit: &UnitName| Some(Failure::new(format!("{unit} is refused: {}", vital(unit)?)));
-    summary(units.iter().filter_map(vital).collect())?;
-    let view = View::of_units(client).await?;
-    summary(units.iter().filter_map(|unit| view.refusal(unit)).map(Failure::new).collect())?;
+/// Rejects hidden names and names known to belong to a machine's own units. Returns the view that it loaded.
+async fn require_allowed_names(client: &Client, units: &[UnitName]) -> Result<ClusterView, Failure> {
+    units.iter().try_for_each(require_visible_name)?;
+    let vital =
+        |unit: &UnitName| Some(Failure::new(format!("{unit} is refused: {}", reserved_reason(unit)?)));
+    combine_failures(units.iter().filter_map(vital).collect())?;
+    let view = ClusterView::load_units(client).await?;
+    combine_failures(units.iter().filter_map(|unit| view.name_conflict(unit)).map(Failure::new).collect())?;
     Ok(view)
 }
 
-/// A unit that names its machine must name one that is there, or a whole id, or the eight digits that lists show: such a machine
-/// may be yet to come.
-async fn expect_machine(client: &Client, unit: &UnitName, options: &Options) -> Result<(), Failure> {
+/// Checks that `MachineID=` names a known machine. Any full or 8-digit id is accepted, because that machine may join
+/// later.
+async fn require_known_machine(
+    client: &Client,
+    unit: &UnitName,
+    options: &UnitOptions,
+) -> Result<(), Failure> {
     let Some(wanted) = &options.machine_id else { return Ok(()) };
     if matches!(wanted.len(), 8 | 32) && wanted.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(());
     }
-    let found = Machines::load(client, []).await?.find(wanted);
+    let found = MachineLookup::load(client, []).await?.find(wanted);
     found
         .map(drop)
         .map_err(|failure| Failure::new(format!("{unit}: MachineID={wanted}: {}", failure.message)))
 }
 
-/// systemd takes names that begin with `_`; a key that does is hidden from listings, so no machine would hear of it.
-fn expect_visible(unit: &UnitName) -> Result<(), Failure> {
+/// Rejects a leading `_`. systemd allows it, but the store hides such keys from listings, so no agent would see the
+/// unit.
+fn require_visible_name(unit: &UnitName) -> Result<(), Failure> {
     if unit.as_str().starts_with('_') {
         return Err(Failure::usage(format!("unit name \"{unit}\" must not begin with '_'")));
     }
     Ok(())
 }
 
-pub(super) async fn stop(client: &Client, arguments: &[String], how: Wait) -> Result<(), Failure> {
+pub(super) async fn stop(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
     let abort = aborted("stopped", arguments);
-    let (units, records) = names::known_with_records(client, arguments).await.map_err(abort)?;
-    budget::ask(
+    let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
+    budget::reserve_slots(
         client,
         &names::instances(client, &units).await.map_err(abort)?,
         "stopped by hand",
@@ -181,16 +186,16 @@ pub(super) async fn stop(client: &Client, arguments: &[String], how: Wait) -> Re
     )
     .await
     .map_err(abort)?;
-    let halt = |record: &mut UnitRecord| record.desired = record.desired.min(Desired::Loaded);
+    let halt = |record: &mut UnitRecord| record.desired = record.desired.min(DesiredUnitState::Loaded);
     let asked = change_all(client, &units, &records, halt).await;
-    let (goals, failures) = sorted(asked, Goal::Stopped);
-    finish(client, goals, failures, how).await
+    let (goals, failures) = split_results(asked, UnitGoal::Stopped);
+    wait_and_report(client, goals, failures, how).await
 }
 
-pub(super) async fn destroy(client: &Client, arguments: &[String], how: Wait) -> Result<(), Failure> {
+pub(super) async fn destroy(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
     let abort = aborted("destroyed", arguments);
-    let (units, records) = names::known_with_records(client, arguments).await.map_err(abort)?;
-    budget::ask(
+    let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
+    budget::reserve_slots(
         client,
         &names::instances(client, &units).await.map_err(abort)?,
         "destroyed by hand",
@@ -199,20 +204,20 @@ pub(super) async fn destroy(client: &Client, arguments: &[String], how: Wait) ->
     .await
     .map_err(abort)?;
     let mut texts = BTreeSet::new();
-    let forgotten = forget_all(client, &units, &records).await;
-    let (goals, mut failures) = sorted(forgotten, |text| {
+    let forgotten = delete_all(client, &units, &records).await;
+    let (goals, mut failures) = split_results(forgotten, |text| {
         texts.extend(text);
-        Goal::Gone("gone")
+        UnitGoal::Removed("gone")
     });
-    failures.extend(drop_texts(client, texts).await.err().map(Failure::from));
-    finish(client, goals, failures, how).await
+    failures.extend(delete_unused_texts(client, texts).await.err().map(Failure::from));
+    wait_and_report(client, goals, failures, how).await
 }
 
-/// What to wait for, of units that could be asked, and why the others could not.
-pub(super) fn sorted<T>(
+/// Splits per-unit results into goals to wait for and failures.
+pub(super) fn split_results<T>(
     asked: Vec<(UnitName, Result<T, RegistryError>)>,
-    mut goal: impl FnMut(T) -> Goal,
-) -> (Vec<(UnitName, Goal)>, Vec<Failure>) {
+    mut goal: impl FnMut(T) -> UnitGoal,
+) -> (Vec<(UnitName, UnitGoal)>, Vec<Failure>) {
     let (mut goals, mut failures) = (Vec::new(), Vec::new());
     for (unit, outcome) in asked {
         match outcome {
@@ -223,26 +228,26 @@ pub(super) fn sorted<T>(
     (goals, with_unit_names(failures))
 }
 
-/// Waits for what could be asked, and tells of what could not.
-pub(super) async fn finish(
+/// Waits for `goals` unless `--no-block` is set, then combines all failures.
+pub(super) async fn wait_and_report(
     client: &Client,
-    goals: Vec<(UnitName, Goal)>,
+    goals: Vec<(UnitName, UnitGoal)>,
     mut failures: Vec<Failure>,
-    how: Wait,
+    how: WaitArgs,
 ) -> Result<(), Failure> {
     if !how.no_block && !goals.is_empty() {
         failures.extend(wait::wait(client, goals.into_iter().collect::<BTreeMap<_, _>>(), how).await.err());
     }
-    summary(failures)
+    combine_failures(failures)
 }
 
-/// Does `work` for all `items` side by side: what came of those that went well, and the failures of the others.
-pub(super) async fn both<I: ToString, T>(
+/// Runs `work` concurrently for all `items`. Returns the successes and the failures.
+pub(super) async fn run_all<I: ToString, T>(
     items: &[I],
     work: impl AsyncFn(&I) -> Result<T, Failure>,
 ) -> (Vec<T>, Vec<Failure>) {
     let (mut good, mut bad) = (Vec::new(), Vec::new());
-    let all = stream::iter(items.iter().map(|item| work(item))).buffered(AT_A_TIME);
+    let all = stream::iter(items.iter().map(|item| work(item))).buffered(MAX_CONCURRENT_REQUESTS);
     for (item, outcome) in items.iter().zip(all.collect::<Vec<_>>().await) {
         match outcome {
             Ok(value) => good.push(value),
@@ -252,44 +257,45 @@ pub(super) async fn both<I: ToString, T>(
     (good, with_unit_names(bad))
 }
 
-async fn all<I: ToString, T>(
+async fn try_run_all<I: ToString, T>(
     items: &[I],
     work: impl AsyncFn(&I) -> Result<T, Failure>,
 ) -> Result<Vec<T>, Failure> {
-    let (good, bad) = both(items, work).await;
-    summary(bad).map(|()| good)
+    let (good, bad) = run_all(items, work).await;
+    combine_failures(bad).map(|()| good)
 }
 
-/// The file's text, if there is a file with another text than the stored one. To replace that, also the text of the template.
-pub(super) async fn another_text(
+/// Returns the local file's text if it differs from the stored one. With `replace`, falls back to the template if there
+/// is no file.
+pub(super) async fn changed_text(
     client: &Client,
     argument: &str,
     unit: &UnitName,
-    stored: &Stored,
+    stored: &StoredUnit,
     replace: bool,
-) -> Result<Option<Text>, Failure> {
+) -> Result<Option<ParsedUnit>, Failure> {
     let mut text = source::on_disk(argument, unit)?;
     if text.is_none() && replace {
-        text = source::of_template(client, argument, unit).await?;
+        text = source::from_template(client, argument, unit).await?;
     }
     let Some(text) = text.filter(|text| text.record.hash != stored.record.hash) else { return Ok(None) };
     if replace {
         return Ok(Some(text));
     }
-    // Others, such as fleetctl, store the same with other blanks.
-    let known = registry::text(client, unit, &stored.record.hash).await?;
-    Ok((!unitfile::is_same(&text.text, &known)).then_some(text))
+    // Ignore whitespace differences: clients such as fleetctl reformat the text.
+    let known = registry::read_text(client, unit, &stored.record.hash).await?;
+    Ok((!unitfile::is_equivalent(&text.text, &known)).then_some(text))
 }
 
-/// Makes the template known that a socket needs beside it, from the socket's folder, unless it is known.
-async fn expect_template(
+/// Submits the template that an `Accept=yes` socket needs from the socket file's directory, unless it is already stored.
+async fn ensure_template(
     client: &Client,
     argument: &str,
     socket: &UnitName,
-    text: &Text,
+    text: &ParsedUnit,
 ) -> Result<(), Failure> {
     let Some(template) = &text.record.template else { return Ok(()) };
-    if registry::stored(client, template).await?.is_some() {
+    if registry::read_record(client, template).await?.is_some() {
         return Ok(());
     }
     let beside = std::path::Path::new(argument).with_file_name(template.as_str());
@@ -299,47 +305,47 @@ async fn expect_template(
         ))
     })?;
     verify(&[(template.clone(), found.text.clone())]).await?;
-    put_new(client, template, found).await?;
+    create_unit(client, template, found).await?;
     Ok(())
 }
 
-/// Makes the unit that an argument names known, unless it is.
+/// Submits the unit named by `argument` unless it is already stored.
 pub(super) async fn create_if_new(client: &Client, argument: &str) -> Result<UnitName, Failure> {
     let unit = unit_name(argument)?;
-    expect_free_names(client, std::slice::from_ref(&unit)).await?;
-    if registry::stored(client, &unit).await?.is_none() {
+    require_allowed_names(client, std::slice::from_ref(&unit)).await?;
+    if registry::read_record(client, &unit).await?.is_none() {
         let text = source::find(client, argument, &unit).await?;
         create(client, argument, &unit, text).await?;
     }
     Ok(unit)
 }
 
-/// Gives a known unit another text and changes its record by `also`, as one request, whose generation it gives back.
-pub(super) async fn put_in_place(
+/// Replaces a unit's text and applies `also` to its record in one request. Returns the new generation.
+pub(super) async fn replace_text(
     client: &Client,
     unit: &UnitName,
-    text: &Text,
+    text: &ParsedUnit,
     also: impl Fn(&mut UnitRecord),
 ) -> Result<u64, Failure> {
-    expect_machine(client, unit, &text.record.options).await?;
+    require_known_machine(client, unit, &text.record.options).await?;
     let before = names::instances(client, std::slice::from_ref(unit)).await?;
     if before.first().is_some_and(|first| first != unit) && text.record.options.replicas.is_none() {
-        budget::ask(client, &before, "its template has no replicas any more", false).await?;
+        budget::reserve_slots(client, &before, "its template has no replicas any more", false).await?;
         errln!("muster: {unit} has no Replicas= any more: its {} instances end", before.len());
     }
-    Ok(registry::put_in_place(client, unit, text, also).await?)
+    Ok(registry::replace_text(client, unit, text, also).await?)
 }
 
-/// Makes a unit known that an argument names, and gives back its record's generation. `None`: it is known by now, and stays as it is.
+/// Submits a new unit and returns its generation. Returns `None` and changes nothing if the unit already exists.
 async fn create(
     client: &Client,
     argument: &str,
     unit: &UnitName,
-    text: Text,
+    text: ParsedUnit,
 ) -> Result<Option<u64>, Failure> {
-    expect_machine(client, unit, &text.record.options).await?;
-    expect_template(client, argument, unit, &text).await?;
-    Ok(put_new(client, unit, text).await?)
+    require_known_machine(client, unit, &text.record.options).await?;
+    ensure_template(client, argument, unit, &text).await?;
+    Ok(create_unit(client, unit, text).await?)
 }
 
 #[cfg(test)]
@@ -348,9 +354,9 @@ mod tests {
 
     #[test]
     fn a_unit_that_no_list_would_show_is_wrong_use() {
-        assert!(expect_visible(&"a_b.service".parse().unwrap()).is_ok());
-        let failure = expect_visible(&"_a.service".parse().unwrap()).unwrap_err();
-        assert_eq!(failure.code, crate::cli::USAGE);
+        assert!(require_visible_name(&"a_b.service".parse().unwrap()).is_ok());
+        let failure = require_visible_name(&"_a.service".parse().unwrap()).unwrap_err();
+        assert_eq!(failure.code, crate::cli::EX_USAGE);
         assert!(failure.message.contains("\"_a.service\" must not begin with '_'"), "{}", failure.message);
     }
 }

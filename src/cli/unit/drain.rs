@@ -1,57 +1,56 @@
-//! Has what runs on a machine run elsewhere, before that machine is worked on or leaves the cluster.
+//! Moves units off a machine before maintenance or before it leaves the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::progress::{Goal, Progress, progress};
-use super::view::{Live, View};
+use super::progress::{GoalProgress, UnitGoal, progress};
+use super::view::{ClusterView, LiveClusterView};
 use crate::cli::Failure;
 use crate::client::{Client, GetOptions, PutOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::machine::MachineInfo;
-use crate::model::unit::{Desired, ScheduleRecord};
+use crate::model::unit::{DesiredUnitState, ScheduleRecord};
 
-/// How long it may take until the store has told what runs where.
-const FIRST_LOOK: Duration = Duration::from_secs(10);
+/// Timeout for the initial read of the cluster state.
+const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often the machine's description may change while it is written.
-const TRIES: usize = 5;
+/// Compare-and-swap attempts when updating the machine's info record.
+const MAX_ATTEMPTS: usize = 5;
 
-/// What came of a machine's units.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::cli) struct Drained {
-    /// They run on other machines.
+pub(in crate::cli) struct DrainResult {
+    /// Units that now run on other machines.
     pub moved: Vec<UnitName>,
-    /// They have left for other machines and do not run there, and why.
+    /// Units that moved but failed to start, with the reason.
     pub failed: Vec<(UnitName, String)>,
-    /// They are here still, and why.
-    pub left: Vec<(UnitName, String)>,
+    /// Units still on the machine, with the reason.
+    pub remaining: Vec<(UnitName, String)>,
 }
 
-/// Has everything that runs on `machine` run elsewhere: `ask` says so to the cluster, if there is anything. Waits for `patience` at
-/// most until it is gone from here, and tells of each unit on standard error.
+/// Calls `ask` to request the drain, then waits up to `patience` for the units to leave `machine`. Reports each unit on
+/// standard error.
 ///
 /// # Errors
-/// The store does not answer, or `ask` fails.
+/// The store does not respond, or `ask` fails.
 pub(in crate::cli) async fn drain(
     client: &Client,
     machine: &MachineId,
     patience: Duration,
     ask: impl AsyncFn() -> Result<(), Failure>,
-) -> Result<Drained, Failure> {
+) -> Result<DrainResult, Failure> {
     let began = Instant::now();
     let until = began + patience;
-    let mut live = Live::open(client);
+    let mut live = LiveClusterView::open(client);
     let mut open: Option<BTreeMap<UnitName, String>> = None;
-    let mut drained = Drained::default();
+    let mut drained = DrainResult::default();
     loop {
         if let Some(view) = live.view() {
             let first = open.is_none();
             let open = open.get_or_insert_with(|| {
-                running(&view, machine)
+                units_to_drain(&view, machine)
                     .into_iter()
                     .map(|unit| (unit, "not placed elsewhere yet".into()))
                     .collect()
@@ -63,27 +62,27 @@ pub(in crate::cli) async fn drain(
                 }
                 ask().await?;
             }
-            open.retain(|unit, at| match settled(&view, unit, machine) {
-                Settled::Elsewhere(how) => {
+            open.retain(|unit, at| match drain_state(&view, unit, machine) {
+                DrainState::Moved(how) => {
                     errln!("{unit}: {how}");
                     drained.moved.push(unit.clone());
                     false
                 }
-                Settled::Finished => {
+                DrainState::Finished => {
                     errln!("{unit}: finished");
                     false
                 }
-                Settled::Failed(why) => {
+                DrainState::Failed(why) => {
                     errln!("{unit}: has left, and does not run: {why}");
                     drained.failed.push((unit.clone(), why));
                     false
                 }
-                Settled::Nowhere(why) => {
+                DrainState::Unplaceable(why) => {
                     errln!("{unit}: runs nowhere else: {why}");
-                    drained.left.push((unit.clone(), why));
+                    drained.remaining.push((unit.clone(), why));
                     false
                 }
-                Settled::Open(where_it_is) => {
+                DrainState::Pending(where_it_is) => {
                     *at = where_it_is;
                     true
                 }
@@ -92,7 +91,7 @@ pub(in crate::cli) async fn drain(
                 return Ok(drained);
             }
         }
-        let until = if open.is_none() { began + FIRST_LOOK } else { until };
+        let until = if open.is_none() { began + FIRST_READ_TIMEOUT } else { until };
         tokio::select! {
             () = live.changed() => {}
             () = sleep_until(until) => break,
@@ -101,22 +100,22 @@ pub(in crate::cli) async fn drain(
     let Some(open) = open else { return Err(Failure::new("the store does not answer")) };
     for (unit, at) in open {
         errln!("{unit}: {at}, and time is up");
-        drained.left.push((unit, at));
+        drained.remaining.push((unit, at));
     }
     Ok(drained)
 }
 
-/// The units that are to run here and nowhere else.
-fn running(view: &View, machine: &MachineId) -> BTreeSet<UnitName> {
+/// Returns the started, non-global units on `machine`.
+fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName> {
     let is_wanted = |unit: &UnitName| {
         if view.is_finished(unit) {
             return is_up_on(view, unit, machine);
         }
         view.units
             .get(unit)
-            .is_some_and(|record| record.desired == Desired::Launched && !record.options.global)
+            .is_some_and(|record| record.desired == DesiredUnitState::Launched && !record.options.global)
     };
-    // Also those that are on their way to another machine.
+    // Include units that are placed elsewhere but still run here.
     let is_here = |unit: &UnitName, record: &ScheduleRecord| {
         record.machine.as_ref() == Some(machine) || is_up_on(view, unit, machine)
     };
@@ -124,64 +123,64 @@ fn running(view: &View, machine: &MachineId) -> BTreeSet<UnitName> {
     here.map(|(unit, _)| unit.clone()).filter(is_wanted).collect()
 }
 
-fn is_up_on(view: &View, unit: &UnitName, machine: &MachineId) -> bool {
+fn is_up_on(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> bool {
     let state = view.states.get(unit).and_then(|states| states.get(machine));
     state.is_some_and(|state| !matches!(state.active.as_str(), "inactive" | "failed"))
 }
 
-/// What came of a unit that was here.
+/// State of one unit during a drain. The strings are status messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Settled {
-    /// It runs on another machine, and nothing of it is here.
-    Elsewhere(String),
+enum DrainState {
+    /// The unit runs on another machine and is gone from this one.
+    Moved(String),
     /// A oneshot service that has completed and need not run elsewhere.
     Finished,
-    /// Another machine has it, where it does not run, and why.
+    /// The unit moved to another machine and failed there.
     Failed(String),
-    /// No other machine can take it, and why.
-    Nowhere(String),
-    /// That is not known yet.
-    Open(String),
+    /// No other machine can take the unit.
+    Unplaceable(String),
+    Pending(String),
 }
 
-fn settled(view: &View, unit: &UnitName, machine: &MachineId) -> Settled {
+fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> DrainState {
     if view.is_finished(unit) {
         return if is_up_on(view, unit, machine) {
-            Settled::Open("still running its job".into())
+            DrainState::Pending("still running its job".into())
         } else {
-            Settled::Finished
+            DrainState::Finished
         };
     }
     if view.placed_on(unit) == Some(machine) {
-        return Settled::Open("not placed elsewhere yet".into());
+        return DrainState::Pending("not placed elsewhere yet".into());
     }
     let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
     let is_refused = new_state.is_some_and(|state| state.refused);
-    match progress(view, unit, Goal::Started(0)) {
-        Progress::Reached(_) if view.states.get(unit).is_some_and(|states| states.contains_key(machine)) => {
-            Settled::Open("being stopped here".into())
+    match progress(view, unit, UnitGoal::Started(0)) {
+        GoalProgress::Reached(_)
+            if view.states.get(unit).is_some_and(|states| states.contains_key(machine)) =>
+        {
+            DrainState::Pending("being stopped here".into())
         }
-        Progress::Reached(how) => Settled::Elsewhere(how),
-        Progress::Failed(why) if is_refused && is_up_on(view, unit, machine) => Settled::Nowhere(why),
-        // The engine tries it elsewhere, as long as the old copy runs.
-        Progress::Failed(how) if view.running_on(unit) == Some(machine) => Settled::Open(how),
-        Progress::Failed(how) => Settled::Failed(how),
-        Progress::Blocked(why) => Settled::Nowhere(why),
-        Progress::Under(at) | Progress::Again(at) => Settled::Open(at),
+        GoalProgress::Reached(how) => DrainState::Moved(how),
+        GoalProgress::Failed(why) if is_refused && is_up_on(view, unit, machine) => {
+            DrainState::Unplaceable(why)
+        }
+        // The engine tries other machines while the old copy is still running.
+        GoalProgress::Failed(how) if view.running_on(unit) == Some(machine) => DrainState::Pending(how),
+        GoalProgress::Failed(how) => DrainState::Failed(how),
+        GoalProgress::Blocked(why) => DrainState::Unplaceable(why),
+        GoalProgress::Pending(at) | GoalProgress::Retrying(at) => DrainState::Pending(at),
     }
 }
 
-/// Writes into the machine's description whether it leaves the cluster. Its agent leaves that there.
-///
-/// # Errors
-/// The store does not answer, or does not take it.
-pub(in crate::cli) async fn announce_leaving(
+/// Sets `leaving` in the machine's info record. The agent preserves that flag.
+pub(in crate::cli) async fn set_leaving(
     client: &Client,
     machine: &MachineId,
     leaving: bool,
 ) -> Result<(), Failure> {
-    let key = model::machine_info(machine);
-    for _ in 0..TRIES {
+    let key = model::machine_info_key(machine);
+    for _ in 0..MAX_ATTEMPTS {
         let found = match client.get(&key, &GetOptions::linearizable()).await {
             // Nothing is placed on a machine whose agent has gone.
             Err(error) if error.is_not_found() => return Ok(()),
@@ -208,43 +207,43 @@ mod tests {
     fn a_unit_is_settled_when_it_runs_elsewhere_or_cannot() {
         let unit: UnitName = "a.service".parse().unwrap();
         let (m1, m2) = ("m1".parse().unwrap(), "m2".parse().unwrap());
-        let mut view = View {
+        let mut view = ClusterView {
             machines: serde_json::from_str(r#"{"m2":{"id":"m2","hostname":"two","boot_id":"b"}}"#).unwrap(),
             units: serde_json::from_str(
                 r#"{"a.service":{"hash":"h","options":{},"desired":"launched","generation":3}}"#,
             )
             .unwrap(),
-            ..View::default()
+            ..ClusterView::default()
         };
         let mut place = |record: &str, state: &str| {
             view.schedule = serde_json::from_str(&format!(r#"{{"a.service":{record}}}"#)).unwrap();
             view.states = serde_json::from_str(&format!(r#"{{"a.service":{state}}}"#)).unwrap();
-            (running(&view, &m1).len(), settled(&view, &unit, &m1))
+            (units_to_drain(&view, &m1).len(), drain_state(&view, &unit, &m1))
         };
         let on = |id: &MachineId| {
             format!(
                 r#"{{"machine":"{id}","generation":7,"request":3,"reason":"r","since":"2026-01-31T12:00:00Z"}}"#
             )
         };
-        let open = |at: &str| Settled::Open(at.into());
+        let open = |at: &str| DrainState::Pending(at.into());
         assert_eq!(place(&on(&m1), "{}"), (1, open("not placed elsewhere yet")));
         assert_eq!(place(&on(&m2), "{}"), (0, open("placed on two/m2")));
         let runs = r#"{"m2":{"load":"loaded","active":"active","sub":"running","generation":7,"request":3}}"#;
-        let there = Settled::Elsewhere("active (running) on two/m2".into());
+        let there = DrainState::Moved("active (running) on two/m2".into());
         assert_eq!(place(&on(&m2), runs), (0, there));
         let failed = runs.replace(r#""active":"active""#, r#""active":"failed","result":"exit-code""#);
-        assert_eq!(place(&on(&m2), &failed), (0, Settled::Failed("failed on two/m2: exit-code".into())));
+        assert_eq!(place(&on(&m2), &failed), (0, DrainState::Failed("failed on two/m2: exit-code".into())));
         let both = runs.replace(
             r#"{"m2""#,
             r#"{"m1":{"load":"loaded","active":"active","sub":"running","generation":7},"m2""#,
         );
         assert_eq!(place(&on(&m2), &both), (1, open("being stopped here")), "it is waited for");
         let finished = on(&m1).replace('}', r#","finished":3}"#);
-        assert_eq!(place(&finished, "{}"), (0, Settled::Finished));
+        assert_eq!(place(&finished, "{}"), (0, DrainState::Finished));
         let triggered = r#"{"m1":{"load":"loaded","active":"activating","sub":"start","generation":7}}"#;
         assert_eq!(place(&finished, triggered), (1, open("still running its job")));
         let nowhere =
             r#"{"generation":7,"request":3,"reason":"two is cordoned","since":"2026-01-31T12:00:00Z"}"#;
-        assert_eq!(place(nowhere, "{}").1, Settled::Nowhere("two is cordoned".into()));
+        assert_eq!(place(nowhere, "{}").1, DrainState::Unplaceable("two is cordoned".into()));
     }
 }

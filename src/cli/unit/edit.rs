@@ -3,27 +3,27 @@
 use std::env;
 use std::process::Command;
 
-use super::change::{finish, put_in_place};
-use super::folder::Folder;
-use super::progress::Goal;
+use super::change::{replace_text, wait_and_report};
+use super::progress::UnitGoal;
+use super::temp_dir::PrivateTempDir;
 use super::verify::verify;
-use super::{Wait, source, unit_name};
+use super::{WaitArgs, source, unit_name};
 use crate::cli::Failure;
 use crate::client::Client;
-use crate::model::unit::Desired;
+use crate::model::unit::DesiredUnitState;
 use crate::registry;
 
-/// Where an editor is looked for, in this order, as `systemctl edit` does; then these.
-const VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];
-const EDITORS: [&str; 4] = ["editor", "nano", "vim", "vi"];
+/// Variables that select the editor, in order of precedence. `FALLBACK_EDITORS` applies if none is set.
+const EDITOR_VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];
+const FALLBACK_EDITORS: [&str; 4] = ["editor", "nano", "vim", "vi"];
 
-/// Opens a unit's text in an editor and puts what comes of it in the place of the old one.
-pub(super) async fn edit(client: &Client, argument: &str, how: Wait) -> Result<(), Failure> {
+/// Opens a unit's text in an editor and stores the result.
+pub(super) async fn edit(client: &Client, argument: &str, how: WaitArgs) -> Result<(), Failure> {
     let unit = unit_name(argument)?;
-    let stored = registry::stored(client, &unit).await?;
-    let record = stored.ok_or_else(|| source::not_known(&unit))?.record;
-    let before = registry::text(client, &unit, &record.hash).await?;
-    let folder = Folder::new()?;
+    let stored = registry::read_record(client, &unit).await?;
+    let record = stored.ok_or_else(|| source::unknown_unit_error(&unit))?.record;
+    let before = registry::read_text(client, &unit, &record.hash).await?;
+    let folder = PrivateTempDir::new()?;
     let path = folder.write(&unit, &before)?;
     let text = loop {
         run_editor(&path)?;
@@ -33,26 +33,26 @@ pub(super) async fn edit(client: &Client, argument: &str, how: Wait) -> Result<(
             outln!("{unit}: unchanged");
             return Ok(());
         }
-        let checked = match registry::checked(&unit, text) {
+        let checked = match registry::parse_unit(&unit, text) {
             Ok(text) => verify(&[(unit.clone(), text.text.clone())]).await.map(|()| text),
             Err(error) => Err(error.into()),
         };
         match checked {
             Ok(text) => break text,
-            Err(failure) if ask_again(&failure)? => {}
+            Err(failure) if prompt_retry(&failure)? => {}
             Err(failure) => return Err(failure),
         }
     };
-    let generation = put_in_place(client, &unit, &text, |_| {}).await?;
+    let generation = replace_text(client, &unit, &text, |_| {}).await?;
     outln!("{unit}: replaced");
-    if record.desired != Desired::Launched {
+    if record.desired != DesiredUnitState::Launched {
         return Ok(());
     }
-    finish(client, vec![(unit, Goal::Started(generation))], Vec::new(), how).await
+    wait_and_report(client, vec![(unit, UnitGoal::Started(generation))], Vec::new(), how).await
 }
 
-/// Whether the editor is to be opened once more after this complaint.
-fn ask_again(failure: &Failure) -> Result<bool, Failure> {
+/// Prints `failure` and asks whether to reopen the editor.
+fn prompt_retry(failure: &Failure) -> Result<bool, Failure> {
     err!("muster: {}\nEdit it again? [Y/n] ", failure.message);
     let mut answer = String::new();
     let read = std::io::stdin().read_line(&mut answer).map_err(Failure::new)?;
@@ -61,10 +61,10 @@ fn ask_again(failure: &Failure) -> Result<bool, Failure> {
 
 fn run_editor(path: &std::path::Path) -> Result<(), Failure> {
     let named =
-        VARIABLES.iter().find_map(|name| env::var(name).ok().filter(|value| !value.trim().is_empty()));
+        EDITOR_VARIABLES.iter().find_map(|name| env::var(name).ok().filter(|value| !value.trim().is_empty()));
     let choices: Vec<String> = match named {
         Some(named) => vec![named],
-        None => EDITORS.map(String::from).into(),
+        None => FALLBACK_EDITORS.map(String::from).into(),
     };
     for editor in &choices {
         let mut words = editor.split_whitespace();

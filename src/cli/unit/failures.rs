@@ -1,7 +1,7 @@
 //! Error messages of commands that change many units. Every unit that was not changed is named.
 
 use super::unit_name;
-use crate::cli::{Failure, USAGE};
+use crate::cli::{EX_USAGE, Failure};
 
 fn display_name(argument: &str) -> String {
     unit_name(argument).map_or_else(|_| argument.into(), |unit| unit.to_string())
@@ -33,7 +33,7 @@ pub(super) fn with_unit_names(failed: Vec<(String, Failure)>) -> Vec<Failure> {
 /// Returns a function that adds "not `outcome`: units" to an error that aborts a command for several units.
 pub(super) fn aborted<T: ToString>(outcome: &str, arguments: &[T]) -> impl Fn(Failure) -> Failure + Copy {
     move |failure| {
-        if arguments.len() < 2 || failure.code == USAGE {
+        if arguments.len() < 2 || failure.code == EX_USAGE {
             return failure;
         }
         let names: Vec<String> = arguments.iter().map(|it| display_name(&it.to_string())).collect();

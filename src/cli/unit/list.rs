@@ -2,40 +2,37 @@
 
 use serde::Serialize;
 
-use super::view::{Live, View};
-use super::{names, summary};
+use super::view::{ClusterView, LiveClusterView};
+use super::{combine_failures, names};
 use crate::cli::terminal::say;
-use crate::cli::terminal::{screen::Screen, table};
+use crate::cli::terminal::{screen::RefreshingScreen, table};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
-use crate::model::options::Patterns;
+use crate::model::options::UnitPatterns;
 use crate::model::replicas;
-use crate::model::unit::{Desired, ScheduleRecord, UnitRecord, UnitState};
+use crate::model::unit::{DesiredUnitState, ScheduleRecord, UnitRecord, UnitState};
 
-/// One line: a unit, on one machine if it is on any.
+/// One row of the list: a unit on one machine, or an unplaced unit.
 #[derive(Debug, Serialize)]
-pub(in crate::cli) struct Row {
-    /// The unit.
+pub(in crate::cli) struct UnitRow {
     pub unit: UnitName,
-    /// What users want; absent for what is left of a destroyed unit.
-    pub desired: Option<Desired>,
-    /// The machine.
+    /// Desired state; `None` if the unit was destroyed or its record is unreadable.
+    pub desired: Option<DesiredUnitState>,
     pub machine: Option<MachineId>,
-    /// The machine's host name.
     pub hostname: Option<String>,
-    /// What the machine says.
+    /// State reported by the machine.
     #[serde(flatten)]
     pub state: Option<UnitState>,
-    /// What keeps the unit from being as it should, for people.
+    /// Explains why the unit is not in its desired state.
     pub note: String,
 }
 
-impl Row {
-    /// Whether somebody must see to it: the unit has failed, or is wanted and neither runs nor is about to.
-    pub fn is_amiss(&self, view: &View) -> bool {
+impl UnitRow {
+    /// Whether the unit has failed, or should run but is neither running nor starting.
+    pub fn needs_attention(&self, view: &ClusterView) -> bool {
         let record = view.units.get(&self.unit);
-        let is_wanted = self.desired == Some(Desired::Launched)
+        let is_wanted = self.desired == Some(DesiredUnitState::Launched)
             && !self.unit.is_template()
             && !view.is_finished(&self.unit);
         let Some(state) = &self.state else {
@@ -55,26 +52,22 @@ impl Row {
     }
 }
 
-/// Which units are listed.
-pub(super) struct Which {
-    /// Those that match any of these; all if there is none.
-    patterns: Vec<(String, Patterns)>,
-    /// Also those that nobody wants to run.
+pub(super) struct UnitFilter {
+    /// Patterns with their source text. An empty list matches all units.
+    patterns: Vec<(String, UnitPatterns)>,
+    /// Also list templates and units whose desired state is inactive.
     all: bool,
 }
 
-impl Which {
-    /// Those that `names` name or match, wanted or not; without names all that are wanted, or `all`.
-    ///
-    /// # Errors
-    /// A name or a pattern that is none.
+impl UnitFilter {
+    /// Builds a filter from names and patterns. Giving any name implies `all`.
     pub fn new(names: &[String], all: bool) -> Result<Self, Failure> {
         let pattern = |name: &String| Ok((name.clone(), names::pattern(name)?));
         let patterns: Vec<_> = names.iter().map(pattern).collect::<Result<_, Failure>>()?;
         Ok(Self { all: all || !patterns.is_empty(), patterns })
     }
 
-    fn rows(&self, view: &View) -> Vec<Row> {
+    fn rows(&self, view: &ClusterView) -> Vec<UnitRow> {
         let mut rows = rows(view, self.all);
         if !self.patterns.is_empty() {
             rows.retain(|row| self.patterns.iter().any(|(_, pattern)| pattern.matches(&row.unit)));
@@ -82,73 +75,78 @@ impl Which {
         rows
     }
 
-    /// Fails if a name means nothing.
-    fn expect_all(&self, rows: &[Row]) -> Result<(), Failure> {
-        let is_empty = |pattern: &Patterns| !rows.iter().any(|row| pattern.matches(&row.unit));
+    /// Fails if a name or pattern matches no row.
+    fn require_matches(&self, rows: &[UnitRow]) -> Result<(), Failure> {
+        let is_empty = |pattern: &UnitPatterns| !rows.iter().any(|row| pattern.matches(&row.unit));
         let in_vain = self.patterns.iter().filter(|(_, pattern)| is_empty(pattern));
-        summary(in_vain.map(|(name, _)| Failure::new(format!("no unit is called \"{name}\""))).collect())
+        combine_failures(
+            in_vain.map(|(name, _)| Failure::new(format!("no unit is called \"{name}\""))).collect(),
+        )
     }
 }
 
-pub(super) async fn ls(client: &Client, which: &Which, watch: bool, format: Format) -> Result<(), Failure> {
+pub(super) async fn ls(
+    client: &Client,
+    which: &UnitFilter,
+    watch: bool,
+    format: Format,
+) -> Result<(), Failure> {
     if watch {
         return follow(client, which, format).await;
     }
-    let view = View::load(client).await?;
+    let view = ClusterView::load(client).await?;
     let rows = which.rows(&view);
-    let unknown = which.expect_all(&rows);
+    let unknown = which.require_matches(&rows);
     if unknown.is_ok() || !rows.is_empty() {
-        say::formatted(format, &shown(&view, &rows, format)?)?;
+        say::formatted(format, &format_rows(&view, &rows, format)?)?;
     }
     unknown
 }
 
-/// The lines of those that are listed.
+/// Returns the rows that match the filter.
 ///
 /// # Errors
-/// A name that means nothing.
-pub(super) fn found(view: &View, which: &Which) -> Result<Vec<Row>, Failure> {
+/// A name or pattern matches no unit.
+pub(super) fn matching_rows(view: &ClusterView, which: &UnitFilter) -> Result<Vec<UnitRow>, Failure> {
     let rows = which.rows(view);
-    which.expect_all(&rows).map(|()| rows)
+    which.require_matches(&rows).map(|()| rows)
 }
 
-/// Shows the list again with each change: on a terminal in the place of the last one.
-async fn follow(client: &Client, which: &Which, format: Format) -> Result<(), Failure> {
-    let mut live = Live::open(client);
-    let mut screen = Screen::new(format);
+/// Prints the list after each change. On a terminal, redraws it in place.
+async fn follow(client: &Client, which: &UnitFilter, format: Format) -> Result<(), Failure> {
+    let mut live = LiveClusterView::open(client);
+    let mut screen = RefreshingScreen::new(format);
     loop {
         if let Some(view) = live.view() {
-            screen.show(shown(&view, &which.rows(&view), format)?)?;
+            screen.show(format_rows(&view, &which.rows(&view), format)?)?;
         }
         live.changed().await;
     }
 }
 
-fn shown(view: &View, rows: &[Row], format: Format) -> Result<String, Failure> {
+fn format_rows(view: &ClusterView, rows: &[UnitRow], format: Format) -> Result<String, Failure> {
     Ok(match format {
         Format::Json => format!("{}\n", serde_json::to_string_pretty(rows).map_err(Failure::new)?),
-        Format::Simple => simple(view, rows),
-        Format::Extended => extended(rows),
+        Format::Simple => simple_table(view, rows),
+        Format::Extended => extended_table(rows),
     })
 }
 
-/// What people see of a unit.
 pub(in crate::cli) const COLUMNS: [&str; 5] = ["UNIT", "MACHINE", "ACTIVE", "SUB", "NOTE"];
 
-/// The lines as people see them.
-pub(in crate::cli) fn simple(view: &View, rows: &[Row]) -> String {
+pub(in crate::cli) fn simple_table(view: &ClusterView, rows: &[UnitRow]) -> String {
     table::render(&COLUMNS, &rows.iter().map(|row| cells(view, row)).collect::<Vec<_>>())
 }
 
-/// One line, in [`COLUMNS`].
-pub(in crate::cli) fn cells(view: &View, row: &Row) -> Vec<String> {
+/// Formats a row for [`COLUMNS`].
+pub(in crate::cli) fn cells(view: &ClusterView, row: &UnitRow) -> Vec<String> {
     let (active, sub) = row.state.as_ref().map_or(("", ""), |state| (&state.active, &state.sub));
     let machine = row.machine.as_ref().map(|id| view.name(id)).unwrap_or_default();
     vec![row.unit.to_string(), machine, active.into(), sub.into(), row.note.clone()]
 }
 
-fn extended(rows: &[Row]) -> String {
-    let line = |row: &Row| {
+fn extended_table(rows: &[UnitRow]) -> String {
+    let line = |row: &UnitRow| {
         let of = |get: fn(&UnitState) -> String| row.state.as_ref().map(get).unwrap_or_default();
         vec![
             row.unit.to_string(),
@@ -166,22 +164,23 @@ fn extended(rows: &[Row]) -> String {
     };
     let header =
         ["UNIT", "DESIRED", "MACHINE", "HOSTNAME", "LOAD", "ACTIVE", "SUB", "PID", "SINCE", "HASH", "NOTE"];
-    table::whole(&header, &rows.iter().map(line).collect::<Vec<_>>())
+    table::render_full(&header, &rows.iter().map(line).collect::<Vec<_>>())
 }
 
-/// The lines, in the order of units and machines. Without `all` only what is wanted or there.
-pub(in crate::cli) fn rows(view: &View, all: bool) -> Vec<Row> {
+/// Returns the rows sorted by unit and machine. Without `all`, omits inactive units and templates that no machine
+/// reports.
+pub(in crate::cli) fn rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
     let mut rows = Vec::new();
     for (unit, record) in &view.units {
         let before = rows.len();
         if let Some(states) = view.states.get(unit) {
-            rows.extend(states.iter().map(|(id, state)| reported(view, unit, Some(record), id, state)));
+            rows.extend(states.iter().map(|(id, state)| reported_row(view, unit, Some(record), id, state)));
         }
         let placed = view.placed_on(unit);
         let is_reported =
             placed.is_some_and(|id| rows[before..].iter().any(|row| row.machine.as_ref() == Some(id)));
-        let wanted = record.desired > Desired::Inactive && !unit.is_template();
-        // One that has no place any more is still where it was.
+        let wanted = record.desired > DesiredUnitState::Inactive && !unit.is_template();
+        // An unplaced unit may already have a row from its previous machine.
         let unreported = match record.options.global || placed.is_none() {
             true => rows.len() == before,
             false => !is_reported,
@@ -191,25 +190,25 @@ pub(in crate::cli) fn rows(view: &View, all: bool) -> Vec<Row> {
         }
     }
     for (unit, states) in view.states.iter().filter(|(unit, _)| !view.units.contains_key(*unit)) {
-        rows.extend(states.iter().map(|(id, state)| reported(view, unit, None, id, state)));
+        rows.extend(states.iter().map(|(id, state)| reported_row(view, unit, None, id, state)));
     }
     for (unit, why) in &view.unreadable {
         let (unit, note) = (unit.clone(), why.clone());
-        rows.push(Row { unit, desired: None, machine: None, hostname: None, state: None, note });
+        rows.push(UnitRow { unit, desired: None, machine: None, hostname: None, state: None, note });
     }
     rows.sort_by(|a, b| (&a.unit, &a.machine).cmp(&(&b.unit, &b.machine)));
     rows
 }
 
-/// A unit that a machine tells of.
-fn reported(
-    view: &View,
+/// Builds the row for a state that a machine reported.
+fn reported_row(
+    view: &ClusterView,
     unit: &UnitName,
     record: Option<&UnitRecord>,
     id: &MachineId,
     state: &UnitState,
-) -> Row {
-    Row {
+) -> UnitRow {
+    UnitRow {
         unit: unit.clone(),
         desired: record.map(|record| record.desired),
         machine: Some(id.clone()),
@@ -219,23 +218,23 @@ fn reported(
     }
 }
 
-/// What is not as it should be.
+/// Returns the NOTE column: the state note and any drift.
 fn note(
-    view: &View,
+    view: &ClusterView,
     unit: &UnitName,
     record: Option<&UnitRecord>,
     id: &MachineId,
     state: &UnitState,
 ) -> String {
-    let state_itself = condition(view, unit, record, id, state);
+    let state_itself = state_note(view, unit, record, id, state);
     let drift = (!state.drift.is_empty()).then(|| format!("drift: {}", state.drift.join(", ")));
     let notes: Vec<String> =
         [state_itself].into_iter().filter(|note| !note.is_empty()).chain(drift).collect();
     notes.join("; ")
 }
 
-fn condition(
-    view: &View,
+fn state_note(
+    view: &ClusterView,
     unit: &UnitName,
     record: Option<&UnitRecord>,
     id: &MachineId,
@@ -260,44 +259,46 @@ fn condition(
         return match view.placed_on(unit) {
             Some(other) => format!("placed on {} now", view.name(other)),
             None if view.running_on(unit) == Some(id) && view.schedule.contains_key(unit) => {
-                format!("goes on here, and has no other place: {}", waiting(view, unit))
+                format!("goes on here, and has no other place: {}", pending_reason(view, unit))
             }
-            None => waiting(view, unit),
+            None => pending_reason(view, unit),
         };
     }
     let acted = state.request >= record.generation;
     match state.active.as_str() {
         "failed" => format!("result: {}", state.result),
         "inactive" if state.finished || view.is_finished(unit) => "finished".into(),
-        "inactive" if record.desired == Desired::Launched && acted => "ended or stopped by hand".into(),
-        "active" if record.desired == Desired::Loaded && acted => "started by hand".into(),
+        "inactive" if record.desired == DesiredUnitState::Launched && acted => {
+            "ended or stopped by hand".into()
+        }
+        "active" if record.desired == DesiredUnitState::Loaded && acted => "started by hand".into(),
         _ if !state.hash.is_empty() && state.hash != record.hash => "an older text".into(),
         _ => String::new(),
     }
 }
 
-/// A unit that no machine tells of, or not the one that it is placed on.
-fn unreported_row(view: &View, unit: &UnitName, record: &UnitRecord) -> Row {
+/// Builds the row for a unit that is unplaced or not reported by its assigned machine.
+fn unreported_row(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> UnitRow {
     let machine = view.placed_on(unit).cloned();
     let note = match &machine {
-        _ if record.desired == Desired::Inactive => "not started".into(),
+        _ if record.desired == DesiredUnitState::Inactive => "not started".into(),
         _ if unit.is_template() => {
             let count = replicas::count(unit, record).unwrap_or_default();
             format!("{count} {}", if count == 1 { "replica" } else { "replicas" })
         }
         _ if view.is_finished(unit) => "finished".into(),
         Some(id) if !view.machines.contains_key(id) => "its machine is absent".into(),
-        Some(id) => match view.waits_for(unit, id) {
+        Some(id) => match view.blocked_by(unit, id) {
             Some(other) => format!("waits until {} has stopped it for certain", view.name(other)),
             None => "the machine has not answered yet".into(),
         },
-        None => waiting(view, unit),
+        None => pending_reason(view, unit),
     };
     let hostname = machine.as_ref().and_then(|id| view.machines.get(id)).map(|info| info.hostname.clone());
-    Row { unit: unit.clone(), desired: Some(record.desired), machine, hostname, state: None, note }
+    UnitRow { unit: unit.clone(), desired: Some(record.desired), machine, hostname, state: None, note }
 }
 
-fn waiting(view: &View, unit: &UnitName) -> String {
+fn pending_reason(view: &ClusterView, unit: &UnitName) -> String {
     match view.schedule.get(unit) {
         Some(record) if !record.reason.is_empty() => record.reason.clone(),
         _ => "not placed yet".into(),
@@ -308,14 +309,14 @@ fn waiting(view: &View, unit: &UnitName) -> String {
 mod tests {
     use super::*;
 
-    fn view(units: &str, schedule: &str, states: &str) -> View {
+    fn view(units: &str, schedule: &str, states: &str) -> ClusterView {
         let machine = r#"{"id":"m1","hostname":"one","boot_id":"b"}"#;
-        View {
+        ClusterView {
             units: serde_json::from_str(units).unwrap(),
             schedule: serde_json::from_str(schedule).unwrap(),
             states: serde_json::from_str(states).unwrap(),
             machines: serde_json::from_str(&format!("{{\"m1\":{machine}}}")).unwrap(),
-            ..View::default()
+            ..ClusterView::default()
         }
     }
 
@@ -326,7 +327,7 @@ mod tests {
         let waits = r#"{"a.service":{"machine":null,"generation":1,"reason":"one is cordoned","since":""}}"#;
         let view = view(LAUNCHED, waits, "{}");
         assert_eq!(
-            simple(&view, &rows(&view, false)),
+            simple_table(&view, &rows(&view, false)),
             "UNIT       MACHINE  ACTIVE  SUB  NOTE\na.service  -        -       -    one is cordoned\n"
         );
     }
@@ -337,7 +338,7 @@ mod tests {
         let state = r#"{"a.service":{"m1":{"load":"loaded","active":"active","sub":"running","hash":"h","generation":1,"request":3}}}"#;
         let view = view(LAUNCHED, placed, state);
         assert_eq!(
-            simple(&view, &rows(&view, false)),
+            simple_table(&view, &rows(&view, false)),
             "UNIT       MACHINE  ACTIVE  SUB      NOTE\na.service  one/m1   active  running  -\n"
         );
     }

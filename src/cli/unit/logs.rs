@@ -6,42 +6,43 @@ use jiff::tz::TimeZone;
 
 use super::names;
 use super::source;
-use super::view::{Live, View};
-use crate::cli::journal::{Entry, Followers, Heard, Question, Style, moment, past};
+use super::view::{ClusterView, LiveClusterView};
+use crate::cli::journal::{
+    FollowEvent, JournalEntry, JournalFollowers, LogQuery, TimestampStyle, parse_time, read_history,
+};
 use crate::cli::terminal::this_machine;
 use crate::cli::{Failure, Format};
-use crate::client::{Agents, Client};
+use crate::client::{AgentClient, Client};
 use crate::clock::wall_time;
 use crate::config::ClientSettings;
 use crate::ids::{MachineId, UnitName};
 
-/// How many lines are shown when nobody says.
-const LINES: u32 = 10;
+const DEFAULT_LINES: u32 = 10;
 
-/// Show what units have written, from all machines
+/// Show the logs of units from all machines
 ///
-/// Lines of several machines and units are in the order of time, with the machine's name in front. All machines are asked that are there, so that
-/// also what units have written is found that were moved, stopped or destroyed. The names of other units than the cluster's work as well, such as
-/// muster-agent.
+/// Lines are merged in time order and prefixed with the machine's name. All present machines are queried, so logs of
+/// moved, stopped and destroyed units are included. Units that the cluster does not manage, such as muster-agent, work
+/// too.
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
     /// Names of units, or patterns such as 'web@*'
     #[arg(required = true, value_name = "UNIT")]
     units: Vec<String>,
 
-    /// Go on with what they write from now on, wherever they run
+    /// Keep printing new lines, wherever the units run
     #[arg(short, long)]
     follow: bool,
 
-    /// How many of the last lines, or all [default: 10; with --since all]
-    #[arg(short = 'n', long, value_parser = count)]
-    lines: Option<Count>,
+    /// Number of most recent lines, or all [default: 10; with --since all]
+    #[arg(short = 'n', long, value_parser = parse_count)]
+    lines: Option<LineCount>,
 
-    /// Only lines since then: how long ago, such as 2h, or when, such as today, 14:30 or '2026-12-24 18:00'
+    /// Start time: a duration ago, such as 2h, or a time, such as today, 14:30 or '2026-12-24 18:00'
     #[arg(short = 'S', long, value_name = "TIME", allow_hyphen_values = true)]
     since: Option<String>,
 
-    /// Only lines until then
+    /// End time, in the same format as --since
     #[arg(short = 'U', long, value_name = "TIME", allow_hyphen_values = true, conflicts_with = "follow")]
     until: Option<String>,
 
@@ -49,22 +50,21 @@ pub(super) struct Args {
     #[arg(short, long, value_name = "PATTERN")]
     grep: Option<String>,
 
-    /// Only what is written on this machine; may be given several times
+    /// Only lines from this machine; repeatable
     #[arg(short, long = "machine", value_name = "MACHINE")]
     machines: Vec<String>,
 }
 
-/// A number of lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Count {
+enum LineCount {
     All,
     Last(u32),
 }
 
-fn count(text: &str) -> Result<Count, String> {
+fn parse_count(text: &str) -> Result<LineCount, String> {
     match text {
-        "all" => Ok(Count::All),
-        _ => text.parse().map(Count::Last).map_err(|_| "expected a number, or all".into()),
+        "all" => Ok(LineCount::All),
+        _ => text.parse().map(LineCount::Last).map_err(|_| "expected a number, or all".into()),
     }
 }
 
@@ -74,25 +74,25 @@ pub(super) async fn logs(
     args: &Args,
     format: Format,
 ) -> Result<(), Failure> {
-    let view = View::load(client).await?;
-    let named = names::known(client, &names::expand(&args.units)?).await?;
-    let question = question(args, all_meant(&view, &named))?;
-    let teller = Teller::new(&view, format);
-    let chosen = chosen(&view, &args.machines)?;
-    let here = this_machine::or_this(None).ok();
-    let agents = Agents::new(settings, &view.machines, here).map_err(Failure::new)?;
+    let view = ClusterView::load(client).await?;
+    let named = names::resolve(client, &names::expand(&args.units)?).await?;
+    let question = build_query(args, with_instances(&view, &named))?;
+    let teller = EntryPrinter::new(&view, format);
+    let chosen = select_machines(&view, &args.machines)?;
+    let here = this_machine::or_local_id(None).ok();
+    let agents = AgentClient::new(settings, &view.machines, here).map_err(Failure::new)?;
 
     let (asked, silent): (Vec<MachineId>, Vec<MachineId>) =
-        chosen.iter().cloned().partition(|machine| agents.can_ask(machine));
+        chosen.iter().cloned().partition(|machine| agents.has_address(machine));
     let (mut last, mut any) = (VecDeque::new(), false);
     let has_instances =
         |unit: &UnitName| question.units.iter().any(|one| one.template().as_ref() == Some(unit));
     let unknown = named.iter().filter(|unit| !is_known(&view, unit) && !has_instances(unit));
     let mut unseen: BTreeSet<UnitName> = unknown.cloned().collect();
-    let past = past(&agents, &asked, &question, |entry| {
+    let past = read_history(&agents, &asked, &question, |entry| {
         any = true;
         unseen.retain(|unit| unit.as_str() != entry.unit);
-        let Some(lines) = question.lines else { return teller.tell(&entry) };
+        let Some(lines) = question.lines else { return teller.print(&entry) };
         last.push_back(entry);
         if last.len() > lines as usize {
             last.pop_front();
@@ -100,18 +100,18 @@ pub(super) async fn logs(
         Ok(())
     });
     let past = past.await?;
-    last.iter().try_for_each(|entry| teller.tell(entry))?;
+    last.iter().try_for_each(|entry| teller.print(entry))?;
 
-    let mut reasons: Vec<&String> = past.problems.values().collect();
+    let mut reasons: Vec<&String> = past.errors.values().collect();
     reasons.dedup();
-    // Such as a pattern that is none.
-    if let ([reason], true) = (reasons.as_slice(), past.problems.len() == asked.len() && asked.len() > 1) {
+    // Report an error once if all machines return it, as for an invalid pattern.
+    if let ([reason], true) = (reasons.as_slice(), past.errors.len() == asked.len() && asked.len() > 1) {
         return Err(Failure::new(reason));
     }
-    let complete = complain(&view, &question.units, &past.problems, &silent);
+    let complete = report_missing(&view, &question.units, &past.errors, &silent);
     if !args.follow {
         for unit in unseen {
-            expect_written(&agents, &asked, unit).await?;
+            require_entries(&agents, &asked, unit).await?;
         }
         if !any && question.lines != Some(0) {
             let absent: Vec<String> = view.absent.keys().take(3).map(|machine| view.name(machine)).collect();
@@ -124,86 +124,90 @@ pub(super) async fn logs(
         }
         return complete;
     }
-    let followers = Followers::new(agents, question.clone(), past.positions, true);
+    let followers = JournalFollowers::new(agents, question.clone(), past.positions, true);
     let chosen = (!args.machines.is_empty()).then_some(chosen);
     follow(client, settings, view, &question.units, chosen, followers, &teller).await
 }
 
-/// Refuses the name of a unit that is none of the cluster's and has never written anything.
-async fn expect_written(agents: &Agents, machines: &[MachineId], unit: UnitName) -> Result<(), Failure> {
-    let question = Question { units: vec![unit.clone()], lines: Some(1), ..Question::default() };
+/// Fails if no machine has a journal entry for `unit`. Used for units that the cluster does not know.
+async fn require_entries(
+    agents: &AgentClient,
+    machines: &[MachineId],
+    unit: UnitName,
+) -> Result<(), Failure> {
+    let question = LogQuery { units: vec![unit.clone()], lines: Some(1), ..LogQuery::default() };
     let mut any = false;
     let found = |_| {
         any = true;
         Ok(())
     };
-    past(agents, machines, &question, found).await?;
-    if any { Ok(()) } else { Err(source::not_known(&unit)) }
+    read_history(agents, machines, &question, found).await?;
+    if any { Ok(()) } else { Err(source::unknown_unit_error(&unit)) }
 }
 
-/// Tells what the units write from now on, wherever they are; of the `chosen` machines alone, if there are any.
+/// Prints new entries, following the units as they move. `chosen` restricts the machines.
 async fn follow(
     client: &Client,
     settings: &ClientSettings,
-    mut view: View,
+    mut view: ClusterView,
     units: &[UnitName],
     chosen: Option<BTreeSet<MachineId>>,
-    mut followers: Followers,
-    teller: &Teller,
+    mut followers: JournalFollowers,
+    teller: &EntryPrinter,
 ) -> Result<(), Failure> {
-    let here = this_machine::or_this(None).ok();
-    let mut live = Live::open(client);
+    let here = this_machine::or_local_id(None).ok();
+    let mut live = LiveClusterView::open(client);
     loop {
-        let mut where_now = homes(&view, units);
+        let mut where_now = machines_with(&view, units);
         if where_now.is_empty() && !units.iter().any(|unit| is_known(&view, unit)) {
-            // A unit of the machines themselves.
+            // Units that the cluster does not manage may run on any machine.
             where_now = view.machines.keys().cloned().collect();
         }
         where_now.retain(|machine| chosen.as_ref().is_none_or(|chosen| chosen.contains(machine)));
-        followers.listen_to(&where_now);
+        followers.set_machines(&where_now);
         let changed = loop {
             tokio::select! {
                 heard = followers.next() => match heard {
-                    Heard::Entry(entry) => teller.tell(&entry)?,
-                    Heard::Lost(machine, why) => errln!("muster: {}: {why}; it is called again", view.name(&machine)),
-                    Heard::Refused(why) => return Err(Failure::new(why)),
+                    FollowEvent::Entry(entry) => teller.print(&entry)?,
+                    FollowEvent::Disconnected(machine, why) => errln!("muster: {}: {why}; it is called again", view.name(&machine)),
+                    FollowEvent::Refused(why) => return Err(Failure::new(why)),
                 },
                 () = live.changed() => if let Some(view) = live.view() { break view },
             }
         };
-        let reached = |view: &View| {
+        let reached = |view: &ClusterView| {
             view.machines.iter().map(|(id, info)| (id.clone(), info.api.clone())).collect::<Vec<_>>()
         };
         if reached(&changed) != reached(&view) {
-            let agents = Agents::new(settings, &changed.machines, here.clone()).map_err(Failure::new)?;
-            followers.find_by(agents);
+            let agents = AgentClient::new(settings, &changed.machines, here.clone()).map_err(Failure::new)?;
+            followers.set_agents(agents);
         }
-        view = View { absent: std::mem::take(&mut view.absent), ..changed };
+        view = ClusterView { absent: std::mem::take(&mut view.absent), ..changed };
     }
 }
 
-/// What is asked of each machine.
-fn question(args: &Args, units: Vec<UnitName>) -> Result<Question, Failure> {
+fn build_query(args: &Args, units: Vec<UnitName>) -> Result<LogQuery, Failure> {
     let time = |text: &Option<String>| {
-        let moment = |text: &String| moment(text, wall_time(), &TimeZone::system()).map_err(Failure::usage);
+        let moment =
+            |text: &String| parse_time(text, wall_time(), &TimeZone::system()).map_err(Failure::usage);
         text.as_ref().map(moment).transpose().map(|moment| moment.map(|moment| moment.as_microsecond()))
     };
     let lines = match args.lines {
-        Some(Count::All) => None,
-        Some(Count::Last(lines)) => Some(lines),
-        None => args.since.is_none().then_some(LINES),
+        Some(LineCount::All) => None,
+        Some(LineCount::Last(lines)) => Some(lines),
+        None => args.since.is_none().then_some(DEFAULT_LINES),
     };
     let (since, until) = (time(&args.since)?, time(&args.until)?);
     if since.zip(until).is_some_and(|(since, until)| since > until) {
         return Err(Failure::usage("--since is after --until"));
     }
-    // journalctl knows no time before 1970, nor does any journal.
+    // journalctl does not accept times before 1970.
     let (since, until) = (since.map(|time| time.max(0)), until.map(|time| time.max(0)));
-    Ok(Question { units, lines, since, until, grep: args.grep.clone() })
+    Ok(LogQuery { units, lines, since, until, grep: args.grep.clone() })
 }
 
-/// The units with the instances of templates in their place.
-fn all_meant(view: &View, named: &[UnitName]) -> Vec<UnitName> {
+/// Returns the named units plus all instances of the named templates.
+fn with_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitName> {
     let mut all = BTreeSet::new();
     for unit in named {
         let known = view.units.keys().chain(view.states.keys());
@@ -213,43 +217,44 @@ fn all_meant(view: &View, named: &[UnitName]) -> Vec<UnitName> {
     all.into_iter().collect()
 }
 
-fn is_known(view: &View, unit: &UnitName) -> bool {
+fn is_known(view: &ClusterView, unit: &UnitName) -> bool {
     view.units.contains_key(unit) || view.states.contains_key(unit)
 }
 
-/// The machines that a person names; all that are present if nobody is named.
-fn chosen(view: &View, named: &[String]) -> Result<BTreeSet<MachineId>, Failure> {
+/// Resolves machine names. Returns all present machines if `named` is empty.
+fn select_machines(view: &ClusterView, named: &[String]) -> Result<BTreeSet<MachineId>, Failure> {
     if named.is_empty() {
         return Ok(view.machines.keys().cloned().collect());
     }
     named.iter().map(|name| view.find(name)).collect()
 }
 
-/// Where any of the units is, or is about to be.
-fn homes(view: &View, units: &[UnitName]) -> BTreeSet<MachineId> {
+/// Returns the present machines on which any of `units` is placed, assigned or reported.
+fn machines_with(view: &ClusterView, units: &[UnitName]) -> BTreeSet<MachineId> {
     let mut all = BTreeSet::new();
     for unit in units {
         all.extend(view.placed_on(unit).cloned());
         all.extend(view.states.get(unit).into_iter().flat_map(|states| states.keys().cloned()));
-        all.extend(view.told.get(unit).into_iter().flatten().cloned());
+        all.extend(view.assigned.get(unit).into_iter().flatten().cloned());
     }
     all.retain(|machine| view.machines.contains_key(machine));
     all
 }
 
-/// Says which machines did not answer.
+/// Prints the machines whose journals could not be read.
 ///
 /// # Errors
-/// One of them has a unit that is asked about.
-fn complain(
-    view: &View,
+/// One of those machines hosts a requested unit.
+fn report_missing(
+    view: &ClusterView,
     units: &[UnitName],
     problems: &BTreeMap<MachineId, String>,
     silent: &[MachineId],
 ) -> Result<(), Failure> {
-    let homes = homes(view, units);
+    let homes = machines_with(view, units);
     let mut missing = None;
-    let absent: BTreeSet<&MachineId> = units.iter().filter_map(|unit| view.absent_with(unit)).collect();
+    let absent: BTreeSet<&MachineId> =
+        units.iter().filter_map(|unit| view.absent_machine_with(unit)).collect();
     for machine in absent {
         errln!("muster: {} is absent, and what the unit wrote there is missing", view.name(machine));
         missing = Some(());
@@ -273,23 +278,22 @@ fn complain(
     }
 }
 
-/// Prints entries.
-struct Teller {
+struct EntryPrinter {
     names: BTreeMap<MachineId, String>,
     format: Format,
 }
 
-impl Teller {
-    fn new(view: &View, format: Format) -> Self {
+impl EntryPrinter {
+    fn new(view: &ClusterView, format: Format) -> Self {
         Self { names: view.names(), format }
     }
 
-    fn tell(&self, entry: &Entry) -> Result<(), Failure> {
+    fn print(&self, entry: &JournalEntry) -> Result<(), Failure> {
         let name = self.names.get(&entry.machine).map_or(entry.machine.short(), String::as_str);
         match self.format {
             Format::Json => jsonln!(serde_json::to_string(entry).map_err(Failure::new)?),
-            Format::Simple => out!("{}", entry.shown(name, Style::Short)),
-            Format::Extended => out!("{}", entry.shown(name, Style::Long)),
+            Format::Simple => out!("{}", entry.format(name, TimestampStyle::Short)),
+            Format::Extended => out!("{}", entry.format(name, TimestampStyle::Long)),
         }
         Ok(())
     }

@@ -1,32 +1,32 @@
 //! `muster unit`.
 
-mod again;
-mod balance;
 mod change;
 mod drain;
 mod drift;
 mod edit;
 mod failures;
-mod folder;
+mod lifecycle;
 mod list;
 mod logs;
 mod names;
 mod preview;
 mod progress;
+mod rebalance;
 mod scale;
 mod show;
 mod source;
+mod temp_dir;
 mod verify;
 mod view;
 mod wait;
 
-pub(in crate::cli) use drain::{announce_leaving, drain};
-pub(in crate::cli) use folder::Folder;
-pub(in crate::cli) use list::{COLUMNS, Row, cells, rows, simple as table};
+pub(in crate::cli) use drain::{drain, set_leaving};
+pub(in crate::cli) use list::{COLUMNS, UnitRow, cells, rows, simple_table as table};
 pub(in crate::cli) use names::expand;
-pub(in crate::cli) use preview::Caution;
+pub(in crate::cli) use preview::DryRunArgs;
+pub(in crate::cli) use temp_dir::PrivateTempDir;
 pub(in crate::cli) use verify::verify;
-pub(in crate::cli) use view::View;
+pub(in crate::cli) use view::ClusterView;
 
 use std::time::Duration;
 
@@ -36,12 +36,12 @@ use super::{Context, Failure, block_on};
 use crate::client::Client;
 use crate::ids::{UNIT_SUFFIXES, UnitName};
 use crate::model::nearest::nearest;
-use crate::model::options::REPLICAS_MOST;
+use crate::model::options::MAX_REPLICAS;
 
-/// Submit, start, stop and look at units.
+/// Submit, start, stop and inspect units.
 ///
-/// Names without a suffix mean services. A unit is looked for in the store, then on disk, then as an instance of a
-/// template in the store, then of a template on disk.
+/// A name without a suffix is a service. A unit is looked up in this order: the store, a local file, a template in the
+/// store, a local template file.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub struct Args {
@@ -51,38 +51,38 @@ pub struct Args {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Make units known to the cluster without starting them
+    /// Store units in the cluster without starting them
     Submit(Submit),
-    /// Start units on machines that may run them, and wait until systemd says they are active
+    /// Start units on eligible machines and wait until they are active
     Start(Start),
-    /// Stop units, and wait until systemd says they are inactive; they keep their place
-    Stop(Stop),
+    /// Stop units and wait until they are inactive; they keep their placement
+    Stop(UnitActionArgs),
     /// Restart units, or start them if they do not run
-    Restart(Stop),
-    /// Have units that run read their configuration again
-    Reload(Stop),
-    /// Have units placed and their files known to systemd, without starting them
-    Load(Stop),
-    /// Stop units and take them from their machines; the cluster still knows them
-    Unload(Stop),
-    /// Change a unit's text in an editor; one that runs is restarted with it
+    Restart(UnitActionArgs),
+    /// Reload the configuration of running units
+    Reload(UnitActionArgs),
+    /// Place units and load them into systemd without starting them
+    Load(UnitActionArgs),
+    /// Stop units and remove them from their machines; they stay in the store
+    Unload(UnitActionArgs),
+    /// Edit a unit file; a running unit is restarted
     Edit(Edit),
-    /// Say how many replicas a template has, and wait until they are there
+    /// Set a template's number of replicas and wait for them
     Scale(Scale),
-    /// Stop units and forget them
+    /// Stop units and delete them from the store
     #[command(visible_alias = "rm")]
-    Destroy(Stop),
-    /// List units, where they run, and what keeps the others from running
+    Destroy(UnitActionArgs),
+    /// List units with their machine, state and problems
     #[command(visible_alias = "list")]
     Ls(Ls),
-    /// Say where a machine has masked, edited or completed a unit by itself; status 0: nowhere, 2: somewhere
+    /// List units masked, edited or extended locally on a machine; status 0: none, 2: some
     Drift(Drift),
-    /// Even out how many units machines have, one move after the other
+    /// Spread units evenly across machines, one move at a time
     Rebalance(Rebalance),
-    /// Print units' texts
-    Cat(Names),
-    /// Say all that is known of units, by the cluster and by systemd on their machines
-    Status(Names),
+    /// Print stored unit files
+    Cat(UnitNamesArgs),
+    /// Show the cluster state and systemd status of units
+    Status(UnitNamesArgs),
     #[command(visible_alias = "journal")]
     Logs(logs::Args),
 }
@@ -93,7 +93,7 @@ struct Submit {
     #[arg(required = true, value_name = "UNIT")]
     units: Vec<String>,
 
-    /// Put another text in the place of a stored one; a running unit is restarted with it
+    /// Replace the stored unit file; a running unit is restarted
     #[arg(long)]
     replace: bool,
 }
@@ -104,18 +104,18 @@ struct Start {
     #[arg(required = true, value_name = "UNIT")]
     units: Vec<String>,
 
-    /// Put another text in the place of a stored one first
+    /// Replace the stored unit file first
     #[arg(long)]
     replace: bool,
 
     #[command(flatten)]
-    caution: Caution,
+    caution: DryRunArgs,
 
     /// Do not wait for the result
     #[arg(long)]
     no_block: bool,
 
-    /// How long to wait, such as 5m, also for room on a machine [default: 90s, and not at all for room]
+    /// How long to wait, such as 5m, including for an eligible machine [default: 90s; fail at once if there is none]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
     wait: Option<Duration>,
 }
@@ -126,15 +126,15 @@ struct Scale {
     #[arg(value_name = "TEMPLATE")]
     template: String,
 
-    /// How many
-    #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(..=i64::from(REPLICAS_MOST)))]
+    /// Number of replicas
+    #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_REPLICAS)))]
     count: u32,
 
     #[command(flatten)]
-    caution: Caution,
+    caution: DryRunArgs,
 
     #[command(flatten)]
-    how: Wait,
+    how: WaitArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -143,24 +143,24 @@ struct Edit {
     #[arg(value_name = "UNIT")]
     unit: String,
 
-    /// Do not wait until it runs again
+    /// Do not wait for the restart
     #[arg(long)]
     no_block: bool,
 }
 
 #[derive(clap::Args, Debug)]
-struct Stop {
+struct UnitActionArgs {
     /// Names of units, or patterns such as 'web@*'
     #[arg(required = true, value_name = "UNIT")]
     units: Vec<String>,
 
     #[command(flatten)]
-    how: Wait,
+    how: WaitArgs,
 }
 
-// Whether a command waits for what it asked for, and how long: for the usual time where nobody says, and not at all for room on a machine.
+// Without `--wait`, a command uses the default timeout and fails at once if a unit cannot be placed.
 #[derive(clap::Args, Clone, Copy, Debug)]
-struct Wait {
+struct WaitArgs {
     /// Do not wait for the result
     #[arg(long)]
     no_block: bool,
@@ -169,12 +169,12 @@ struct Wait {
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
     wait: Option<Duration>,
 
-    /// Do it although a budget says that too many would be away
+    /// Proceed even if a budget would be exceeded
     #[arg(long)]
     force: bool,
 }
 
-impl Stop {
+impl UnitActionArgs {
     fn names(&self) -> Result<Vec<String>, Failure> {
         names::expand(&self.units)
     }
@@ -186,11 +186,11 @@ struct Ls {
     #[arg(value_name = "UNIT")]
     units: Vec<String>,
 
-    /// Also units that nobody wants to run, and templates
+    /// Include templates and units that are not started
     #[arg(short, long)]
     all: bool,
 
-    /// List them again whenever something changes, until it is interrupted
+    /// Refresh the list on every change until interrupted
     #[arg(short, long)]
     watch: bool,
 }
@@ -198,7 +198,7 @@ struct Ls {
 #[derive(clap::Args, Debug)]
 struct Rebalance {
     #[command(flatten)]
-    caution: Caution,
+    caution: DryRunArgs,
 
     /// Do not wait for the result
     #[arg(long)]
@@ -217,7 +217,7 @@ struct Drift {
 }
 
 #[derive(clap::Args, Debug)]
-struct Names {
+struct UnitNamesArgs {
     /// Names of units, or patterns such as 'web@*'
     #[arg(required = true, value_name = "UNIT")]
     units: Vec<String>,
@@ -232,40 +232,44 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 change::submit(&client, &names::expand(&args.units)?, args.replace).await
             }
             Command::Start(args) => {
-                let how = Wait { no_block: args.no_block, wait: args.wait, force: false };
+                let how = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
                 let units = names::expand(&args.units)?;
-                if args.caution != Caution::default() {
-                    let starts = preview::started(&client, &units, args.replace).await?;
-                    if !args.caution.allows_start(&client, &starts).await? {
+                if args.caution != DryRunArgs::default() {
+                    let starts = preview::planned_starts(&client, &units, args.replace).await?;
+                    if !args.caution.confirm_start(&client, &starts).await? {
                         return Ok(());
                     }
                 }
                 change::start(&client, &units, args.replace, how).await
             }
             Command::Stop(args) => change::stop(&client, &args.names()?, args.how).await,
-            Command::Restart(args) => again::restart(&client, &args.names()?, args.how).await,
-            Command::Reload(args) => again::reload(&client, &args.names()?, args.how).await,
-            Command::Load(args) => again::load(&client, &args.names()?, args.how).await,
-            Command::Unload(args) => again::unload(&client, &args.names()?, args.how).await,
+            Command::Restart(args) => lifecycle::restart(&client, &args.names()?, args.how).await,
+            Command::Reload(args) => lifecycle::reload(&client, &args.names()?, args.how).await,
+            Command::Load(args) => lifecycle::load(&client, &args.names()?, args.how).await,
+            Command::Unload(args) => lifecycle::unload(&client, &args.names()?, args.how).await,
             Command::Edit(args) => {
-                edit::edit(&client, &args.unit, Wait { no_block: args.no_block, wait: None, force: false })
-                    .await
+                edit::edit(
+                    &client,
+                    &args.unit,
+                    WaitArgs { no_block: args.no_block, wait: None, force: false },
+                )
+                .await
             }
             Command::Scale(args) => {
                 scale::scale(&client, &args.template, args.count, &args.caution, args.how).await
             }
             Command::Destroy(args) => change::destroy(&client, &args.names()?, args.how).await,
             Command::Ls(args) => {
-                let which = list::Which::new(&names::expand(&args.units)?, args.all)?;
+                let which = list::UnitFilter::new(&names::expand(&args.units)?, args.all)?;
                 list::ls(&client, &which, args.watch, context.output).await
             }
             Command::Drift(args) => {
-                let which = list::Which::new(&names::expand(&args.units)?, true)?;
+                let which = list::UnitFilter::new(&names::expand(&args.units)?, true)?;
                 drift::drift(&client, &which, context.output).await
             }
             Command::Rebalance(args) => {
-                let how = Wait { no_block: args.no_block, wait: args.wait, force: false };
-                balance::rebalance(&client, &args.caution, how).await
+                let how = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
+                rebalance::rebalance(&client, &args.caution, how).await
             }
             Command::Cat(args) => show::cat(&client, &names::expand(&args.units)?).await,
             Command::Status(args) => {
@@ -276,7 +280,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     })
 }
 
-/// The unit that an argument names: a file's name without its folder, a service if it has no suffix.
+/// Parses an argument as a unit name. Strips the directory and appends `.service` if there is no suffix.
 pub(in crate::cli) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
     let name = argument.rsplit('/').next().unwrap_or_default();
     if let Some((stem, suffix)) = name.rsplit_once('.')
@@ -308,8 +312,8 @@ fn unit_names(arguments: &[String]) -> Result<Vec<UnitName>, Failure> {
     Ok(names)
 }
 
-/// One failure for those of several units, each already told of or not.
-fn summary(failures: Vec<Failure>) -> Result<(), Failure> {
+/// Joins failures into one with the highest exit status. Returns `Ok` if there are none.
+fn combine_failures(failures: Vec<Failure>) -> Result<(), Failure> {
     match failures.as_slice() {
         [] => Ok(()),
         [only] => Err(Failure::with_code(only.code, &only.message)),
@@ -338,6 +342,6 @@ mod tests {
         assert!(unit_name("web@3.servic").unwrap_err().message.contains("web@3.service"));
         assert!(unit_name("units/").is_err());
         assert!(!unit_name(&"x".repeat(300)).unwrap_err().message.contains("must end in"));
-        assert_eq!(unit_name("a b").unwrap_err().code, crate::cli::USAGE);
+        assert_eq!(unit_name("a b").unwrap_err().code, crate::cli::EX_USAGE);
     }
 }

@@ -1,45 +1,45 @@
-//! Which units a person means: braces stand for several names, patterns for those that the store knows.
+//! Resolves unit arguments: expands braces and matches patterns against the stored units.
 
 use super::{unit_name, unit_names};
 use crate::cli::Failure;
 use crate::cli::terminal::tree::tree;
 use crate::client::Client;
 use crate::ids::UnitName;
-use crate::model::options::Patterns;
-use crate::model::tree::Tree;
+use crate::model::options::UnitPatterns;
+use crate::model::tree::DirectoryTree;
 use crate::model::{self, UNITS, replicas};
 use crate::registry::{self, RegistryError};
 
-/// How many names braces may stand for.
-const MOST: usize = 10_000;
+const MAX_EXPANDED_NAMES: usize = 10_000;
 
-/// The arguments with braces as a shell has them, for where no shell has seen them: `web@{1..3}` and `{web,db}.service`.
+/// Expands braces like a shell: `web@{1..3}`, `{web,db}.service`.
 ///
 /// # Errors
-/// They stand for too many.
+/// The expansion yields too many names.
 pub(in crate::cli) fn expand(arguments: &[String]) -> Result<Vec<String>, Failure> {
     let mut all = Vec::new();
     for argument in arguments {
-        unfold(argument, &mut all)?;
+        expand_braces(argument, &mut all)?;
     }
     Ok(all)
 }
 
-fn unfold(text: &str, into: &mut Vec<String>) -> Result<(), Failure> {
+fn expand_braces(text: &str, into: &mut Vec<String>) -> Result<(), Failure> {
     let braces = text.find('{').and_then(|open| Some((open, open + text[open..].find('}')?)));
     let choices = braces.and_then(|(open, close)| choices(&text[open + 1..close]));
     let (Some((open, close)), Some(choices)) = (braces, choices) else {
         into.push(text.into());
         return Ok(());
     };
-    if into.len() + choices.len() > MOST {
-        return Err(Failure::usage(format!("\"{text}\" stands for more than {MOST} names")));
+    if into.len() + choices.len() > MAX_EXPANDED_NAMES {
+        return Err(Failure::usage(format!("\"{text}\" stands for more than {MAX_EXPANDED_NAMES} names")));
     }
     let (before, behind) = (&text[..open], &text[close + 1..]);
-    choices.iter().try_for_each(|choice| unfold(&format!("{before}{choice}{behind}"), into))
+    choices.iter().try_for_each(|choice| expand_braces(&format!("{before}{choice}{behind}"), into))
 }
 
-/// What stands between braces: a list, or numbers from one to another; those with a leading zero are of equal length.
+/// Expands the text between braces: a comma-separated list or a numeric range. A leading zero pads the numbers to equal
+/// width.
 fn choices(inner: &str) -> Option<Vec<String>> {
     if inner.contains(',') {
         return Some(inner.split(',').map(str::to_string).collect());
@@ -53,8 +53,8 @@ fn choices(inner: &str) -> Option<Vec<String>> {
     let width = if padded { first.len().max(last.len()) } else { 0 };
     let (from, to): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
     let written = |number: u32| format!("{number:0width$}");
-    // One more than may be asked for is enough to say that there are too many.
-    let all = MOST + 1;
+    // One name beyond the limit is enough for the caller to report the error.
+    let all = MAX_EXPANDED_NAMES + 1;
     Some(if from <= to {
         (from..=to).take(all).map(written).collect()
     } else {
@@ -62,16 +62,16 @@ fn choices(inner: &str) -> Option<Vec<String>> {
     })
 }
 
-/// The units that arguments name; a pattern such as `web@*` means all of those that the store knows.
+/// Resolves names and patterns such as `web@*`. Patterns match stored units.
 ///
 /// # Errors
-/// A name that can be none, or a pattern that matches nothing.
-pub(super) async fn known(client: &Client, arguments: &[String]) -> Result<Vec<UnitName>, Failure> {
+/// A name is invalid, or a pattern matches nothing.
+pub(super) async fn resolve(client: &Client, arguments: &[String]) -> Result<Vec<UnitName>, Failure> {
     if !arguments.iter().any(|argument| is_pattern(argument)) {
         return unit_names(arguments);
     }
     let all = tree(client, UNITS).await?;
-    let all: Vec<UnitName> = all.files.keys().filter_map(|key| model::unit_key(key)).collect();
+    let all: Vec<UnitName> = all.files.keys().filter_map(|key| model::parse_unit_key(key)).collect();
     let mut named: Vec<UnitName> = Vec::new();
     for argument in arguments {
         let before = named.len();
@@ -90,29 +90,26 @@ pub(super) async fn known(client: &Client, arguments: &[String]) -> Result<Vec<U
     Ok(named)
 }
 
-/// The same, with a copy of the store's units where there is more than one to ask for.
-///
-/// # Errors
-/// See [`known`].
-pub(super) async fn known_with_records(
+/// Like [`resolve`], but also prefetches all unit records if there is more than one unit.
+pub(super) async fn resolve_with_records(
     client: &Client,
     arguments: &[String],
-) -> Result<(Vec<UnitName>, Tree), Failure> {
-    let units = known(client, arguments).await?;
-    let records = if units.len() > 1 { tree(client, UNITS).await? } else { Tree::default() };
+) -> Result<(Vec<UnitName>, DirectoryTree), Failure> {
+    let units = resolve(client, arguments).await?;
+    let records = if units.len() > 1 { tree(client, UNITS).await? } else { DirectoryTree::default() };
     Ok((units, records))
 }
 
-/// The arguments with the names of known units in the place of patterns; others may be of files.
+/// Replaces patterns with the matching stored units. Other arguments stay unchanged, because they may be paths.
 ///
 /// # Errors
-/// A pattern that matches nothing.
-pub(super) async fn with_patterns(client: &Client, arguments: &[String]) -> Result<Vec<String>, Failure> {
+/// A pattern matches nothing.
+pub(super) async fn expand_patterns(client: &Client, arguments: &[String]) -> Result<Vec<String>, Failure> {
     let mut all = Vec::new();
     for argument in arguments {
         if is_pattern(argument) {
-            let units = known(client, std::slice::from_ref(argument)).await?;
-            // Nobody runs a template.
+            let units = resolve(client, std::slice::from_ref(argument)).await?;
+            // Skip templates, which cannot run.
             all.extend(units.iter().filter(|unit| !unit.is_template()).map(UnitName::to_string));
         } else {
             all.push(argument.clone());
@@ -121,15 +118,15 @@ pub(super) async fn with_patterns(client: &Client, arguments: &[String]) -> Resu
     Ok(all)
 }
 
-/// The units with the replicas of templates in their place.
+/// Replaces each replicated template with its replicas.
 pub(super) async fn instances(client: &Client, units: &[UnitName]) -> Result<Vec<UnitName>, Failure> {
     let mut all = Vec::new();
     for unit in units {
         let count = match unit.is_template() {
-            true => match registry::stored(client, unit).await {
+            true => match registry::read_record(client, unit).await {
                 Ok(stored) => stored.and_then(|stored| replicas::count(unit, &stored.record)),
-                // Nobody knows what it stands for.
-                Err(RegistryError::Damaged(_)) => None,
+                // The replica count of a damaged record is unknown.
+                Err(RegistryError::Corrupt(_)) => None,
                 Err(error) => return Err(error.into()),
             },
             false => None,
@@ -146,17 +143,14 @@ fn is_pattern(text: &str) -> bool {
     text.contains(['*', '?', '['])
 }
 
-/// A pattern, or a name, to look for units with.
-///
-/// # Errors
-/// It is none.
-pub(super) fn pattern(text: &str) -> Result<Patterns, Failure> {
-    // As with names, the suffix of a service may be left out.
+/// Compiles a pattern or unit name into a matcher.
+pub(super) fn pattern(text: &str) -> Result<UnitPatterns, Failure> {
+    // The `.service` suffix is optional, as in unit names.
     let texts = match is_pattern(text) {
         true => vec![text.to_string(), format!("{text}.service")],
         false => vec![unit_name(text)?.to_string()],
     };
-    let pattern = Patterns::new(&texts);
+    let pattern = UnitPatterns::new(&texts);
     if pattern.is_empty() {
         return Err(Failure::usage(format!("\"{text}\" is no pattern")));
     }

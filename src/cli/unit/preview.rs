@@ -1,96 +1,95 @@
-//! What would happen: the engine's own plan for a cluster that is changed in thought only.
+//! `--dry-run` and `--if-plan`: runs the engine's planner on a modified copy of the cluster state.
 
-use super::change::another_text;
-use super::view::View;
+use super::change::changed_text;
+use super::view::ClusterView;
 use super::{source, unit_name};
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
-use crate::model::unit::{Desired, UnitRecord};
+use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::model::{replicas, unitfile};
 use crate::registry;
 use crate::schedule::budget;
-use crate::schedule::{Action, Cluster, plan};
+use crate::schedule::{ClusterState, PlacementAction, plan};
 
-/// Exit status of a dry run after which something would change.
-const CHANGES: u8 = 2;
+/// Exit status of a dry run that finds changes.
+const CHANGES_STATUS: u8 = 2;
 
-/// How many digits a plan's number has.
-const DIGITS: usize = 8;
+const PLAN_ID_DIGITS: usize = 8;
 
-/// Whether something is done, only told, or done if it is as it was told.
+/// Options to preview a change, or to apply it only if it matches a preview.
 #[derive(clap::Args, Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::cli) struct Caution {
-    /// Only say what would happen; status 0: nothing, 2: something, 1: it cannot be done
+pub(in crate::cli) struct DryRunArgs {
+    /// Print the plan without applying it; status 0: no changes, 2: changes, 1: not possible
     #[arg(long, conflicts_with = "if_plan")]
     pub dry_run: bool,
 
-    /// Do it only if that is still the plan which --dry-run has told under this number
+    /// Proceed only if the plan still has this number, as printed by --dry-run
     #[arg(long, value_name = "NUMBER")]
     pub if_plan: Option<String>,
 }
 
-/// A plan for people.
+/// A plan as printable lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Preview {
+struct PlanPreview {
     lines: Vec<String>,
-    /// Something finds no place.
+    /// At least one unit cannot be placed.
     is_impossible: bool,
 }
 
-impl Preview {
-    fn of(cluster: &Cluster, actions: &[Action]) -> Self {
+impl PlanPreview {
+    fn new(cluster: &ClusterState, actions: &[PlacementAction]) -> Self {
         let name = |id: &MachineId| match cluster.machines.get(id) {
             Some(machine) => format!("{}/{}", machine.hostname, id.short()),
             None => id.short().into(),
         };
-        let line = |action: &Action| match action {
-            Action::Place { unit, machine, reason } | Action::Retry { unit, machine, reason, .. } => {
+        let line = |action: &PlacementAction| match action {
+            PlacementAction::Place { unit, machine, reason }
+            | PlacementAction::Retry { unit, machine, reason, .. } => {
                 format!("{unit}: to {} ({reason})", name(machine))
             }
-            Action::Wait { unit, reason } => format!("{unit}: to no machine ({reason})"),
-            Action::Forget { unit } => format!("{unit}: placed no more"),
-            Action::Finish { unit } => format!("{unit}: finished"),
+            PlacementAction::Wait { unit, reason } => format!("{unit}: to no machine ({reason})"),
+            PlacementAction::Forget { unit } => format!("{unit}: placed no more"),
+            PlacementAction::Finish { unit } => format!("{unit}: finished"),
         };
         Self {
             lines: actions.iter().map(line).collect(),
-            is_impossible: actions.iter().any(|action| matches!(action, Action::Wait { .. })),
+            is_impossible: actions.iter().any(|action| matches!(action, PlacementAction::Wait { .. })),
         }
     }
 
-    /// The same for the same plan.
-    fn number(&self) -> String {
-        unitfile::hash(&self.lines.join("\n")).chars().take(DIGITS).collect()
+    /// Returns the hash that `--if-plan` compares.
+    fn id(&self) -> String {
+        unitfile::hash(&self.lines.join("\n")).chars().take(PLAN_ID_DIGITS).collect()
     }
 }
 
-/// A unit that is to be started.
-pub(super) struct Start {
+pub(super) struct PlannedStart {
     unit: UnitName,
     record: UnitRecord,
-    /// The store has another text for it, whose place its own takes.
+    /// The start replaces the stored unit text.
     replaces: bool,
-    runs: bool,
-    /// Where it is, or will be without being placed.
-    at: Option<String>,
+    is_running: bool,
+    /// Where the unit would run without a new placement, for display.
+    location: Option<String>,
 }
 
-impl Start {
-    fn of(view: &View, unit: UnitName, record: UnitRecord) -> Self {
+impl PlannedStart {
+    fn new(view: &ClusterView, unit: UnitName, record: UnitRecord) -> Self {
         let replaces = view.units.get(&unit).is_some_and(|before| before.hash != record.hash);
         let placed = view.placed_on(&unit).filter(|id| view.machines.contains_key(*id));
         let at = match record.options.global {
             true => Some("every machine that may run it".into()),
             false => placed.map(|id| view.name(id)),
         };
-        Self { replaces, runs: view.running_on(&unit).is_some(), at, unit, record }
+        Self { replaces, is_running: view.running_on(&unit).is_some(), location: at, unit, record }
     }
 
-    /// What happens to it beside the `actions` that the engine takes.
-    fn told(&self, actions: &[Action]) -> Option<String> {
-        let is_placed = |action: &Action| matches!(action, Action::Place { unit, .. } | Action::Wait { unit, .. } if *unit == self.unit);
-        let start = match &self.at {
-            Some(at) if !actions.iter().any(is_placed) => match (self.runs, self.replaces) {
+    /// Describes the effects on the unit that the engine's `actions` do not cover.
+    fn describe(&self, actions: &[PlacementAction]) -> Option<String> {
+        let is_placed = |action: &PlacementAction| matches!(action, PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. } if *unit == self.unit);
+        let start = match &self.location {
+            Some(at) if !actions.iter().any(is_placed) => match (self.is_running, self.replaces) {
                 (false, _) => Some(format!("started on {at}")),
                 (true, true) => Some(format!("restarted on {at}")),
                 (true, false) => None,
@@ -103,55 +102,58 @@ impl Start {
     }
 }
 
-impl Caution {
-    /// Tells what would come of `change`, or makes sure that it is what was told. False: nothing is to be done.
+impl DryRunArgs {
+    /// Applies `--dry-run` or `--if-plan` to the effects of `change`. Returns whether the caller should proceed.
     ///
     /// # Errors
-    /// The store does not answer, or the plan is another one. For a dry run: its exit status.
-    pub async fn allows(&self, client: &Client, change: impl FnOnce(&mut Cluster)) -> Result<bool, Failure> {
-        self.agrees(client, |cluster| news(cluster, change)).await
+    /// The store does not respond, or the plan has changed. A dry run with changes also returns an error, which carries
+    /// the exit status.
+    pub async fn confirm(
+        &self,
+        client: &Client,
+        change: impl FnOnce(&mut ClusterState),
+    ) -> Result<bool, Failure> {
+        self.confirm_plan(client, |cluster| plan_difference(cluster, change)).await
     }
 
-    /// The same for starting units.
-    ///
-    /// # Errors
-    /// As above.
-    pub(super) async fn allows_start(&self, client: &Client, starts: &[Start]) -> Result<bool, Failure> {
-        self.judge(client, |cluster| {
+    /// Like [`Self::confirm`], for starting units.
+    pub(super) async fn confirm_start(
+        &self,
+        client: &Client,
+        starts: &[PlannedStart],
+    ) -> Result<bool, Failure> {
+        self.confirm_preview(client, |cluster| {
             let records = starts.iter().map(|start| (start.unit.clone(), start.record.clone()));
-            let actions = news(cluster, |cluster| {
+            let actions = plan_difference(cluster, |cluster| {
                 cluster.units.extend(records);
-                replicas::add(&mut cluster.units);
+                replicas::expand_templates(&mut cluster.units);
             });
-            let mut preview = Preview::of(cluster, &actions);
-            preview.lines.splice(0..0, starts.iter().filter_map(|start| start.told(&actions)));
+            let mut preview = PlanPreview::new(cluster, &actions);
+            preview.lines.splice(0..0, starts.iter().filter_map(|start| start.describe(&actions)));
             preview
         })
         .await
     }
 
-    /// The same for what `plan` says.
-    ///
-    /// # Errors
-    /// As above.
-    pub async fn agrees(
+    /// Like [`Self::confirm`], for the actions that `plan` returns.
+    pub async fn confirm_plan(
         &self,
         client: &Client,
-        plan: impl FnOnce(&Cluster) -> Vec<Action>,
+        plan: impl FnOnce(&ClusterState) -> Vec<PlacementAction>,
     ) -> Result<bool, Failure> {
-        self.judge(client, |cluster| Preview::of(cluster, &plan(cluster))).await
+        self.confirm_preview(client, |cluster| PlanPreview::new(cluster, &plan(cluster))).await
     }
 
-    async fn judge(
+    async fn confirm_preview(
         &self,
         client: &Client,
-        preview: impl FnOnce(&Cluster) -> Preview,
+        preview: impl FnOnce(&ClusterState) -> PlanPreview,
     ) -> Result<bool, Failure> {
         if !self.dry_run && self.if_plan.is_none() {
             return Ok(true);
         }
-        let preview = preview(&cluster(client).await?);
-        let number = preview.number();
+        let preview = preview(&load_cluster(client).await?);
+        let number = preview.id();
         if let Some(expected) = &self.if_plan {
             return match *expected == number {
                 true => Ok(true),
@@ -168,47 +170,44 @@ impl Caution {
             outln!("{line}");
         }
         outln!("plan {number}: --if-plan {number} does this and nothing else");
-        Err(Failure::with_code(if preview.is_impossible { 1 } else { CHANGES }, ""))
+        Err(Failure::with_code(if preview.is_impossible { 1 } else { CHANGES_STATUS }, ""))
     }
 }
 
-/// The cluster as the engine sees it.
-///
-/// # Errors
-/// The store does not answer.
-pub(super) async fn cluster(client: &Client) -> Result<Cluster, Failure> {
-    let cluster = budget::survey(client).await.map_err(Failure::new)?;
-    Ok(Cluster { may_bury: true, ..cluster })
+/// Loads the cluster state as the engine sees it.
+pub(super) async fn load_cluster(client: &Client) -> Result<ClusterState, Failure> {
+    let cluster = budget::read_cluster(client).await.map_err(Failure::new)?;
+    Ok(ClusterState { may_declare_dead: true, ..cluster })
 }
 
-/// What comes of a change, without what would have happened anyway.
-fn news(cluster: &Cluster, change: impl FnOnce(&mut Cluster)) -> Vec<Action> {
+/// Returns the actions caused by `change`, excluding those that the engine would take anyway.
+fn plan_difference(cluster: &ClusterState, change: impl FnOnce(&mut ClusterState)) -> Vec<PlacementAction> {
     let anyway = plan(cluster);
     let mut cluster = cluster.clone();
     change(&mut cluster);
     plan(&cluster).into_iter().filter(|action| !anyway.contains(action)).collect()
 }
 
-/// What `muster unit start` would make of its arguments.
-pub(super) async fn started(
+/// Returns the starts that `muster unit start` would perform for `arguments`.
+pub(super) async fn planned_starts(
     client: &Client,
     arguments: &[String],
     replace: bool,
-) -> Result<Vec<Start>, Failure> {
-    let view = View::load(client).await?;
+) -> Result<Vec<PlannedStart>, Failure> {
+    let view = ClusterView::load(client).await?;
     super::verify::verify_new_files(arguments, &view, replace).await?;
     let mut starts = Vec::new();
     for argument in arguments {
         let unit = unit_name(argument)?;
-        let mut record = match registry::stored(client, &unit).await? {
+        let mut record = match registry::read_record(client, &unit).await? {
             None => source::find(client, argument, &unit).await?.record,
-            Some(stored) => match another_text(client, argument, &unit, &stored, replace).await? {
+            Some(stored) => match changed_text(client, argument, &unit, &stored, replace).await? {
                 Some(text) if replace => text.record,
                 _ => stored.record,
             },
         };
-        record.desired = Desired::Launched;
-        starts.push(Start::of(&view, unit, record));
+        record.desired = DesiredUnitState::Launched;
+        starts.push(PlannedStart::new(&view, unit, record));
     }
     Ok(starts)
 }
@@ -216,22 +215,26 @@ pub(super) async fn started(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::options::Options;
-    use crate::schedule::Machine;
+    use crate::model::options::UnitOptions;
+    use crate::schedule::MachineState;
 
-    fn compare(cluster: &Cluster, change: impl FnOnce(&mut Cluster)) -> Preview {
-        Preview::of(cluster, &news(cluster, change))
+    fn compare(cluster: &ClusterState, change: impl FnOnce(&mut ClusterState)) -> PlanPreview {
+        PlanPreview::new(cluster, &plan_difference(cluster, change))
     }
 
-    fn cluster() -> Cluster {
+    fn cluster() -> ClusterState {
         let machine = |name: &str| {
-            let machine = Machine { hostname: name.into(), ..Machine::default() };
+            let machine = MachineState { hostname: name.into(), ..MachineState::default() };
             (name.parse::<MachineId>().unwrap(), machine)
         };
-        Cluster { machines: ["m1", "m2"].map(machine).into(), may_bury: true, ..Cluster::default() }
+        ClusterState {
+            machines: ["m1", "m2"].map(machine).into(),
+            may_declare_dead: true,
+            ..ClusterState::default()
+        }
     }
 
-    fn add(cluster: &mut Cluster, name: &str, options: Options) {
+    fn add(cluster: &mut ClusterState, name: &str, options: UnitOptions) {
         let text = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
         let record: UnitRecord = serde_json::from_str(text).unwrap();
         cluster.units.insert(name.parse().unwrap(), UnitRecord { options, ..record });
@@ -240,32 +243,33 @@ mod tests {
     #[test]
     fn only_what_the_change_brings_is_told_and_numbered() {
         let mut before = cluster();
-        add(&mut before, "old.service", Options::default());
-        let told = compare(&before, |cluster| add(cluster, "web.service", Options::default()));
+        add(&mut before, "old.service", UnitOptions::default());
+        let told = compare(&before, |cluster| add(cluster, "web.service", UnitOptions::default()));
         assert_eq!(told.lines, ["web.service: to m2/m2 (least loaded (0))"]);
         assert!(!told.is_impossible);
-        let other = compare(&before, |cluster| add(cluster, "db.service", Options::default()));
-        assert!(told.number().len() == DIGITS && told.number() != other.number());
+        let other = compare(&before, |cluster| add(cluster, "db.service", UnitOptions::default()));
+        assert!(told.id().len() == PLAN_ID_DIGITS && told.id() != other.id());
         assert_eq!(compare(&before, |_| {}).lines, Vec::<String>::new());
     }
 
     #[test]
     fn a_unit_that_has_its_machine_is_started_or_restarted_there() {
-        let told = |replaces: bool, runs: bool, actions: &[Action]| {
+        let told = |replaces: bool, runs: bool, actions: &[PlacementAction]| {
             let text = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
             let (unit, record) = ("a.service".parse().unwrap(), serde_json::from_str(text).unwrap());
-            Start { unit, record, replaces, runs, at: Some("m1".into()) }.told(actions)
+            PlannedStart { unit, record, replaces, is_running: runs, location: Some("m1".into()) }
+                .describe(actions)
         };
         assert_eq!(told(true, true, &[]).unwrap(), "a.service: another text, restarted on m1");
         assert_eq!(told(false, false, &[]).unwrap(), "a.service: started on m1");
         assert_eq!(told(false, true, &[]), None);
-        let moves = Action::Wait { unit: "a.service".parse().unwrap(), reason: String::new() };
+        let moves = PlacementAction::Wait { unit: "a.service".parse().unwrap(), reason: String::new() };
         assert_eq!(told(true, true, &[moves]).unwrap(), "a.service: another text");
     }
 
     #[test]
     fn what_finds_no_place_cannot_be_done() {
-        let nowhere = Options { machine_id: Some("m9".into()), ..Options::default() };
+        let nowhere = UnitOptions { machine_id: Some("m9".into()), ..UnitOptions::default() };
         let told = compare(&cluster(), |cluster| add(cluster, "web.service", nowhere));
         assert!(told.is_impossible && told.lines[0].starts_with("web.service: to no machine"), "{told:?}");
     }

@@ -1,72 +1,71 @@
-//! How far a request for a unit has come, as the store shows it.
+//! Derives the progress of a unit request from the cluster state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::view::View;
+use super::view::ClusterView;
 use crate::ids::{MachineId, UnitName};
 use crate::model::trigger::missing_target;
-use crate::model::unit::{Desired, UnitState, Verb};
+use crate::model::unit::{DesiredUnitState, UnitJobType, UnitState};
 
-/// What is to be waited for.
+/// The unit state that a command waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Goal {
-    /// systemd says the unit is active, by a request of this generation or a later one.
+pub(super) enum UnitGoal {
+    /// The unit is active for this request generation or a later one.
     Started(u64),
-    /// A machine has it, by a request of this generation or a later one.
+    /// The unit is loaded on a machine for this request generation or a later one.
     Loaded(u64),
-    /// systemd says the unit is inactive, by a request of this generation or a later one.
+    /// The unit is inactive for this request generation or a later one.
     Stopped(u64),
-    /// No machine has anything of it, which this word says.
-    Gone(&'static str),
+    /// The unit is gone from all machines. Holds the word to print.
+    Removed(&'static str),
 }
 
-/// How far it has come.
+/// Progress towards a goal. Each variant holds a status message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
-    /// There, with a word on it.
+pub(super) enum GoalProgress {
     Reached(String),
-    /// On its way, with where it is.
-    Under(String),
-    /// It went wrong, and is tried again.
-    Again(String),
-    /// Nothing will happen until the cluster changes, and why.
+    Pending(String),
+    /// The unit failed and the engine will retry it.
+    Retrying(String),
+    /// No progress is possible until the cluster changes.
     Blocked(String),
-    /// It went wrong, and why.
     Failed(String),
 }
 
-use Progress::{Again, Blocked, Failed, Reached, Under};
+use GoalProgress::{Blocked, Failed, Pending, Reached, Retrying};
 
-/// How far `unit` has come towards `goal`.
-pub(super) fn progress(view: &View, unit: &UnitName, goal: Goal) -> Progress {
-    if let Some(progress) = of_replicas(view, unit, goal) {
+pub(super) fn progress(view: &ClusterView, unit: &UnitName, goal: UnitGoal) -> GoalProgress {
+    if let Some(progress) = replica_progress(view, unit, goal) {
         return progress;
     }
     let is_replica =
         unit.template().is_some() && view.units.contains_key(unit) && !view.indices.contains_key(unit);
     match goal {
-        Goal::Gone(_) if is_replica => Reached("one of its template's replicas now".into()),
-        Goal::Started(request) => started(view, unit, request),
-        Goal::Loaded(request) => loaded(view, unit, request),
-        Goal::Stopped(request) => stopped(view, unit, request),
-        Goal::Gone(word) => match view.states.get(unit).and_then(|states| states.iter().next()) {
-            Some((id, state)) => Under(format!("being removed from {}{}", view.name(id), problem(state))),
-            None => match view.told.get(unit).and_then(|machines| machines.iter().next()) {
-                Some(id) => Under(left_on(view, unit, id)),
+        UnitGoal::Removed(_) if is_replica => Reached("one of its template's replicas now".into()),
+        UnitGoal::Started(request) => start_progress(view, unit, request),
+        UnitGoal::Loaded(request) => load_progress(view, unit, request),
+        UnitGoal::Stopped(request) => stop_progress(view, unit, request),
+        UnitGoal::Removed(word) => match view.states.get(unit).and_then(|states| states.iter().next()) {
+            Some((id, state)) => {
+                Pending(format!("being removed from {}{}", view.name(id), error_suffix(state)))
+            }
+            None => match view.assigned.get(unit).and_then(|machines| machines.iter().next()) {
+                Some(id) => Pending(removal_status(view, unit, id)),
                 None => Reached(word.into()),
             },
         },
     }
 }
 
-/// How far all those have come that a template stands for; `None` if it is none, or nothing is left of them.
-fn of_replicas(view: &View, template: &UnitName, goal: Goal) -> Option<Progress> {
+/// Returns the combined progress of a template's replicas. Returns `None` for other units, or once all replicas are
+/// removed.
+fn replica_progress(view: &ClusterView, template: &UnitName, goal: UnitGoal) -> Option<GoalProgress> {
     let is_one = |unit: &&UnitName| unit.template().as_ref() == Some(template);
-    // Those that somebody has made have records of their own.
+    // Skip explicitly created instances, which have their own records.
     let instances: BTreeSet<&UnitName> = match goal {
         _ if !template.is_template() => return None,
-        Goal::Gone(_) => {
-            let left = view.states.keys().chain(view.told.keys()).filter(is_one);
+        UnitGoal::Removed(_) => {
+            let left = view.states.keys().chain(view.assigned.keys()).filter(is_one);
             left.filter(|unit| !view.units.contains_key(*unit)).collect()
         }
         _ => view.units.keys().filter(is_one).filter(|unit| !view.indices.contains_key(*unit)).collect(),
@@ -76,40 +75,40 @@ fn of_replicas(view: &View, template: &UnitName, goal: Goal) -> Option<Progress>
     for unit in instances {
         match progress(view, unit, goal) {
             Reached(_) => reached += 1,
-            Under(text) => drop(under.get_or_insert(format!("{unit} {text}"))),
-            Again(text) => return Some(Again(format!("{unit} {text}"))),
+            Pending(text) => drop(under.get_or_insert(format!("{unit} {text}"))),
+            Retrying(text) => return Some(Retrying(format!("{unit} {text}"))),
             Blocked(text) => return Some(Blocked(format!("{unit}: {text}"))),
             Failed(text) => return Some(Failed(format!("{unit} {text}"))),
         }
     }
     let word = match goal {
-        Goal::Started(_) => "active",
-        Goal::Loaded(_) => "loaded",
-        Goal::Stopped(_) => "inactive",
-        Goal::Gone(_) if count == 0 => return None,
-        Goal::Gone(word) => word,
+        UnitGoal::Started(_) => "active",
+        UnitGoal::Loaded(_) => "loaded",
+        UnitGoal::Stopped(_) => "inactive",
+        UnitGoal::Removed(_) if count == 0 => return None,
+        UnitGoal::Removed(word) => word,
     };
     Some(match under {
-        Some(text) => Under(format!("{reached} of {count} {word}; {text}")),
+        Some(text) => Pending(format!("{reached} of {count} {word}; {text}")),
         None => Reached(format!("{count} {word}")),
     })
 }
 
-fn started(view: &View, unit: &UnitName, request: u64) -> Progress {
+fn start_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProgress {
     let reloads = match view.units.get(unit) {
-        Some(record) if record.desired != Desired::Launched => {
+        Some(record) if record.desired != DesiredUnitState::Launched => {
             return Failed(format!("somebody wants it {} now", record.desired));
         }
-        Some(record) if record.options.global => return started_everywhere(view, unit, request),
-        Some(record) => record.verb == Verb::Reload,
+        Some(record) if record.options.global => return global_start_progress(view, unit, request),
+        Some(record) => record.verb == UnitJobType::Reload,
         None => return Failed("somebody destroyed it".into()),
     };
-    let (name, state) = match acted(view, unit, request) {
+    let (name, state) = match state_after_request(view, unit, request) {
         Ok(acted) => acted,
         Err(progress) => return progress,
     };
     if let Some(target) = awaited_target(view, unit, state) {
-        return Under(format!("waiting for {target} on {name}"));
+        return Pending(format!("waiting for {target} on {name}"));
     }
     let (active, sub) = (&state.active, &state.sub);
     match active.as_str() {
@@ -117,48 +116,48 @@ fn started(view: &View, unit: &UnitName, request: u64) -> Progress {
             Failed(format!("{active} ({sub}) on {name}, and not reloaded: {}", state.problem))
         }
         "active" | "reloading" => Reached(format!("active ({sub}) on {name}")),
-        "activating" | "deactivating" => Under(format!("{active} ({sub}) on {name}")),
+        "activating" | "deactivating" => Pending(format!("{active} ({sub}) on {name}")),
         _ if !state.problem.is_empty() => Failed(format!("{active} on {name}: {}", state.problem)),
         "inactive" if state.finished => Reached(format!("finished on {name}")),
         "inactive" if state.result != "success" && !state.result.is_empty() => {
             Failed(format!("inactive on {name}: {}", state.result))
         }
         "inactive" => Reached(format!("started and ended on {name}")),
-        _ if is_tried_again(view, unit) => {
-            Again(format!("{active} on {name}, to be started again: {}", failure(state)))
+        _ if will_retry(view, unit) => {
+            Retrying(format!("{active} on {name}, to be started again: {}", failure_text(state)))
         }
-        _ => Failed(format!("{active} on {name}: {}", failure(state))),
+        _ => Failed(format!("{active} on {name}: {}", failure_text(state))),
     }
 }
 
-/// Returns the unit that a trigger lacks, if that unit is on its way to the trigger's machine.
-fn awaited_target(view: &View, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
+/// Returns the missing unit that `trigger` activates, if it is being placed on the same machine.
+fn awaited_target(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
     let target = missing_target(&state.problem).filter(|_| state.active != "active")?;
     let record = view
         .units
         .get(&target)
-        .filter(|record| record.desired > Desired::Inactive || target.is_template())?;
+        .filter(|record| record.desired > DesiredUnitState::Inactive || target.is_template())?;
     let Some(placement) = view.schedule.get(&target) else { return Some(target) };
     let is_coming = if placement.machine.as_ref() == view.placed_on(trigger) {
-        !matches!(acted(view, &target, 0), Err(Failed(_) | Blocked(_)))
+        !matches!(state_after_request(view, &target, 0), Err(Failed(_) | Blocked(_)))
     } else {
-        // A follower is placed up to one scheduling round after its trigger.
+        // A unit with `MachineOf=` is placed up to one scheduling round after its trigger.
         record.options.machine_of.contains(trigger) && placement.generation < state.generation
     };
     is_coming.then_some(target)
 }
 
-/// Whether the engine does something about a unit's failure.
-fn is_tried_again(view: &View, unit: &UnitName) -> bool {
+/// Whether the engine will retry the failed unit.
+fn will_retry(view: &ClusterView, unit: &UnitName) -> bool {
     let (Some(record), Some(placement)) = (view.units.get(unit), view.schedule.get(unit)) else {
         return false;
     };
-    let tries = placement.failures.since(record.generation);
+    let tries = placement.failures.count_for(record.generation);
     !record.options.on_failure.is_give_up() && tries < record.options.failure_limit()
 }
 
-/// How a unit has failed, with what it has written last.
-fn failure(state: &UnitState) -> String {
+/// Formats a failed unit's result and last log lines.
+fn failure_text(state: &UnitState) -> String {
     let status = match (state.result.as_str(), state.exit) {
         ("exit-code", Some(status)) => format!("exit-code, status {status}"),
         ("signal" | "core-dump", Some(signal)) => format!("{}, signal {signal}", state.result),
@@ -167,79 +166,84 @@ fn failure(state: &UnitState) -> String {
     state.log.iter().fold(status, |text, line| format!("{text}\n    {line}"))
 }
 
-fn loaded(view: &View, unit: &UnitName, request: u64) -> Progress {
+fn load_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProgress {
     match view.units.get(unit) {
-        Some(record) if record.desired == Desired::Inactive => {
+        Some(record) if record.desired == DesiredUnitState::Inactive => {
             return Failed("somebody wants it inactive now".into());
         }
         Some(record) if record.options.global => return Reached("loaded wherever it may run".into()),
         Some(_) => {}
         None => return Failed("somebody destroyed it".into()),
     }
-    match acted(view, unit, request) {
+    match state_after_request(view, unit, request) {
         Ok((name, state)) if !state.problem.is_empty() => Failed(format!("on {name}: {}", state.problem)),
         Ok((name, _)) => Reached(format!("loaded on {name}")),
         Err(progress) => progress,
     }
 }
 
-/// The machine that has acted on a request, and what it says; or how far it has come.
-fn acted<'a>(view: &'a View, unit: &UnitName, request: u64) -> Result<(String, &'a UnitState), Progress> {
+/// Returns the machine's name and the unit's state once the machine has processed `request`. Until then, returns the
+/// progress as `Err`.
+fn state_after_request<'a>(
+    view: &'a ClusterView,
+    unit: &UnitName,
+    request: u64,
+) -> Result<(String, &'a UnitState), GoalProgress> {
     let Some(placement) = view.schedule.get(unit) else {
-        return Err(Under("waiting to be placed".into()));
+        return Err(Pending("waiting to be placed".into()));
     };
     let Some(id) = &placement.machine else {
         let answered = placement.request >= request;
         return Err(if answered {
             Blocked(placement.reason.clone())
         } else {
-            Under("waiting to be placed".into())
+            Pending("waiting to be placed".into())
         });
     };
     let name = view.name(id);
     if !view.machines.contains_key(id) {
-        return Err(Under(format!("placed on {name}, which is absent")));
+        return Err(Pending(format!("placed on {name}, which is absent")));
     }
     let Some(state) = view.states.get(unit).and_then(|states| states.get(id)) else {
-        if let Some(other) = view.waits_for(unit, id) {
+        if let Some(other) = view.blocked_by(unit, id) {
             let other = view.name(other);
-            return Err(Under(format!(
+            return Err(Pending(format!(
                 "placed on {name}, and waits until {other} has stopped it for certain"
             )));
         }
-        return Err(Under(format!("placed on {name}")));
+        return Err(Pending(format!("placed on {name}")));
     };
     if state.request < request || state.generation < placement.generation {
-        return Err(Under(format!("{} ({}) on {name}{}", state.active, state.sub, problem(state))));
+        return Err(Pending(format!("{} ({}) on {name}{}", state.active, state.sub, error_suffix(state))));
     }
     if state.refused {
-        let says = view.says(id, state);
-        // The engine looks for another machine, and notes that there is none.
-        let is_final = placement.failures.has(state.request, id);
+        let says = view.rejection_text(id, state);
+        // The refusal is final once the engine has found no other machine and recorded the failure.
+        let is_final = placement.failures.has_failed_on(state.request, id);
         return Err(if is_final {
             Failed(says)
         } else {
-            Under(format!("{says}; another machine is looked for"))
+            Pending(format!("{says}; another machine is looked for"))
         });
     }
     Ok((name, state))
 }
 
-/// What keeps a machine from going on, to be put behind what it is at.
-fn problem(state: &UnitState) -> String {
+/// Formats the unit's error, if any, as a suffix for a status message.
+fn error_suffix(state: &UnitState) -> String {
     if state.problem.is_empty() { String::new() } else { format!(": {}", state.problem) }
 }
 
-/// What becomes of a unit on a machine that says nothing.
-fn left_on(view: &View, unit: &UnitName, id: &MachineId) -> String {
-    match view.absent_with(unit) {
+/// Describes a pending removal from a machine that reports no state for the unit.
+fn removal_status(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String {
+    match view.absent_machine_with(unit) {
         Some(absent) => format!("{} is absent, and stops it when it is back", view.name(absent)),
         None => format!("being removed from {}", view.name(id)),
     }
 }
 
-/// A global unit: where it runs is each machine's own affair.
-fn started_everywhere(view: &View, unit: &UnitName, request: u64) -> Progress {
+/// Returns the progress of starting a global unit. Each machine decides whether to run it, so one success is enough.
+fn global_start_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProgress {
     let waits =
         view.schedule.get(unit).filter(|record| record.machine.is_none() && record.request >= request);
     if let Some(record) = waits {
@@ -258,40 +262,40 @@ fn started_everywhere(view: &View, unit: &UnitName, request: u64) -> Progress {
         return Reached(format!("finished on {on} and wherever else it may run"));
     }
     let complaint = |id: &MachineId, state: &UnitState| match state.active.as_str() {
-        _ if state.refused => Some(view.says(id, state)),
+        _ if state.refused => Some(view.rejection_text(id, state)),
         _ if missing_target(&state.problem).is_some() && awaited_target(view, unit, state).is_none() => {
             Some(format!("inactive on {}: {}", view.name(id), state.problem))
         }
-        "failed" => Some(format!("failed on {}: {}", view.name(id), failure(state))),
+        "failed" => Some(format!("failed on {}: {}", view.name(id), failure_text(state))),
         _ => None,
     };
     let refused: BTreeMap<_, _> =
         answers.iter().filter_map(|(id, state)| Some((*id, complaint(id, state)?))).collect();
     let why = refused.values().map(String::as_str).collect::<Vec<_>>().join("; ");
     if why.is_empty() {
-        Under("waiting for the first machine".into())
+        Pending("waiting for the first machine".into())
     } else if view.machines.keys().all(|id| refused.contains_key(id)) {
         Failed(why)
     } else {
-        Under(format!("waiting for the first machine; {why}"))
+        Pending(format!("waiting for the first machine; {why}"))
     }
 }
 
-fn stopped(view: &View, unit: &UnitName, request: u64) -> Progress {
+fn stop_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProgress {
     let empty = Default::default();
     let states = view.states.get(unit).unwrap_or(&empty);
     let up = states.iter().find(|(_, state)| !matches!(state.active.as_str(), "inactive" | "failed"));
     if let Some((id, state)) = up {
-        return Under(format!("{} ({}) on {}", state.active, state.sub, view.name(id)));
+        return Pending(format!("{} ({}) on {}", state.active, state.sub, view.name(id)));
     }
-    if let Some(id) = view.absent_with(unit) {
-        return Under(left_on(view, unit, id));
+    if let Some(id) = view.absent_machine_with(unit) {
+        return Pending(removal_status(view, unit, id));
     }
     let placed = view.placed_on(unit).filter(|id| view.machines.contains_key(*id));
     let global = view.units.get(unit).is_some_and(|record| record.options.global);
     match placed.filter(|_| !global) {
         Some(id) if states.get(id).is_none_or(|state| state.request < request) => {
-            Under(format!("waiting for {}", view.name(id)))
+            Pending(format!("waiting for {}", view.name(id)))
         }
         _ => Reached("inactive".into()),
     }
@@ -301,19 +305,19 @@ fn stopped(view: &View, unit: &UnitName, request: u64) -> Progress {
 mod tests {
     use super::*;
 
-    fn view(record: &str, placement: &str, state: &str) -> View {
+    fn view(record: &str, placement: &str, state: &str) -> ClusterView {
         let machine = r#"{"id":"m1","hostname":"one","boot_id":"b"}"#;
         let one = |name: &str, value: &str| match value {
             "" => "{}".to_string(),
             value => format!("{{\"{name}\":{value}}}"),
         };
         let states = if state.is_empty() { String::new() } else { one("m1", state) };
-        View {
+        ClusterView {
             units: serde_json::from_str(&one("a.service", record)).unwrap(),
             schedule: serde_json::from_str(&one("a.service", placement)).unwrap(),
             states: serde_json::from_str(&one("a.service", &states)).unwrap(),
             machines: serde_json::from_str(&one("m1", machine)).unwrap(),
-            ..View::default()
+            ..ClusterView::default()
         }
     }
 
@@ -333,12 +337,12 @@ mod tests {
 
     #[test]
     fn a_start_is_over_when_the_machine_has_acted_on_it() {
-        let at = |state: String| progress(&view(LAUNCHED, PLACED, &state), &unit(), Goal::Started(3));
+        let at = |state: String| progress(&view(LAUNCHED, PLACED, &state), &unit(), UnitGoal::Started(3));
         assert_eq!(at(state("active", 7, 3)), Reached("active (x) on one/m1".into()));
-        assert_eq!(at(state("failed", 7, 2)), Under("failed (x) on one/m1".into()));
-        assert_eq!(at(state("active", 6, 3)), Under("active (x) on one/m1".into()));
+        assert_eq!(at(state("failed", 7, 2)), Pending("failed (x) on one/m1".into()));
+        assert_eq!(at(state("active", 6, 3)), Pending("active (x) on one/m1".into()));
         assert_eq!(at(state("failed", 7, 3)), Failed("failed on one/m1: exit-code".into()));
-        assert_eq!(at(String::new()), Under("placed on one/m1".into()));
+        assert_eq!(at(String::new()), Pending("placed on one/m1".into()));
     }
 
     #[test]
@@ -347,11 +351,11 @@ mod tests {
             let record = LAUNCHED.replace("{}", options);
             let failures = format!(r#""request":2,"failures":{{"request":3,"count":{count},"on":["m1"]}}"#);
             let placed = PLACED.replace(r#""request":2"#, &failures);
-            progress(&view(&record, &placed, &state("failed", 7, 3)), &unit(), Goal::Started(3))
+            progress(&view(&record, &placed, &state("failed", 7, 3)), &unit(), UnitGoal::Started(3))
         };
         assert!(matches!(at("{}", 0), Failed(_)));
         let restarts = r#"{"on_failure":"restart","failure_limit":2}"#;
-        assert_eq!(at(restarts, 1), Again("failed on one/m1, to be started again: exit-code".into()));
+        assert_eq!(at(restarts, 1), Retrying("failed on one/m1, to be started again: exit-code".into()));
         assert_eq!(at(restarts, 2), Failed("failed on one/m1: exit-code".into()));
     }
 
@@ -361,19 +365,22 @@ mod tests {
             let waits = format!(
                 r#"{{"machine":null,"generation":7,"reason":"full","since":"","request":{request}}}"#
             );
-            progress(&view(LAUNCHED, &waits, ""), &unit(), Goal::Started(3))
+            progress(&view(LAUNCHED, &waits, ""), &unit(), UnitGoal::Started(3))
         };
         assert_eq!(at(3), Blocked("full".into()));
-        assert_eq!(at(2), Under("waiting to be placed".into()));
+        assert_eq!(at(2), Pending("waiting to be placed".into()));
     }
 
     #[test]
     fn a_stop_is_over_when_nothing_is_up_and_the_machine_has_acted() {
-        let at = |state: String| progress(&view(LOADED, PLACED, &state), &unit(), Goal::Stopped(4));
-        assert_eq!(at(state("active", 7, 3)), Under("active (x) on one/m1".into()));
-        assert_eq!(at(state("inactive", 7, 3)), Under("waiting for one/m1".into()));
+        let at = |state: String| progress(&view(LOADED, PLACED, &state), &unit(), UnitGoal::Stopped(4));
+        assert_eq!(at(state("active", 7, 3)), Pending("active (x) on one/m1".into()));
+        assert_eq!(at(state("inactive", 7, 3)), Pending("waiting for one/m1".into()));
         assert_eq!(at(state("inactive", 7, 4)), Reached("inactive".into()));
-        assert_eq!(progress(&view(LOADED, "", ""), &unit(), Goal::Stopped(4)), Reached("inactive".into()));
+        assert_eq!(
+            progress(&view(LOADED, "", ""), &unit(), UnitGoal::Stopped(4)),
+            Reached("inactive".into())
+        );
     }
 
     #[test]
@@ -387,8 +394,8 @@ mod tests {
             let states =
                 states.map(|(id, state)| (id.parse().unwrap(), serde_json::from_str(state).unwrap()));
             view.states.insert(unit(), states.collect());
-            assert_eq!(view.refusal(&unit()), None, "it may be asked for again");
-            progress(&view, &unit(), Goal::Started(3))
+            assert_eq!(view.name_conflict(&unit()), None, "it may be asked for again");
+            progress(&view, &unit(), UnitGoal::Started(3))
         };
         let refused = |request: u64| {
             state("inactive", 3, request)
@@ -398,10 +405,10 @@ mod tests {
             at(&refused(3), &state("active", 3, 3)),
             Reached("active on two/m2 and wherever else it may run".into())
         );
-        let waits = Under("waiting for the first machine; one/m1 says that it is taken".into());
+        let waits = Pending("waiting for the first machine; one/m1 says that it is taken".into());
         assert_eq!(at(&refused(3), ""), waits);
         assert_eq!(at(&refused(3), &refused(2)), waits);
-        assert_eq!(at(&refused(2), &refused(2)), Under("waiting for the first machine".into()));
+        assert_eq!(at(&refused(2), &refused(2)), Pending("waiting for the first machine".into()));
         assert_eq!(
             at(&refused(3), &refused(4)),
             Failed("one/m1 says that it is taken; two/m2 says that it is taken".into())
@@ -410,8 +417,8 @@ mod tests {
 
     #[test]
     fn a_request_that_somebody_takes_back_fails() {
-        assert!(matches!(progress(&view(LOADED, PLACED, ""), &unit(), Goal::Started(3)), Failed(_)));
-        assert!(matches!(progress(&view("", "", ""), &unit(), Goal::Started(3)), Failed(_)));
+        assert!(matches!(progress(&view(LOADED, PLACED, ""), &unit(), UnitGoal::Started(3)), Failed(_)));
+        assert!(matches!(progress(&view("", "", ""), &unit(), UnitGoal::Started(3)), Failed(_)));
     }
 
     #[test]
@@ -424,9 +431,9 @@ mod tests {
             view.units.insert(timer.clone(), serde_json::from_str(LAUNCHED).unwrap());
             view.schedule.insert(timer.clone(), serde_json::from_str(PLACED).unwrap());
             view.states.insert(timer.clone(), [("m1".parse().unwrap(), state)].into());
-            progress(&view, &timer, Goal::Started(3))
+            progress(&view, &timer, UnitGoal::Started(3))
         };
-        assert_eq!(at(LOADED, PLACED), Under("waiting for a.service on one/m1".into()));
+        assert_eq!(at(LOADED, PLACED), Pending("waiting for a.service on one/m1".into()));
         for failed in [at("", ""), at(LOADED, &PLACED.replace("m1", "m2"))] {
             assert!(matches!(&failed, Failed(why) if why.contains("MachineOf=a.timer")), "{failed:?}");
         }

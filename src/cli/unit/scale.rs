@@ -1,26 +1,26 @@
-//! `muster unit scale`: how many replicas a template has.
+//! `muster unit scale`.
 
 use std::collections::BTreeMap;
 
-use super::preview::Caution;
-use super::progress::Goal;
-use super::view::View;
-use super::{Wait, source, unit_name, wait};
+use super::preview::DryRunArgs;
+use super::progress::UnitGoal;
+use super::view::ClusterView;
+use super::{WaitArgs, source, unit_name, wait};
 use crate::cli::{Failure, budget};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::replicas;
-use crate::model::unit::Desired;
+use crate::model::unit::DesiredUnitState;
 use crate::registry;
-use crate::schedule::Cluster;
+use crate::schedule::ClusterState;
 
-/// Gives a template another number of replicas: those with the highest numbers come and go.
+/// Sets a template's replica count. Adds or removes the highest-numbered replicas.
 pub(super) async fn scale(
     client: &Client,
     argument: &str,
     count: u32,
-    caution: &Caution,
-    how: Wait,
+    caution: &DryRunArgs,
+    how: WaitArgs,
 ) -> Result<(), Failure> {
     let template = unit_name(argument)?;
     if !template.is_template() {
@@ -29,39 +29,41 @@ pub(super) async fn scale(
             "{template} is no template: only those have replicas, such as {name}"
         )));
     }
-    let stored = registry::stored(client, &template).await?.ok_or_else(|| source::not_known(&template))?;
+    let stored = registry::read_record(client, &template)
+        .await?
+        .ok_or_else(|| source::unknown_unit_error(&template))?;
     let Some(before) = replicas::count(&template, &stored.record) else {
         let why = "its text has no Replicas= below [X-Muster]: muster unit edit puts it in";
         return Err(Failure::new(format!("{template}: {why}")));
     };
-    // Those that somebody has started by their names stay.
-    let own = View::of_units(client).await?.indices;
+    // Explicitly started instances stay.
+    let own = ClusterView::load_units(client).await?.indices;
     let leaving =
         replicas::names(&template, before).skip(count as usize).filter(|unit| !own.contains_key(unit));
     let leaving: Vec<UnitName> = leaving.collect();
-    let changed = |cluster: &mut Cluster| {
+    let changed = |cluster: &mut ClusterState| {
         for unit in &leaving {
             cluster.units.remove(unit);
         }
         if let Some(record) = cluster.units.get_mut(&template) {
             record.scale = Some(count);
         }
-        replicas::add(&mut cluster.units);
+        replicas::expand_templates(&mut cluster.units);
     };
-    if !caution.allows(client, changed).await? {
+    if !caution.confirm(client, changed).await? {
         return Ok(());
     }
-    let runs = stored.record.desired == Desired::Launched;
+    let runs = stored.record.desired == DesiredUnitState::Launched;
     if runs {
-        budget::ask(client, &leaving, "scaled by hand", how.force).await?;
+        budget::reserve_slots(client, &leaving, "scaled by hand", how.force).await?;
     }
     let generation = registry::scale(client, &template, count).await?;
     outln!("{template}: {count} replicas, {before} before");
     if !runs || how.no_block {
         return Ok(());
     }
-    let mut goals: BTreeMap<UnitName, Goal> =
-        leaving.into_iter().map(|unit| (unit, Goal::Gone("gone"))).collect();
-    goals.insert(template, Goal::Started(generation));
+    let mut goals: BTreeMap<UnitName, UnitGoal> =
+        leaving.into_iter().map(|unit| (unit, UnitGoal::Removed("gone"))).collect();
+    goals.insert(template, UnitGoal::Started(generation));
     wait::wait(client, goals, how).await
 }

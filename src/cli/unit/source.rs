@@ -1,33 +1,33 @@
-//! Where a unit's text comes from.
+//! Finds a unit's text in a local file or a template.
 
 use std::path::{Path, PathBuf};
 
 use super::unit_name;
-use super::view::View;
+use super::view::ClusterView;
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::replicas;
 use crate::model::unit::UnitRecord;
 use crate::model::unitfile;
-use crate::registry::{RegistryError, Text, checked, stored, text};
+use crate::registry::{ParsedUnit, RegistryError, parse_unit, read_record, read_text};
 
-/// The text of the file that `argument` names, if there is one.
-pub(super) fn on_disk(argument: &str, unit: &UnitName) -> Result<Option<Text>, Failure> {
+/// Reads and validates the file that `argument` names, if it exists.
+pub(super) fn on_disk(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, Failure> {
     let exact = PathBuf::from(argument);
     let named = exact.with_file_name(unit.as_str());
     match read(&exact)? {
-        Some(text) => Ok(Some(checked(unit, text)?)),
-        None => Ok(read(&named)?.map(|text| checked(unit, text)).transpose()?),
+        Some(text) => Ok(Some(parse_unit(unit, text)?)),
+        None => Ok(read(&named)?.map(|text| parse_unit(unit, text)).transpose()?),
     }
 }
 
-/// A unit that the store does not have: from its file, or as an instance of a template.
-pub(super) async fn find(client: &Client, argument: &str, unit: &UnitName) -> Result<Text, Failure> {
+/// Returns the text for a new unit, from its file or its template.
+pub(super) async fn find(client: &Client, argument: &str, unit: &UnitName) -> Result<ParsedUnit, Failure> {
     if let Some(found) = on_disk(argument, unit)? {
         return Ok(found);
     }
-    if let Some(found) = of_template(client, argument, unit).await? {
+    if let Some(found) = from_template(client, argument, unit).await? {
         return Ok(found);
     }
     let template = unit.template().map(|template| format!(", and nor is its template {template}"));
@@ -35,15 +35,15 @@ pub(super) async fn find(client: &Client, argument: &str, unit: &UnitName) -> Re
     Err(Failure::new(format!("{unit} is neither in the store nor a file here{template}")))
 }
 
-/// A unit as an instance of its template, if there is one, in the store or beside the file that `argument` names.
-pub(super) async fn of_template(
+/// Returns an instance's text from its template: the stored one, or else a file in the directory of `argument`.
+pub(super) async fn from_template(
     client: &Client,
     argument: &str,
     unit: &UnitName,
-) -> Result<Option<Text>, Failure> {
+) -> Result<Option<ParsedUnit>, Failure> {
     let Some(template) = unit.template() else { return Ok(None) };
-    if let Some(stored) = stored(client, &template).await? {
-        return Ok(Some(checked(unit, text(client, &template, &stored.record.hash).await?)?));
+    if let Some(stored) = read_record(client, &template).await? {
+        return Ok(Some(parse_unit(unit, read_text(client, &template, &stored.record.hash).await?)?));
     }
     template_on_disk(argument, &template, unit)
 }
@@ -53,9 +53,9 @@ pub(super) fn template_on_disk(
     argument: &str,
     template: &UnitName,
     unit: &UnitName,
-) -> Result<Option<Text>, Failure> {
+) -> Result<Option<ParsedUnit>, Failure> {
     let file = PathBuf::from(argument).with_file_name(template.as_str());
-    Ok(read(&file)?.map(|text| checked(unit, text)).transpose()?)
+    Ok(read(&file)?.map(|text| parse_unit(unit, text)).transpose()?)
 }
 
 fn read(path: &Path) -> Result<Option<String>, Failure> {
@@ -67,13 +67,12 @@ fn read(path: &Path) -> Result<Option<String>, Failure> {
     read.map(Some).map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))
 }
 
-/// What to say of a unit that the store does not have.
-pub(super) fn not_known(unit: &UnitName) -> Failure {
-    RegistryError::NotKnown(unit.clone()).into()
+pub(super) fn unknown_unit_error(unit: &UnitName) -> Failure {
+    RegistryError::UnknownUnit(unit.clone()).into()
 }
 
-/// Checks that an argument names a unit that can run: no template but one that stands for replicas, in the store or by its file.
-pub(super) fn runnable(argument: &str, view: &View) -> Result<UnitName, Failure> {
+/// Parses a unit argument. Rejects a template unless its stored or local text has `Replicas=`.
+pub(super) fn parse_runnable(argument: &str, view: &ClusterView) -> Result<UnitName, Failure> {
     let unit = unit_name(argument)?;
     let has_replicas = |record: &UnitRecord| replicas::count(&unit, record).is_some();
     let is_known = || view.units.get(&unit).is_some_and(has_replicas);

@@ -1,27 +1,27 @@
-//! Has systemd read units' texts before they are stored, where it is at hand: what it would refuse on the machines is refused here.
+//! Verifies unit files with systemd-analyze(1), if installed, before they are stored.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::process::Command;
 
-use super::folder::Folder;
-use super::view::View;
+use super::temp_dir::PrivateTempDir;
+use super::view::ClusterView;
 use super::{source, unit_name};
 use crate::cli::Failure;
 use crate::ids::UnitName;
 use crate::model::lint;
 
-/// How long systemd-analyze(1) may take. Then the machines tell what is wrong.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// After this timeout verification is skipped, and errors surface on the machines.
+const ANALYZE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What it says last of a unit that systemd does not load.
-const REFUSED: &str = " has a bad unit file setting.";
+/// End of the line that systemd-analyze prints for a unit that systemd would not load.
+const BAD_SETTING_SUFFIX: &str = " has a bad unit file setting.";
 
 /// Verifies the local files that a command is about to store. A template file is verified once, as its first instance.
 pub(super) async fn verify_new_files(
     arguments: &[String],
-    view: &View,
+    view: &ClusterView,
     replace: bool,
 ) -> Result<(), Failure> {
     let (mut texts, mut templates) = (Vec::new(), BTreeSet::new());
@@ -43,10 +43,8 @@ pub(super) async fn verify_new_files(
     verify(&texts).await
 }
 
-/// Prints systemd's warnings and refuses texts that systemd would not load. A program that is missing here may be there on another machine, so only the text counts.
-///
-/// # Errors
-/// What systemd says of the first of them that are bad.
+/// Prints systemd's warnings and rejects texts that systemd would not load. Ignores missing executables, which may exist
+/// on other machines.
 pub(in crate::cli) async fn verify(texts: &[(UnitName, String)]) -> Result<(), Failure> {
     if texts.is_empty() {
         return Ok(());
@@ -55,21 +53,21 @@ pub(in crate::cli) async fn verify(texts: &[(UnitName, String)]) -> Result<(), F
         lint::check(text).map_err(|error| Failure::new(format!("{unit}: {error}")))?;
         print_warnings(unit, lint::warnings(text));
     }
-    let folder = Folder::new()?;
+    let folder = PrivateTempDir::new()?;
     let files: Vec<_> =
         texts.iter().map(|(unit, text)| folder.write(unit, text)).collect::<Result<_, _>>()?;
     let mut analyze = Command::new("systemd-analyze");
     analyze.args(["verify", "--man=no"]).args(&files);
-    // Without what this computer has itself, which is of no interest and takes most of the time to read.
+    // Skip this computer's own units: they are irrelevant and slow to load.
     analyze.env("SYSTEMD_UNIT_PATH", folder.path());
     analyze.env("SYSTEMD_LOG_TARGET", "console").env("SYSTEMD_LOG_LEVEL", "info").env("SYSTEMD_COLORS", "0");
     analyze.stdin(std::process::Stdio::null()).kill_on_drop(true);
-    let output = match tokio::time::timeout(PATIENCE, analyze.output())
+    let output = match tokio::time::timeout(ANALYZE_TIMEOUT, analyze.output())
         .await
         .unwrap_or_else(|elapsed| Err(elapsed.into()))
     {
         Ok(output) => output,
-        // Not every computer with a command line has systemd.
+        // The CLI may run on a computer without systemd.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(error) => {
             errln!("muster: warning: unit files were not verified: systemd-analyze: {error}");
@@ -80,7 +78,7 @@ pub(in crate::cli) async fn verify(texts: &[(UnitName, String)]) -> Result<(), F
     let mut refusals = Vec::new();
     for ((unit, text), file) in texts.iter().zip(&files) {
         let prefix = format!("{}:", file.display());
-        match refusal(unit, &output, &prefix) {
+        match rejection_reason(unit, &output, &prefix) {
             Some(reason) => refusals.push(reason),
             None => print_warnings(unit, warnings(unit, text, &output, &prefix)),
         }
@@ -117,9 +115,10 @@ fn warnings(unit: &UnitName, text: &str, output: &str, file_prefix: &str) -> Vec
     output.lines().filter_map(warning).filter(|warning| seen.insert(warning.clone())).collect()
 }
 
-/// Why systemd refuses a unit, by what it has `said`, about its `file` among others.
-fn refusal(unit: &UnitName, said: &str, file: &str) -> Option<String> {
-    let refused = said.lines().filter_map(|line| line.strip_prefix("Unit ")?.strip_suffix(REFUSED));
+/// Extracts why `unit` was rejected from systemd-analyze's output `said`. `file` is the prefix of lines about its file.
+fn rejection_reason(unit: &UnitName, said: &str, file: &str) -> Option<String> {
+    let refused =
+        said.lines().filter_map(|line| line.strip_prefix("Unit ")?.strip_suffix(BAD_SETTING_SUFFIX));
     let refused = refused.into_iter().find(|name| refers_to(name, unit))?;
     let about = |line: &str| {
         let line = line.strip_prefix(file).map(|rest| format!("line {rest}")).or_else(|| {
@@ -147,7 +146,7 @@ mod tests {
             d.timer: Timer unit lacks value setting. Refusing.\n\
             Unit d.timer has a bad unit file setting.\n\
             b.service: Command /nope is not executable: No such file or directory\n";
-        let told = |name: &str| refusal(&name.parse().unwrap(), said, &format!("/tmp/v/{name}:"));
+        let told = |name: &str| rejection_reason(&name.parse().unwrap(), said, &format!("/tmp/v/{name}:"));
         let template = told("a@.service").unwrap();
         assert_eq!(
             template,

@@ -1,94 +1,96 @@
-//! The cluster's units as the store shows them.
+//! Reads the state of units and machines from the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
 
 use crate::cli::Failure;
-use crate::cli::terminal::machines::{Enrolled, Machines};
+use crate::cli::terminal::machines::{EnrolledMachines, MachineLookup};
 use crate::cli::terminal::tree::tree;
 use crate::client::{Client, Mirror};
 use crate::ids::{MachineId, UnitName};
-use crate::model::lookup::{self, Known};
-use crate::model::machine::{MachineInfo, MachineSettings, Refusal};
-use crate::model::tree::{File, Tree};
-use crate::model::unit::{Partition, ScheduleRecord, UnitRecord, UnitState};
+use crate::model::lookup::{self, KnownMachine};
+use crate::model::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
+use crate::model::tree::{DirectoryTree, VersionedValue};
+use crate::model::unit::{PartitionPolicy, ScheduleRecord, UnitRecord, UnitState};
 use crate::model::{
-    self, ASSIGNMENTS, DUPLICATES, MACHINES, MachineKey, SCHEDULE, SETTINGS, UNITS, replicas,
+    self, ASSIGNMENTS, MACHINE_SETTINGS, MACHINES, MachineKey, REFUSED_MACHINES, SCHEDULE, UNITS, replicas,
 };
-use crate::registry::Stored;
+use crate::registry::StoredUnit;
 
-/// Everything there is to know of units and machines at one moment.
+/// Snapshot of the cluster's units and machines.
 #[derive(Debug, Default)]
-pub(in crate::cli) struct View {
-    /// What users want.
+pub(in crate::cli) struct ClusterView {
     pub units: BTreeMap<UnitName, UnitRecord>,
-    /// The indices of those records, to change them by.
+    /// Modified indexes of the stored unit records, for compare-and-swap. Replicas have none.
     pub indices: BTreeMap<UnitName, u64>,
-    /// Where the engine puts it.
+    /// Placements chosen by the engine.
     pub schedule: BTreeMap<UnitName, ScheduleRecord>,
     /// The machines that are present.
     pub machines: BTreeMap<MachineId, MachineInfo>,
-    /// The machines of the cluster that are not, with their host names as far as those are known.
+    /// Enrolled machines that are not present, with their host names if known.
     pub absent: BTreeMap<MachineId, Option<String>>,
-    /// What users set on machines, present or not.
+    /// Settings of present and absent machines.
     pub settings: BTreeMap<MachineId, MachineSettings>,
-    /// What came of units on machines.
+    /// Unit states reported by the machines.
     pub states: BTreeMap<UnitName, BTreeMap<MachineId, UnitState>>,
-    /// Which machines were told of a unit, and have not said yet that nothing of it is left there.
-    pub told: BTreeMap<UnitName, BTreeSet<MachineId>>,
-    /// Machines that were refused because another has their id, by that id.
-    pub duplicates: BTreeMap<MachineId, Vec<Refusal>>,
-    /// Records that cannot be read, and why.
+    /// Machines that have an assignment for each unit and have not yet confirmed its removal.
+    pub assigned: BTreeMap<UnitName, BTreeSet<MachineId>>,
+    /// Machines refused for a duplicate id, keyed by that id.
+    pub duplicates: BTreeMap<MachineId, Vec<RefusedMachineRecord>>,
+    /// Parse errors of unit and placement records.
     pub unreadable: BTreeMap<UnitName, String>,
 }
 
-impl View {
-    /// Reads only what tells which units there are, and what machines say of them.
-    ///
-    /// # Errors
-    /// The store does not answer.
-    pub async fn of_units(client: &Client) -> Result<Self, Failure> {
+impl ClusterView {
+    /// Loads a partial view: only unit records, present machines and unit states.
+    pub async fn load_units(client: &Client) -> Result<Self, Failure> {
         let (units, machines) = tokio::try_join!(tree(client, UNITS), tree(client, MACHINES))?;
-        let none = Tree::default();
-        Ok(Self::of(&units, &none, &machines, &none, &none))
+        let none = DirectoryTree::default();
+        Ok(Self::from_trees(&units, &none, &machines, &none, &none))
     }
 
-    /// Reads the store.
-    ///
-    /// # Errors
-    /// The store does not answer.
     pub async fn load(client: &Client) -> Result<Self, Failure> {
         let (units, schedule, machines, settings, assignments, duplicates, enrolled) = tokio::try_join!(
             tree(client, UNITS),
             tree(client, SCHEDULE),
             tree(client, MACHINES),
-            tree(client, SETTINGS),
+            tree(client, MACHINE_SETTINGS),
             tree(client, ASSIGNMENTS),
-            tree(client, DUPLICATES),
-            Enrolled::load(client)
+            tree(client, REFUSED_MACHINES),
+            EnrolledMachines::load(client)
         )?;
-        let mut view = Self::of(&units, &schedule, &machines, &settings, &assignments);
+        let mut view = Self::from_trees(&units, &schedule, &machines, &settings, &assignments);
         let present = view.machines.keys().cloned().collect();
         let name = |id: &MachineId| view.machines.get(id).map(|info| info.hostname.clone());
         view.absent = enrolled.absent(&present, name);
         for (key, file) in &duplicates.files {
-            if let (Some(id), Ok(note)) = (model::refusal_key(key), serde_json::from_str(&file.value)) {
+            if let (Some(id), Ok(note)) =
+                (model::parse_refused_machine_key(key), serde_json::from_str(&file.value))
+            {
                 view.duplicates.entry(id).or_default().push(note);
             }
         }
         Ok(view)
     }
 
-    fn of(units: &Tree, schedule: &Tree, machines: &Tree, settings: &Tree, assignments: &Tree) -> Self {
+    fn from_trees(
+        units: &DirectoryTree,
+        schedule: &DirectoryTree,
+        machines: &DirectoryTree,
+        settings: &DirectoryTree,
+        assignments: &DirectoryTree,
+    ) -> Self {
         let mut view = Self::default();
-        view.unreadable = records(units, &mut view.units);
-        replicas::add(&mut view.units);
-        let index = |(key, file): (&String, &File)| Some((model::unit_key(key)?, file.modified_index));
+        view.unreadable = parse_records(units, &mut view.units);
+        replicas::expand_templates(&mut view.units);
+        let index = |(key, file): (&String, &VersionedValue)| {
+            Some((model::parse_unit_key(key)?, file.modified_index))
+        };
         view.indices = units.files.iter().filter_map(index).collect();
-        view.unreadable.extend(records(schedule, &mut view.schedule));
+        view.unreadable.extend(parse_records(schedule, &mut view.schedule));
         for (key, file) in &machines.files {
-            match model::machine_key(key) {
+            match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => {
                     if let Ok(info) = serde_json::from_str(&file.value) {
                         view.machines.insert(id, info);
@@ -103,22 +105,24 @@ impl View {
             }
         }
         for (key, file) in &settings.files {
-            if let (Some(id), Ok(settings)) = (model::settings_key(key), serde_json::from_str(&file.value)) {
+            if let (Some(id), Ok(settings)) =
+                (model::parse_machine_settings_key(key), serde_json::from_str(&file.value))
+            {
                 view.settings.insert(id, settings);
             }
         }
-        for (id, unit) in assignments.files.keys().filter_map(|key| model::assignment_key(key)) {
-            view.told.entry(unit).or_default().insert(id);
+        for (id, unit) in assignments.files.keys().filter_map(|key| model::parse_assignment_key(key)) {
+            view.assigned.entry(unit).or_default().insert(id);
         }
         view
     }
 
-    /// A unit's record with the index to change it by.
-    pub(super) fn stored(&self, unit: &UnitName) -> Option<Stored> {
-        Some(Stored { record: self.units.get(unit)?.clone(), index: *self.indices.get(unit)? })
+    /// Returns a unit's record and its index for compare-and-swap.
+    pub(super) fn stored(&self, unit: &UnitName) -> Option<StoredUnit> {
+        Some(StoredUnit { record: self.units.get(unit)?.clone(), index: *self.indices.get(unit)? })
     }
 
-    /// A machine's name for people: host name and the id's beginning.
+    /// Returns a machine's display name: `hostname/short-id`.
     pub fn name(&self, id: &MachineId) -> String {
         let present = self.machines.get(id).map(|info| &info.hostname);
         match present.or_else(|| self.absent.get(id)?.as_ref()) {
@@ -127,7 +131,7 @@ impl View {
         }
     }
 
-    /// What the machines that are there are called in front of lines: by their host names alone where no other has the same.
+    /// Returns log prefixes for the present machines: the host name if unique, otherwise the display name.
     pub fn names(&self) -> BTreeMap<MachineId, String> {
         let mut count: BTreeMap<&str, usize> = BTreeMap::new();
         for info in self.machines.values() {
@@ -140,54 +144,55 @@ impl View {
         self.machines.iter().map(name).collect()
     }
 
-    /// The machine that is there and that `text` names.
+    /// Resolves `text` to a present machine.
     ///
     /// # Errors
-    /// None or several are called so, or it is absent.
+    /// The name is unknown or ambiguous, or the machine is absent.
     pub fn find(&self, text: &str) -> Result<MachineId, Failure> {
-        let unknown = match Machines::present(&self.machines).find(text) {
+        let unknown = match MachineLookup::present(&self.machines).find(text) {
             Ok(machine) => return Ok(machine),
             Err(unknown) => unknown,
         };
-        let absent = self.absent.iter().map(|(id, name)| Known { id: id.clone(), hostname: name.clone() });
+        let absent =
+            self.absent.iter().map(|(id, name)| KnownMachine { id: id.clone(), hostname: name.clone() });
         match lookup::find(&absent.collect::<Vec<_>>(), text) {
             Ok(id) => Err(Failure::new(format!("{} is absent", self.name(id)))),
             Err(_) => Err(unknown),
         }
     }
 
-    /// Which machine refuses a unit because it has that name itself, and why; `None` if another machine has it, or may
-    /// have it because it is for every machine.
-    pub fn refusal(&self, unit: &UnitName) -> Option<String> {
+    /// Returns an error text if every reporting machine rejects the unit's name as one of its own. Always `None` for a
+    /// global unit.
+    pub fn name_conflict(&self, unit: &UnitName) -> Option<String> {
         let states = self.states.get(unit)?;
         let global = self.units.get(unit).is_some_and(|record| record.options.global);
         if global || states.values().any(|state| !state.is_name_refused()) {
             return None;
         }
         let (id, state) = states.iter().next()?;
-        Some(self.says(id, state))
+        Some(self.rejection_text(id, state))
     }
 
-    /// Why a machine refuses a unit, in its own words.
-    pub fn says(&self, id: &MachineId, state: &UnitState) -> String {
+    /// Formats a machine's reason for rejecting a unit.
+    pub fn rejection_text(&self, id: &MachineId, state: &UnitState) -> String {
         if !state.is_name_refused() {
             return format!("refused by {}: {}", self.name(id), state.problem);
         }
         format!("{} says that {}", self.name(id), state.problem)
     }
 
-    /// A machine that is absent and may have a unit still.
-    pub fn absent_with(&self, unit: &UnitName) -> Option<&MachineId> {
-        self.told.get(unit)?.iter().find(|id| !self.machines.contains_key(*id))
+    /// Returns an absent machine that may still run the unit.
+    pub fn absent_machine_with(&self, unit: &UnitName) -> Option<&MachineId> {
+        self.assigned.get(unit)?.iter().find(|id| !self.machines.contains_key(*id))
     }
 
-    /// Another machine than `id` that may have a unit which must not run twice.
-    pub fn waits_for(&self, unit: &UnitName, id: &MachineId) -> Option<&MachineId> {
-        let record = self.units.get(unit).filter(|record| record.partition == Partition::Stop);
-        record.and(self.told.get(unit))?.iter().find(|other| *other != id)
+    /// For an `OnPartition=stop` unit, returns another machine that must stop it before `id` may start it.
+    pub fn blocked_by(&self, unit: &UnitName, id: &MachineId) -> Option<&MachineId> {
+        let record = self.units.get(unit).filter(|record| record.partition == PartitionPolicy::Stop);
+        record.and(self.assigned.get(unit))?.iter().find(|other| *other != id)
     }
 
-    /// Whether a unit has done what was asked of it last.
+    /// Whether the unit has run to completion for its latest request.
     pub fn is_finished(&self, unit: &UnitName) -> bool {
         let asked = self.units.get(unit).map(|record| record.generation);
         asked.is_some() && self.schedule.get(unit).is_some_and(|placement| placement.finished == asked)
@@ -200,16 +205,18 @@ impl View {
         self.states.get(unit)?.iter().find(runs).map(|(id, _)| id)
     }
 
-    /// The machine that a unit is placed on.
     pub fn placed_on(&self, unit: &UnitName) -> Option<&MachineId> {
         self.schedule.get(unit)?.machine.as_ref()
     }
 }
 
-fn records<T: DeserializeOwned>(tree: &Tree, into: &mut BTreeMap<UnitName, T>) -> BTreeMap<UnitName, String> {
+fn parse_records<T: DeserializeOwned>(
+    tree: &DirectoryTree,
+    into: &mut BTreeMap<UnitName, T>,
+) -> BTreeMap<UnitName, String> {
     let mut unreadable = BTreeMap::new();
     for (key, file) in &tree.files {
-        let Some(unit) = model::unit_key(key) else { continue };
+        let Some(unit) = model::parse_unit_key(key) else { continue };
         match serde_json::from_str(&file.value) {
             Ok(record) => {
                 into.insert(unit, record);
@@ -222,15 +229,15 @@ fn records<T: DeserializeOwned>(tree: &Tree, into: &mut BTreeMap<UnitName, T>) -
     unreadable
 }
 
-/// A view that follows the store.
-pub(super) struct Live {
+/// A cluster view kept current by watches. Omits settings, absent machines and duplicates.
+pub(super) struct LiveClusterView {
     units: Mirror,
     schedule: Mirror,
     machines: Mirror,
     assignments: Mirror,
 }
 
-impl Live {
+impl LiveClusterView {
     pub fn open(client: &Client) -> Self {
         let open = |dir| Mirror::open(client, dir);
         Self {
@@ -241,7 +248,6 @@ impl Live {
         }
     }
 
-    /// Waits for a change.
     pub async fn changed(&mut self) {
         tokio::select! {
             () = self.units.changed() => {}
@@ -251,12 +257,12 @@ impl Live {
         }
     }
 
-    /// The store as it is now; `None` while it has not been read.
-    pub fn view(&self) -> Option<View> {
-        let copy = |mirror: &Mirror| mirror.read(Tree::clone);
+    /// Returns the current snapshot, or `None` while the store has not been read.
+    pub fn view(&self) -> Option<ClusterView> {
+        let copy = |mirror: &Mirror| mirror.read(DirectoryTree::clone);
         let (units, schedule) = (copy(&self.units)?, copy(&self.schedule)?);
         let (machines, assignments) = (copy(&self.machines)?, copy(&self.assignments)?);
-        Some(View::of(&units, &schedule, &machines, &Tree::default(), &assignments))
+        Some(ClusterView::from_trees(&units, &schedule, &machines, &DirectoryTree::default(), &assignments))
     }
 }
 
@@ -268,12 +274,12 @@ mod tests {
         let record = format!(
             r#"{{"a.service":{{"hash":"h","options":{options},"desired":"launched","generation":3}}}}"#
         );
-        let view = View {
+        let view = ClusterView {
             units: serde_json::from_str(&record).unwrap(),
             states: serde_json::from_str(&format!("{{\"a.service\":{states}}}")).unwrap(),
-            ..View::default()
+            ..ClusterView::default()
         };
-        view.refusal(&"a.service".parse().unwrap())
+        view.name_conflict(&"a.service".parse().unwrap())
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What machines' agents tell of their machines over HTTP.
+//! Client for the agents' HTTP API.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,87 +12,86 @@ use serde::Deserialize;
 use url::Url;
 
 use crate::client::ClientError;
-use crate::client::request::Problem;
+use crate::client::request::RequestFailure;
 use crate::config::{ClientSettings, ClientTls};
 use crate::ids::MachineId;
 use crate::model::machine::MachineInfo;
 use crate::trust;
-use crate::trust::authority::{STORE_NAME, is_own, machine_host};
+use crate::trust::authority::{STORE_DNS_NAME, is_cluster_ca, machine_dns_name};
 
 /// The socket of this machine's agent (`muster-fleet.socket`).
 const SOCKET: &str = "/run/muster/fleet.sock";
 
-/// How long a connection to an agent may take to be made, its handshake included.
+/// Timeout for connecting to an agent, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long an agent may say nothing: it gives signs of life more often.
-const SILENCE: Duration = Duration::from_secs(15);
+/// Longest silence tolerated from an agent. Agents send keep-alive lines more often than this.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Longest line of an answer, in bytes. Agents leave out longer ones.
-const LONGEST_LINE: usize = 2 << 20;
+/// Longest accepted response line. Agents omit longer lines.
+const MAX_LINE_BYTES: usize = 2 << 20;
 
-/// The agents of some machines.
+/// HTTP client for the agents of a set of machines.
 #[derive(Clone, Debug)]
-pub struct Agents {
+pub struct AgentClient {
     http: reqwest::Client,
-    /// The same through the socket of this machine's.
-    here: Option<(MachineId, reqwest::Client)>,
+    /// The local machine's id and a client for its agent's Unix socket.
+    local: Option<(MachineId, reqwest::Client)>,
     urls: BTreeMap<MachineId, Url>,
 }
 
-/// An answer, line by line.
+/// A response body that is read line by line.
 #[derive(Debug)]
-pub struct Lines {
+pub struct ResponseLines {
     response: Response,
-    /// What has come and was not taken yet.
-    waiting: BytesMut,
-}
-
-/// How agents refuse.
-#[derive(Deserialize)]
-struct Refusal {
-    error: Reason,
+    /// Received bytes that have not been returned yet.
+    buffer: BytesMut,
 }
 
 #[derive(Deserialize)]
-struct Reason {
+struct AgentErrorBody {
+    error: AgentErrorMessage,
+}
+
+#[derive(Deserialize)]
+struct AgentErrorMessage {
     message: String,
 }
 
-impl Agents {
-    /// Prepares to ask the agents of `machines` with the certificate that the store is shown; that of the machine `here` through its socket, if
-    /// that may be opened. They hear no password: each machine says itself where it is asked, and may be a thief's.
+impl AgentClient {
+    /// Creates a client for the agents of `machines`, using the store client's certificate. The agent of machine `here`
+    /// is reached through its Unix socket if that is accessible.
     ///
-    /// # Errors
-    /// `Setup`.
+    /// Passwords are never sent: each machine publishes its own URL and could be compromised.
     pub fn new<'a>(
         settings: &ClientSettings,
         machines: impl IntoIterator<Item = (&'a MachineId, &'a MachineInfo)>,
         here: Option<MachineId>,
     ) -> Result<Self, ClientError> {
         let setup = |problem: String| ClientError::Setup { problem };
-        // The name of the store is none of theirs.
+        // The store's server name does not apply to agents.
         let tls = ClientTls { server_name: None, ..settings.tls.clone() };
-        let tls = trust::Client::new(&tls).map_err(|error| setup(error.to_string()))?;
+        let tls = trust::TlsClient::new(&tls).map_err(|error| setup(error.to_string()))?;
         let builder = || -> Result<ClientBuilder, ClientError> {
             let http = crate::client::http::builder(&tls, true);
-            let http = http.connect_timeout(CONNECT_TIMEOUT).read_timeout(SILENCE);
+            let http = http.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
             Ok(http)
         };
         let build = |builder: ClientBuilder| {
             builder.build().map_err(|error| ClientError::Setup { problem: error.to_string() })
         };
         let trusted = settings.tls.trusted_ca_file.as_ref();
-        let is_own = settings.tls.server_name.as_deref() == Some(STORE_NAME)
-            || trusted.is_some_and(|file| std::fs::read_to_string(file).is_ok_and(|text| is_own(&text)));
+        let is_own = settings.tls.server_name.as_deref() == Some(STORE_DNS_NAME)
+            || trusted
+                .is_some_and(|file| std::fs::read_to_string(file).is_ok_and(|text| is_cluster_ca(&text)));
         let (mut http, mut urls) = (builder()?, BTreeMap::new());
         for (id, info) in machines {
             let Some(mut url) = info.api.as_deref().and_then(|text| Url::parse(text).ok()) else { continue };
-            // Certificates of the cluster's own authority name a machine by its id.
+            // Certificates from the built-in CA identify a machine by its id.
             let address =
                 url.host_str().and_then(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().ok());
             if let Some(address) = address.filter(|_| is_own && url.scheme() == "https") {
-                let host = machine_host(id);
+                let host = machine_dns_name(id);
                 http = http.resolve(&host, SocketAddr::new(address, 0));
                 url.set_host(Some(&host)).map_err(|error| setup(error.to_string()))?;
             }
@@ -103,29 +102,26 @@ impl Agents {
             Some(id) => Some((id, build(builder()?.unix_socket(Path::new(SOCKET)))?)),
             None => None,
         };
-        Ok(Self { http: build(http)?, here, urls })
+        Ok(Self { http: build(http)?, local: here, urls })
     }
 
-    /// Whether a machine's agent can be asked from here at all.
-    pub fn can_ask(&self, machine: &MachineId) -> bool {
-        self.is_here(machine) || self.urls.contains_key(machine)
+    /// Returns whether a URL or a local socket is known for the machine's agent.
+    pub fn has_address(&self, machine: &MachineId) -> bool {
+        self.is_local(machine) || self.urls.contains_key(machine)
     }
 
-    fn is_here(&self, machine: &MachineId) -> bool {
-        self.here.as_ref().is_some_and(|(here, _)| here == machine)
+    fn is_local(&self, machine: &MachineId) -> bool {
+        self.local.as_ref().is_some_and(|(here, _)| here == machine)
     }
 
-    /// Asks a machine's agent for a page, such as `journal`, with these parameters.
-    ///
-    /// # Errors
-    /// It cannot be asked, or refuses; for people.
+    /// Sends `GET /muster/v1/PAGE`, such as `journal`, to a machine's agent. Errors are human-readable.
     pub async fn get(
         &self,
         machine: &MachineId,
         page: &str,
         parameters: &[(&str, String)],
-    ) -> Result<Lines, String> {
-        let (http, mut url) = match (&self.here, self.urls.get(machine)) {
+    ) -> Result<ResponseLines, String> {
+        let (http, mut url) = match (&self.local, self.urls.get(machine)) {
             (Some((here, http)), _) if here == machine => {
                 (http, Url::parse("http://agent").map_err(|error| error.to_string())?)
             }
@@ -140,52 +136,45 @@ impl Agents {
         url.set_path(&format!("/muster/v1/{page}"));
         url.query_pairs_mut().extend_pairs(parameters);
         let failed = |error: reqwest::Error| {
-            let is_shut_out = trust::is_shut_out(&error);
+            let is_shut_out = trust::is_client_certificate_rejected(&error);
             let advice = ": machines are told no password, and muster user cert makes a certificate";
-            Problem::from_http(error).text + if is_shut_out { advice } else { "" }
+            RequestFailure::from_http(error).text + if is_shut_out { advice } else { "" }
         };
         let response = http.get(url).send().await.map_err(failed)?;
         if response.status().is_success() {
-            return Ok(Lines { response, waiting: BytesMut::new() });
+            return Ok(ResponseLines { response, buffer: BytesMut::new() });
         }
         let status = response.status();
         let text = response.text().await.unwrap_or_default();
-        Err(serde_json::from_str::<Refusal>(&text)
+        Err(serde_json::from_str::<AgentErrorBody>(&text)
             .map_or_else(|_| format!("status {status}"), |refusal| refusal.error.message))
     }
 }
 
-impl Lines {
-    /// The next line, without its end; `None` when the answer is over. Empty lines are signs of life. May be dropped and called again at any
-    /// time.
-    ///
-    /// # Errors
-    /// The connection broke off, for people.
+impl ResponseLines {
+    /// Returns the next line without its newline, or `None` at the end of the body. Empty lines are keep-alives.
+    /// Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
         let mut looked = 0;
         loop {
-            if let Some(end) = self.waiting[looked..].iter().position(|byte| *byte == b'\n') {
-                let line = self.waiting.split_to(looked + end).freeze();
-                self.waiting.advance(1);
+            if let Some(end) = self.buffer[looked..].iter().position(|byte| *byte == b'\n') {
+                let line = self.buffer.split_to(looked + end).freeze();
+                self.buffer.advance(1);
                 return Ok(Some(line));
             }
-            looked = self.waiting.len();
-            if looked > LONGEST_LINE {
-                return Err(format!("it sends a line of more than {LONGEST_LINE} bytes"));
+            looked = self.buffer.len();
+            if looked > MAX_LINE_BYTES {
+                return Err(format!("it sends a line of more than {MAX_LINE_BYTES} bytes"));
             }
-            match self.response.chunk().await.map_err(|error| Problem::from_http(error).text)? {
-                Some(bytes) => self.waiting.extend_from_slice(&bytes),
-                None if self.waiting.is_empty() => return Ok(None),
-                None => return Ok(Some(self.waiting.split().freeze())),
+            match self.response.chunk().await.map_err(|error| RequestFailure::from_http(error).text)? {
+                Some(bytes) => self.buffer.extend_from_slice(&bytes),
+                None if self.buffer.is_empty() => return Ok(None),
+                None => return Ok(Some(self.buffer.split().freeze())),
             }
         }
     }
 
-    /// Everything that is left of the answer.
-    ///
-    /// # Errors
-    /// As [`Lines::next`].
-    pub async fn rest(mut self) -> Result<String, String> {
+    pub async fn read_to_end(mut self) -> Result<String, String> {
         let mut text = Vec::new();
         while let Some(line) = self.next().await? {
             text.extend_from_slice(&line);

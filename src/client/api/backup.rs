@@ -1,4 +1,4 @@
-//! Moving backups between a file and the store. Only Muster has the pages for that.
+//! Backup download and restore upload. Muster extension.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::Duration;
@@ -10,201 +10,190 @@ use tokio::time::Instant;
 use url::Url;
 
 use crate::client::Client;
-use crate::client::error::{Attempt, ClientError};
-use crate::client::request::{Problem, Reply, Request};
+use crate::client::error::{ClientError, FailedAttempt};
+use crate::client::request::{EndpointRequest, HttpReply, RequestFailure};
 
-/// How long a download may bring nothing.
-const STALL_LIMIT: Duration = Duration::from_secs(30);
+/// A download fails after this long without data.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a step of a restore is tried again while nobody can carry it out, for example during an election.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Time for which a restore step is retried while the store is unavailable, for example during an election.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between two tries.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Why a backup could not be moved.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum TransferError {
-    /// Nobody answered as hoped.
+pub enum BackupTransferError {
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The server said no.
     #[error("{0}")]
     Refused(String),
-    /// The server has no such page.
+    /// The server has no backup API.
     #[error("{0} can neither hand out nor take a backup: it is not Muster, or an older one")]
-    NoSuchPage(Url),
-    /// The connection was lost before the end.
+    Unsupported(Url),
     #[error("the backup broke off: {0}")]
-    BrokeOff(Attempt),
+    Interrupted(FailedAttempt),
 }
 
-/// A backup that is being received.
 #[derive(Debug)]
-pub struct Download {
+pub struct BackupDownload {
     response: Response,
     client: Client,
     position: usize,
 }
 
-/// A restore that is being sent. Each step may be repeated, so one that brings no answer is asked of other endpoints.
+/// A restore in progress. Each step is idempotent, so an unanswered step is retried on other endpoints.
 #[derive(Debug)]
-pub struct Upload {
+pub struct RestoreUpload {
     client: Client,
     id: u64,
     sent: u64,
 }
 
 impl Client {
-    /// Asks one endpoint after the other for a backup of everything.
-    ///
-    /// # Errors
-    /// All but `BrokeOff`.
-    pub async fn download_backup(&self) -> Result<Download, TransferError> {
-        let request = Request::get("/muster/v1/backup");
+    /// Starts downloading a full backup from the first endpoint that serves one.
+    pub async fn download_backup(&self) -> Result<BackupDownload, BackupTransferError> {
+        let request = EndpointRequest::get("/muster/v1/backup");
         let mut attempts = Vec::new();
         for position in self.endpoints.order() {
             let endpoint = self.endpoints.url(position);
             let head = tokio::time::timeout(self.timeout, request.send(&self.http, endpoint)).await;
-            let problem = match head.unwrap_or_else(|_| Err(Problem::silence(self.timeout))) {
+            let problem = match head.unwrap_or_else(|_| Err(RequestFailure::timed_out(self.timeout))) {
                 Ok(response) if response.status() == 200 => {
-                    self.endpoints.answered(position);
-                    return Ok(Download { response, client: self.clone(), position });
+                    self.endpoints.record_success(position);
+                    return Ok(BackupDownload { response, client: self.clone(), position });
                 }
-                Ok(response) => match Reply::read(response).await {
-                    Ok(reply) if reply.status >= 500 => words(&reply).map_or_else(
-                        || reply.problem(),
-                        |words| Problem { text: words, sent: true, disconnected: false },
+                Ok(response) => match HttpReply::read(response).await {
+                    Ok(reply) if reply.status >= 500 => error_message(&reply).map_or_else(
+                        || reply.to_failure(),
+                        |words| RequestFailure { text: words, sent: true, disconnected: false },
                     ),
                     Ok(reply) => return Err(refused(&reply, endpoint)),
                     Err(problem) => problem,
                 },
                 Err(problem) => problem,
             };
-            self.endpoints.failed(position);
-            attempts.push(problem.at(endpoint));
+            self.endpoints.record_failure(position);
+            attempts.push(problem.into_attempt(endpoint));
         }
         Err(ClientError::Unavailable { attempts }.into())
     }
 
     /// Prepares a restore; nothing is sent yet.
-    pub fn restore(&self) -> Upload {
-        // By the seed that the standard library draws for each hasher: no other restore has this name.
+    pub fn restore(&self) -> RestoreUpload {
+        // The hasher's random seed gives each restore a unique id.
         let id = RandomState::new().build_hasher().finish();
-        Upload { client: self.clone(), id, sent: 0 }
+        RestoreUpload { client: self.clone(), id, sent: 0 }
     }
 }
 
-impl Download {
-    /// Who sends it.
+impl BackupDownload {
     pub fn endpoint(&self) -> &Url {
         self.client.endpoints.url(self.position)
     }
 
-    /// The next bytes; `None` at the end.
+    /// Returns the next chunk, or `None` at the end.
     ///
     /// # Errors
-    /// `BrokeOff`; the client will ask another endpoint first from now on.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, TransferError> {
-        let problem = match tokio::time::timeout(STALL_LIMIT, self.response.chunk()).await {
+    /// `Interrupted`; the client then prefers another endpoint.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, BackupTransferError> {
+        let problem = match tokio::time::timeout(STALL_TIMEOUT, self.response.chunk()).await {
             Ok(Ok(bytes)) => return Ok(bytes),
-            Ok(Err(error)) => Problem::from_http(error),
-            Err(_) => Problem::silence(STALL_LIMIT),
+            Ok(Err(error)) => RequestFailure::from_http(error),
+            Err(_) => RequestFailure::timed_out(STALL_TIMEOUT),
         };
-        self.client.endpoints.failed(self.position);
-        Err(TransferError::BrokeOff(problem.at(self.endpoint())))
+        self.client.endpoints.record_failure(self.position);
+        Err(BackupTransferError::Interrupted(problem.into_attempt(self.endpoint())))
     }
 
-    /// Says that what came was of no use: another endpoint is asked first from now on.
+    /// Marks the downloaded data as unusable, so that the client prefers another endpoint.
     pub fn reject(&self) {
-        self.client.endpoints.failed(self.position);
+        self.client.endpoints.record_failure(self.position);
     }
 }
 
-impl Upload {
-    /// Begins with a backup that needs `version`, such as `0.1`, to be read. Another restore that is under way is given up by that.
+impl RestoreUpload {
+    /// Starts restoring a backup whose format needs `version`, such as `0.1`. Aborts any other restore in progress.
     ///
     /// # Errors
-    /// `Client` when nobody answers for a minute, `Refused`, `NoSuchPage`.
-    pub async fn begin(&self, version: &str) -> Result<(), TransferError> {
+    /// The store refuses, has no backup API, or is unavailable for a minute.
+    pub async fn begin(&self, version: &str) -> Result<(), BackupTransferError> {
         self.step(Method::POST, "", format!("version={version}"), None).await.map(drop)
     }
 
-    /// Sends the next chunk of records.
-    ///
-    /// # Errors
-    /// As [`Upload::begin`]. Nothing has changed.
-    pub async fn chunk(&mut self, records: Bytes) -> Result<(), TransferError> {
+    /// Sends the next chunk of records. A failure leaves the store's contents unchanged.
+    pub async fn chunk(&mut self, records: Bytes) -> Result<(), BackupTransferError> {
         let path = format!("/{}", self.sent);
         self.step(Method::PUT, &path, String::new(), Some(records)).await?;
         self.sent += 1;
         Ok(())
     }
 
-    /// Replaces everything by what was sent, if its checksum is `chain`. Returns the store's index afterwards.
+    /// Replaces the store's contents with the uploaded chunks if their checksum is `chain`. Returns the new store index.
     ///
     /// # Errors
-    /// `Refused`: nothing has changed. Otherwise it may have been done.
-    pub async fn commit(&self, chain: &[u8; 32]) -> Result<u64, TransferError> {
+    /// After `Refused` nothing has changed. After any other error the restore may have been applied.
+    pub async fn commit(&self, chain: &[u8; 32]) -> Result<u64, BackupTransferError> {
         let chain: String = chain.iter().map(|byte| format!("{byte:02x}")).collect();
         let query = format!("chunks={}&chain={chain}", self.sent);
         self.step(Method::POST, "/commit", query, None).await
     }
 
-    /// Gives the restore up, as far as a server can be told.
+    /// Aborts the restore, best effort.
     pub async fn abort(&self) {
-        // What is staged is dropped in a minute all the same.
-        let request = Request { method: Method::DELETE, ..self.request("") };
-        let _ = self.client.ask(&request).await;
+        // The server drops staged chunks after a minute anyway.
+        let request = EndpointRequest { method: Method::DELETE, ..self.request("") };
+        let _ = self.client.send_idempotent(&request).await;
     }
 
-    fn request(&self, path: &str) -> Request {
-        Request::get(&format!("/muster/v1/restore/{:x}{path}", self.id))
+    fn request(&self, path: &str) -> EndpointRequest {
+        EndpointRequest::get(&format!("/muster/v1/restore/{:x}{path}", self.id))
     }
 
-    /// Has a step carried out; returns the store's index.
+    /// Sends one restore step with retries and returns the store index.
     async fn step(
         &self,
         method: Method,
         path: &str,
         query: String,
         body: Option<Bytes>,
-    ) -> Result<u64, TransferError> {
+    ) -> Result<u64, BackupTransferError> {
         #[derive(Deserialize)]
-        struct Page {
+        struct StepResponse {
             index: u64,
         }
-        let request = Request { method, query, octets: body, ..self.request(path) };
-        let until = Instant::now() + PATIENCE;
+        let request = EndpointRequest { method, query, raw_body: body, ..self.request(path) };
+        let until = Instant::now() + STEP_TIMEOUT;
         loop {
-            match self.client.ask(&request).await {
+            match self.client.send_idempotent(&request).await {
                 Ok((reply, _)) if reply.status == 200 => {
-                    let page: Result<Page, _> = serde_json::from_slice(&reply.body);
-                    return page.map(|page| page.index).map_err(|e| TransferError::Refused(e.to_string()));
+                    let page: Result<StepResponse, _> = serde_json::from_slice(&reply.body);
+                    return page
+                        .map(|page| page.index)
+                        .map_err(|e| BackupTransferError::Refused(e.to_string()));
                 }
                 Ok((reply, from)) => return Err(refused(&reply, &from)),
-                // Who is denied it now will be denied it later.
+                // Retrying does not help if access is denied.
                 Err(error) if error.is_denied() || Instant::now() >= until => return Err(error.into()),
-                Err(error) => tracing::debug!(%error, "a step of the restore is tried again"),
+                Err(error) => tracing::debug!(%error, "restore step failed; retrying"),
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// The `message` of an answer that has one.
-fn words(reply: &Reply) -> Option<String> {
+/// Returns the `message` field of a JSON error body.
+fn error_message(reply: &HttpReply) -> Option<String> {
     #[derive(Deserialize)]
-    struct Words {
+    struct BackupErrorBody {
         message: String,
     }
-    serde_json::from_slice::<Words>(&reply.body).ok().map(|words| words.message)
+    serde_json::from_slice::<BackupErrorBody>(&reply.body).ok().map(|words| words.message)
 }
 
-fn refused(reply: &Reply, from: &Url) -> TransferError {
-    match words(reply) {
-        Some(words) => TransferError::Refused(words),
-        None if reply.status == 404 => TransferError::NoSuchPage(from.clone()),
-        None => TransferError::Client(reply.refusal(from)),
+fn refused(reply: &HttpReply, from: &Url) -> BackupTransferError {
+    match error_message(reply) {
+        Some(words) => BackupTransferError::Refused(words),
+        None if reply.status == 404 => BackupTransferError::Unsupported(from.clone()),
+        None => BackupTransferError::Client(reply.to_error(from)),
     }
 }

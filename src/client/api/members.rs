@@ -1,7 +1,7 @@
-//! Members of the store's cluster: who they are, and changes of them.
+//! Client for the membership API.
 //!
-//! Listing, adding, removing and changing addresses is etcd's v2 API and works on any server that speaks it. Read
-//! replicas, promotion and a change of the leader are Muster's own.
+//! Listing, adding, removing and updating members works with any etcd v2 server. Read replicas, promotion and leadership
+//! transfer are Muster extensions.
 
 use std::time::Duration;
 
@@ -11,14 +11,13 @@ use tokio_util::task::AbortOnDropHandle;
 use url::{Host, Url};
 
 use crate::client::Client;
-use crate::client::answer::{Member, MemberStatuses, Members};
 use crate::client::error::ClientError;
-use crate::client::request::{Reply, Request};
+use crate::client::request::{EndpointRequest, HttpReply};
+use crate::client::response::{MemberInfo, MemberStatuses, MembersResponse};
 
-/// How often a helper learns where the members serve.
-const LEARN_EVERY: Duration = Duration::from_secs(60);
+const ENDPOINT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Whether a URL leads to the machine on which it is read.
+/// Returns whether `url` points to the local machine.
 fn is_local(url: &Url) -> bool {
     match url.host() {
         Some(Host::Ipv4(address)) => address.is_loopback() || address.is_unspecified(),
@@ -30,163 +29,157 @@ fn is_local(url: &Url) -> bool {
 
 /// The body of `POST` and `PUT /v2/members`.
 #[derive(Serialize)]
-struct Body<'a> {
+struct MemberChangeBody<'a> {
     #[serde(rename = "peerURLs")]
     peer_urls: &'a [String],
-    /// Muster's own; etcd's v2 API knows no such members and passes it over.
+    /// Muster extension; etcd's v2 API ignores the field.
     #[serde(rename = "isLearner", skip_serializing_if = "std::ops::Not::not")]
     is_learner: bool,
 }
 
 impl Client {
-    /// The members of the store's cluster.
-    ///
-    /// # Errors
-    /// [`ClientError::Unavailable`], [`ClientError::Malformed`].
-    pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
-        let (reply, from) = self.ask(&Request::get("/v2/members")).await?;
-        Ok(reply.parse::<Members>(&from)?.members)
+    pub async fn members(&self) -> Result<Vec<MemberInfo>, ClientError> {
+        let (reply, from) = self.send_idempotent(&EndpointRequest::get("/v2/members")).await?;
+        Ok(reply.parse::<MembersResponse>(&from)?.members)
     }
 
-    /// Learns now and then where the members serve, until what is returned is dropped: so a helper finds the store also when
-    /// none of the endpoints that it was given answers. Must be called inside of a runtime.
-    pub fn keep_learning(&self) -> AbortOnDropHandle<()> {
+    /// Refreshes the endpoint list periodically until the returned handle is dropped, so that a daemon still finds the
+    /// store when all configured endpoints are down. Needs a tokio runtime.
+    pub fn spawn_endpoint_refresh(&self) -> AbortOnDropHandle<()> {
         let client = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
-                // Whoever does not answer now is asked again.
-                let _ = client.learn().await;
-                tokio::time::sleep(LEARN_EVERY).await;
+                // A failed refresh is retried in the next round.
+                let _ = client.refresh_endpoints().await;
+                tokio::time::sleep(ENDPOINT_REFRESH_INTERVAL).await;
             }
         }))
     }
 
-    /// Asks who the members are, and calls them from now on as well: only where it is as safe as what was given. Nobody is called
-    /// without TLS who need not be, nor on this machine because members of others serve on theirs alone.
+    /// Fetches the member list and adds the members' client URLs to the endpoints.
     ///
-    /// # Errors
-    /// As [`Client::members`].
-    pub async fn learn(&self) -> Result<Vec<Member>, ClientError> {
+    /// A URL must have the scheme of the first configured endpoint, which prevents a downgrade from TLS. Loopback URLs
+    /// are added only if that endpoint is local too.
+    pub async fn refresh_endpoints(&self) -> Result<Vec<MemberInfo>, ClientError> {
         let given = self.endpoints.url(0).clone();
         let members = self.members().await?;
         let urls =
             members.iter().flat_map(|member| &member.client_urls).filter_map(|url| Url::parse(url).ok());
         let is_good = |url: &Url| url.scheme() == given.scheme() && (!is_local(url) || is_local(&given));
-        self.endpoints.learn(urls.filter(is_good));
+        self.endpoints.add_missing(urls.filter(is_good));
         Ok(members)
     }
 
-    /// The member that leads.
-    ///
-    /// # Errors
-    /// [`ClientError::Unavailable`] also when there is no leader; [`ClientError::Malformed`].
-    pub async fn leader(&self) -> Result<Member, ClientError> {
-        let (reply, from) = self.ask(&Request::get("/v2/members/leader")).await?;
+    /// Returns the leader. Fails with [`ClientError::Unavailable`] if there is none.
+    pub async fn leader(&self) -> Result<MemberInfo, ClientError> {
+        let (reply, from) = self.send_idempotent(&EndpointRequest::get("/v2/members/leader")).await?;
         reply.parse(&from)
     }
 
-    /// The members with where they stand; `None` from servers that are not Muster.
-    ///
-    /// # Errors
-    /// [`ClientError::Unavailable`], [`ClientError::Malformed`].
+    /// Returns the members with their replication status, or `None` if the server is not Muster.
     pub async fn member_statuses(&self) -> Result<Option<MemberStatuses>, ClientError> {
-        let (reply, from) = self.ask(&Request::get("/muster/v1/members")).await?;
+        let (reply, from) = self.send_idempotent(&EndpointRequest::get("/muster/v1/members")).await?;
         if reply.status == 404 {
             return Ok(None);
         }
         reply.parse(&from).map(Some)
     }
 
-    /// Adds a member that will be reached by other members at `peer_urls`; it has still to be started. A read replica
-    /// (Muster only) gets every change and answers clients, and never votes.
+    /// Adds a member, which must be started afterwards. A read replica (Muster only) receives the log and serves clients
+    /// but never votes.
     ///
     /// # Errors
-    /// [`ClientError::Declined`]: 400 for a bad URL, 409 when a member has one of them already.
-    /// [`ClientError::UnknownOutcome`], also when a server refuses for the health of its cluster;
-    /// [`ClientError::Unavailable`]; [`ClientError::Malformed`].
-    pub async fn add_member(&self, peer_urls: &[String], read_replica: bool) -> Result<Member, ClientError> {
-        let body = json(&Body { peer_urls, is_learner: read_replica });
-        let (reply, from) = self.tell(&Request::json(Method::POST, "/v2/members", body)).await?;
+    /// 400 for an invalid URL, 409 if a URL is in use. A refusal because the cluster is unhealthy appears as
+    /// [`ClientError::UnknownOutcome`].
+    pub async fn add_member(
+        &self,
+        peer_urls: &[String],
+        read_replica: bool,
+    ) -> Result<MemberInfo, ClientError> {
+        let body = json(&MemberChangeBody { peer_urls, is_learner: read_replica });
+        let (reply, from) = self.send_once(&EndpointRequest::json(Method::POST, "/v2/members", body)).await?;
         reply.parse(&from)
     }
 
-    /// Removes a member by its hexadecimal id. Muster refuses what would lose the quorum, unless `force` is
-    /// `Some(true)`, and tells why when it is `Some(false)`; with `None` it is etcd's own request, as its answers are.
+    /// Removes a member by its hexadecimal id. Muster refuses a removal that would lose quorum unless `force` is
+    /// `Some(true)`. With `Some(false)` it explains the refusal; with `None`, request and response are the same as
+    /// etcd's.
     ///
     /// # Errors
-    /// [`ClientError::Declined`]: 404 for no such member, 410 for one that was removed before, 409 when the quorum
-    /// would be lost. Else as [`Client::add_member`].
+    /// 404 for an unknown member, 410 if it was already removed, 409 if quorum would be lost.
     pub async fn remove_member(&self, id: &str, force: Option<bool>) -> Result<(), ClientError> {
-        let mut request = Request::bare(Method::DELETE, &format!("/v2/members/{id}"));
+        let mut request = EndpointRequest::bare(Method::DELETE, &format!("/v2/members/{id}"));
         if let Some(force) = force {
             request.query = format!("force={force}");
         }
-        self.change(&request, false).await
+        self.send_member_change(&request, false).await
     }
 
-    /// Gives a member other peer URLs.
+    /// Replaces a member's peer URLs.
     ///
     /// # Errors
-    /// [`ClientError::Declined`]: 400 for a bad URL, 404 for no such member, 409 when another has one of them. Else
-    /// as [`Client::add_member`].
+    /// 400 for an invalid URL, 404 for an unknown member, 409 if another member uses one of the URLs.
     pub async fn update_member(&self, id: &str, peer_urls: &[String]) -> Result<(), ClientError> {
-        let body = json(&Body { peer_urls, is_learner: false });
-        self.change(&Request::json(Method::PUT, &format!("/v2/members/{id}"), body), true).await
+        let body = json(&MemberChangeBody { peer_urls, is_learner: false });
+        self.send_member_change(&EndpointRequest::json(Method::PUT, &format!("/v2/members/{id}"), body), true)
+            .await
     }
 
-    /// Lets a read replica become a voter, once it has caught up. Only Muster can.
+    /// Promotes a read replica to a voter once it has caught up.
     ///
     /// # Errors
-    /// [`ClientError::Declined`]: 404 for no such member, and from servers that are not Muster; 409 for a member that
-    /// votes already. Else as [`Client::add_member`].
+    /// 404 if the member is unknown or the server is not Muster; 409 if the member is already a voter.
     pub async fn promote_member(&self, id: &str) -> Result<(), ClientError> {
-        let request = Request::bare(Method::POST, &format!("/muster/v1/members/{id}/promote"));
-        self.change(&request, false).await.map_err(foreign)
+        let request = EndpointRequest::bare(Method::POST, &format!("/muster/v1/members/{id}/promote"));
+        self.send_member_change(&request, false).await.map_err(or_not_muster)
     }
 
-    /// Has another member lead: this one, or the one that is best prepared. Returns who leads afterwards. Only Muster
-    /// can.
+    /// Transfers leadership to member `to`, or to the most up-to-date voter if `None`. Returns the new leader.
     ///
     /// # Errors
-    /// [`ClientError::Declined`]: 404 for no such member, and from servers that are not Muster; 409 when it cannot
-    /// lead. Else as [`Client::add_member`].
-    pub async fn move_leader(&self, to: Option<&str>) -> Result<Member, ClientError> {
-        let mut request = Request::bare(Method::POST, "/muster/v1/leader");
+    /// 404 if the member is unknown or the server is not Muster; 409 if the member cannot lead.
+    pub async fn move_leader(&self, to: Option<&str>) -> Result<MemberInfo, ClientError> {
+        let mut request = EndpointRequest::bare(Method::POST, "/muster/v1/leader");
         request.query = to.map_or_else(String::new, |id| format!("to={id}"));
-        let (reply, from) = self.tell(&request).await?;
-        reply.parse(&from).map_err(foreign)
+        let (reply, from) = self.send_once(&request).await?;
+        reply.parse(&from).map_err(or_not_muster)
     }
 
-    async fn change(&self, request: &Request, repeatable: bool) -> Result<(), ClientError> {
-        let (reply, from) = if repeatable { self.ask(request).await? } else { self.tell(request).await? };
-        let Reply { status: 200..300, .. } = reply else { return Err(reply.refusal(&from)) };
+    async fn send_member_change(
+        &self,
+        request: &EndpointRequest,
+        repeatable: bool,
+    ) -> Result<(), ClientError> {
+        let (reply, from) =
+            if repeatable { self.send_idempotent(request).await? } else { self.send_once(request).await? };
+        let HttpReply { status: 200..300, .. } = reply else { return Err(reply.to_error(&from)) };
         Ok(())
     }
 }
 
-/// A page that only Muster has answers in words that are no JSON where it is missing.
-fn foreign(error: ClientError) -> ClientError {
+/// Turns a non-JSON response from a Muster-only route into a 404 error that says the server is not Muster.
+fn or_not_muster(error: ClientError) -> ClientError {
     match error {
         ClientError::Malformed { attempt } => {
             let message = format!("the server at {} cannot do that: it is not Muster", attempt.endpoint);
-            ClientError::Declined { status: 404, message }
+            ClientError::Http { status: 404, message }
         }
         error => error,
     }
 }
 
-fn json(body: &Body<'_>) -> String {
-    // A structure of texts always can be written.
+fn json(body: &MemberChangeBody<'_>) -> String {
+    // Serializing a struct of strings cannot fail.
     serde_json::to_string(body).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::canned::{Act, Canned};
+    use crate::client::scripted_server::{ScriptedReply, ScriptedServer};
 
-    async fn client(script: impl IntoIterator<Item = Act>) -> (Client, Canned) {
-        let server = Canned::start(script).await;
+    async fn client(script: impl IntoIterator<Item = ScriptedReply>) -> (Client, ScriptedServer) {
+        let server = ScriptedServer::start(script).await;
         let settings = crate::config::ClientSettings {
             endpoints: vec![server.url.clone()],
             ..crate::config::ClientSettings::try_from(crate::config::ClientFragment::default())
@@ -198,8 +191,11 @@ mod tests {
     #[tokio::test]
     async fn a_member_is_added_as_etcd_wants_it_and_a_replica_says_so() {
         let answer = r#"{"id":"a1","name":"","peerURLs":["http://h:1"],"clientURLs":[]}"#;
-        let (client, server) =
-            client([Act::Answer(201, 0, answer.into()), Act::Answer(201, 0, answer.into())]).await;
+        let (client, server) = client([
+            ScriptedReply::Answer(201, 0, answer.into()),
+            ScriptedReply::Answer(201, 0, answer.into()),
+        ])
+        .await;
         let urls = ["http://h:1".to_string()];
         assert_eq!(client.add_member(&urls, false).await.expect("added").id, "a1");
         client.add_member(&urls, true).await.expect("added");
@@ -215,17 +211,17 @@ mod tests {
     #[tokio::test]
     async fn a_refusal_keeps_the_servers_words() {
         let (client, server) =
-            client([Act::Answer(404, 0, r#"{"message":"No such member: b2"}"#.into())]).await;
+            client([ScriptedReply::Answer(404, 0, r#"{"message":"No such member: b2"}"#.into())]).await;
         let error = client.remove_member("b2", None).await.expect_err("a refusal");
-        assert!(matches!(&error, ClientError::Declined { status: 404, .. }), "{error:?}");
+        assert!(matches!(&error, ClientError::Http { status: 404, .. }), "{error:?}");
         assert_eq!(error.to_string(), "No such member: b2");
         assert_eq!(server.seen(), ["DELETE /v2/members/b2"]);
     }
 
     #[tokio::test]
     async fn a_server_without_the_page_declines() {
-        let (client, _server) = client([Act::Answer(404, 0, "404 page not found\n".into())]).await;
+        let (client, _server) = client([ScriptedReply::Answer(404, 0, "404 page not found\n".into())]).await;
         let error = client.move_leader(None).await.expect_err("a refusal");
-        assert!(matches!(&error, ClientError::Declined { status: 404, .. }), "{error:?}");
+        assert!(matches!(&error, ClientError::Http { status: 404, .. }), "{error:?}");
     }
 }

@@ -1,13 +1,16 @@
-//! Pages of the store beside the keys: users and roles, members, backups; keys of a server that is no endpoint; pages of machines' agents.
+//! Requests other than single-key operations.
+//!
+//! The store serves users and roles, members, certificates, backups and batched writes. The remaining modules call other
+//! servers: discovery URLs, agents, fleet's API, Prometheus and HTTP health checks.
 
-pub mod admission;
 pub mod agents;
 pub mod auth;
 pub mod backup;
+pub mod batch;
+pub mod certificates;
 pub mod directory;
+pub mod ensure;
 pub mod members;
-pub mod plain;
+pub mod one_off;
 pub mod probe;
 pub mod prometheus;
-pub mod rights;
-pub mod writes;

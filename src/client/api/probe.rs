@@ -1,4 +1,4 @@
-//! Whether a service answers over HTTP.
+//! HTTP health check.
 
 use reqwest::redirect::Policy;
 use url::Url;
@@ -6,12 +6,9 @@ use url::Url;
 use crate::config::ClientTls;
 use crate::trust;
 
-/// Asks for `url`, and takes a redirection for an answer.
-///
-/// # Errors
-/// It does not answer, or says that something is wrong; for people.
+/// Requests `url` and succeeds on a 2xx or 3xx status. Does not follow redirects. Errors are human-readable.
 pub async fn get(url: Url) -> Result<(), String> {
-    let tls = trust::Client::new(&ClientTls::default()).map_err(|error| error.to_string())?;
+    let tls = trust::TlsClient::new(&ClientTls::default()).map_err(|error| error.to_string())?;
     let http = crate::client::http::builder(&tls, url.scheme() == "https");
     let http = http.redirect(Policy::none()).build().map_err(|error| error.to_string())?;
     let answer = http.get(url).send().await.map_err(|error| error.without_url().to_string())?;

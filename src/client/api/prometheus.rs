@@ -1,4 +1,4 @@
-//! A question to Prometheus (its HTTP API, `/api/v1/query`).
+//! Instant queries to Prometheus (`/api/v1/query`).
 
 use std::time::Duration;
 
@@ -8,37 +8,33 @@ use url::Url;
 use crate::config::ClientTls;
 use crate::trust;
 
-/// How long it may take.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
-struct Answer {
+struct PrometheusResponse {
     status: String,
     #[serde(default)]
     error: String,
     #[serde(default)]
-    data: Data,
+    data: PrometheusData,
 }
 
 #[derive(Default, Deserialize)]
-struct Data {
+struct PrometheusData {
     #[serde(default)]
     result: Vec<serde_json::Value>,
 }
 
-/// How many series a query returns now.
-///
-/// # Errors
-/// It cannot be asked, or does not understand; for people.
-pub async fn series(server: &Url, query: &str) -> Result<usize, String> {
-    let tls = trust::Client::new(&ClientTls::default()).map_err(|error| error.to_string())?;
-    let http = crate::client::http::builder(&tls, server.scheme() == "https").timeout(TIMEOUT);
+/// Returns the number of series that `query` currently yields. Errors are human-readable.
+pub async fn count_series(server: &Url, query: &str) -> Result<usize, String> {
+    let tls = trust::TlsClient::new(&ClientTls::default()).map_err(|error| error.to_string())?;
+    let http = crate::client::http::builder(&tls, server.scheme() == "https").timeout(QUERY_TIMEOUT);
     let http = http.build().map_err(|error| error.to_string())?;
     let mut url = server.clone();
     url.set_path(&format!("{}/api/v1/query", server.path().trim_end_matches('/')));
     url.query_pairs_mut().clear().append_pair("query", query);
     let failed = |error: reqwest::Error| error.without_url().to_string();
     let body = http.get(url).send().await.map_err(failed)?.bytes().await.map_err(failed)?;
-    let answer: Answer = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+    let answer: PrometheusResponse = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
     if answer.status == "success" { Ok(answer.data.result.len()) } else { Err(answer.error) }
 }

@@ -1,37 +1,34 @@
-//! Pauses between attempts: longer each time, and partly by chance.
+//! Exponential backoff with jitter.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::time::Duration;
 
-/// The longest first pause.
-const FIRST: Duration = Duration::from_millis(100);
-/// The longest pause of all.
-const LONGEST: Duration = Duration::from_secs(5);
+const INITIAL_DELAY: Duration = Duration::from_millis(100);
+const MAX_DELAY: Duration = Duration::from_secs(5);
 
-/// Counts failures and says how long to wait after each.
 #[derive(Clone, Debug, Default)]
 pub(in crate::client) struct Backoff {
     failures: u32,
 }
 
 impl Backoff {
-    /// The pause after one more failure: doubles up to a limit, of which chance takes up to a half.
-    pub fn pause(&mut self) -> Duration {
-        let full = FIRST.saturating_mul(2_u32.saturating_pow(self.failures)).min(LONGEST);
+    /// Counts a failure and returns the delay before the next attempt. The delay doubles up to `MAX_DELAY`; jitter
+    /// removes up to half of it.
+    pub fn next_delay(&mut self) -> Duration {
+        let full = INITIAL_DELAY.saturating_mul(2_u32.saturating_pow(self.failures)).min(MAX_DELAY);
         self.failures = self.failures.saturating_add(1);
         jitter(full)
     }
 
-    /// Something worked: the next failure is the first one again.
     pub fn reset(&mut self) {
         self.failures = 0;
     }
 }
 
-/// Between half of `full` and all of it, so that many clients that failed together do not come back together.
+/// Returns a random duration between `full / 2` and `full`, so that clients that failed together do not retry together.
 pub(in crate::client) fn jitter(full: Duration) -> Duration {
-    // The seed of a hash map is chance enough for a pause.
+    // A hash map seed is random enough for jitter.
     let chance = RandomState::new().hash_one(0_u8) % 1000;
     full / 2 + full.mul_f64(chance as f64 / 2000.0)
 }
@@ -43,12 +40,12 @@ mod tests {
     #[test]
     fn pauses_grow_to_the_limit_and_start_over_after_a_success() {
         let mut backoff = Backoff::default();
-        let pauses: Vec<Duration> = (0..40).map(|_| backoff.pause()).collect();
-        assert!(pauses[0] >= FIRST / 2 && pauses[0] <= FIRST);
-        assert!(pauses[3] >= FIRST * 4 && pauses[3] <= FIRST * 8);
-        assert!(pauses[39] >= LONGEST / 2 && pauses[39] <= LONGEST);
+        let pauses: Vec<Duration> = (0..40).map(|_| backoff.next_delay()).collect();
+        assert!(pauses[0] >= INITIAL_DELAY / 2 && pauses[0] <= INITIAL_DELAY);
+        assert!(pauses[3] >= INITIAL_DELAY * 4 && pauses[3] <= INITIAL_DELAY * 8);
+        assert!(pauses[39] >= MAX_DELAY / 2 && pauses[39] <= MAX_DELAY);
         backoff.reset();
-        assert!(backoff.pause() <= FIRST);
+        assert!(backoff.next_delay() <= INITIAL_DELAY);
     }
 
     #[test]

@@ -1,9 +1,10 @@
-//! Who is asked next when an endpoint does not answer.
+//! Failover between endpoints.
 //!
-//! Reads, and writes that may be carried out twice, are asked of one endpoint after the other within the time limit of
-//! the request. One that fails is followed by the next at once; one that is merely silent keeps its chance while the
-//! next is asked as well, so a dead network costs a second and a slow server no answer. Other writes go on to the next
-//! endpoint only when the last one has surely not begun to carry them out.
+//! Idempotent requests try each endpoint in turn within the request timeout. A failure moves on to the next endpoint at
+//! once. If an endpoint is only slow, its request stays open while the next one is tried in parallel. A dead network
+//! therefore costs one second, and a slow server can still respond.
+//!
+//! Other writes fail over only if the previous endpoint has certainly not started to apply them.
 
 use std::time::Duration;
 
@@ -13,23 +14,28 @@ use tokio::time::{Instant, sleep_until};
 use url::Url;
 
 use crate::client::Client;
-use crate::client::error::{Attempt, ClientError};
-use crate::client::request::{Problem, Reply, Request};
+use crate::client::error::{ClientError, FailedAttempt};
+use crate::client::request::{EndpointRequest, HttpReply, RequestFailure};
 
-/// How long a silent endpoint is the only one asked.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Time to wait for an endpoint before also trying the next one.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 impl Client {
-    /// Sends a request that may be carried out any number of times. Returns who answered, too.
-    pub(in crate::client) async fn ask(&self, request: &Request) -> Result<(Reply, Url), ClientError> {
+    /// Sends an idempotent request with failover. Returns the reply and the endpoint that sent it.
+    pub(in crate::client) async fn send_idempotent(
+        &self,
+        request: &EndpointRequest,
+    ) -> Result<(HttpReply, Url), ClientError> {
         let deadline = Instant::now() + self.timeout;
         let mut waiting = self.endpoints.order().into_iter();
-        let patience = PATIENCE.min(self.timeout / u32::try_from(waiting.len()).unwrap_or(u32::MAX));
+        let patience = HEDGE_DELAY.min(self.timeout / u32::try_from(waiting.len()).unwrap_or(u32::MAX));
         let try_at = |position: usize| async move {
             let left = deadline.saturating_duration_since(Instant::now());
             (
                 position,
-                request.exchange(&self.http, self.endpoints.url(position), left.min(self.attempt)).await,
+                request
+                    .exchange(&self.http, self.endpoints.url(position), left.min(self.attempt_timeout))
+                    .await,
             )
         };
         let mut asked = Vec::new();
@@ -47,22 +53,25 @@ impl Client {
             };
             match finished {
                 Some((position, Ok(reply))) => {
-                    // Whoever was asked before and is silent still has lost the first place.
+                    // Endpoints that were tried earlier and have not responded count as failed.
                     asked
                         .iter()
                         .take_while(|slow| **slow != position)
-                        .for_each(|slow| self.endpoints.failed(*slow));
-                    self.endpoints.answered(position);
-                    return self.allowed(request, reply, self.endpoints.url(position));
+                        .for_each(|slow| self.endpoints.record_failure(*slow));
+                    self.endpoints.record_success(position);
+                    return self.require_authorized(request, reply, self.endpoints.url(position));
                 }
-                Some((position, Err(problem))) => attempts.push(self.failed(position, problem)),
+                Some((position, Err(problem))) => attempts.push(self.record_failure(position, problem)),
                 None => return Err(ClientError::Unavailable { attempts }),
             }
         }
     }
 
-    /// Sends a write that must not be carried out twice. Returns who answered, too.
-    pub(in crate::client) async fn tell(&self, request: &Request) -> Result<(Reply, Url), ClientError> {
+    /// Sends a write that must be applied at most once. Returns the reply and the endpoint that sent it.
+    pub(in crate::client) async fn send_once(
+        &self,
+        request: &EndpointRequest,
+    ) -> Result<(HttpReply, Url), ClientError> {
         let deadline = Instant::now() + self.timeout;
         let mut attempts = Vec::new();
         for position in self.endpoints.order() {
@@ -71,22 +80,24 @@ impl Client {
                 break;
             }
             let endpoint = self.endpoints.url(position);
-            match request.exchange(&self.http, endpoint, left.min(self.attempt)).await {
+            match request.exchange(&self.http, endpoint, left.min(self.attempt_timeout)).await {
                 Ok(reply) => {
-                    self.endpoints.answered(position);
-                    return self.allowed(request, reply, endpoint);
+                    self.endpoints.record_success(position);
+                    return self.require_authorized(request, reply, endpoint);
                 }
                 Err(problem) if problem.sent => {
-                    return Err(ClientError::UnknownOutcome { attempt: self.failed(position, problem) });
+                    return Err(ClientError::UnknownOutcome {
+                        attempt: self.record_failure(position, problem),
+                    });
                 }
-                Err(problem) => attempts.push(self.failed(position, problem)),
+                Err(problem) => attempts.push(self.record_failure(position, problem)),
             }
         }
         Err(ClientError::Unavailable { attempts })
     }
 
-    fn failed(&self, position: usize, problem: Problem) -> Attempt {
-        self.endpoints.failed(position);
-        problem.at(self.endpoints.url(position))
+    fn record_failure(&self, position: usize, problem: RequestFailure) -> FailedAttempt {
+        self.endpoints.record_failure(position);
+        problem.into_attempt(self.endpoints.url(position))
     }
 }

@@ -1,4 +1,4 @@
-//! Which endpoint to ask first, and who wants to know when one gets into trouble.
+//! The endpoint list: order of preference and failure notifications.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
@@ -6,33 +6,33 @@ use std::sync::{Mutex, OnceLock};
 use tokio::sync::watch;
 use url::Url;
 
-/// Endpoints that a client may learn beside those that it was given: more than a store has members.
-const LEARNT: usize = 32;
+/// Capacity for endpoints beyond the configured ones; larger than any store's member count.
+const MAX_LEARNED_ENDPOINTS: usize = 32;
 
-/// The endpoints a client knows. Shared by all its handles, so that what one request learns helps the next.
+/// Known endpoints, shared by all clones of a client so that every request benefits from a failover.
 #[derive(Debug)]
 pub struct Endpoints {
-    /// Those that are known come first; none ever goes or moves.
-    places: Box<[OnceLock<Place>]>,
-    /// How many are known.
+    /// Filled from the front. Entries are never removed or moved.
+    slots: Box<[OnceLock<EndpointState>]>,
+    /// Number of filled slots.
     known: AtomicUsize,
-    /// Whoever adds one has this.
+    /// Serializes additions.
     adding: Mutex<()>,
     /// Position of the endpoint that answered last.
     preferred: AtomicUsize,
 }
 
 #[derive(Debug)]
-struct Place {
+struct EndpointState {
     url: Url,
-    /// How often it failed a request: watches that wait on it wake and look elsewhere.
+    /// Failure counter. A change makes the watches on this endpoint fail over.
     failures: watch::Sender<u64>,
 }
 
 impl Endpoints {
     pub fn new(urls: Vec<Url>) -> Self {
         let this = Self {
-            places: (0..urls.len() + LEARNT).map(|_| OnceLock::new()).collect(),
+            slots: (0..urls.len() + MAX_LEARNED_ENDPOINTS).map(|_| OnceLock::new()).collect(),
             known: AtomicUsize::new(0),
             adding: Mutex::new(()),
             preferred: AtomicUsize::new(0),
@@ -41,8 +41,8 @@ impl Endpoints {
         this
     }
 
-    /// Those that are not known yet are asked when all others have failed.
-    pub fn learn(&self, urls: impl IntoIterator<Item = Url>) {
+    /// Appends the URLs that are not in the list yet.
+    pub fn add_missing(&self, urls: impl IntoIterator<Item = Url>) {
         for url in urls {
             if !self.urls().contains(&url) {
                 self.add(url);
@@ -52,15 +52,15 @@ impl Endpoints {
 
     fn add(&self, url: Url) {
         let _adding = self.adding.lock().expect("endpoints lock poisoned");
-        let place = Place { url, failures: watch::Sender::new(0) };
-        // When there is no room for more, enough are known.
-        if self.places.get(self.len()).is_some_and(|free| free.set(place).is_ok()) {
+        let place = EndpointState { url, failures: watch::Sender::new(0) };
+        // A full list has enough endpoints, so the URL is dropped.
+        if self.slots.get(self.len()).is_some_and(|free| free.set(place).is_ok()) {
             self.known.fetch_add(1, Ordering::Release);
         }
     }
 
-    fn place(&self, position: usize) -> &Place {
-        self.places[position % self.len()].get().expect("those that are known come first")
+    fn state(&self, position: usize) -> &EndpointState {
+        self.slots[position % self.len()].get().expect("those that are known come first")
     }
 
     pub fn len(&self) -> usize {
@@ -72,36 +72,36 @@ impl Endpoints {
     }
 
     pub fn url(&self, position: usize) -> &Url {
-        &self.place(position).url
+        &self.state(position).url
     }
 
-    /// The endpoint that answered last.
+    /// Returns the position of the endpoint to try first.
     pub fn preferred(&self) -> usize {
         self.preferred.load(Ordering::Relaxed)
     }
 
-    /// All endpoints, in the order to try them: the one that answered last, then its successors around the list.
+    /// Returns all positions in round-robin order, starting with the preferred endpoint.
     pub fn order(&self) -> Vec<usize> {
         let (first, count) = (self.preferred(), self.len());
         (0..count).map(|step| (first + step) % count).collect()
     }
 
-    /// `position` answered: it is asked first from now on.
-    pub fn answered(&self, position: usize) {
+    /// Makes `position` the preferred endpoint.
+    pub fn record_success(&self, position: usize) {
         self.preferred.store(position, Ordering::Relaxed);
     }
 
-    /// `position` failed a request: if it was the first choice, the next one is now.
-    pub fn failed(&self, position: usize) {
+    /// Notifies subscribers of a failure. If `position` was the preferred endpoint, its successor takes over.
+    pub fn record_failure(&self, position: usize) {
         let next = (position + 1) % self.len();
-        // Lost races are fine: somebody else has just learnt something newer.
+        // Losing the race is harmless: the winner has newer information.
         let _ = self.preferred.compare_exchange(position, next, Ordering::Relaxed, Ordering::Relaxed);
-        self.place(position).failures.send_modify(|count| *count += 1);
+        self.state(position).failures.send_modify(|count| *count += 1);
     }
 
-    /// Tells when `position` fails a request from now on.
+    /// Subscribes to future failures of the endpoint at `position`.
     pub fn failures(&self, position: usize) -> watch::Receiver<u64> {
-        self.place(position).failures.subscribe()
+        self.state(position).failures.subscribe()
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
     fn the_endpoint_that_answered_last_is_asked_first_and_the_others_follow_around_the_list() {
         let endpoints = three();
         assert_eq!(endpoints.order(), [0, 1, 2]);
-        endpoints.answered(2);
+        endpoints.record_success(2);
         assert_eq!(endpoints.order(), [2, 0, 1]);
     }
 
@@ -127,18 +127,18 @@ mod tests {
     fn what_is_learnt_comes_behind_what_was_given_and_once() {
         let endpoints = three();
         let url = |n: usize| Url::parse(&format!("http://127.0.0.{n}:1/")).expect("a URL");
-        endpoints.learn([url(2), url(4), url(4)]);
+        endpoints.add_missing([url(2), url(4), url(4)]);
         assert_eq!((endpoints.order(), endpoints.url(3)), (vec![0, 1, 2, 3], &url(4)));
-        endpoints.learn((5..200).map(url));
-        assert_eq!(endpoints.len(), 3 + LEARNT);
+        endpoints.add_missing((5..200).map(url));
+        assert_eq!(endpoints.len(), 3 + MAX_LEARNED_ENDPOINTS);
     }
 
     #[test]
     fn only_the_failure_of_the_first_choice_changes_the_order() {
         let endpoints = three();
-        endpoints.failed(1);
+        endpoints.record_failure(1);
         assert_eq!(endpoints.order(), [0, 1, 2]);
-        endpoints.failed(0);
+        endpoints.record_failure(0);
         assert_eq!(endpoints.order(), [1, 2, 0]);
     }
 
@@ -146,7 +146,7 @@ mod tests {
     fn whoever_waits_on_an_endpoint_hears_of_its_failures_alone() {
         let endpoints = three();
         let (first, second) = (endpoints.failures(0), endpoints.failures(1));
-        endpoints.failed(0);
+        endpoints.record_failure(0);
         assert!(first.has_changed().expect("the sender lives"));
         assert!(!second.has_changed().expect("the sender lives"));
     }

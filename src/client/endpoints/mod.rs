@@ -1,4 +1,4 @@
-//! Which server is asked: finding the endpoints, who is next when one does not answer, pauses between tries.
+//! Endpoint selection: SRV discovery, failover and backoff.
 
 pub mod backoff;
 pub mod failover;

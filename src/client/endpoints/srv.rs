@@ -1,4 +1,4 @@
-//! SRV records: by them a domain says where its store nodes are (RFC 2782).
+//! Discovery of store nodes through DNS SRV records (RFC 2782).
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -10,20 +10,18 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{RData, Record};
 use url::{Host, Url};
 
-/// How long one question to one name server may take; it is asked twice.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of one query to one name server. Each query gets two attempts.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One entry: a host and a port, without the dot at the end of the name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target {
-    /// The host's name.
+pub struct SrvTarget {
+    /// Host name without the trailing dot.
     pub host: String,
-    /// The port.
     pub port: u16,
 }
 
-impl Target {
-    /// `scheme://host:port`, without a slash at the end.
+impl SrvTarget {
+    /// Returns `scheme://host:port` without a trailing slash.
     pub fn url(&self, scheme: &str) -> String {
         format!("{scheme}://{}:{}", self.host_in_url(), self.port)
     }
@@ -33,50 +31,29 @@ impl Target {
     }
 }
 
-/// Why a domain did not say where its nodes are.
 #[derive(Debug, thiserror::Error)]
 pub enum SrvError {
-    /// The system's resolver settings cannot be used.
     #[error("cannot use the system's resolver settings (/etc/resolv.conf): {0}")]
     Settings(String),
-    /// The question was not answered, or there are no such records.
+    /// The query failed or returned no records.
     #[error("no SRV records for {name}: {problem}")]
-    Lookup {
-        /// The name that was asked for.
-        name: String,
-        /// What the resolver said.
-        problem: String,
-    },
-    /// A record names no host.
+    Lookup { name: String, problem: String },
+    /// A record's target is not a valid host name.
     #[error("the SRV records of {name} name \"{host}\", which is no host")]
-    Host {
-        /// The name that was asked for.
-        name: String,
-        /// The host of the record.
-        host: String,
-    },
-    /// Neither kind of record is there.
+    Host { name: String, host: String },
+    /// Both the lookup for TLS endpoints and the one for plaintext endpoints failed.
     #[error("{secure}; {plain}")]
-    Neither {
-        /// What came of those for TLS.
-        secure: Box<SrvError>,
-        /// What came of the others.
-        plain: Box<SrvError>,
-    },
+    NoRecords { secure: Box<SrvError>, plain: Box<SrvError> },
 }
 
-/// The entries of `_SERVICE._tcp.DOMAIN`, lowest priority first, then heaviest, then by name and port; never none.
-///
-/// Asks the name server at `resolver`, or without one those of `/etc/resolv.conf`.
-///
-/// # Errors
-/// See [`SrvError`].
+/// Looks up `_SERVICE._tcp.DOMAIN` at `resolver`, or at the name servers in `/etc/resolv.conf`. The result is never
+/// empty and is sorted by ascending priority, descending weight, host and port.
 pub async fn lookup(
     service: &str,
     domain: &str,
     resolver: Option<SocketAddr>,
-) -> Result<Vec<Target>, SrvError> {
-    // As in Go, the system's search domains are tried as well, unless there is a dot at the end.
+) -> Result<Vec<SrvTarget>, SrvError> {
+    // As in Go, search domains apply unless the name ends in a dot.
     let name = format!("_{service}._tcp.{}", domain.trim_start_matches('.'));
     let failed = |problem: &dyn std::fmt::Display| SrvError::Lookup {
         name: name.trim_end_matches('.').to_string(),
@@ -87,30 +64,26 @@ pub async fn lookup(
     if found.is_empty() { Err(failed(&"the answer holds none")) } else { Ok(found) }
 }
 
-/// What the SRV records among these say, in the order of [`lookup`]. A name may have any bytes, a URL's host may not.
-fn targets(name: &str, records: &[Record]) -> Result<Vec<Target>, SrvError> {
+/// Extracts and sorts the SRV targets. Hosts are validated because DNS names may contain bytes that URLs may not.
+fn targets(name: &str, records: &[Record]) -> Result<Vec<SrvTarget>, SrvError> {
     let mut found = Vec::new();
     for record in records {
         if let RData::SRV(srv) = &record.data {
             let host = srv.target.to_utf8().trim_end_matches('.').to_string();
-            found.push((srv.priority, u16::MAX - srv.weight, Target { host, port: srv.port }));
+            found.push((srv.priority, u16::MAX - srv.weight, SrvTarget { host, port: srv.port }));
         }
     }
     found.sort();
     found.dedup();
-    let checked = |(_, _, target): (u16, u16, Target)| match Host::parse(&target.host_in_url()) {
+    let checked = |(_, _, target): (u16, u16, SrvTarget)| match Host::parse(&target.host_in_url()) {
         Ok(_) => Ok(target),
         Err(_) => Err(SrvError::Host { name: name.trim_end_matches('.').into(), host: target.host }),
     };
     found.into_iter().map(checked).collect()
 }
 
-/// The client URLs that a domain announces by `_etcd-client-ssl._tcp` and `_etcd-client._tcp` records, or
-/// `_etcd-client-NAME._tcp` with a name, as etcdctl's `--discovery-srv` and `--discovery-srv-name` find them: those with
-/// `https` first.
-///
-/// # Errors
-/// Both: see [`SrvError`]. Records of one kind are enough.
+/// Returns the client URLs in a domain's `_etcd-client-ssl._tcp` and `_etcd-client._tcp` records, `https` first, like
+/// etcdctl's `--discovery-srv`. `name` is the suffix from `--discovery-srv-name`. Fails only if both lookups fail.
 pub async fn client_urls(
     domain: &str,
     name: Option<&str>,
@@ -124,12 +97,12 @@ pub async fn client_urls(
     match tokio::join!(secure, plain) {
         (Ok(secure), Ok(plain)) => Ok([secure, plain].concat()),
         (Ok(found), Err(_)) | (Err(_), Ok(found)) => Ok(found),
-        (Err(secure), Err(plain)) => Err(SrvError::Neither { secure: secure.into(), plain: plain.into() }),
+        (Err(secure), Err(plain)) => Err(SrvError::NoRecords { secure: secure.into(), plain: plain.into() }),
     }
 }
 
-fn urls(scheme: &str, service: &str, domain: &str, targets: Vec<Target>) -> Result<Vec<Url>, SrvError> {
-    let url = |target: Target| {
+fn urls(scheme: &str, service: &str, domain: &str, targets: Vec<SrvTarget>) -> Result<Vec<Url>, SrvError> {
+    let url = |target: SrvTarget| {
         let text = target.url(scheme);
         let name = format!("_{service}._tcp.{domain}");
         Url::parse(&text).map_err(|_| SrvError::Host { name, host: target.host })
@@ -137,7 +110,7 @@ fn urls(scheme: &str, service: &str, domain: &str, targets: Vec<Target>) -> Resu
     targets.into_iter().map(url).collect()
 }
 
-/// A service's name with the suffix that etcd's `--discovery-srv-name` adds.
+/// Appends the suffix from etcd's `--discovery-srv-name` to a service name.
 pub fn service(base: &str, suffix: Option<&str>) -> String {
     match suffix {
         Some(suffix) if !suffix.is_empty() => format!("{base}-{suffix}"),
@@ -161,7 +134,7 @@ fn resolver(server: Option<SocketAddr>) -> Result<TokioResolver, SrvError> {
     };
     let options = builder.options_mut();
     options.attempts = 2;
-    options.timeout = QUESTION_TIMEOUT;
+    options.timeout = QUERY_TIMEOUT;
     builder.build().map_err(|e| settings(&e))
 }
 
@@ -212,7 +185,7 @@ mod tests {
         let server = server(answers, 3).await;
         let urls = client_urls("example.org", None, Some(server)).await.unwrap();
         let urls: Vec<&str> = urls.iter().map(Url::as_str).collect();
-        // This server has the same answer for the secure ones.
+        // The test server returns the same records for the TLS service.
         let (secure, plain) = urls.split_at(3);
         assert_eq!(secure, ["https://heavy:3/", "https://light:2/", "https://last:1/"]);
         assert_eq!(plain, ["http://heavy:3/", "http://light:2/", "http://last:1/"]);

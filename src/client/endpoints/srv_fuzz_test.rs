@@ -1,10 +1,10 @@
-//! Answers of name servers, see [`crate::fuzzing`].
+//! Fuzz target for DNS responses; see [`crate::fuzzing`].
 
 use hickory_resolver::proto::op::Message;
 
 use super::{targets, urls};
 
-/// A message as it comes over the network.
+/// Parses `input` as a DNS message in wire format.
 pub fn dns_answer(input: &[u8]) {
     let Ok(answer) = Message::from_vec(input) else { return };
     let Ok(targets) = targets("_etcd-client._tcp.example.org", &answer.answers) else { return };

@@ -1,7 +1,7 @@
-//! A copy of everything below a directory of the store, kept up to date by a watch.
+//! A local copy of a store directory, kept up to date by a watch.
 //!
-//! While the store cannot be reached the copy stays as it was last seen. A directory that does not exist is told from
-//! one that is empty: callers must not take a store that lost its contents for one in which nothing is wanted.
+//! While the store is unreachable, the copy keeps its last state. A missing directory is distinct from an empty one, so
+//! that callers do not mistake lost data for an empty desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -12,90 +12,91 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::endpoints::backoff::Backoff;
-use crate::client::{Answer, Client, ClientError, Event, GetOptions, Node};
-use crate::model::tree::{File, News, Tree, What};
+use crate::client::{Client, ClientError, GetOptions, KeyNode, KeyResponse, WatchEvent};
+use crate::model::tree::{DirectoryTree, KeyChange, KeyState, VersionedValue};
 
-/// A watch that was told of nothing and broke off sooner than this counts as one more failure in a row: a server that
-/// lets the directory be read and refuses each watch of it is not asked without pause.
-const SETTLED: Duration = Duration::from_secs(5);
+/// A watch that fails sooner than this without an event does not reset the backoff. This prevents a busy loop against a
+/// server that allows reads but rejects watches.
+const MIN_STABLE_DURATION: Duration = Duration::from_secs(5);
 
-/// Which files of a copy have changed: for those who keep something that follows from them.
+/// Changed files of a mirror, for consumers that update derived state incrementally.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Changed {
-    /// These, or none.
+pub enum ChangedFiles {
+    /// Keys of the changed files; may be empty.
     Files(BTreeSet<String>),
-    /// Any: all was read anew.
+    /// The directory was reloaded, so any file may have changed.
     Everything,
 }
 
-/// Collects the changes of a copy until somebody takes them.
+/// Accumulates a mirror's changes for one consumer.
 #[derive(Clone, Debug)]
-pub struct Feed(Arc<Mutex<Changed>>);
+pub struct ChangeFeed(Arc<Mutex<ChangedFiles>>);
 
-impl Feed {
+impl ChangeFeed {
     fn new() -> Self {
-        Self(Arc::new(Mutex::new(Changed::Everything)))
+        Self(Arc::new(Mutex::new(ChangedFiles::Everything)))
     }
 
-    /// What has changed since this was asked last; at first everything.
-    pub fn take(&self) -> Changed {
-        std::mem::replace(&mut *self.0.lock().expect("feed lock poisoned"), Changed::Files(BTreeSet::new()))
+    /// Returns the changes since the last call. The first call returns `Everything`.
+    pub fn take(&self) -> ChangedFiles {
+        std::mem::replace(
+            &mut *self.0.lock().expect("feed lock poisoned"),
+            ChangedFiles::Files(BTreeSet::new()),
+        )
     }
 }
 
-/// A copy that does not change for now.
-pub struct Held<'a>(MutexGuard<'a, Option<Tree>>);
+/// Lock guard that keeps a mirror's contents from changing.
+pub struct MirrorGuard<'a>(MutexGuard<'a, Option<DirectoryTree>>);
 
-impl Held<'_> {
-    /// What there is; `None`: the store has not been read yet.
-    pub fn tree(&self) -> Option<&Tree> {
+impl MirrorGuard<'_> {
+    /// Returns the contents, or `None` before the first successful read.
+    pub fn tree(&self) -> Option<&DirectoryTree> {
         self.0.as_ref()
     }
 }
 
-/// Handle of a copy; clones share it. The copying ends with the last handle.
+/// A local copy of a store directory. Clones share the copy; dropping the last one stops the watch.
 #[derive(Clone)]
 pub struct Mirror {
-    shared: Arc<Shared>,
+    shared: Arc<MirrorState>,
     seen: watch::Receiver<u64>,
     _copying: Arc<AbortOnDropHandle<()>>,
 }
 
-struct Shared {
+struct MirrorState {
     dir: String,
-    tree: Mutex<Option<Tree>>,
+    tree: Mutex<Option<DirectoryTree>>,
     /// Counts changes.
     changes: watch::Sender<u64>,
-    /// Who wants to know which files those were.
-    feeds: Mutex<Vec<Weak<Mutex<Changed>>>>,
+    feeds: Mutex<Vec<Weak<Mutex<ChangedFiles>>>>,
 }
 
-impl Shared {
-    fn tree(&self) -> MutexGuard<'_, Option<Tree>> {
+impl MirrorState {
+    fn tree(&self) -> MutexGuard<'_, Option<DirectoryTree>> {
         self.tree.lock().expect("mirror lock poisoned")
     }
 
-    /// Puts another copy in the place of this one.
-    fn replace(&self, with: Tree) {
+    fn replace(&self, with: DirectoryTree) {
         let mut tree = self.tree();
         *tree = Some(with);
-        self.feed(|changed| *changed = Changed::Everything);
+        self.update_feeds(|changed| *changed = ChangedFiles::Everything);
         drop(tree);
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Brings in what is new. `all`: everything up to there is known.
-    fn apply(&self, news: &News<'_>, all: bool) {
+    /// Applies one change. `all` means that every earlier change has been applied too, so the copy's index may advance.
+    fn apply(&self, news: &KeyChange<'_>, all: bool) {
         let mut copy = self.tree();
         let Some(tree) = &mut *copy else { return };
         if all {
             tree.index = tree.index.max(news.index);
         }
         let mut files = Vec::new();
-        let differs = tree.apply_and_tell(&self.dir, news, |file| files.push(file));
-        // Before anybody can see the copy as it is now.
-        self.feed(|changed| {
-            if let Changed::Files(known) = changed {
+        let differs = tree.apply_with(&self.dir, news, |file| files.push(file));
+        // Update the feeds under the lock, so that no reader sees a change that its feed lacks.
+        self.update_feeds(|changed| {
+            if let ChangedFiles::Files(known) = changed {
                 known.extend(files.iter().cloned());
             }
         });
@@ -105,7 +106,7 @@ impl Shared {
         }
     }
 
-    fn feed(&self, how: impl Fn(&mut Changed)) {
+    fn update_feeds(&self, how: impl Fn(&mut ChangedFiles)) {
         let mut feeds = self.feeds.lock().expect("feeds lock poisoned");
         feeds.retain(|feed| feed.strong_count() > 0);
         for feed in feeds.iter().filter_map(Weak::upgrade) {
@@ -115,49 +116,53 @@ impl Shared {
 }
 
 impl Mirror {
-    /// Begins to copy `dir`. Must be called inside a tokio runtime.
+    /// Starts mirroring `dir`. Needs a tokio runtime.
     pub fn open(client: &Client, dir: &str) -> Self {
         let (changes, mut seen) = watch::channel(0);
         seen.mark_changed();
-        let shared =
-            Arc::new(Shared { dir: dir.into(), tree: Mutex::new(None), changes, feeds: Mutex::default() });
-        let copying = tokio::spawn(copy(client.clone(), Arc::clone(&shared)));
+        let shared = Arc::new(MirrorState {
+            dir: dir.into(),
+            tree: Mutex::new(None),
+            changes,
+            feeds: Mutex::default(),
+        });
+        let copying = tokio::spawn(mirror_directory(client.clone(), Arc::clone(&shared)));
         Self { shared, seen, _copying: Arc::new(AbortOnDropHandle::new(copying)) }
     }
 
-    /// Waits until there is something this handle has not seen; may be dropped and called again at any time.
+    /// Waits for a change that this handle has not seen. Cancel-safe.
     pub async fn changed(&mut self) {
         if self.seen.changed().await.is_err() {
-            // Only at the end of the runtime: there will be no news.
+            // Happens only at runtime shutdown.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Looks at the copy. `None`: the store has not been read yet.
-    pub fn read<T>(&self, look: impl FnOnce(&Tree) -> T) -> Option<T> {
+    /// Calls `look` with the contents. Returns `None` before the first successful read.
+    pub fn read<T>(&self, look: impl FnOnce(&DirectoryTree) -> T) -> Option<T> {
         self.shared.tree().as_ref().map(look)
     }
 
-    /// The copy as it stays while this is held, which is not to be for long.
-    pub fn hold(&self) -> Held<'_> {
-        Held(self.shared.tree())
+    /// Locks the contents. The guard blocks updates, so hold it only briefly.
+    pub fn lock(&self) -> MirrorGuard<'_> {
+        MirrorGuard(self.shared.tree())
     }
 
-    /// Has the files named that change from now on, and everything at first. What [`Mirror::read`] shows has been told by then.
-    pub fn feed(&self) -> Feed {
-        let feed = Feed::new();
+    /// Subscribes to the keys of changed files. A change reaches the feed before [`Mirror::read`] shows it.
+    pub fn feed(&self) -> ChangeFeed {
+        let feed = ChangeFeed::new();
         self.shared.feeds.lock().expect("feeds lock poisoned").push(Arc::downgrade(&feed.0));
         feed
     }
 
-    /// Brings in what a write of our own answered, before the watch tells of it.
-    pub fn absorb(&self, answer: &Answer) {
-        self.shared.apply(&news(&answer.action, &answer.node), false);
+    /// Applies the result of the caller's own write without waiting for the watch event.
+    pub fn apply_response(&self, answer: &KeyResponse) {
+        self.shared.apply(&key_change(&answer.action, &answer.node), false);
     }
 }
 
-/// Reads the directory, follows it, and reads it again whenever the watch has lost the thread.
-async fn copy(client: Client, shared: Arc<Shared>) {
+/// Reads and watches the directory, starting over whenever the watch fails.
+async fn mirror_directory(client: Client, shared: Arc<MirrorState>) {
     let mut backoff = Backoff::default();
     loop {
         match list(&client, &shared.dir).await {
@@ -165,65 +170,67 @@ async fn copy(client: Client, shared: Arc<Shared>) {
                 let after = tree.index;
                 shared.replace(tree);
                 let since = Instant::now();
-                let (heard, error) = follow(&client, &shared, after).await;
-                if heard || since.elapsed() >= SETTLED {
+                let (heard, error) = apply_events(&client, &shared, after).await;
+                if heard || since.elapsed() >= MIN_STABLE_DURATION {
                     backoff.reset();
                 }
-                tracing::debug!(dir = shared.dir, %error, "the watch broke off, reading anew");
+                tracing::debug!(dir = shared.dir, %error, "watch of a mirrored directory failed; reloading");
             }
-            Err(error) => tracing::debug!(dir = shared.dir, %error, "cannot be read yet"),
+            Err(error) => {
+                tracing::debug!(dir = shared.dir, %error, "cannot read a mirrored directory; retrying")
+            }
         }
-        tokio::time::sleep(backoff.pause()).await;
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
-async fn list(client: &Client, dir: &str) -> Result<Tree, ClientError> {
+async fn list(client: &Client, dir: &str) -> Result<DirectoryTree, ClientError> {
     let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
     match client.get(dir, &options).await {
         Ok(answer) => Ok(tree(&answer)),
         Err(error) if error.is_not_found() => {
             let index = error.api().map_or(0, |api| api.index);
-            Ok(Tree { index, ..Tree::default() })
+            Ok(DirectoryTree { index, ..DirectoryTree::default() })
         }
         Err(error) => Err(error),
     }
 }
 
-/// Applies events until the watch fails; says whether there were any, and why it failed.
-async fn follow(client: &Client, shared: &Shared, after: u64) -> (bool, ClientError) {
+/// Applies events until the watch fails. Returns whether any event arrived, and the error.
+async fn apply_events(client: &Client, shared: &MirrorState, after: u64) -> (bool, ClientError) {
     let mut watch = client.watch(&shared.dir, true, Some(after));
     let mut heard = false;
     loop {
         match watch.next().await {
-            Ok(Event { action, node, .. }) => {
+            Ok(WatchEvent { action, node, .. }) => {
                 heard = true;
-                shared.apply(&news(&action, &node), true);
+                shared.apply(&key_change(&action, &node), true);
             }
             Err(error) => return (heard, error),
         }
     }
 }
 
-/// The files in the answer to a recursive read.
-pub(in crate::client) fn tree(answer: &Answer) -> Tree {
-    let mut tree = Tree { exists: answer.node.dir, files: BTreeMap::new(), index: answer.index };
+/// Collects the files in the response to a recursive read.
+pub(in crate::client) fn tree(answer: &KeyResponse) -> DirectoryTree {
+    let mut tree = DirectoryTree { exists: answer.node.dir, files: BTreeMap::new(), index: answer.index };
     let mut open = vec![&answer.node];
     while let Some(node) = open.pop() {
         open.extend(&node.nodes);
         if !node.dir {
             let value = node.value.clone().unwrap_or_default();
-            tree.files.insert(node.key.clone(), File { value, modified_index: node.modified_index });
+            tree.files
+                .insert(node.key.clone(), VersionedValue { value, modified_index: node.modified_index });
         }
     }
     tree
 }
 
-/// A change as a [`Tree`] takes it in.
-fn news<'a>(action: &str, node: &'a Node) -> News<'a> {
+fn key_change<'a>(action: &str, node: &'a KeyNode) -> KeyChange<'a> {
     let what = match action {
-        "delete" | "compareAndDelete" | "expire" => What::Gone,
-        _ if node.dir => What::Directory,
-        _ => What::File(node.value.as_deref().unwrap_or_default()),
+        "delete" | "compareAndDelete" | "expire" => KeyState::Deleted,
+        _ if node.dir => KeyState::Directory,
+        _ => KeyState::File(node.value.as_deref().unwrap_or_default()),
     };
-    News { key: &node.key, index: node.modified_index, what }
+    KeyChange { key: &node.key, index: node.modified_index, state: what }
 }

@@ -1,8 +1,8 @@
-//! Watches that go on where they were broken off, and copies of directories that follow one.
+//! Resumable watches, and directory mirrors built on them.
 
 mod mirror;
 mod stream;
 
 pub(super) use mirror::tree;
-pub use mirror::{Changed, Feed, Mirror};
-pub use stream::{RENEWAL, Watch};
+pub use mirror::{ChangeFeed, ChangedFiles, Mirror};
+pub use stream::{KeyWatch, POLL_RENEWAL_INTERVAL};

@@ -1,14 +1,14 @@
-//! Watching keys without missing or repeating a change.
+//! Watches keys without missing or repeating an event.
 //!
-//! A watch is a chain of long polls. Each asks for the first event at or after an index (`waitIndex`), and for those that are there
-//! already, so whatever happens between two polls, or while no endpoint is reachable, is read from the server's history afterwards.
+//! A watch is a chain of long polls. Each poll requests the events from `waitIndex` on, so changes between polls or
+//! during an outage come from the server's history.
 //!
-//! The history is finite. A watch that hears nothing for long while other keys change would fall out of it at the next
-//! lost connection. So a silent poll is replaced every now and then by one that starts further on. How far is safe?
-//! The answer's head tells the index at which the server began to wait, and whatever its history held before that
-//! follows the head at once. A poll that stayed open and silent for [`RENEWAL`] after its head therefore had nothing
-//! to tell up to that index; and the old poll is kept until the new one has been accepted, so both the
-//! server and the way to it were alive after that silence.
+//! That history is finite. An idle watch on a busy store would fall out of it and fail at the next reconnect. An idle
+//! poll is therefore replaced periodically by one with a higher index.
+//!
+//! The safe index is the one in the old poll's response headers, at which the server began to wait. The server sends
+//! older matching events right after the headers, so a poll that stayed idle for [`POLL_RENEWAL_INTERVAL`] had none. The
+//! old poll stays open until the new one is accepted, which shows that server and network were still working.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -20,156 +20,154 @@ use tokio::time::{Instant, sleep};
 use url::Url;
 
 use crate::client::Client;
-use crate::client::answer::Event;
 use crate::client::endpoints::backoff::{Backoff, jitter};
-use crate::client::error::{ApiError, CLEARED, ClientError};
+use crate::client::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError};
 use crate::client::options::GetOptions;
-use crate::client::request::{Problem, Reply, Request, number};
+use crate::client::request::{EndpointRequest, HttpReply, RequestFailure, header_number};
+use crate::client::response::WatchEvent;
 
-/// How long a poll may be silent before it is replaced.
-pub const RENEWAL: Duration = Duration::from_secs(60);
-/// A connection that was lost sooner than this after the poll was accepted counts as one more failure in a row.
-const SETTLED: Duration = Duration::from_secs(1);
+/// Idle time after which a long poll is replaced.
+pub const POLL_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+/// A poll that fails sooner than this does not reset the backoff.
+const MIN_STABLE_DURATION: Duration = Duration::from_secs(1);
 
 /// A watch on a key; made by [`Client::watch`].
-pub struct Watch {
-    spec: Spec,
-    place: Place,
-    /// A poll that was accepted and not waited for yet.
-    begun: Option<Poll>,
-    /// The poll under way. Kept here so that a caller who stops waiting for [`Watch::next`] loses nothing.
-    pending: Option<BoxFuture<'static, Polled>>,
-    /// What the last poll has told beside what was reported.
-    told: VecDeque<Event>,
+pub struct KeyWatch {
+    spec: WatchSpec,
+    position: WatchPosition,
+    /// Poll opened by `start` and not awaited yet.
+    accepted_poll: Option<AcceptedPoll>,
+    /// Poll in progress, stored here to make [`KeyWatch::next`] cancel-safe.
+    pending: Option<BoxFuture<'static, PollResult>>,
+    /// Events received but not yet returned to the caller.
+    buffered_events: VecDeque<WatchEvent>,
 }
 
-/// How far a watch has come, and the events that a poll has told of.
-type Polled = (Place, Result<VecDeque<Event>, ClientError>);
+type PollResult = (WatchPosition, Result<VecDeque<WatchEvent>, ClientError>);
 
-/// What is watched.
 #[derive(Clone)]
-struct Spec {
+struct WatchSpec {
     client: Client,
     key: String,
     recursive: bool,
 }
 
-/// How far a watch has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Place {
-    /// Everything up to this index was reported or is of no concern.
+struct WatchPosition {
+    /// All matching events up to this index have been reported.
     after: Option<u64>,
-    /// The cluster that index belongs to, once known.
+    /// Id of the cluster that `after` refers to, once known.
     cluster: Option<String>,
 }
 
-impl Watch {
+impl KeyWatch {
     pub(in crate::client) fn new(client: Client, key: &str, recursive: bool, after: Option<u64>) -> Self {
-        let spec = Spec { client, key: key.into(), recursive };
+        let spec = WatchSpec { client, key: key.into(), recursive };
         Self {
             spec,
-            place: Place { after, cluster: None },
-            begun: None,
+            position: WatchPosition { after, cluster: None },
+            accepted_poll: None,
             pending: None,
-            told: VecDeque::new(),
+            buffered_events: VecDeque::new(),
         }
     }
 
-    /// Begins now: asks each endpoint once, until one accepts to tell. From then on nothing is missed. Without this,
-    /// [`Watch::next`] begins by itself and tries for ever.
+    /// Opens the watch now, trying each endpoint once. No later event is missed. Without this call, [`KeyWatch::next`]
+    /// opens the watch and retries forever.
     ///
     /// # Errors
-    /// [`ClientError::Unavailable`] when no endpoint answers; else as [`Watch::next`].
-    pub async fn begin(&mut self) -> Result<(), ClientError> {
+    /// [`ClientError::Unavailable`] if no endpoint responds; otherwise as [`KeyWatch::next`].
+    pub async fn start(&mut self) -> Result<(), ClientError> {
         let endpoints = self.spec.client.endpoints.clone();
         let mut attempts = Vec::new();
         for position in endpoints.order() {
             let endpoint = endpoints.url(position);
-            match self.spec.open(self.place.after, &mut self.place.cluster, position).await {
+            match self.spec.open(self.position.after, &mut self.position.cluster, position).await {
                 Ok(poll) => {
-                    endpoints.answered(position);
-                    self.place.after = self.place.after.or(Some(poll.accepted_at));
-                    self.begun = Some(poll);
+                    endpoints.record_success(position);
+                    self.position.after = self.position.after.or(Some(poll.accepted_at));
+                    self.accepted_poll = Some(poll);
                     return Ok(());
                 }
-                Err(Setback::Refusal(error)) => return Err(error),
-                Err(Setback::Trouble(problem)) => {
-                    endpoints.failed(position);
-                    attempts.push(problem.at(endpoint));
+                Err(PollError::Fatal(error)) => return Err(error),
+                Err(PollError::Transient(problem)) => {
+                    endpoints.record_failure(position);
+                    attempts.push(problem.into_attempt(endpoint));
                 }
             }
         }
         Err(ClientError::Unavailable { attempts })
     }
 
-    /// Waits for the next event. May be dropped at any time, as `tokio::select!` does, and called again: nothing is
-    /// lost. While no endpoint answers it goes on trying for ever.
+    /// Waits for the next event, retrying forever while the store is unreachable. Cancel-safe.
     ///
     /// # Errors
-    /// [`ClientError::Cleared`]: events were missed beyond recall, because the server no longer keeps them or because
-    /// it belongs to another cluster than before. Read the keys anew and make a new watch from that answer's index.
-    /// [`ClientError::Refused`] and [`ClientError::Malformed`]: the server will not serve this watch.
-    pub async fn next(&mut self) -> Result<Event, ClientError> {
+    /// [`ClientError::HistoryCleared`] if events were lost because the history was trimmed or the cluster was replaced:
+    /// read the keys again and start a new watch from that index. Any other error means that the server will not serve
+    /// this watch.
+    pub async fn next(&mut self) -> Result<WatchEvent, ClientError> {
         loop {
-            if let Some(event) = self.told.pop_front() {
-                self.place.after = self.place.after.max(Some(event.node.modified_index));
+            if let Some(event) = self.buffered_events.pop_front() {
+                self.position.after = self.position.after.max(Some(event.node.modified_index));
                 return Ok(event);
             }
-            self.told = self.poll().await?;
+            self.buffered_events = self.poll().await?;
         }
     }
 
-    /// The next events, at least one.
-    async fn poll(&mut self) -> Result<VecDeque<Event>, ClientError> {
-        let (spec, place, begun) = (&self.spec, &self.place, &mut self.begun);
+    /// Waits for at least one event.
+    async fn poll(&mut self) -> Result<VecDeque<WatchEvent>, ClientError> {
+        let (spec, place, begun) = (&self.spec, &self.position, &mut self.accepted_poll);
         let pending = self
             .pending
             .get_or_insert_with(|| Box::pin(next_events(spec.clone(), place.clone(), begun.take())));
         let (place, outcome) = Pin::new(pending).await;
-        (self.pending, self.place) = (None, place);
+        (self.pending, self.position) = (None, place);
         outcome
     }
 
-    /// The index of the last event reported, or at first the one it was to start after: what lies at or before it has
-    /// been reported. `None` for a watch from now on that has reported nothing.
+    /// Returns the index up to which all events have been reported, or `None` if the watch has no start index yet.
     pub fn index(&self) -> Option<u64> {
-        self.place.after
+        self.position.after
     }
 }
 
-/// Why a poll brought no event.
-enum Setback {
-    /// Trouble on the way: go on elsewhere, from the same place.
-    Trouble(Problem),
-    /// The server said no, or is none.
-    Refusal(ClientError),
+enum PollError {
+    /// Retry from the same index at another endpoint.
+    Transient(RequestFailure),
+    /// The server rejected the watch or does not implement the API.
+    Fatal(ClientError),
 }
 
-impl From<Problem> for Setback {
-    fn from(problem: Problem) -> Self {
-        Self::Trouble(problem)
+impl From<RequestFailure> for PollError {
+    fn from(problem: RequestFailure) -> Self {
+        Self::Transient(problem)
     }
 }
 
-impl From<ClientError> for Setback {
+impl From<ClientError> for PollError {
     fn from(error: ClientError) -> Self {
         match error {
             ClientError::Unavailable { .. } | ClientError::UnknownOutcome { .. } => {
-                Self::Trouble(Problem { text: error.to_string(), sent: false, disconnected: false })
+                Self::Transient(RequestFailure { text: error.to_string(), sent: false, disconnected: false })
             }
-            ClientError::Refused(_)
-            | ClientError::Cleared { .. }
+            ClientError::Api(_)
+            | ClientError::HistoryCleared { .. }
             | ClientError::Malformed { .. }
-            | ClientError::Declined { .. }
-            | ClientError::Denied { .. }
+            | ClientError::Http { .. }
+            | ClientError::AccessDenied { .. }
             | ClientError::CredentialsUnreadable { .. }
-            | ClientError::Setup { .. } => Self::Refusal(error),
+            | ClientError::Setup { .. } => Self::Fatal(error),
         }
     }
 }
 
-/// Polls endpoint after endpoint until one tells of an event or refuses.
-async fn next_events(spec: Spec, mut place: Place, mut begun: Option<Poll>) -> Polled {
+/// Polls the endpoints in turn until one returns events or a fatal error.
+async fn next_events(
+    spec: WatchSpec,
+    mut place: WatchPosition,
+    mut begun: Option<AcceptedPoll>,
+) -> PollResult {
     let endpoints = &spec.client.endpoints;
     let mut backoff = Backoff::default();
     let mut position = begun.as_ref().map_or_else(|| endpoints.preferred(), |poll| poll.position);
@@ -178,18 +176,18 @@ async fn next_events(spec: Spec, mut place: Place, mut begun: Option<Poll>) -> P
         let since = Instant::now();
         match spec.poll(&mut place, position, begun.take()).await {
             Ok(events) => return (place, Ok(events)),
-            Err(Setback::Refusal(error)) => return (place, Err(error)),
-            Err(Setback::Trouble(problem)) => {
+            Err(PollError::Fatal(error)) => return (place, Err(error)),
+            Err(PollError::Transient(problem)) => {
                 tracing::debug!(key = spec.key, endpoint = %endpoints.url(position), after = place.after,
-                    "watch interrupted: {}", problem.text);
-                if since.elapsed() >= SETTLED {
+                    error = %problem.text, "watch interrupted; trying the next endpoint");
+                if since.elapsed() >= MIN_STABLE_DURATION {
                     backoff.reset();
                     failed_in_a_row = 0;
                 }
                 failed_in_a_row += 1;
-                // Every endpoint gets its chance before the first pause.
+                // Back off only after every endpoint has been tried.
                 if failed_in_a_row % endpoints.len() == 0 {
-                    sleep(backoff.pause()).await;
+                    sleep(backoff.next_delay()).await;
                 }
                 position = (position + 1) % endpoints.len();
             }
@@ -198,22 +196,22 @@ async fn next_events(spec: Spec, mut place: Place, mut begun: Option<Poll>) -> P
 }
 
 /// A poll that a server has accepted.
-struct Poll {
+struct AcceptedPoll {
     response: Response,
-    /// Which endpoint it is.
+    /// Position in the endpoint list.
     position: usize,
     /// The server's index when it began to wait.
     accepted_at: u64,
 }
 
-impl Spec {
-    /// Polls one endpoint until it tells of an event, refuses, or fails. `place` moves on as far as is safe.
+impl WatchSpec {
+    /// Polls one endpoint until it returns events or fails. Advances `place` whenever an idle poll is renewed.
     async fn poll(
         &self,
-        place: &mut Place,
+        place: &mut WatchPosition,
         position: usize,
-        begun: Option<Poll>,
-    ) -> Result<VecDeque<Event>, Setback> {
+        begun: Option<AcceptedPoll>,
+    ) -> Result<VecDeque<WatchEvent>, PollError> {
         let endpoint = self.client.endpoints.url(position);
         let mut failures = self.client.endpoints.failures(position);
         let mut after = match place.after {
@@ -227,13 +225,13 @@ impl Spec {
         };
         loop {
             let accepted_at = poll.accepted_at;
-            let mut told = Box::pin(events_of(poll.response, endpoint));
+            let mut told = Box::pin(read_events(poll.response, endpoint));
             poll = loop {
                 tokio::select! {
                     outcome = &mut told => return outcome,
-                    // Other requests found this endpoint in trouble: do not wait for what it may never hear of.
-                    _ = failures.changed() => return Err(Problem::abandoned().into()),
-                    () = sleep(jitter(self.client.renewal)) => {}
+                    // Another request failed at this endpoint, so it may never deliver the event.
+                    _ = failures.changed() => return Err(RequestFailure::poll_ended().into()),
+                    () = sleep(jitter(self.client.poll_renewal_interval)) => {}
                 }
                 let further = after.max(accepted_at);
                 let renewed = tokio::select! {
@@ -247,16 +245,16 @@ impl Spec {
                         place.after = Some(after);
                         break renewed;
                     }
-                    // The history is shorter than the silence: the poll that waits is the better one.
-                    Err(Setback::Refusal(ClientError::Cleared { .. })) => {}
+                    // The history no longer reaches back to `further`, so keep the old poll.
+                    Err(PollError::Fatal(ClientError::HistoryCleared { .. })) => {}
                     Err(setback) => return Err(setback),
                 }
             };
         }
     }
 
-    /// The store's index, all writes that ended before included.
-    async fn index_now(&self) -> Result<u64, Setback> {
+    /// Returns the current store index, using a linearizable read.
+    async fn index_now(&self) -> Result<u64, PollError> {
         match self.client.get(&self.key, &GetOptions::linearizable()).await {
             Ok(answer) => Ok(answer.index),
             Err(error) => match error.api() {
@@ -266,68 +264,70 @@ impl Spec {
         }
     }
 
-    /// Asks an endpoint for the first event after `after`, or from now on, and waits until it has accepted to tell.
+    /// Opens a long poll for the events after index `after`, or for future events if `None`. Returns once the headers
+    /// arrive.
     async fn open(
         &self,
         after: Option<u64>,
         cluster: &mut Option<String>,
         position: usize,
-    ) -> Result<Poll, Setback> {
+    ) -> Result<AcceptedPoll, PollError> {
         let endpoint = self.client.endpoints.url(position);
         let from = after.map_or(0, |after| after.saturating_add(1));
-        // Muster tells of all that is there already; to etcd `burst` means nothing.
+        // With `burst`, Muster returns all available events at once. etcd ignores the parameter.
         let query = format!("burst=true&recursive={}&wait=true&waitIndex={from}", self.recursive);
-        let request = Request::key(Method::GET, &self.key, query, None);
+        let request = EndpointRequest::key(Method::GET, &self.key, query, None);
         let limit = self.client.timeout;
-        let response = tokio::time::timeout(limit, request.send(&self.client.polls, endpoint))
+        let response = tokio::time::timeout(limit, request.send(&self.client.watch_http, endpoint))
             .await
-            .unwrap_or_else(|_| Err(Problem::silence(limit)))?;
+            .unwrap_or_else(|_| Err(RequestFailure::timed_out(limit)))?;
         if !response.status().is_success() {
-            let reply = Reply::read(response).await?;
+            let reply = HttpReply::read(response).await?;
             if reply.status >= 500 {
-                return Err(reply.problem().into());
+                return Err(reply.to_failure().into());
             }
-            let (reply, _) = self.client.allowed(&request, reply, endpoint)?;
-            return Err(reply.refusal(endpoint).into());
+            let (reply, _) = self.client.require_authorized(&request, reply, endpoint)?;
+            return Err(reply.to_error(endpoint).into());
         }
-        let accepted_at = number(response.headers(), "x-etcd-index");
+        let accepted_at = header_number(response.headers(), "x-etcd-index");
         let id =
             response.headers().get("x-etcd-cluster-id").and_then(|id| id.to_str().ok()).map(str::to_string);
         if let (Some(known), Some(id)) = (&cluster, &id)
             && known != id
         {
-            return Err(cleared(format!("cluster {id} answers instead of {known}"), accepted_at));
+            return Err(history_cleared(format!("cluster {id} answers instead of {known}"), accepted_at));
         }
         *cluster = id.or(cluster.take());
-        // A server behind may still catch up. If all of them are, the store was set up anew and the index will come
-        // round a second time: waiting for it would miss everything until then.
+        // A lagging server can catch up. If a linearizable read is also behind `after`, the store was recreated, and
+        // waiting for that index would skip all events before it.
         if let Some(after) = after
             && accepted_at < after
             && self.index_now().await? < after
         {
-            return Err(cleared(
+            return Err(history_cleared(
                 format!("the store's index went back from {after} to {accepted_at}"),
                 accepted_at,
             ));
         }
-        Ok(Poll { response, position, accepted_at })
+        Ok(AcceptedPoll { response, position, accepted_at })
     }
 }
 
-/// The same answer as for a history that is too short: the events in between cannot be had.
-fn cleared(cause: String, index: u64) -> Setback {
+/// Builds etcd's "history cleared" error for other cases in which events are lost.
+fn history_cleared(cause: String, index: u64) -> PollError {
     let message = "The event in requested index is outdated and cleared".into();
-    Setback::Refusal(ClientError::Cleared { refusal: ApiError { code: CLEARED, message, cause, index } })
+    PollError::Fatal(ClientError::HistoryCleared {
+        refusal: EtcdError { code: EVENT_INDEX_CLEARED, message, cause, index },
+    })
 }
 
-/// Waits for the events that a poll tells of.
-async fn events_of(response: Response, endpoint: &Url) -> Result<VecDeque<Event>, Setback> {
-    let index = number(response.headers(), "x-etcd-index");
-    let reply = Reply::read(response).await?;
-    let events = reply.parse_all::<Event>(endpoint)?;
+async fn read_events(response: Response, endpoint: &Url) -> Result<VecDeque<WatchEvent>, PollError> {
+    let index = header_number(response.headers(), "x-etcd-index");
+    let reply = HttpReply::read(response).await?;
+    let events = reply.parse_all::<WatchEvent>(endpoint)?;
     if events.is_empty() {
-        // A server that shuts down ends its polls so.
-        return Err(Problem::abandoned().into());
+        // A server that shuts down ends its polls with an empty body.
+        return Err(RequestFailure::poll_ended().into());
     }
-    Ok(events.into_iter().map(|event| Event { index, ..event }).collect())
+    Ok(events.into_iter().map(|event| WatchEvent { index, ..event }).collect())
 }

@@ -1,16 +1,15 @@
-//! What is written down of requests that change something.
+//! The `store.audit` setting.
 
 use serde::Deserialize;
 
-/// Which requests are written to the log, with whom they came from, while access is controlled.
+/// Selects the requests that are logged with their user while access control is enabled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AuditScope {
-    /// None.
     Off,
-    /// All that are to change something, but for those that only keep a key alive.
+    /// All writes except TTL refreshes.
     #[default]
     Changes,
-    /// Those as well.
+    /// All writes, including TTL refreshes.
     All,
 }

@@ -1,31 +1,29 @@
-//! `[store.authority]`: where the cluster's own authority lies on a node that signs certificates.
+//! The `[store.authority]` table: files of the built-in CA on a node that signs certificates.
 
 use std::path::PathBuf;
 
 use serde::Deserialize;
 
-/// Where `muster init` and `muster join` put the authority's certificates, PEM.
+/// Path at which `muster init` and `muster join` write the CA certificates.
 const CERT_FILE: &str = "/etc/muster/tls/ca.crt";
 
-/// Where they put its key when systemd cannot seal it, PEM.
+/// Path of the CA key if systemd cannot seal it.
 const KEY_FILE: &str = "/etc/muster/tls/authority.key";
 
-/// What one source says of the authority.
+/// Unvalidated `[store.authority]` settings.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuthorityFragment {
-    /// Its certificates, PEM: all that are to be trusted.
     pub cert_file: Option<PathBuf>,
-    /// The key of one of them, PEM.
     pub key_file: Option<PathBuf>,
 }
 
-/// Where the authority lies. A node that has no such files signs nothing.
+/// PEM files of the built-in CA. A node on which they are missing cannot sign certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthorityFiles {
-    /// Its certificates.
+    /// All trusted CA certificates.
     pub cert_file: PathBuf,
-    /// The key of one of them; a credential that systemd hands over comes first.
+    /// CA private key. A credential passed by systemd takes precedence.
     pub key_file: PathBuf,
 }
 

@@ -1,57 +1,53 @@
-//! `[store]`: how a node without data finds its cluster.
+//! Settings that determine how a node without data finds its cluster.
 
 use std::net::SocketAddr;
 
 use url::Url;
 
 use super::StoreFragment;
-use super::urls::bad;
+use super::urls::invalid;
 use crate::config::ConfigError;
 
-/// Where a node without data learns who the first members are.
+/// Source from which a node without data learns the initial members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bootstrap {
-    /// From `initial_cluster`, or it is alone.
-    Listed,
-    /// From a registry: a directory of a v2 store, agreed upon by its URL.
-    Registry(Registry),
-    /// From the SRV records of a domain.
-    Srv(Srv),
+pub enum BootstrapMethod {
+    /// The members in `initial_cluster`, or this node alone.
+    Static,
+    /// A directory in an etcd v2 store where the initial members register.
+    DiscoveryUrl(UrlDiscovery),
+    /// The SRV records of a domain.
+    Srv(SrvDiscovery),
 }
 
-/// A discovery URL and what belongs to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Registry {
-    /// The directory, such as `http://host:2379/v2/keys/_etcd/registry/TOKEN`; without a slash at the end.
+pub struct UrlDiscovery {
+    /// Discovery URL without a trailing slash, such as `http://host:2379/v2/keys/_etcd/registry/TOKEN`.
     pub url: Url,
-    /// What to do when the cluster has as many members as it wanted.
-    pub surplus: Surplus,
-    /// An HTTP proxy on the way to the registry.
+    pub fallback: DiscoveryFallback,
+    /// HTTP proxy for requests to the discovery URL.
     pub proxy: Option<Url>,
 }
 
-/// What a node does that finds the cluster full.
+/// Action of a node that finds the discovered cluster full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Surplus {
-    /// It joins as a read replica.
+pub enum DiscoveryFallback {
+    /// Join as a read replica.
     Learner,
-    /// It ends with an error.
+    /// Exit with an error.
     Exit,
 }
 
-/// A domain whose SRV records name the first members.
+/// A domain whose SRV records list the initial members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Srv {
-    /// The domain.
+pub struct SrvDiscovery {
     pub domain: String,
-    /// What is added to the service's name: `_etcd-server-SUFFIX._tcp`.
+    /// Suffix of the service name, as in `_etcd-server-SUFFIX._tcp`.
     pub suffix: Option<String>,
-    /// The name server to ask; without one those of `/etc/resolv.conf`.
+    /// Name server; defaults to those in `/etc/resolv.conf`.
     pub resolver: Option<SocketAddr>,
 }
 
-/// Reads it from the settings.
-pub(super) fn parse(f: &StoreFragment) -> Result<Bootstrap, ConfigError> {
+pub(super) fn parse(f: &StoreFragment) -> Result<BootstrapMethod, ConfigError> {
     let given: Vec<&str> = [
         ("discovery", f.discovery.is_some()),
         ("discovery_srv", f.discovery_srv.is_some()),
@@ -61,7 +57,7 @@ pub(super) fn parse(f: &StoreFragment) -> Result<Bootstrap, ConfigError> {
     .filter_map(|(key, given)| given.then_some(*key))
     .collect();
     if let [first, second, ..] = given[..] {
-        return Err(bad(
+        return Err(invalid(
             first,
             format!("store.{second} is set as well: only one of them can name the members"),
         ));
@@ -70,7 +66,7 @@ pub(super) fn parse(f: &StoreFragment) -> Result<Bootstrap, ConfigError> {
     if let [key @ ("discovery" | "discovery_srv")] = given[..]
         && existing
     {
-        return Err(bad(
+        return Err(invalid(
             key,
             "store.initial_cluster_state is \"existing\": only a new cluster is discovered",
         ));
@@ -81,81 +77,85 @@ pub(super) fn parse(f: &StoreFragment) -> Result<Bootstrap, ConfigError> {
         ("discovery_srv_name", f.discovery_srv_name.is_some(), "discovery_srv"),
         ("discovery_srv_resolver", f.discovery_srv_resolver.is_some(), "discovery_srv"),
     ] {
-        // etcd's own default may stand there without meaning anything.
+        // `proxy` is etcd's default, so it is accepted even without a discovery URL.
         let harmless = key == "discovery_fallback" && f.discovery_fallback.as_deref() == Some("proxy");
         if set && !harmless && !given.contains(&needs) {
-            return Err(bad(key, format!("store.{needs} is not set, to which it belongs")));
+            return Err(invalid(key, format!("store.{needs} is not set, to which it belongs")));
         }
     }
-    let registry = f.discovery.as_ref().map(|url| registry(f, url)).transpose()?;
+    let registry = f.discovery.as_ref().map(|url| url_discovery(f, url)).transpose()?;
     if f.join.is_some() {
-        // A machine that was set up otherwise is told so to become a member anew.
-        return Ok(Bootstrap::Listed);
+        // `join` overrides discovery, so that a machine that was bootstrapped by discovery can rejoin.
+        return Ok(BootstrapMethod::Static);
     }
     if let Some(registry) = registry {
-        return Ok(Bootstrap::Registry(registry));
+        return Ok(BootstrapMethod::DiscoveryUrl(registry));
     }
     match &f.discovery_srv {
-        Some(domain) => Ok(Bootstrap::Srv(srv(f, domain)?)),
-        None => Ok(Bootstrap::Listed),
+        Some(domain) => Ok(BootstrapMethod::Srv(srv_discovery(f, domain)?)),
+        None => Ok(BootstrapMethod::Static),
     }
 }
 
-fn registry(f: &StoreFragment, text: &str) -> Result<Registry, ConfigError> {
+fn url_discovery(f: &StoreFragment, text: &str) -> Result<UrlDiscovery, ConfigError> {
     let mut url = http_url("discovery", text, "http://host:2379/v2/keys/_etcd/registry/TOKEN")?;
     let path = url.path().trim_end_matches('/').to_string();
     if path.is_empty() {
-        return Err(bad("discovery", format!("\"{text}\" names no directory behind the host")));
+        return Err(invalid("discovery", format!("\"{text}\" names no directory behind the host")));
     }
     url.set_path(&path);
     url.set_query(None);
     url.set_fragment(None);
     let surplus = match f.discovery_fallback.as_deref() {
-        None | Some("learner" | "proxy") => Surplus::Learner,
-        Some("exit") => Surplus::Exit,
+        None | Some("learner" | "proxy") => DiscoveryFallback::Learner,
+        Some("exit") => DiscoveryFallback::Exit,
         Some(other) => {
             let message =
                 format!("\"{other}\" must be \"learner\" (etcd's \"proxy\" means the same) or \"exit\"");
-            return Err(bad("discovery_fallback", message));
+            return Err(invalid("discovery_fallback", message));
         }
     };
     let proxy = f.discovery_proxy.as_deref();
     let proxy = proxy.map(|text| http_url("discovery_proxy", text, "http://proxy:3128")).transpose()?;
-    Ok(Registry { url, surplus, proxy })
+    Ok(UrlDiscovery { url, fallback: surplus, proxy })
 }
 
 fn http_url(key: &str, text: &str, example: &str) -> Result<Url, ConfigError> {
     let url = super::urls::parse_url(text)
-        .map_err(|e| bad(key, format!("\"{text}\" is not a URL such as {example}: {e}")))?;
+        .map_err(|e| invalid(key, format!("\"{text}\" is not a URL such as {example}: {e}")))?;
     match url.scheme() {
         "http" | "https" if url.host().is_some() => Ok(url),
-        "http" | "https" => Err(bad(key, format!("\"{text}\" names no host"))),
-        _ => Err(bad(key, format!("\"{text}\" must start with http:// or https://"))),
+        "http" | "https" => Err(invalid(key, format!("\"{text}\" names no host"))),
+        _ => Err(invalid(key, format!("\"{text}\" must start with http:// or https://"))),
     }
 }
 
-fn srv(f: &StoreFragment, domain: &str) -> Result<Srv, ConfigError> {
+fn srv_discovery(f: &StoreFragment, domain: &str) -> Result<SrvDiscovery, ConfigError> {
     let wrong = domain.is_empty() || domain.contains(|c: char| c.is_whitespace() || ":/".contains(c));
     if wrong {
-        return Err(bad("discovery_srv", format!("\"{domain}\" is not a domain such as example.org")));
+        return Err(invalid("discovery_srv", format!("\"{domain}\" is not a domain such as example.org")));
     }
     let resolver = f.discovery_srv_resolver.as_deref().map(|text| {
         let address = text.parse::<SocketAddr>();
         address.map_err(|_| {
-            bad(
+            invalid(
                 "discovery_srv_resolver",
                 format!("\"{text}\" is not an address and port such as 10.0.0.1:53"),
             )
         })
     });
-    Ok(Srv { domain: domain.into(), suffix: f.discovery_srv_name.clone(), resolver: resolver.transpose()? })
+    Ok(SrvDiscovery {
+        domain: domain.into(),
+        suffix: f.discovery_srv_name.clone(),
+        resolver: resolver.transpose()?,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(change: impl FnOnce(&mut StoreFragment)) -> Result<Bootstrap, String> {
+    fn of(change: impl FnOnce(&mut StoreFragment)) -> Result<BootstrapMethod, String> {
         let mut fragment = StoreFragment::default();
         change(&mut fragment);
         parse(&fragment).map_err(|e| e.to_string())
@@ -164,9 +164,9 @@ mod tests {
     #[test]
     fn a_discovery_url_is_taken_as_it_is_but_for_a_slash_at_the_end() {
         let found = of(|f| f.discovery = Some("http://h:1/v2/keys/a%20b/".into())).unwrap();
-        let Bootstrap::Registry(registry) = found else { panic!("{found:?}") };
+        let BootstrapMethod::DiscoveryUrl(registry) = found else { panic!("{found:?}") };
         assert_eq!(registry.url.as_str(), "http://h:1/v2/keys/a%20b");
-        assert_eq!(registry.surplus, Surplus::Learner);
+        assert_eq!(registry.fallback, DiscoveryFallback::Learner);
     }
 
     #[test]
@@ -208,8 +208,12 @@ mod tests {
                 f.discovery_fallback = Some(word.into());
             })
         };
-        assert!(matches!(with("proxy"), Ok(Bootstrap::Registry(r)) if r.surplus == Surplus::Learner));
-        assert!(matches!(with("exit"), Ok(Bootstrap::Registry(r)) if r.surplus == Surplus::Exit));
+        assert!(
+            matches!(with("proxy"), Ok(BootstrapMethod::DiscoveryUrl(r)) if r.fallback == DiscoveryFallback::Learner)
+        );
+        assert!(
+            matches!(with("exit"), Ok(BootstrapMethod::DiscoveryUrl(r)) if r.fallback == DiscoveryFallback::Exit)
+        );
         assert!(with("stay").unwrap_err().contains("learner"));
     }
 
@@ -219,7 +223,7 @@ mod tests {
             f.discovery_srv = Some("example.org".into());
             f.discovery_srv_resolver = Some("127.0.0.1:5300".into());
         });
-        assert!(matches!(found, Ok(Bootstrap::Srv(srv)) if srv.resolver.is_some()));
+        assert!(matches!(found, Ok(BootstrapMethod::Srv(srv)) if srv.resolver.is_some()));
         assert!(of(|f| f.discovery_srv = Some("http://example.org".into())).is_err());
     }
 }

@@ -1,97 +1,75 @@
-//! `[store]` as one source has it.
+//! The `[store]` section before validation.
 
 use std::path::PathBuf;
 
 use serde::Deserialize;
 
 use super::{AuditScope, AuthorityFragment};
-use crate::config::several::several;
-use crate::config::{ListenerTlsFragment, Millis, Section};
+use crate::config::lists::string_list;
+use crate::config::{ConfigSection, ListenerTlsFragment, MillisDuration};
 
-/// What one source says of the store. The names are etcd's, with `_` for `-`.
+/// Unvalidated `[store]` settings; see `StoreSettings` for their meaning. The names are etcd's flags with `_` for `-`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoreFragment {
-    /// The member's name.
     pub name: Option<String>,
-    /// Where everything durable lies.
     pub data_dir: Option<PathBuf>,
-    /// Where to listen for clients.
-    #[serde(default, deserialize_with = "several")]
+    #[serde(default, deserialize_with = "string_list")]
     pub listen_client_urls: Option<Vec<String>>,
-    /// Where clients reach this member.
-    #[serde(default, deserialize_with = "several")]
+    #[serde(default, deserialize_with = "string_list")]
     pub advertise_client_urls: Option<Vec<String>>,
-    /// Where to listen for other members.
-    #[serde(default, deserialize_with = "several")]
+    #[serde(default, deserialize_with = "string_list")]
     pub listen_peer_urls: Option<Vec<String>>,
-    /// Where other members reach this member.
-    #[serde(default, deserialize_with = "several")]
+    #[serde(default, deserialize_with = "string_list")]
     pub initial_advertise_peer_urls: Option<Vec<String>>,
-    /// The first members: `name=url,name=url`.
+    /// Initial members, as `name=url,name=url`.
     pub initial_cluster: Option<String>,
     /// `new` or `existing`.
     pub initial_cluster_state: Option<String>,
-    /// With how many of the first members a cluster is founded: `majority` or `all`.
+    /// Initial members required to bootstrap the cluster: `majority` or `all`.
     pub found_with: Option<String>,
-    /// Keeps clusters with the same URLs apart.
     pub initial_cluster_token: Option<String>,
-    /// Log entries between snapshots.
     pub snapshot_count: Option<u64>,
-    /// Between two heartbeats of the leader.
-    pub heartbeat_interval: Option<Millis>,
-    /// Without a heartbeat for about this long, a follower calls an election.
-    pub election_timeout: Option<Millis>,
-    /// Changes that are remembered for watches in the past.
+    pub heartbeat_interval: Option<MillisDuration>,
+    pub election_timeout: Option<MillisDuration>,
     pub history_events: Option<u64>,
-    /// Bytes that they may take.
     pub history_bytes: Option<u64>,
-    /// Client connections that are served at a time.
     pub max_connections: Option<u64>,
-    /// Watches that may wait at a time.
     pub max_watchers: Option<u64>,
-    /// The directory of a v2 store in which the first members find each other.
+    /// URL of an etcd v2 directory where the initial members register.
     pub discovery: Option<String>,
-    /// What a node does that finds the cluster full: `learner`, which `proxy` means as well, or `exit`.
+    /// Action if the discovered cluster is full: `learner` (alias `proxy`) or `exit`.
     pub discovery_fallback: Option<String>,
-    /// An HTTP proxy on the way to the discovery URL.
     pub discovery_proxy: Option<String>,
-    /// A domain whose SRV records name the first members.
+    /// Domain whose SRV records list the initial members.
     pub discovery_srv: Option<String>,
-    /// What is added to the name of the SRV records.
+    /// Suffix of the SRV service name.
     pub discovery_srv_name: Option<String>,
-    /// The name server to ask for SRV records.
     pub discovery_srv_resolver: Option<String>,
     /// Listen on etcd's old ports, 4001 and 7001, as well.
     pub legacy_ports: Option<bool>,
-    /// Where clients reach this member: etcd 0.4's `host:port`.
+    /// etcd 0.4: advertised client address, as `host:port`.
     pub addr: Option<String>,
-    /// Where to listen for clients, if not everywhere: etcd 0.4's `host` or `host:port`.
+    /// etcd 0.4: client listen address, as `host` or `host:port`. Defaults to all interfaces.
     pub bind_addr: Option<String>,
-    /// Where other members reach this member: etcd 0.4's `host:port`.
+    /// etcd 0.4: advertised peer address, as `host:port`.
     pub peer_addr: Option<String>,
-    /// Where to listen for other members, if not everywhere: etcd 0.4's `host` or `host:port`.
+    /// etcd 0.4: peer listen address, as `host` or `host:port`. Defaults to all interfaces.
     pub peer_bind_addr: Option<String>,
-    /// Client URLs of a cluster to join; a user and a password may stand in front of the host.
-    #[serde(default, deserialize_with = "several")]
+    /// Client URLs of a cluster to join, optionally with `user:password@`.
+    #[serde(default, deserialize_with = "string_list")]
     pub join: Option<Vec<String>>,
-    /// Join as a read replica.
     pub read_replica: Option<bool>,
-    /// Start a cluster of this node alone from its data.
     pub force_new_cluster: Option<bool>,
-    /// What is written down of requests that change something: `off`, `changes` or `all`.
     pub audit: Option<AuditScope>,
-    /// TLS for clients.
     pub tls: Option<ListenerTlsFragment>,
-    /// TLS between members.
     pub peer_tls: Option<ListenerTlsFragment>,
-    /// Addresses without a scheme are without TLS even where there are certificates.
+    /// Use plain HTTP for addresses without a scheme, even if certificates are configured.
     pub insecure: Option<bool>,
-    /// What certificates are signed with.
     pub authority: Option<AuthorityFragment>,
 }
 
-impl Section for StoreFragment {
+impl ConfigSection for StoreFragment {
     const NAME: &'static str = "store";
     const ALIASES: &'static [(&'static str, &'static str)] = &[
         ("ETCD_NAME", "name"),

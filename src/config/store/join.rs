@@ -1,23 +1,23 @@
-//! `[store]`: the cluster that a new node joins, and whom it asks as.
+//! The `store.join` setting: URLs and credentials for joining a cluster.
 
 use url::{Url, form_urlencoded};
 
-use super::urls::{bad, parse_urls};
+use super::urls::{invalid, parse_urls};
 use crate::config::{ConfigError, Credentials};
 
-/// The client URLs without the `user:password@` that they may hold, and that; all that hold one must hold the same.
+/// Parses the URLs and extracts their `user:password@`. All URLs that contain credentials must contain the same ones.
 pub(super) fn parse(given: Vec<String>) -> Result<(Vec<Url>, Option<Credentials>), ConfigError> {
     let mut urls = parse_urls("join", given)?;
     let mut found: Option<Credentials> = None;
     for url in &mut urls {
         let Some(here) = credentials(url)? else { continue };
         if found.as_ref().is_some_and(|earlier| *earlier != here) {
-            return Err(bad("join", "the URLs hold different users or passwords: one user joins"));
+            return Err(invalid("join", "the URLs hold different users or passwords: one user joins"));
         }
         found = Some(here);
-        // Where URLs are shown, passwords must not be. A URL with a host, as this one is, can do without.
+        // Strip the credentials because URLs are displayed. This cannot fail for a URL with a host.
         let removed = url.set_username("").and_then(|()| url.set_password(None));
-        removed.map_err(|()| bad("join", "a user can only stand in front of a host"))?;
+        removed.map_err(|()| invalid("join", "a user can only stand in front of a host"))?;
     }
     Ok((urls, found))
 }
@@ -26,15 +26,15 @@ fn credentials(url: &Url) -> Result<Option<Credentials>, ConfigError> {
     if url.username().is_empty() && url.password().is_none() {
         return Ok(None);
     }
-    let username = decoded(url.username());
+    let username = percent_decode(url.username());
     if username.is_empty() || username.contains(':') {
-        return Err(bad("join", "the user in front of the host must be a name without a colon"));
+        return Err(invalid("join", "the user in front of the host must be a name without a colon"));
     }
-    Ok(Some(Credentials { username, password: decoded(url.password().unwrap_or_default()) }))
+    Ok(Some(Credentials { username, password: percent_decode(url.password().unwrap_or_default()) }))
 }
 
-/// Without percent-encoding. Forms mean more than that by `+` and `&`, which are themselves here.
-fn decoded(text: &str) -> String {
+/// Percent-decodes `text`. `+` and `&` are escaped first so that the form decoder keeps them.
+fn percent_decode(text: &str) -> String {
     let form = format!("={}", text.replace('+', "%2B").replace('&', "%26"));
     form_urlencoded::parse(form.as_bytes()).map(|(_, value)| value.into_owned()).collect()
 }
@@ -43,16 +43,15 @@ fn decoded(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// A name and a password.
-    type Who = Option<(String, String)>;
+    type UserAndPassword = Option<(String, String)>;
 
-    fn read(urls: &[&str]) -> Result<(Vec<String>, Who), String> {
+    fn read(urls: &[&str]) -> Result<(Vec<String>, UserAndPassword), String> {
         let (urls, who) =
             parse(urls.iter().map(|url| url.to_string()).collect()).map_err(|e| e.to_string())?;
         Ok((urls.iter().map(Url::to_string).collect(), who.map(|who| (who.username, who.password))))
     }
 
-    fn who(name: &str, password: &str) -> Who {
+    fn who(name: &str, password: &str) -> UserAndPassword {
         Some((name.into(), password.into()))
     }
 

@@ -1,39 +1,40 @@
-//! Settings by the names that etcd 0.4 had: `ETCD_ADDR` and its like, as cloud-init writes them into a drop-in.
+//! Settings of etcd 0.4, such as `ETCD_ADDR`, which cloud-init writes into a drop-in.
 
 use std::net::IpAddr;
 
 use url::{Host, Url};
 
 use super::StoreFragment;
-use super::urls::{bad, same_urls};
+use super::urls::{invalid, same_urls};
 use crate::config::{ConfigError, ListenerTlsFragment};
 
-/// The ports on which etcd before 2.0 was found.
+/// Default ports of etcd before 2.0.
 const CLIENT_PORT: u16 = 4001;
 const PEER_PORT: u16 = 7001;
 
-/// Puts today's settings in the place of those of 0.4, and gives the node a name that its machine alone has.
+/// Translates etcd 0.4 settings into current ones. With these settings or with discovery, the member name defaults to
+/// one that is unique to the machine.
 ///
 /// # Errors
-/// Addresses that cannot be read, and those that contradict today's settings beside them.
+/// An address is invalid or contradicts a current setting.
 pub(super) fn translate(mut f: StoreFragment) -> Result<StoreFragment, ConfigError> {
     let has_tls =
         |tls: &Option<ListenerTlsFragment>| tls.as_ref().is_some_and(ListenerTlsFragment::has_identity);
     let scheme = |tls| if has_tls(tls) && f.insecure != Some(true) { "https" } else { "http" };
     let (client_scheme, peer_scheme) = (scheme(&f.tls), scheme(&f.peer_tls));
     let old = f.addr.is_some() || f.peer_addr.is_some();
-    // Machines that share one template, as those of a cloud do, must not share a name.
+    // Cloud machines share one configuration template but need distinct names.
     if f.name.is_none() && (old || f.discovery.is_some() || f.discovery_srv.is_some()) {
         f.name = machine_name();
     }
-    one(
+    translate_address(
         ("addr", f.addr.take()),
         ("bind_addr", f.bind_addr.take()),
         ("advertise_client_urls", &mut f.advertise_client_urls),
         ("listen_client_urls", &mut f.listen_client_urls),
         client_scheme,
     )?;
-    one(
+    translate_address(
         ("peer_addr", f.peer_addr.take()),
         ("peer_bind_addr", f.peer_bind_addr.take()),
         ("initial_advertise_peer_urls", &mut f.initial_advertise_peer_urls),
@@ -43,16 +44,16 @@ pub(super) fn translate(mut f: StoreFragment) -> Result<StoreFragment, ConfigErr
     Ok(f)
 }
 
-type Old = (&'static str, Option<String>);
-type Today<'a> = (&'static str, &'a mut Option<Vec<String>>);
+type LegacySetting = (&'static str, Option<String>);
+type CurrentSetting<'a> = (&'static str, &'a mut Option<Vec<String>>);
 
-/// An address that is told to others becomes the advertised URL, and its port is listened on: everywhere, or on the
-/// host that the address to bind to names.
-fn one(
-    told: Old,
-    bound: Old,
-    advertised: Today<'_>,
-    listening: Today<'_>,
+/// Sets the advertised URL from `told` and the listen URL from `bound`. Without `bound`, the node listens on the
+/// advertised port on all interfaces.
+fn translate_address(
+    told: LegacySetting,
+    bound: LegacySetting,
+    advertised: CurrentSetting<'_>,
+    listening: CurrentSetting<'_>,
     scheme: &str,
 ) -> Result<(), ConfigError> {
     let listens = listening.1.is_some();
@@ -65,7 +66,7 @@ fn one(
             let port = told_at.as_ref().map(|(_, port)| *port);
             Some((bound.0, host_and_maybe_port(bound.0, &text, port, told.0)?))
         }
-        // Where to listen has been said in today's words.
+        // The current listen setting is already given.
         (None, Some(_)) if listens => None,
         (None, Some((host, port))) => {
             let everywhere = if host.starts_with('[') { "[::]" } else { "0.0.0.0" };
@@ -79,12 +80,12 @@ fn one(
     }
 }
 
-fn set(old: &str, (key, today): Today<'_>, url: String) -> Result<(), ConfigError> {
+fn set(old: &str, (key, today): CurrentSetting<'_>, url: String) -> Result<(), ConfigError> {
     let url = vec![url];
     match today {
         Some(there) if !same_urls(there, &url) => {
             let (there, url) = (there.join(","), url.join(","));
-            Err(bad(old, format!("means {url}, but store.{key} is {there}: give one of them")))
+            Err(invalid(old, format!("means {url}, but store.{key} is {there}: give one of them")))
         }
         today => {
             *today = Some(url);
@@ -95,9 +96,10 @@ fn set(old: &str, (key, today): Today<'_>, url: String) -> Result<(), ConfigErro
 
 fn host_and_port(key: &str, text: &str) -> Result<(String, u16), ConfigError> {
     if let Some(advice) = super::urls::missing_brackets(text) {
-        return Err(bad(key, advice));
+        return Err(invalid(key, advice));
     }
-    let wrong = || bad(key, format!("\"{text}\" is not an address and port such as 10.0.0.1:{CLIENT_PORT}"));
+    let wrong =
+        || invalid(key, format!("\"{text}\" is not an address and port such as 10.0.0.1:{CLIENT_PORT}"));
     let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
     let bare = bare.trim_end_matches('/');
     let (host, port) = bare.rsplit_once(':').ok_or_else(wrong)?;
@@ -106,7 +108,7 @@ fn host_and_port(key: &str, text: &str) -> Result<(String, u16), ConfigError> {
     Ok((host.to_string(), port))
 }
 
-/// An address to bind to may leave out the port, which then is the one that others are told.
+/// Parses a bind address. Its port defaults to the advertised `port`.
 fn host_and_maybe_port(
     key: &str,
     text: &str,
@@ -120,7 +122,7 @@ fn host_and_maybe_port(
         Err(_) => text.to_string(),
     };
     let Some(port) = port else {
-        return Err(bad(
+        return Err(invalid(
             key,
             format!("\"{text}\" has no port, and store.{told}, which would have one, is not set"),
         ));
@@ -128,7 +130,7 @@ fn host_and_maybe_port(
     Ok((host, port))
 }
 
-/// The host's name, or where that says nothing the machine's id (machine-id(5)).
+/// Returns the host name, or the machine-id(5) if the host name is generic or not a valid member name.
 fn machine_name() -> Option<String> {
     let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
     let usable = |name: &String| {
@@ -141,7 +143,7 @@ fn machine_name() -> Option<String> {
     })
 }
 
-/// Adds etcd's old ports on the hosts that are listened on already.
+/// Adds a listener on etcd's old port for each listen URL.
 pub(super) fn add_ports(clients: &mut Vec<Url>, peers: &mut Vec<Url>) {
     for (urls, port) in [(clients, CLIENT_PORT), (peers, PEER_PORT)] {
         for mut url in urls.clone() {

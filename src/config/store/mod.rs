@@ -11,6 +11,6 @@ pub mod urls;
 
 pub use audit::AuditScope;
 pub use authority::{AuthorityFiles, AuthorityFragment};
-pub use bootstrap::{Bootstrap, Registry, Srv, Surplus};
+pub use bootstrap::{BootstrapMethod, DiscoveryFallback, SrvDiscovery, UrlDiscovery};
 pub use fragment::StoreFragment;
 pub use settings::StoreSettings;

@@ -1,4 +1,4 @@
-//! `[store]` checked: what one node of the store is started with.
+//! Validation and defaults of the `[store]` section.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,88 +6,75 @@ use std::time::Duration;
 
 use url::Url;
 
-use super::bootstrap::{self, Bootstrap};
-use super::urls::{bad, parse_urls, same_urls, texts};
+use super::bootstrap::{self, BootstrapMethod};
+use super::urls::{invalid, parse_urls, same_urls, to_strings};
 use super::{AuditScope, AuthorityFiles, StoreFragment, join, legacy};
 use crate::config::{
-    ClientTls, ConfigError, Credentials, Listener, ListenerTls, ListenerTlsFragment, Millis,
+    ClientTls, ConfigError, Credentials, ListenerKind, ListenerTls, ListenerTlsFragment, MillisDuration,
 };
 
-/// Checked settings of the store.
+/// Validated `[store]` settings.
 #[derive(Clone, Debug)]
 pub struct StoreSettings {
-    /// The member's name.
     pub name: String,
-    /// Where everything durable lies.
     pub data_dir: PathBuf,
-    /// Where to listen for clients.
     pub listen_client: Vec<Url>,
-    /// Where clients reach this member.
     pub advertise_client: Vec<String>,
-    /// Where to listen for other members.
     pub listen_peer: Vec<Url>,
-    /// Where other members reach this member.
     pub advertise_peer: Vec<String>,
-    /// The first members by name, with their peer URLs; this one is among them. This one alone until the others have
-    /// been found by `bootstrap`.
+    /// Peer URLs of the initial members by name, including this node. With discovery, it holds only this node until the
+    /// others are found.
     pub initial_cluster: BTreeMap<String, Vec<String>>,
-    /// How a node without data finds the first members.
-    pub bootstrap: Bootstrap,
-    /// Whether the first members found a new cluster.
-    pub found_cluster: bool,
-    /// Whether they wait for each other until all are there; else a majority of them is enough.
-    pub found_with_all: bool,
-    /// Keeps clusters with the same URLs apart.
-    pub token: String,
+    pub bootstrap: BootstrapMethod,
+    pub is_new_cluster: bool,
+    /// Whether bootstrap waits for all initial members instead of a majority.
+    pub wait_for_all_members: bool,
+    /// Distinguishes clusters that use the same URLs.
+    pub cluster_token: String,
     /// Log entries between snapshots.
     pub snapshot_count: u64,
-    /// Between two heartbeats of the leader.
-    pub heartbeat: Duration,
-    /// Without a heartbeat for about this long, a follower calls an election.
-    pub election: Duration,
-    /// Changes that are remembered for watches in the past.
+    pub heartbeat_interval: Duration,
+    pub election_timeout: Duration,
+    /// Maximum number of events in the watch history.
     pub history_events: u64,
-    /// Bytes that they may take.
+    /// Maximum size of the watch history.
     pub history_bytes: u64,
-    /// Client connections that are served at a time.
+    /// Limit on concurrent client connections.
     pub max_connections: usize,
-    /// Watches that may wait at a time.
     pub max_watchers: u64,
     /// Client URLs of a cluster to join, if there is no data yet.
     pub join: Option<Vec<Url>>,
-    /// Whom the cluster is asked by to take this node; nobody in particular when absent.
-    pub join_as: Option<Credentials>,
-    /// How the cluster is called for that over TLS: as other members are, unless there are settings for clients.
+    /// Credentials for the join request.
+    pub join_credentials: Option<Credentials>,
+    /// TLS settings for the join request. Derived from `peer_tls` unless client settings exist.
     pub join_tls: ClientTls,
     /// Join as a read replica.
     pub read_replica: bool,
-    /// Start a cluster of this node alone from its data.
+    /// Start a single-member cluster from this node's data.
     pub force_new_cluster: bool,
-    /// What is written down of requests that change something.
     pub audit: AuditScope,
-    /// TLS on client URLs that begin with `https`.
+    /// TLS for `https` client listeners.
     pub tls: Option<ListenerTls>,
-    /// TLS on peer URLs that begin with `https`, and towards other members.
+    /// TLS for `https` peer listeners and for connections to peers.
     pub peer_tls: Option<ListenerTls>,
-    /// What certificates are signed with.
     pub authority: AuthorityFiles,
 }
 
-/// Defaults; those that etcd has are etcd's.
-const NAME: &str = "default";
-const CLIENT_URL: &str = "http://localhost:2379";
-const PEER_URL: &str = "http://localhost:2380";
-const TOKEN: &str = "etcd-cluster";
-const SNAPSHOT_COUNT: u64 = 10_000;
-const HEARTBEAT: Duration = Duration::from_millis(100);
-const ELECTION: Duration = Duration::from_millis(1000);
-const HISTORY_EVENTS: u64 = 100_000;
-const HISTORY_BYTES: u64 = 256 << 20;
-const MAX_CONNECTIONS: u64 = 20_000;
-const MAX_WATCHERS: u64 = 100_000;
+/// The defaults match etcd's for settings that etcd has.
+const DEFAULT_NAME: &str = "default";
+const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+const DEFAULT_CLUSTER_TOKEN: &str = "etcd-cluster";
+const DEFAULT_SNAPSHOT_COUNT: u64 = 10_000;
+const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(1000);
+const DEFAULT_HISTORY_EVENTS: u64 = 100_000;
+const DEFAULT_HISTORY_BYTES: u64 = 256 << 20;
+const DEFAULT_MAX_CONNECTIONS: u64 = 20_000;
+const DEFAULT_MAX_WATCHERS: u64 = 100_000;
 
-/// An election needs a few missed heartbeats, or one late packet would call it.
-const HEARTBEATS_PER_ELECTION: u32 = 5;
+/// The election timeout must span several heartbeats, or one late packet would start an election.
+const MIN_HEARTBEATS_PER_ELECTION: u32 = 5;
 
 impl TryFrom<StoreFragment> for StoreSettings {
     type Error = ConfigError;
@@ -95,23 +82,26 @@ impl TryFrom<StoreFragment> for StoreSettings {
     fn try_from(f: StoreFragment) -> Result<Self, ConfigError> {
         let f = legacy::translate(f)?;
         let bootstrap = bootstrap::parse(&f)?;
-        let name = f.name.unwrap_or_else(|| NAME.into());
+        let name = f.name.unwrap_or_else(|| DEFAULT_NAME.into());
         if name.is_empty() || name.contains(['=', ',']) {
-            return Err(bad("name", "must not be empty nor contain '=' or ','"));
+            return Err(invalid("name", "must not be empty nor contain '=' or ','"));
         }
         let data_dir = f.data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.muster")));
         let urls = |key, given: Option<Vec<String>>, default: &str| {
             parse_urls(key, given.unwrap_or_else(|| vec![default.into()]))
         };
-        let mut listen_client = urls("listen_client_urls", f.listen_client_urls, CLIENT_URL)?;
-        let advertise_client = urls("advertise_client_urls", f.advertise_client_urls, CLIENT_URL)?;
-        let mut listen_peer = urls("listen_peer_urls", f.listen_peer_urls, PEER_URL)?;
+        let mut listen_client = urls("listen_client_urls", f.listen_client_urls, DEFAULT_CLIENT_URL)?;
+        let advertise_client = urls("advertise_client_urls", f.advertise_client_urls, DEFAULT_CLIENT_URL)?;
+        let mut listen_peer = urls("listen_peer_urls", f.listen_peer_urls, DEFAULT_PEER_URL)?;
         if f.legacy_ports == Some(true) {
             legacy::add_ports(&mut listen_client, &mut listen_peer);
         }
-        let advertise_peer =
-            texts(&urls("initial_advertise_peer_urls", f.initial_advertise_peer_urls, PEER_URL)?);
-        let found_cluster = founds(f.initial_cluster_state.as_deref())?;
+        let advertise_peer = to_strings(&urls(
+            "initial_advertise_peer_urls",
+            f.initial_advertise_peer_urls,
+            DEFAULT_PEER_URL,
+        )?);
+        let found_cluster = parse_cluster_state(f.initial_cluster_state.as_deref())?;
         let initial_cluster = match f.initial_cluster {
             Some(text) => parse_cluster(&text, !found_cluster)?,
             None => BTreeMap::from([(name.clone(), advertise_peer.clone())]),
@@ -121,36 +111,36 @@ impl TryFrom<StoreFragment> for StoreSettings {
         let read_replica = f.read_replica.unwrap_or_default();
         if read_replica && join.is_none() {
             let why = "only a node that joins a cluster can be a read replica: set join";
-            return Err(bad("read_replica", why));
+            return Err(invalid("read_replica", why));
         }
-        let tls = secured(f.tls, Listener::Clients, &data_dir, &listen_client)?;
-        let peer_tls = secured(f.peer_tls, Listener::Peers, &data_dir, &listen_peer)?;
+        let tls = listener_tls(f.tls, ListenerKind::Clients, &data_dir, &listen_client)?;
+        let peer_tls = listener_tls(f.peer_tls, ListenerKind::Peers, &data_dir, &listen_peer)?;
         let peer_tls = peer_tls.map(|tls| for_domain(tls, f.discovery_srv));
         let (heartbeat, election) = timing(f.heartbeat_interval, f.election_timeout)?;
         Ok(Self {
             name,
             data_dir,
             listen_client,
-            advertise_client: texts(&advertise_client),
+            advertise_client: to_strings(&advertise_client),
             listen_peer,
             advertise_peer,
             initial_cluster,
             bootstrap,
-            found_cluster,
-            found_with_all: founds_with_all(f.found_with.as_deref())?,
-            token: f.initial_cluster_token.unwrap_or_else(|| TOKEN.into()),
-            snapshot_count: positive("snapshot_count", f.snapshot_count, SNAPSHOT_COUNT)?,
-            heartbeat,
-            election,
-            history_events: positive("history_events", f.history_events, HISTORY_EVENTS)?,
-            history_bytes: positive("history_bytes", f.history_bytes, HISTORY_BYTES)?,
-            max_connections: positive("max_connections", f.max_connections, MAX_CONNECTIONS)?
+            is_new_cluster: found_cluster,
+            wait_for_all_members: parse_found_with(f.found_with.as_deref())?,
+            cluster_token: f.initial_cluster_token.unwrap_or_else(|| DEFAULT_CLUSTER_TOKEN.into()),
+            snapshot_count: positive("snapshot_count", f.snapshot_count, DEFAULT_SNAPSHOT_COUNT)?,
+            heartbeat_interval: heartbeat,
+            election_timeout: election,
+            history_events: positive("history_events", f.history_events, DEFAULT_HISTORY_EVENTS)?,
+            history_bytes: positive("history_bytes", f.history_bytes, DEFAULT_HISTORY_BYTES)?,
+            max_connections: positive("max_connections", f.max_connections, DEFAULT_MAX_CONNECTIONS)?
                 .try_into()
-                .map_err(|_| bad("max_connections", "is more than this machine can count"))?,
-            max_watchers: positive("max_watchers", f.max_watchers, MAX_WATCHERS)?,
+                .map_err(|_| invalid("max_connections", "is more than this machine can count"))?,
+            max_watchers: positive("max_watchers", f.max_watchers, DEFAULT_MAX_WATCHERS)?,
             join,
-            join_as: join_as.flatten(),
-            join_tls: peer_tls.as_ref().map(joining).unwrap_or_default(),
+            join_credentials: join_as.flatten(),
+            join_tls: peer_tls.as_ref().map(join_tls).unwrap_or_default(),
             read_replica,
             force_new_cluster: f.force_new_cluster.unwrap_or_default(),
             audit: f.audit.unwrap_or_default(),
@@ -161,37 +151,40 @@ impl TryFrom<StoreFragment> for StoreSettings {
     }
 }
 
-/// Members that SRV records name must have certificates for their domain, as in etcd, unless an authority is named: whoever has forged the records
-/// has none.
+/// Requires peers found by SRV discovery to have a certificate for the domain, unless a CA is configured. As in etcd,
+/// this protects against forged DNS records.
 fn for_domain(tls: ListenerTls, domain: Option<String>) -> ListenerTls {
     let domain = domain.filter(|_| tls.trusted_ca_file.is_none());
     ListenerTls { server_name: tls.server_name.or(domain), ..tls }
 }
 
-/// How registries and other members' client ports are called, which need not have the names of members.
-fn joining(tls: &ListenerTls) -> ClientTls {
-    ClientTls { allowed: None, ..tls.of_caller() }
+/// Derives the TLS settings for discovery servers and other members' client ports, whose certificates need not match the
+/// allowed peer name.
+fn join_tls(tls: &ListenerTls) -> ClientTls {
+    ClientTls { allowed: None, ..tls.client_tls() }
 }
 
-/// A number that must not be 0.
+/// Returns the value or its default, rejecting 0.
 fn positive(key: &str, given: Option<u64>, default: u64) -> Result<u64, ConfigError> {
     match given {
-        Some(0) => Err(bad(key, "must be at least 1")),
+        Some(0) => Err(invalid(key, "must be at least 1")),
         given => Ok(given.unwrap_or(default)),
     }
 }
 
-/// How a listener speaks TLS. One's own certificates lie where etcd's do.
-fn secured(
+/// Validates a listener's TLS settings. Self-signed certificates go into `fixtures/` in the data directory, as in etcd.
+fn listener_tls(
     fragment: Option<ListenerTlsFragment>,
-    listener: Listener,
+    listener: ListenerKind,
     data_dir: &Path,
     urls: &[Url],
 ) -> Result<Option<ListenerTls>, ConfigError> {
     let (keys, folder) = match listener {
-        // The last two are none of the store's.
-        Listener::Clients | Listener::FleetLock | Listener::Agent => ("listen_client_urls", "client"),
-        Listener::Peers => ("listen_peer_urls", "peer"),
+        // `FleetLock` and `Agent` never occur for the store.
+        ListenerKind::Clients | ListenerKind::FleetLock | ListenerKind::Agent => {
+            ("listen_client_urls", "client")
+        }
+        ListenerKind::Peers => ("listen_peer_urls", "peer"),
     };
     let tls = fragment.unwrap_or_default().check(listener, data_dir.join("fixtures").join(folder))?;
     match urls.iter().find(|url| url.scheme() == "https") {
@@ -200,59 +193,63 @@ fn secured(
             let message = format!(
                 "{url} needs a certificate: set {table}.cert_file and {table}.key_file, or {table}.auto_tls"
             );
-            Err(bad(keys, message))
+            Err(invalid(keys, message))
         }
         _ => Ok(tls),
     }
 }
 
-/// Whether a node without data founds a cluster.
-fn founds(state: Option<&str>) -> Result<bool, ConfigError> {
+/// Returns true for `new`, the default, and false for `existing`.
+fn parse_cluster_state(state: Option<&str>) -> Result<bool, ConfigError> {
     match state {
         None | Some("new") => Ok(true),
         Some("existing") => Ok(false),
         Some(other) => {
-            Err(bad("initial_cluster_state", format!("\"{other}\" must be \"new\" or \"existing\"")))
+            Err(invalid("initial_cluster_state", format!("\"{other}\" must be \"new\" or \"existing\"")))
         }
     }
 }
 
-/// Whether a cluster is founded with all first members or with a majority of them.
-fn founds_with_all(with: Option<&str>) -> Result<bool, ConfigError> {
+/// Returns true for `all` and false for `majority`, the default.
+fn parse_found_with(with: Option<&str>) -> Result<bool, ConfigError> {
     match with {
         None | Some("majority") => Ok(false),
         Some("all") => Ok(true),
-        Some(other) => Err(bad("found_with", format!("\"{other}\" must be \"majority\" or \"all\""))),
+        Some(other) => Err(invalid("found_with", format!("\"{other}\" must be \"majority\" or \"all\""))),
     }
 }
 
-/// Between heartbeats, and without one until an election.
-fn timing(heartbeat: Option<Millis>, election: Option<Millis>) -> Result<(Duration, Duration), ConfigError> {
-    let heartbeat = heartbeat.map_or(HEARTBEAT, |m| m.0);
-    let election = election.map_or(ELECTION, |m| m.0);
-    if heartbeat.is_zero() || election < heartbeat * HEARTBEATS_PER_ELECTION {
-        return Err(bad(
+/// Returns the validated heartbeat interval and election timeout.
+fn timing(
+    heartbeat: Option<MillisDuration>,
+    election: Option<MillisDuration>,
+) -> Result<(Duration, Duration), ConfigError> {
+    let heartbeat = heartbeat.map_or(DEFAULT_HEARTBEAT_INTERVAL, |m| m.0);
+    let election = election.map_or(DEFAULT_ELECTION_TIMEOUT, |m| m.0);
+    if heartbeat.is_zero() || election < heartbeat * MIN_HEARTBEATS_PER_ELECTION {
+        return Err(invalid(
             "election_timeout",
             format!(
-                "{election:?} must be at least {HEARTBEATS_PER_ELECTION} times the heartbeat_interval of {heartbeat:?}"
+                "{election:?} must be at least {MIN_HEARTBEATS_PER_ELECTION} times the heartbeat_interval of {heartbeat:?}"
             ),
         ));
     }
     Ok((heartbeat, election))
 }
 
-/// Every member must be told the same first members, so a node must find itself among them as it describes itself.
+/// Checks that `initial_cluster` lists this node with its advertised peer URLs, because all members must agree on the
+/// list.
 fn check_own_entry(
     name: &str,
     advertised: &[String],
     cluster: &BTreeMap<String, Vec<String>>,
 ) -> Result<(), ConfigError> {
     let Some(listed) = cluster.get(name) else {
-        return Err(bad("initial_cluster", format!("does not list this member's name \"{name}\"")));
+        return Err(invalid("initial_cluster", format!("does not list this member's name \"{name}\"")));
     };
     if !same_urls(listed, advertised) {
         let (listed, advertised) = (listed.join(","), advertised.join(","));
-        return Err(bad(
+        return Err(invalid(
             "initial_cluster",
             format!("lists {listed} for \"{name}\" but initial_advertise_peer_urls is {advertised}"),
         ));
@@ -260,18 +257,19 @@ fn check_own_entry(
     Ok(())
 }
 
-/// Members of a cluster that exists may lack a name: those that have not started yet.
+/// Parses `initial_cluster`. `nameless` allows empty names, which members of an existing cluster have until their first
+/// start.
 fn parse_cluster(text: &str, nameless: bool) -> Result<BTreeMap<String, Vec<String>>, ConfigError> {
     let mut cluster: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let Some((name, url)) = part.split_once('=').filter(|(name, _)| nameless || !name.is_empty()) else {
-            return Err(bad(
+            return Err(invalid(
                 "initial_cluster",
                 format!("\"{part}\" is not of the form name=http://host:port"),
             ));
         };
         let urls = parse_urls("initial_cluster", vec![url.to_string()])?;
-        cluster.entry(name.to_string()).or_default().extend(texts(&urls));
+        cluster.entry(name.to_string()).or_default().extend(to_strings(&urls));
     }
     Ok(cluster)
 }
@@ -338,7 +336,8 @@ mod tests {
         assert!(e.contains("does not list") && e.contains("default"), "{e}");
         let e = settings(|f| f.initial_cluster = Some("default=http://x:1".into())).unwrap_err();
         assert!(e.contains("initial_advertise_peer_urls"), "{e}");
-        let e = settings(|f| f.election_timeout = Some(Millis(Duration::from_millis(200)))).unwrap_err();
+        let e =
+            settings(|f| f.election_timeout = Some(MillisDuration(Duration::from_millis(200)))).unwrap_err();
         assert!(e.contains("election_timeout"), "{e}");
         let e = settings(|f| f.listen_client_urls = Some(vec!["localhost:2379".into()])).unwrap_err();
         assert!(e.contains("listen_client_urls"), "{e}");

@@ -1,9 +1,10 @@
-//! The cluster's authority is changed while everybody goes on working: the new one is trusted beside the old one, then signs, then
-//! the old one is forgotten. How far it is stands in the store; whoever drives it may crash at any point, and another member of
-//! the store may go on.
+//! CA rotation without downtime.
+//!
+//! Machines first trust the new CA alongside the old one, then get certificates from it, and finally drop the old CA.
+//! Progress is kept in the store, so any store member can resume after the driver crashes.
 
-mod drive;
-mod scene;
+mod driver;
+mod status;
 
-pub use drive::Rotation;
-pub use scene::{Bearer, Change, Scene};
+pub use driver::CaRotation;
+pub use status::{CertificateHolder, RotationProgress, RotationStatus};

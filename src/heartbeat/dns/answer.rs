@@ -1,4 +1,4 @@
-//! What a question is answered with.
+//! Builds the records that answer a DNS query.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -8,26 +8,23 @@ use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::rdata::{A, AAAA, NS, SOA, SRV, TXT};
 use hickory_server::proto::rr::{Name, RData, Record, RecordType};
 
-use super::zone::{Found, Target, Zone, label};
+use super::zone::{ServiceTarget, Zone, ZoneLookup, address_label};
 
-/// How long somebody may remember that there is nothing, in seconds.
+/// Seconds for which resolvers may cache a negative answer.
 const NEGATIVE_TTL: u32 = 1;
 
-/// An answer in the making.
 #[derive(Debug, Default, PartialEq)]
-pub struct Reply {
-    /// Whether there is such a name.
+pub struct DnsReply {
     pub code: ResponseCode,
-    /// What was asked for.
     pub answers: Vec<Record>,
-    /// What goes with it: addresses of machines that others name.
-    pub more: Vec<Record>,
-    /// Why there is nothing: the zone's own record.
+    /// The additional section: addresses of SRV targets.
+    pub additionals: Vec<Record>,
+    /// The zone's SOA record, for negative answers.
     pub soa: Option<Record>,
 }
 
-/// Answers a question for the records of type `kind` of `name`, which is `path` within the zone `domain`. Answers may be remembered for
-/// `ttl` seconds; `turn` says who of several comes first.
+/// Answers a query for `name`, which is `path` relative to `domain`. `ttl` is in seconds; `turn` rotates the order of
+/// instances.
 pub fn reply(
     zone: &Zone,
     domain: &Name,
@@ -36,35 +33,35 @@ pub fn reply(
     kind: RecordType,
     ttl: u32,
     turn: usize,
-) -> Reply {
-    let mut reply = Reply::default();
+) -> DnsReply {
+    let mut reply = DnsReply::default();
     let record = |data: RData| Record::from_rdata(name.clone(), ttl, data);
     let is_wanted = |own: RecordType| kind == own || kind == RecordType::ANY;
     match zone.find(path) {
-        Found::Nothing => reply.code = ResponseCode::NXDomain,
-        Found::Machine(addresses) => {
-            reply.answers = of_addresses(addresses, kind).map(record).collect();
+        ZoneLookup::NxDomain => reply.code = ResponseCode::NXDomain,
+        ZoneLookup::Machine(addresses) => {
+            reply.answers = address_rdata(addresses, kind).map(record).collect();
         }
-        Found::Address(address) => {
-            reply.answers = of_addresses(&[address], kind).map(record).collect();
+        ZoneLookup::Address(address) => {
+            reply.answers = address_rdata(&[address], kind).map(record).collect();
         }
-        Found::Folder if path.is_empty() => {
+        ZoneLookup::EmptyNonTerminal if path.is_empty() => {
             let own = [(RecordType::SOA, soa(domain)), (RecordType::NS, RData::NS(NS(domain.clone())))];
             reply.answers =
                 own.into_iter().filter(|(own, _)| is_wanted(*own)).map(|(_, data)| record(data)).collect();
         }
-        Found::Folder => {}
-        Found::Service(mut targets) => {
+        ZoneLookup::EmptyNonTerminal => {}
+        ZoneLookup::Service(mut targets) => {
             let first = turn % targets.len();
             targets.rotate_left(first);
-            let addresses = targets.iter().flat_map(|target| of_addresses(&target.addresses, kind));
+            let addresses = targets.iter().flat_map(|target| address_rdata(&target.addresses, kind));
             reply.answers = addresses.map(record).collect();
             for target in &targets {
                 if is_wanted(RecordType::SRV)
-                    && let (Some(port), Some(machine)) = (target.port, machine(domain, target))
+                    && let (Some(port), Some(machine)) = (target.port, srv_target(domain, target))
                 {
-                    let own = of_addresses(&target.addresses, RecordType::ANY);
-                    reply.more.extend(own.map(|data| Record::from_rdata(machine.clone(), ttl, data)));
+                    let own = address_rdata(&target.addresses, RecordType::ANY);
+                    reply.additionals.extend(own.map(|data| Record::from_rdata(machine.clone(), ttl, data)));
                     reply.answers.push(record(RData::SRV(SRV::new(1, 1, port, machine))));
                 }
                 if is_wanted(RecordType::TXT)
@@ -76,22 +73,22 @@ pub fn reply(
             }
         }
     }
-    keep_each_once(&mut reply.answers);
-    keep_each_once(&mut reply.more);
+    deduplicate(&mut reply.answers);
+    deduplicate(&mut reply.additionals);
     if reply.answers.is_empty() {
         reply.soa = Some(Record::from_rdata(domain.clone(), NEGATIVE_TTL, soa(domain)));
     }
     reply
 }
 
-/// Two of a service on one machine have one address: a set of records has no duplicates (RFC 2181, section 5).
-fn keep_each_once(records: &mut Vec<Record>) {
+/// Instances on one machine share an address, but an RRset must not have duplicates (RFC 2181, section 5).
+fn deduplicate(records: &mut Vec<Record>) {
     let mut seen = HashSet::new();
     records.retain(|record| seen.insert((record.name.clone(), record.data.clone())));
 }
 
-/// The addresses of the kind that is asked for, as records' data.
-fn of_addresses(addresses: &[IpAddr], kind: RecordType) -> impl Iterator<Item = RData> + '_ {
+/// Returns A and AAAA data for the addresses that match the query type.
+fn address_rdata(addresses: &[IpAddr], kind: RecordType) -> impl Iterator<Item = RData> + '_ {
     addresses.iter().filter_map(move |address| match (address, kind) {
         (IpAddr::V4(address), RecordType::A | RecordType::ANY) => Some(RData::A(A(*address))),
         (IpAddr::V6(address), RecordType::AAAA | RecordType::ANY) => Some(RData::AAAA(AAAA(*address))),
@@ -99,10 +96,10 @@ fn of_addresses(addresses: &[IpAddr], kind: RecordType) -> impl Iterator<Item = 
     })
 }
 
-/// A name that leads to where a service is reached: its machine's, or that of an address of its own.
-fn machine(domain: &Name, target: &Target) -> Option<Name> {
-    let name = match target.addresses.first().filter(|_| target.is_elsewhere) {
-        Some(address) => format!("{}.addr", label(address)),
+/// Returns the SRV target: the machine's name, or a name under `addr` if the service has its own address.
+fn srv_target(domain: &Name, target: &ServiceTarget) -> Option<Name> {
+    let name = match target.addresses.first().filter(|_| target.has_own_address) {
+        Some(address) => format!("{}.addr", address_label(address)),
         None => format!("{}.machine", target.machine),
     };
     Name::from_str(&name).ok()?.append_domain(domain).ok()
@@ -125,7 +122,7 @@ mod tests {
         let name = Name::from_str("many.service.muster.").unwrap();
         let ask = |kind| {
             let reply = reply(&zone(), &domain, &name, "many.service", kind, 5, 0);
-            (reply.answers.len(), reply.more.len())
+            (reply.answers.len(), reply.additionals.len())
         };
         assert_eq!(ask(RecordType::A), (1, 0));
         assert_eq!(ask(RecordType::SRV), (2, 1));

@@ -1,4 +1,4 @@
-//! Answers questions of the DNS for services that beat, and for machines, from a copy of their keys.
+//! DNS server for machines and for services with heartbeats. It answers from a mirror of their keys.
 
 mod answer;
 mod wildcard;
@@ -22,49 +22,50 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::copy::Copy;
+use super::mirror::HeartbeatMirror;
 use crate::client::{Client, GetOptions};
 use crate::model::ENGINE_LEASE;
 use wildcard::WildcardSocket;
 use zone::Zone;
 
-/// How long a connection may be silent.
-const SILENCE: Duration = Duration::from_secs(10);
-/// How many answers may wait for a slow reader of one connection.
-const ANSWERS: usize = 32;
-/// How large an answer over UDP may be for those who say that they take it, in bytes (dnsflagday.net/2020).
-const PAYLOAD: u16 = 1232;
-/// Changes that come so soon after another are taken in together.
-const PAUSE: Duration = Duration::from_millis(20);
-/// How often it is looked whether the store is there.
-const LOOK_EVERY: Duration = Duration::from_secs(3);
+const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limit per TCP connection.
+const MAX_QUEUED_RESPONSES: usize = 32;
+/// Largest EDNS payload, as recommended by dnsflagday.net/2020.
+const MAX_UDP_PAYLOAD_BYTES: u16 = 1232;
+/// Minimum time between rebuilds of the zone.
+const CHANGE_BATCH_DELAY: Duration = Duration::from_millis(20);
+const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How names are answered.
 #[derive(Clone, Debug)]
-pub struct Settings {
-    /// Where to listen, over UDP and TCP.
+pub struct DnsServerSettings {
+    /// Addresses to listen on, for both UDP and TCP.
     pub listen: Vec<SocketAddr>,
-    /// Below which name everything is.
+    /// The zone's origin.
     pub domain: String,
-    /// For how many seconds others may remember an answer.
+    /// TTL of records, in seconds.
     pub ttl: u32,
-    /// How old the copy may be while the store is away.
-    pub stale: Duration,
+    /// Time for which queries are still answered while the store is unreachable.
+    pub max_staleness: Duration,
 }
 
-/// Listens, calls `ready`, and answers until it is dropped.
+/// Binds the sockets, calls `ready` and serves until the future is dropped.
 ///
 /// # Errors
-/// It cannot listen there, or `domain` is no name.
-pub async fn serve(client: &Client, settings: &Settings, ready: impl FnOnce()) -> io::Result<Infallible> {
+/// An address cannot be bound, or the domain is invalid.
+pub async fn serve(
+    client: &Client,
+    settings: &DnsServerSettings,
+    ready: impl FnOnce(),
+) -> io::Result<Infallible> {
     let domain = Name::from_ascii(&settings.domain).map_err(io::Error::other)?;
-    let names = Arc::new(Names { zone: RwLock::default(), seen: Mutex::default() });
-    let answerer = Answerer {
+    let names = Arc::new(ZoneMirror { zone: RwLock::default(), last_contact: Mutex::default() });
+    let answerer = DnsHandler {
         names: names.clone(),
         domain: domain.to_lowercase().append_domain(&Name::root()).map_err(io::Error::other)?,
         ttl: settings.ttl,
-        stale: settings.stale,
-        turn: Arc::default(),
+        stale: settings.max_staleness,
+        query_counter: Arc::default(),
     };
     let mut server = Server::new(answerer.clone());
     let mut wildcard_servers = JoinSet::new();
@@ -77,73 +78,78 @@ pub async fn serve(client: &Client, settings: &Settings, ready: impl FnOnce()) -
         } else {
             server.register_socket(socket);
         }
-        server.register_listener(TcpListener::bind(address).await.map_err(failed)?, SILENCE, ANSWERS);
+        server.register_listener(
+            TcpListener::bind(address).await.map_err(failed)?,
+            TCP_IDLE_TIMEOUT,
+            MAX_QUEUED_RESPONSES,
+        );
     }
     ready();
-    tokio::join!(names.follow(client), names.look(client)).0
+    tokio::join!(names.follow(client), names.probe_store(client)).0
 }
 
-/// What is known of the store's names.
-struct Names {
+struct ZoneMirror {
     zone: RwLock<Option<Arc<Zone>>>,
-    /// When the store last answered.
-    seen: Mutex<Option<Instant>>,
+    /// Time of the store's last response.
+    last_contact: Mutex<Option<Instant>>,
 }
 
-impl Names {
+impl ZoneMirror {
     async fn follow(&self, client: &Client) -> io::Result<Infallible> {
-        let mut copy = Copy::open(client);
+        let mut copy = HeartbeatMirror::open(client);
         loop {
             copy.changed().await;
             if let Some(zone) = copy.read(Zone::new) {
                 *self.zone.write().expect("nobody panics with it") = Some(Arc::new(zone));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(CHANGE_BATCH_DELAY).await;
         }
     }
 
-    async fn look(&self, client: &Client) -> Infallible {
+    async fn probe_store(&self, client: &Client) -> Infallible {
         let mut was_there = true;
         loop {
             let said = client.get(ENGINE_LEASE, &GetOptions::linearizable()).await;
-            // Whatever it says, it is there.
+            // An API error also proves that the store is reachable.
             let away = said.err().filter(|error| error.api().is_none());
             if away.is_none() {
-                *self.seen.lock().expect("nobody panics with it") = Some(Instant::now());
+                *self.last_contact.lock().expect("nobody panics with it") = Some(Instant::now());
             }
             match &away {
-                Some(error) if was_there => tracing::warn!("answering from a copy: {error}"),
-                None if !was_there => tracing::info!("the store answers again"),
+                Some(error) if was_there => {
+                    tracing::warn!(%error, "store unreachable; answering DNS queries from cached data")
+                }
+                None if !was_there => tracing::info!("store reachable again; DNS data is being updated"),
                 _ => {}
             }
             was_there = away.is_none();
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(STORE_PROBE_INTERVAL).await;
         }
     }
 
-    /// The names, unless they are too old.
-    fn now(&self, stale: Duration) -> Option<Arc<Zone>> {
-        let seen = *self.seen.lock().expect("nobody panics with it");
+    /// Returns the zone, unless the store has been unreachable for longer than `stale`.
+    fn current_zone(&self, stale: Duration) -> Option<Arc<Zone>> {
+        let seen = *self.last_contact.lock().expect("nobody panics with it");
         let zone = self.zone.read().expect("nobody panics with it").clone();
-        zone.filter(|_| seen.is_some_and(|seen| seen.elapsed() <= stale + LOOK_EVERY))
+        zone.filter(|_| seen.is_some_and(|seen| seen.elapsed() <= stale + STORE_PROBE_INTERVAL))
     }
 }
 
-/// An odd number without any pattern: 2^64 divided by the golden ratio.
-const SCATTER: usize = 0x9E37_79B9_7F4A_7C15;
+/// Multiplier for Fibonacci hashing: 2^64 divided by the golden ratio.
+const ROTATION_MULTIPLIER: usize = 0x9E37_79B9_7F4A_7C15;
 
 #[derive(Clone)]
-struct Answerer {
-    names: Arc<Names>,
+struct DnsHandler {
+    names: Arc<ZoneMirror>,
     domain: Name,
     ttl: u32,
     stale: Duration,
-    turn: Arc<AtomicUsize>,
+    query_counter: Arc<AtomicUsize>,
 }
 
-impl Answerer {
-    /// What is said to a request; the code alone if it is none for us.
-    fn reply(&self, request: &Request) -> Result<answer::Reply, ResponseCode> {
+impl DnsHandler {
+    /// Returns the reply, or an error code if the request cannot be answered from the zone.
+    fn reply(&self, request: &Request) -> Result<answer::DnsReply, ResponseCode> {
         if request.metadata.op_code != OpCode::Query {
             return Err(ResponseCode::NotImp);
         }
@@ -152,12 +158,12 @@ impl Answerer {
         if !self.domain.zone_of(&name) {
             return Err(ResponseCode::Refused);
         }
-        let zone = self.names.now(self.stale).ok_or(ResponseCode::ServFail)?;
+        let zone = self.names.current_zone(self.stale).ok_or(ResponseCode::ServFail)?;
         let depth = usize::from(name.num_labels() - self.domain.num_labels());
         let labels: Vec<String> =
             name.iter().take(depth).map(|label| String::from_utf8_lossy(label).to_lowercase()).collect();
-        // Scattered: a resolver asks for both kinds of addresses each time, and one kind would always begin with the same.
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed).wrapping_mul(SCATTER) >> 16;
+        // Hash the counter: resolvers query A and AAAA in pairs, so plain rotation could give each type a fixed order.
+        let turn = self.query_counter.fetch_add(1, Ordering::Relaxed).wrapping_mul(ROTATION_MULTIPLIER) >> 16;
         let asked = info.query.original().name();
         Ok(answer::reply(
             &zone,
@@ -172,7 +178,7 @@ impl Answerer {
 }
 
 #[async_trait]
-impl RequestHandler for Answerer {
+impl RequestHandler for DnsHandler {
     async fn handle_request<R: ResponseHandler, T: Time>(
         &self,
         request: &Request,
@@ -182,7 +188,7 @@ impl RequestHandler for Answerer {
         // RFC 6891, section 6.1.3.
         let is_newer = request.edns.as_ref().is_some_and(|edns| edns.version() > 0);
         let reply = if is_newer { Err(ResponseCode::BADVERS) } else { self.reply(request) };
-        let reply = reply.unwrap_or_else(|code| answer::Reply { code, ..answer::Reply::default() });
+        let reply = reply.unwrap_or_else(|code| answer::DnsReply { code, ..answer::DnsReply::default() });
         metadata.response_code = reply.code;
         metadata.authoritative = !matches!(
             reply.code,
@@ -191,14 +197,14 @@ impl RequestHandler for Answerer {
         let mut edns = Edns::new();
         let mut builder = MessageResponseBuilder::from_message_request(request);
         if let Some(theirs) = &request.edns {
-            edns.set_max_payload(theirs.max_payload().clamp(512, PAYLOAD));
+            edns.set_max_payload(theirs.max_payload().clamp(512, MAX_UDP_PAYLOAD_BYTES));
             builder.edns(&edns);
         }
-        let response = builder.build(metadata, &reply.answers, [], reply.soa.as_ref(), &reply.more);
+        let response = builder.build(metadata, &reply.answers, [], reply.soa.as_ref(), &reply.additionals);
         match handle.send_response(response).await {
             Ok(info) => info,
             Err(error) => {
-                tracing::debug!(%error, "an answer could not be sent");
+                tracing::debug!(%error, "cannot send a DNS response");
                 let mut metadata = Metadata::response_from_request(&request.metadata);
                 metadata.response_code = ResponseCode::ServFail;
                 hickory_server::proto::op::Header { metadata, counts: Default::default() }.into()

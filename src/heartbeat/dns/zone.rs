@@ -1,102 +1,96 @@
-//! Which names there are: services by what beats for them, and machines. Knows nothing of the DNS but that its names have no case.
+//! Maps names to services and machines. Names are case-insensitive; nothing else here depends on the DNS protocol.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::ids::MachineId;
-use crate::model::beat::{Beat, parse_heartbeat};
+use crate::model::heartbeat_record::{HeartbeatRecord, parse_heartbeat_key};
 use crate::model::machine::MachineInfo;
-use crate::model::tree::Tree;
+use crate::model::tree::DirectoryTree;
 use crate::model::{self, MachineKey};
 
-/// Whether a name is written as machine-ids are (machine-id(5)).
-fn is_id(name: &str) -> bool {
+/// Returns whether `name` has the format of machine-id(5).
+fn is_machine_id(name: &str) -> bool {
     name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// One place where a service is reached.
+/// One instance of a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target {
-    /// The machine, as it is called below `machine`.
+pub struct ServiceTarget {
+    /// The machine's name under the `machine` subdomain.
     pub machine: String,
-    /// Where the service is: at an address of its own, or at all of its machine's.
+    /// The service's own address, or else all addresses of its machine.
     pub addresses: Vec<IpAddr>,
-    /// The address is the service's own.
-    pub is_elsewhere: bool,
-    /// Its port, if it says one.
+    pub has_own_address: bool,
     pub port: Option<u16>,
-    /// What tells it from others of the service.
     pub tags: Vec<String>,
 }
 
-/// The longest part of a name between two dots; a host's may be longer by one.
-const LABEL_BYTES: usize = 63;
+/// Limit of a DNS label. A Linux host name may be one byte longer.
+const MAX_LABEL_BYTES: usize = 63;
 
-/// All names at one moment.
+/// Snapshot of all service and machine names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
-    services: BTreeMap<String, Vec<Target>>,
+    services: BTreeMap<String, Vec<ServiceTarget>>,
     machines: BTreeMap<String, Vec<IpAddr>>,
 }
 
-/// What a name stands for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found<'a> {
-    /// A service.
-    Service(Vec<&'a Target>),
-    /// A machine.
+pub enum ZoneLookup<'a> {
+    Service(Vec<&'a ServiceTarget>),
     Machine(&'a [IpAddr]),
-    /// An address, written out.
+    /// An address encoded in the name, under `addr`.
     Address(IpAddr),
-    /// Nothing but other names below it.
-    Folder,
-    /// Nothing.
-    Nothing,
+    /// The name has no records, but names exist below it.
+    EmptyNonTerminal,
+    NxDomain,
 }
 
 impl Zone {
-    /// The names by copies of the two folders that beats live in.
-    pub fn new(own: &Tree, machines: &Tree) -> Self {
+    /// Builds the zone from the heartbeats directory and the machines directory.
+    pub fn new(own: &DirectoryTree, machines: &DirectoryTree) -> Self {
         let mut zone = Self::default();
         let mut hosts: BTreeMap<MachineId, (String, Vec<IpAddr>)> = BTreeMap::new();
         let mut namesakes: BTreeMap<String, usize> = BTreeMap::new();
         for (key, file) in &machines.files {
-            let Some((id, MachineKey::Info)) = model::machine_key(key) else { continue };
+            let Some((id, MachineKey::Info)) = model::parse_machine_key(key) else { continue };
             let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value) else { continue };
             let addresses = info.addresses.iter().filter_map(|text| text.parse().ok());
             let addresses: Vec<IpAddr> = addresses.filter(|address| !is_local(address)).collect();
             let name = info.hostname.to_lowercase();
             let own_id = id.as_str().to_lowercase();
-            // Host names may be anything, and an id is one machine's alone.
-            if !is_id(&name) && name != own_id {
+            // A host name must not be able to impersonate a machine id.
+            if !is_machine_id(&name) && name != own_id {
                 zone.machines.entry(name.clone()).or_default().extend(&addresses);
             }
             zone.machines.entry(own_id).or_default().extend(&addresses);
             *namesakes.entry(name.clone()).or_default() += 1;
             hosts.insert(id, (name, addresses));
         }
-        // A name that several have leads to all of them: each is told apart by its id. So is one whose name is too long (RFC 1035).
+        // Use the id as SRV target if the host name is shared or too long (RFC 1035).
         for (id, (name, _)) in &mut hosts {
-            let is_long = name.split('.').any(|label| label.len() > LABEL_BYTES);
+            let is_long = name.split('.').any(|label| label.len() > MAX_LABEL_BYTES);
             if is_long || namesakes.get(name).is_some_and(|count| *count > 1) {
                 *name = id.as_str().to_lowercase();
             }
         }
         for (key, file) in own.files.iter().chain(&machines.files) {
-            let Some((name, id)) = parse_heartbeat(key) else { continue };
-            let place = serde_json::from_str::<Beat>(&file.value).map(|beat| beat.place).unwrap_or_default();
+            let Some((name, id)) = parse_heartbeat_key(key) else { continue };
+            let place = serde_json::from_str::<HeartbeatRecord>(&file.value)
+                .map(|beat| beat.place)
+                .unwrap_or_default();
             let (machine, addresses) =
                 hosts.get(&id).cloned().unwrap_or_else(|| (id.as_str().to_lowercase(), Vec::new()));
             let own_address = place.address.as_deref().and_then(|text| text.parse().ok());
             let addresses = own_address.map_or(addresses, |address| vec![address]);
-            // Nobody could reach it.
             if addresses.is_empty() {
                 continue;
             }
-            let target = Target {
+            let target = ServiceTarget {
                 machine,
                 addresses,
-                is_elsewhere: own_address.is_some(),
+                has_own_address: own_address.is_some(),
                 port: place.port,
                 tags: place.tags,
             };
@@ -114,64 +108,67 @@ impl Zone {
         zone
     }
 
-    /// What `path` stands for: a name within the zone in lower case, such as `web.service`, `primary.web.service`, `_web._tcp.service` or
-    /// `m1.machine`.
-    pub fn find(&self, path: &str) -> Found<'_> {
+    /// Looks up a lower-case name relative to the zone, such as `web.service`, `primary.web.service`,
+    /// `_web._tcp.service` or `m1.machine`.
+    pub fn find(&self, path: &str) -> ZoneLookup<'_> {
         if ["", "service", "machine", "addr"].contains(&path) {
-            return Found::Folder;
+            return ZoneLookup::EmptyNonTerminal;
         }
         if let Some(name) = path.strip_suffix(".machine") {
-            let found = self.machines.get(name).map(|addresses| Found::Machine(addresses));
-            return found.unwrap_or_else(|| folder(self.machines.keys(), name));
+            let found = self.machines.get(name).map(|addresses| ZoneLookup::Machine(addresses));
+            return found.unwrap_or_else(|| negative_lookup(self.machines.keys(), name));
         }
         if let Some(digits) = path.strip_suffix(".addr") {
-            return address(digits).map_or(Found::Nothing, Found::Address);
+            return parse_address_label(digits).map_or(ZoneLookup::NxDomain, ZoneLookup::Address);
         }
-        let Some(name) = path.strip_suffix(".service") else { return Found::Nothing };
+        let Some(name) = path.strip_suffix(".service") else { return ZoneLookup::NxDomain };
         if let Some(targets) = self.services.get(name) {
-            return Found::Service(targets.iter().collect());
+            return ZoneLookup::Service(targets.iter().collect());
         }
-        // As RFC 2782 has it, or with a tag in front: both may have dots.
+        // Try the RFC 2782 form and `TAG.SERVICE`. Tags and service names may contain dots.
         let whole = name.strip_suffix("._tcp").or_else(|| name.strip_suffix("._udp"));
         let whole = whole.and_then(|name| self.services.get(name.strip_prefix('_')?));
         let tagged = name.match_indices('.').flat_map(|(dot, _)| {
             let (tag, service) = (&name[..dot], &name[dot + 1..]);
-            let has_tag = move |target: &&Target| target.tags.iter().any(|own| own.to_lowercase() == tag);
+            let has_tag =
+                move |target: &&ServiceTarget| target.tags.iter().any(|own| own.to_lowercase() == tag);
             self.services.get(service).into_iter().flatten().filter(has_tag)
         });
-        let targets: Vec<&Target> = whole.into_iter().flatten().chain(tagged).collect();
+        let targets: Vec<&ServiceTarget> = whole.into_iter().flatten().chain(tagged).collect();
         match targets.is_empty() {
-            true if ["_tcp", "_udp"].contains(&name) && !self.services.is_empty() => Found::Folder,
-            true => folder(self.services.keys(), name),
-            false => Found::Service(targets),
+            true if ["_tcp", "_udp"].contains(&name) && !self.services.is_empty() => {
+                ZoneLookup::EmptyNonTerminal
+            }
+            true => negative_lookup(self.services.keys(), name),
+            false => ZoneLookup::Service(targets),
         }
     }
 }
 
-/// There are names below a name that stands for nothing itself (RFC 8020), or there is nothing.
-fn folder<'a>(mut names: impl Iterator<Item = &'a String>, name: &str) -> Found<'a> {
+/// Distinguishes an empty non-terminal from a name that does not exist (RFC 8020).
+fn negative_lookup<'a>(mut names: impl Iterator<Item = &'a String>, name: &str) -> ZoneLookup<'a> {
     let is_below = |known: &String| known.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
-    if names.any(is_below) { Found::Folder } else { Found::Nothing }
+    if names.any(is_below) { ZoneLookup::EmptyNonTerminal } else { ZoneLookup::NxDomain }
 }
 
-/// The label under which an address is found below `addr`: its bytes in hexadecimal digits.
-pub fn label(address: &IpAddr) -> String {
+/// Encodes an address in hexadecimal, as its label under `addr`.
+pub fn address_label(address: &IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{:08x}", address.to_bits()),
         IpAddr::V6(address) => format!("{:032x}", address.to_bits()),
     }
 }
 
-fn address(digits: &str) -> Option<IpAddr> {
+fn parse_address_label(digits: &str) -> Option<IpAddr> {
     let found = match digits.len() {
         8 => IpAddr::V4(u32::from_str_radix(digits, 16).ok()?.into()),
         32 => IpAddr::V6(u128::from_str_radix(digits, 16).ok()?.into()),
         _ => return None,
     };
-    (label(&found) == digits).then_some(found)
+    (address_label(&found) == digits).then_some(found)
 }
 
-/// Whether others cannot reach a machine by the address.
+/// Returns whether the address is loopback or link-local.
 fn is_local(address: &IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.is_loopback() || address.is_link_local(),
@@ -182,16 +179,16 @@ fn is_local(address: &IpAddr) -> bool {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::model::tree::File;
+    use crate::model::tree::VersionedValue;
 
-    fn tree(files: &[(&str, &str)]) -> Tree {
+    fn tree(files: &[(&str, &str)]) -> DirectoryTree {
         let file = |(key, value): &(&str, &str)| {
-            (key.to_string(), File { value: value.to_string(), modified_index: 1 })
+            (key.to_string(), VersionedValue { value: value.to_string(), modified_index: 1 })
         };
-        Tree { exists: true, files: files.iter().map(file).collect(), index: 1 }
+        DirectoryTree { exists: true, files: files.iter().map(file).collect(), index: 1 }
     }
 
-    /// Two machines and what beats on them.
+    /// A zone with two machines and their heartbeats.
     pub(in super::super) fn zone() -> Zone {
         let info = |name: &str, address: &str| {
             format!(
@@ -214,14 +211,14 @@ pub(super) mod tests {
         )
     }
 
-    /// The machines that a name leads to.
+    /// Returns the machines or addresses that a name resolves to.
     fn found(path: &str) -> Vec<String> {
         match zone().find(path) {
-            Found::Service(targets) => targets.iter().map(|target| target.machine.clone()).collect(),
-            Found::Machine(addresses) => addresses.iter().map(ToString::to_string).collect(),
-            Found::Address(address) => vec![address.to_string()],
-            Found::Folder => vec!["folder".into()],
-            Found::Nothing => Vec::new(),
+            ZoneLookup::Service(targets) => targets.iter().map(|target| target.machine.clone()).collect(),
+            ZoneLookup::Machine(addresses) => addresses.iter().map(ToString::to_string).collect(),
+            ZoneLookup::Address(address) => vec![address.to_string()],
+            ZoneLookup::EmptyNonTerminal => vec!["folder".into()],
+            ZoneLookup::NxDomain => Vec::new(),
         }
     }
 
@@ -238,7 +235,7 @@ pub(super) mod tests {
             (vec!["m2.example.org".to_string()], vec!["m2.example.org".to_string()])
         );
         assert!(
-            matches!(zone().find("backup.service"), Found::Service(all) if all[0].addresses == ["10.9.9.9".parse::<IpAddr>().unwrap()])
+            matches!(zone().find("backup.service"), ZoneLookup::Service(all) if all[0].addresses == ["10.9.9.9".parse::<IpAddr>().unwrap()])
         );
         for unknown in ["we.service", "secondary.web.service", "web", "web.machine", "_x._tcp.service"] {
             assert_eq!(found(unknown), Vec::<String>::new(), "{unknown}");
@@ -256,7 +253,7 @@ pub(super) mod tests {
             assert_eq!(found(folder), ["folder"], "{folder}");
         }
         for text in ["10.9.9.9", "fd00::2"] {
-            assert_eq!(found(&format!("{}.addr", label(&text.parse().unwrap()))), [text]);
+            assert_eq!(found(&format!("{}.addr", address_label(&text.parse().unwrap()))), [text]);
         }
         assert!(found("+a090909.addr").is_empty() && found("x.addr").is_empty());
     }

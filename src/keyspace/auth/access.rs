@@ -1,49 +1,44 @@
-//! Whether somebody may do something to a key.
+//! Checks a principal's access to a key against the patterns of its roles.
 
-use super::{Auth, GUEST, ROOT};
-use crate::keyspace::Tally;
+use super::{AuthState, GUEST, ROOT};
+use crate::keyspace::OperationCount;
 
-/// Who asks, after the password was checked.
+/// Identity of a client after authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Who<'a> {
-    /// Somebody who did not say.
+pub enum Principal<'a> {
+    /// An anonymous client.
     Guest,
-    /// A user.
     User(&'a str),
 }
 
-/// What is to be done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Access<'a> {
-    /// The key as the request's path had it: a slash at its end counts.
+pub struct KeyAccess<'a> {
+    /// The key as spelled in the request path; a trailing slash is significant.
     pub path: &'a [u8],
-    /// With everything below.
     pub recursive: bool,
-    /// A write; a read otherwise.
     pub write: bool,
 }
 
-impl Auth {
-    /// Whether one of the roles of `who` allows it, whether requests are checked or not. The roles that were looked for
-    /// are counted in `lookups`: etcd counts them as reads of its store.
+impl AuthState {
+    /// Whether a role of `who` allows `access`, even if auth is disabled. Adds each role lookup to `lookups`, because
+    /// etcd counts them as store reads.
     ///
-    /// A request for a whole directory needs a pattern that ends in `*`. For a guest etcd makes no such difference.
-    pub fn allows(&self, who: Who, access: Access, lookups: &mut Tally) -> bool {
+    /// Recursive access needs a pattern that ends in `*`. As in etcd, guests are exempt from this rule.
+    pub fn allows(&self, who: Principal, access: KeyAccess, lookups: &mut OperationCount) -> bool {
         match who {
-            Who::Guest => self.role_allows(GUEST, Access { recursive: false, ..access }, lookups),
-            Who::User(name) => {
+            Principal::Guest => self.role_allows(GUEST, KeyAccess { recursive: false, ..access }, lookups),
+            Principal::User(name) => {
                 let Some((name, user)) = self.user(name.as_bytes()) else { return false };
                 user.roles(name).any(|role| self.role_allows(role, access, lookups))
             }
         }
     }
 
-    /// Whether a user has role root.
     pub fn is_root(&self, name: &str) -> bool {
         self.user(name.as_bytes()).is_some_and(|(name, user)| user.roles(name).any(|role| role == ROOT))
     }
 
-    fn role_allows(&self, name: &str, access: Access, lookups: &mut Tally) -> bool {
+    fn role_allows(&self, name: &str, access: KeyAccess, lookups: &mut OperationCount) -> bool {
         if name == ROOT {
             return true;
         }
@@ -55,31 +50,34 @@ impl Auth {
     }
 }
 
-/// Where a `*` between two slashes stands for one name. In all other patterns it stands for itself, as in etcd.
-const OWN: &str = "/muster/";
+/// In patterns with this prefix, `/*/` matches any one path component. Elsewhere it is literal, as in etcd.
+const MUSTER_PREFIX: &str = "/muster/";
 
-/// A `*` at the end stands for whatever follows; everything else is meant as it is written, but for [`OWN`].
+/// Matches a path against a pattern. A trailing `*` matches any suffix; the rest is literal, except below
+/// [`MUSTER_PREFIX`].
 ///
-/// In etcd `/a/*` stands for `/a/` as well, which is the directory itself. Below [`OWN`] that is for reads alone: whoever may
-/// write what is in a directory may not put a file in its place.
-fn matches(pattern: &str, Access { path, recursive, write }: Access) -> bool {
+/// In etcd `/a/*` also matches `/a/`, the directory itself. Below [`MUSTER_PREFIX`] this holds only for reads, so that
+/// write access to a directory's contents does not allow replacing the directory with a file.
+fn matches(pattern: &str, KeyAccess { path, recursive, write }: KeyAccess) -> bool {
     match pattern.strip_suffix('*') {
         Some(begin) => {
-            let is_inside = !write || !begin.ends_with('/') || !begin.starts_with(OWN);
-            behind(begin, path).is_some_and(|rest| is_inside || names_something(rest))
+            let is_inside = !write || !begin.ends_with('/') || !begin.starts_with(MUSTER_PREFIX);
+            strip_pattern(begin, path).is_some_and(|rest| is_inside || has_component(rest))
         }
-        None => !recursive && !pattern.is_empty() && behind(pattern, path).is_some_and(<[u8]>::is_empty),
+        None => {
+            !recursive && !pattern.is_empty() && strip_pattern(pattern, path).is_some_and(<[u8]>::is_empty)
+        }
     }
 }
 
-/// Whether there is a name in the rest of a path.
-fn names_something(rest: &[u8]) -> bool {
+/// Whether `rest` has a path component other than `.` and `..`.
+fn has_component(rest: &[u8]) -> bool {
     rest.split(|byte| *byte == b'/').any(|name| !matches!(name, b"" | b"." | b".."))
 }
 
-/// What follows in `path` on what `pattern` stands for, if it begins so.
-fn behind<'a>(mut pattern: &str, mut path: &'a [u8]) -> Option<&'a [u8]> {
-    let is_own = pattern.starts_with(OWN);
+/// Returns the rest of `path` after the prefix that matches `pattern`, or `None` if no prefix matches.
+fn strip_pattern<'a>(mut pattern: &str, mut path: &'a [u8]) -> Option<&'a [u8]> {
+    let is_own = pattern.starts_with(MUSTER_PREFIX);
     while let Some(slash) = pattern.find("/*/").filter(|_| is_own) {
         path = path.strip_prefix(&pattern.as_bytes()[..=slash])?;
         let name = path.iter().position(|byte| *byte == b'/').filter(|length| *length > 0)?;

@@ -1,102 +1,49 @@
-//! Why a change of users, roles or the switch is refused.
+//! Errors of auth commands.
 
 use crate::keyspace::Blob;
 
-/// A refusal; nothing but the places for the records may have changed.
+/// Reason for rejecting an auth command. Users and roles are unchanged, but the command may have initialized the auth
+/// state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
-    /// There is such a user already.
     #[error("user {name} already exists")]
-    UserExists {
-        /// The name of the user.
-        name: String,
-    },
-    /// There is no such user to change.
+    UserExists { name: String },
     #[error("user {name} does not exist")]
-    NoUser {
-        /// The name of the user.
-        name: String,
-    },
-    /// There is no such user to remove.
+    NoUser { name: String },
     #[error("user {name:?} does not exist")]
-    NoUserToRemove {
-        /// The name of the user.
-        name: Blob,
-    },
-    /// A new user needs a password.
+    NoUserToRemove { name: Blob },
     #[error("user {name} needs a password")]
-    EmptyPassword {
-        /// The name of the user.
-        name: String,
-    },
-    /// The user would stay as it is.
+    EmptyPassword { name: String },
     #[error("nothing of the user would change")]
     UserUnchanged,
-    /// The user has the role already.
     #[error("user {user} has role {role} already")]
-    RoleGranted {
-        /// The name of the user.
-        user: String,
-        /// The name of the role.
-        role: String,
-    },
-    /// The user does not have the role.
+    RoleGranted { user: String, role: String },
     #[error("user {user} does not have role {role}")]
-    RoleNotGranted {
-        /// The name of the user.
-        user: String,
-        /// The name of the role.
-        role: String,
-    },
-    /// The last one who could switch checks off must stay.
+    RoleNotGranted { user: String, role: String },
+    /// The root user is needed to disable auth again.
     #[error("root cannot be removed while auth is enabled")]
     RootNeeded,
-    /// There is such a role already.
     #[error("role {name} already exists")]
-    RoleExists {
-        /// The name of the role.
-        name: String,
-    },
-    /// There is no such role to change.
+    RoleExists { name: String },
     #[error("role {name} does not exist")]
-    NoRole {
-        /// The name of the role.
-        name: String,
-    },
-    /// There is no such role to remove.
+    NoRole { name: String },
     #[error("role {name:?} does not exist")]
-    NoRoleToRemove {
-        /// The name of the role.
-        name: Blob,
-    },
-    /// Role root is as it is.
+    NoRoleToRemove { name: Blob },
     #[error("role root cannot be changed")]
     RootRole,
-    /// The role may read that already.
     #[error("the role may read {pattern} already")]
-    ReadGranted {
-        /// The pattern of keys.
-        pattern: String,
-    },
-    /// The role may write that already.
+    ReadGranted { pattern: String },
     #[error("the role may write {pattern} already")]
-    WriteGranted {
-        /// The pattern of keys.
-        pattern: String,
-    },
-    /// The role would stay as it is.
+    WriteGranted { pattern: String },
     #[error("nothing of the role would change")]
     RoleUnchanged,
-    /// There are so many users and roles, or such large ones.
-    #[error("users and roles take more than {} MiB", super::AUTH_BYTES >> 20)]
+    #[error("users and roles take more than {} MiB", super::MAX_AUTH_BYTES >> 20)]
     TooLarge,
-    /// Without user root nobody could switch checks off again.
+    /// Auth cannot be enabled without a root user, which is needed to disable it again.
     #[error("there is no user root")]
     NoRootUser,
-    /// Requests are checked already.
     #[error("auth is enabled already")]
     AlreadyEnabled,
-    /// Requests are not checked anyway.
     #[error("auth is disabled already")]
     AlreadyDisabled,
 }

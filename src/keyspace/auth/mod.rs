@@ -1,8 +1,8 @@
-//! Who may do what: users, roles, the switch, and etcd's rules for changing and asking them.
+//! Access control state: users, roles and whether auth is enabled, with etcd's rules for changing and querying them.
 //!
-//! Every change takes indexes as in etcd, which keeps these records in a hidden part of its own store: one each, and
-//! four more for the first, which makes the places where they lie. All conditions are looked at here, inside the log,
-//! so that two nodes never disagree on them.
+//! etcd keeps these records as hidden keys, so each change consumes one store index. The first change consumes four
+//! more, for the keys that etcd creates to initialize auth. All preconditions are checked when the log entry is applied,
+//! so members never disagree about them.
 
 mod access;
 mod command;
@@ -10,123 +10,111 @@ mod error;
 mod role;
 mod user;
 
-pub use access::{Access, Who};
+pub use access::{KeyAccess, Principal};
 pub use command::{AuthCommand, PasswordHash};
 pub use error::AuthError;
-pub use role::{Permissions, Role};
-pub use user::User;
+pub use role::{Permissions, StoredRole};
+pub use user::StoredUser;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Counters;
+use super::OperationCounters;
 
-/// The user and the role that may do everything.
+/// Name of the superuser and of the role that allows everything.
 pub const ROOT: &str = "root";
 
-/// The role of whoever does not say who he is.
+/// Role of anonymous clients.
 pub const GUEST: &str = "guest";
 
-/// What the names of users and roles begin with that are machines of a cluster with an authority of its own.
-const MACHINES: [&str; 2] = ["machine:", "store:"];
+/// Name prefixes of the users and roles that represent machines in a cluster with its own CA.
+const MACHINE_NAME_PREFIXES: [&str; 2] = ["machine:", "store:"];
 
-/// Indexes that the first write takes in addition: three directories and the switch.
-const FIRST_STEPS: u64 = 4;
+/// Extra store indexes that the first auth write consumes: etcd creates three directories and the enabled flag.
+const INIT_INDEXES: u64 = 4;
 
-/// Bytes that users and roles may take together: they are one record of a snapshot and of a backup, and are copied at
-/// each change.
-pub const AUTH_BYTES: usize = 10 << 20;
+/// Limit on the total size of users and roles. They form one record in snapshots and backups, and each change copies
+/// them.
+pub const MAX_AUTH_BYTES: usize = 10 << 20;
 
-/// What a user or a role takes beside its texts, and a text beside itself, in bytes: at least as much as when it is
-/// encoded.
-const RECORD_BYTES: usize = 64;
-const TEXT_BYTES: usize = 8;
+/// Size of a user or role without its strings. Both overheads are upper bounds on the encoded size.
+const RECORD_OVERHEAD_BYTES: usize = 64;
+const STRING_OVERHEAD_BYTES: usize = 8;
 
-/// Users, roles and the switch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Auth {
+pub struct AuthState {
     used: bool,
     enabled: bool,
-    users: BTreeMap<String, User>,
-    roles: BTreeMap<String, Role>,
+    users: BTreeMap<String, StoredUser>,
+    roles: BTreeMap<String, StoredRole>,
 }
 
-/// What a change that was not refused made.
+/// Result of a successful auth command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reply {
-    /// A user was written.
+pub enum AuthChange {
     User {
-        /// The name.
         name: String,
-        /// The roles as they are stored now; `None` where none were ever given.
+        /// The user's roles after the change; `None` if roles were never set.
         roles: Option<Vec<String>>,
-        /// The user is new, and it was not clear from the request that it would be.
+        /// Whether `PutUser` created the user. Always false for `CreateUser`.
         created: bool,
     },
-    /// A role was written.
     Role {
-        /// The name.
         name: String,
-        /// What is stored now.
-        role: Role,
-        /// The role is new.
+        role: StoredRole,
         created: bool,
     },
-    /// There is nothing to tell.
+    /// The command has no data to return.
     Done,
 }
 
-/// What came of a command.
-pub(super) struct Outcome {
-    /// How many indexes it took; a refused command may have been the first.
-    pub steps: u64,
-    /// What it made, or why it was refused.
-    pub result: Result<Reply, AuthError>,
+pub(super) struct AuthCommandResult {
+    /// Can be nonzero for a rejected command, if it initialized the auth state.
+    pub consumed_indexes: u64,
+    pub result: Result<AuthChange, AuthError>,
 }
 
-/// What some texts take, in bytes.
-fn weight<'a>(texts: impl IntoIterator<Item = &'a String>) -> usize {
-    texts.into_iter().map(|text| text.len() + TEXT_BYTES).sum()
+/// Returns the approximate encoded size of the strings.
+fn approx_bytes<'a>(texts: impl IntoIterator<Item = &'a String>) -> usize {
+    texts.into_iter().map(|text| text.len() + STRING_OVERHEAD_BYTES).sum()
 }
 
-/// A role that nobody writes down: it may do everything.
-pub(super) fn root_role() -> Role {
-    Role::allowing_all()
+/// Returns the built-in root role, which allows everything and is never stored.
+pub(super) fn root_role() -> StoredRole {
+    StoredRole::allowing_all()
 }
 
-impl Auth {
-    /// Whether requests are checked.
+impl AuthState {
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Whether anything was ever written; etcd finds no switch before that.
-    pub fn is_used(&self) -> bool {
+    /// Whether an auth write has ever been applied. Until then etcd's lookup of the enabled flag fails.
+    pub fn is_initialized(&self) -> bool {
         self.used
     }
 
-    /// A user.
-    pub fn user(&self, name: &[u8]) -> Option<(&str, &User)> {
+    pub fn user(&self, name: &[u8]) -> Option<(&str, &StoredUser)> {
         let (name, user) = self.users.get_key_value(std::str::from_utf8(name).ok()?)?;
         Some((name, user))
     }
 
-    /// A role; root is always there.
-    pub fn role(&self, name: &[u8]) -> Option<Cow<'_, Role>> {
+    /// Looks up a role. The root role always exists.
+    pub fn role(&self, name: &[u8]) -> Option<Cow<'_, StoredRole>> {
         if name == ROOT.as_bytes() {
             return Some(Cow::Owned(root_role()));
         }
         self.roles.get(std::str::from_utf8(name).ok()?).map(Cow::Borrowed)
     }
 
-    /// The users in the order of their names. As in any listing, those that begin with `_` are hidden.
-    pub fn users(&self) -> impl Iterator<Item = (&str, &User)> {
+    /// Returns the users sorted by name. Omits names that start with `_`, as key listings do.
+    pub fn users(&self) -> impl Iterator<Item = (&str, &StoredUser)> {
         self.users.iter().map(|(name, user)| (name.as_str(), user)).filter(|(name, _)| !name.starts_with('_'))
     }
 
-    /// The names of the roles in their order, root among them, hidden ones left out.
+    /// Returns the sorted role names, including root. Omits names that start with `_`.
     pub fn role_names(&self) -> Vec<&str> {
         let mut names: Vec<&str> =
             self.roles.keys().map(String::as_str).filter(|name| !name.starts_with('_')).collect();
@@ -135,10 +123,12 @@ impl Auth {
         names
     }
 
-    /// These users and roles as a backup brings them back into a cluster with an authority of its own, which has `now`. Nobody
-    /// is lost who is there; what machines and guests may do stays, and so does the switch.
-    pub(super) fn back_in(&self, now: &Self) -> Self {
-        let is_machine = |name: &str| MACHINES.iter().any(|begin| name.starts_with(begin));
+    /// Merges this state, taken from a backup, into `now`, the current state of a cluster with its own CA.
+    ///
+    /// No current user or role is removed, and those of machines are not overwritten. If auth is enabled now, it stays
+    /// enabled and keeps its guest role.
+    pub(super) fn merged_into(&self, now: &Self) -> Self {
+        let is_machine = |name: &str| MACHINE_NAME_PREFIXES.iter().any(|begin| name.starts_with(begin));
         let mut all = now.clone();
         let users = self.users.iter().filter(|(name, _)| !is_machine(name));
         all.users.extend(users.map(|(name, user)| (name.clone(), user.clone())));
@@ -150,29 +140,32 @@ impl Auth {
         all
     }
 
-    /// About how many bytes users and roles take.
-    fn weight(&self) -> usize {
-        let users: usize = self.users.iter().map(|(name, user)| user.weight(name)).sum();
-        users + self.roles.iter().map(|(name, role)| role.weight(name)).sum::<usize>()
+    fn approx_bytes(&self) -> usize {
+        let users: usize = self.users.iter().map(|(name, user)| user.approx_bytes(name)).sum();
+        users + self.roles.iter().map(|(name, role)| role.approx_bytes(name)).sum::<usize>()
     }
 
-    /// Carries out one command, and counts it as etcd counts the operations on its own store that it makes of it.
-    pub(super) fn apply(&mut self, command: &AuthCommand, counters: &mut Counters) -> Outcome {
-        let mut work = Work { auth: self, counters, steps: 0 };
+    /// Applies a command and counts the store operations that etcd would perform for it.
+    pub(super) fn apply(
+        &mut self,
+        command: &AuthCommand,
+        counters: &mut OperationCounters,
+    ) -> AuthCommandResult {
+        let mut work = AuthExecutor { auth: self, counters, consumed_indexes: 0 };
         let result = work.run(command);
-        Outcome { steps: work.steps, result }
+        AuthCommandResult { consumed_indexes: work.consumed_indexes, result }
     }
 }
 
-/// One command being carried out.
-pub(super) struct Work<'a> {
-    pub(super) auth: &'a mut Auth,
-    pub(super) counters: &'a mut Counters,
-    steps: u64,
+/// Context for applying one auth command.
+pub(super) struct AuthExecutor<'a> {
+    pub(super) auth: &'a mut AuthState,
+    pub(super) counters: &'a mut OperationCounters,
+    consumed_indexes: u64,
 }
 
-impl Work<'_> {
-    fn run(&mut self, command: &AuthCommand) -> Result<Reply, AuthError> {
+impl AuthExecutor<'_> {
+    fn run(&mut self, command: &AuthCommand) -> Result<AuthChange, AuthError> {
         match command {
             AuthCommand::CreateUser { name, hash, roles } => {
                 self.create_user(name, hash.as_ref(), Some(roles))
@@ -194,29 +187,28 @@ impl Work<'_> {
         }
     }
 
-    /// Makes the places for the records, before the first of them; stays even when the command is refused then.
-    fn prepare(&mut self) {
+    /// Accounts for the keys that etcd creates before its first auth write. Not undone if the command is then rejected.
+    fn ensure_initialized(&mut self) {
         if !self.auth.used {
             self.auth.used = true;
-            self.steps += FIRST_STEPS;
-            self.counters.creates.success += FIRST_STEPS;
+            self.consumed_indexes += INIT_INDEXES;
+            self.counters.creates.success += INIT_INDEXES;
         }
     }
 
-    /// Makes sure that there is room for a user or a role of `after` bytes in place of one of `before`.
-    fn make_room(&self, before: usize, after: usize) -> Result<(), AuthError> {
-        if after > before && self.auth.weight() - before + after > AUTH_BYTES {
+    /// Fails if growing a user or role from `before` to `after` bytes would exceed [`MAX_AUTH_BYTES`].
+    fn check_size_limit(&self, before: usize, after: usize) -> Result<(), AuthError> {
+        if after > before && self.auth.approx_bytes() - before + after > MAX_AUTH_BYTES {
             return Err(AuthError::TooLarge);
         }
         Ok(())
     }
 
-    /// Takes the index of one write.
-    fn step(&mut self) {
-        self.steps += 1;
+    fn consume_index(&mut self) {
+        self.consumed_indexes += 1;
     }
 
-    fn enable(&mut self) -> Result<Reply, AuthError> {
+    fn enable(&mut self) -> Result<AuthChange, AuthError> {
         if self.auth.enabled {
             return Err(AuthError::AlreadyEnabled);
         }
@@ -228,21 +220,21 @@ impl Work<'_> {
         let has_guest = self.auth.roles.contains_key(GUEST);
         self.counters.gets.count(has_guest);
         if !has_guest {
-            self.create_role(GUEST, &Role::allowing_all())?;
+            self.create_role(GUEST, &StoredRole::allowing_all())?;
         }
-        self.switch(true)
+        self.set_enabled(true)
     }
 
-    fn disable(&mut self) -> Result<Reply, AuthError> {
-        if self.auth.enabled { self.switch(false) } else { Err(AuthError::AlreadyDisabled) }
+    fn disable(&mut self) -> Result<AuthChange, AuthError> {
+        if self.auth.enabled { self.set_enabled(false) } else { Err(AuthError::AlreadyDisabled) }
     }
 
-    fn switch(&mut self, on: bool) -> Result<Reply, AuthError> {
-        self.prepare();
+    fn set_enabled(&mut self, on: bool) -> Result<AuthChange, AuthError> {
+        self.ensure_initialized();
         self.auth.enabled = on;
         self.counters.updates.success += 1;
-        self.step();
-        Ok(Reply::Done)
+        self.consume_index();
+        Ok(AuthChange::Done)
     }
 }
 

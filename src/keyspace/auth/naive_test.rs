@@ -1,4 +1,4 @@
-//! Users and roles beside two maps, under random commands, and every right beside what its pattern says.
+//! Property tests that compare auth commands and access checks with a reference model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,11 +6,11 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::keyspace::{Blob, Counters, Tally};
+use crate::keyspace::{Blob, OperationCount, OperationCounters};
 
-/// Users with their passwords and their roles, roles with what may be read and written.
+/// Reference model: maps users to password and roles, and roles to read and write patterns.
 #[derive(Debug, Default)]
-struct Naive {
+struct AuthModel {
     users: BTreeMap<String, (&'static str, Option<Vec<String>>)>,
     roles: BTreeMap<String, [Vec<String>; 2]>,
     enabled: bool,
@@ -79,7 +79,7 @@ fn hash() -> impl Strategy<Value = Option<PasswordHash>> {
 }
 
 fn command() -> impl Strategy<Value = AuthCommand> {
-    let role = permissions().prop_map(|permissions| Role { permissions, grant: None, revoke: None });
+    let role = permissions().prop_map(|permissions| StoredRole { permissions, grant: None, revoke: None });
     prop_oneof![
         3 => (name(), hash(), vec(name(), 1..3))
             .prop_map(|(name, hash, roles)| AuthCommand::CreateUser { name, hash, roles }),
@@ -96,7 +96,8 @@ fn command() -> impl Strategy<Value = AuthCommand> {
     ]
 }
 
-/// Adds some to others, of which none may be there, and takes some away.
+/// Returns `old` plus `add` minus `take`. `None` if an added item exists, or if `all_there` is set and a removed item is
+/// missing.
 fn changed(old: &[String], add: &[String], take: &[String], all_there: bool) -> Option<Vec<String>> {
     let mut set: BTreeSet<String> = old.iter().cloned().collect();
     let added = add.iter().all(|one| set.insert(one.clone()));
@@ -104,7 +105,7 @@ fn changed(old: &[String], add: &[String], take: &[String], all_there: bool) -> 
     (added && (missing == 0 || !all_there)).then(|| set.into_iter().collect())
 }
 
-impl Naive {
+impl AuthModel {
     fn with_root(name: &str, roles: Option<&Vec<String>>) -> Vec<String> {
         let mut roles = roles.cloned().unwrap_or_default();
         if name == ROOT && !roles.iter().any(|role| role == ROOT) {
@@ -113,7 +114,7 @@ impl Naive {
         roles
     }
 
-    /// Whether the command is carried out.
+    /// Applies the command and returns whether it was accepted.
     fn take(&mut self, command: &AuthCommand) -> bool {
         let password = |hash: &Option<PasswordHash>| match hash.as_ref().map(PasswordHash::as_str) {
             Some("one") => Some("one"),
@@ -121,7 +122,7 @@ impl Naive {
             None => None,
         };
         let prepared = match command {
-            // These are looked at before anything is written.
+            // These cases are rejected before the auth state is initialized.
             AuthCommand::CreateUser { hash: None, .. } => false,
             AuthCommand::CreateRole { name, .. } | AuthCommand::UpdateRole { name, .. } if name == ROOT => {
                 false
@@ -209,8 +210,8 @@ impl Naive {
         done
     }
 
-    /// A role keeps no pattern twice; whether that is a change is said by the keyspace alone, which knows the order in
-    /// which patterns were given.
+    /// Updates a role and deduplicates its patterns. Only the real keyspace decides whether that is a change, because
+    /// only it knows their original order.
     fn update_role(&mut self, command: &AuthCommand) -> bool {
         let AuthCommand::UpdateRole { name, grant, revoke } = command else { return false };
         let Some(old) = self.roles.get(name).cloned() else { return false };
@@ -226,14 +227,14 @@ impl Naive {
         true
     }
 
-    /// The first write makes four more.
+    /// Consumes the four extra indexes if this is the first write.
     fn writes(&mut self) {
         if !std::mem::replace(&mut self.used, true) {
-            self.index += FIRST_STEPS;
+            self.index += INIT_INDEXES;
         }
     }
 
-    /// Whether somebody may do something, by reading the patterns as a person would.
+    /// Straightforward implementation of the access check.
     fn allows(&self, who: Option<&str>, path: &str, recursive: bool, write: bool) -> bool {
         let roles = match who {
             None => vec![GUEST.to_string()],
@@ -242,7 +243,7 @@ impl Naive {
                 None => return false,
             },
         };
-        // A guest may list what he may read.
+        // Guests need no extra permission for recursive access.
         let recursive = recursive && who.is_some();
         let fits = |pattern: &String| match pattern.strip_suffix('*') {
             _ if pattern.starts_with("/muster/") => fits_by_names(pattern, path, recursive),
@@ -257,7 +258,7 @@ impl Naive {
     }
 }
 
-/// Whether a pattern of Muster's own keys allows a path: name by name, `*` being any.
+/// Matches a `/muster/` pattern component by component; `*` matches any component.
 fn fits_by_names(pattern: &str, path: &str, recursive: bool) -> bool {
     let (names, found): (Vec<_>, Vec<_>) = (pattern.split('/').collect(), path.split('/').collect());
     let Some((last, names)) = names.split_last() else { return false };
@@ -275,11 +276,11 @@ proptest! {
 
     #[test]
     fn random_commands_do_what_two_maps_would(commands in vec(command(), 1..40)) {
-        let (mut naive, mut auth, mut counters, mut index) = (Naive::default(), Auth::default(), Counters::default(), 0);
+        let (mut naive, mut auth, mut counters, mut index) = (AuthModel::default(), AuthState::default(), OperationCounters::default(), 0);
         for command in &commands {
             let known = auth.clone();
             let outcome = auth.apply(command, &mut counters);
-            index += outcome.steps;
+            index += outcome.consumed_indexes;
             if let (AuthCommand::UpdateRole { .. }, Err(AuthError::RoleUnchanged)) = (command, &outcome.result) {
                 prop_assert_eq!(&auth, &known);
                 continue;
@@ -287,16 +288,16 @@ proptest! {
             let done = naive.take(command);
             if let AuthCommand::UpdateRole { .. } = command {
                 naive.index = index;
-                naive.used = auth.is_used();
+                naive.used = auth.is_initialized();
             }
             prop_assert_eq!(outcome.result.is_ok(), done, "{:?}: {:?}", command, outcome.result);
             prop_assert_eq!(index, naive.index, "{:?}", command);
-            prop_assert_eq!((auth.is_enabled(), auth.is_used()), (naive.enabled, naive.used));
+            prop_assert_eq!((auth.is_enabled(), auth.is_initialized()), (naive.enabled, naive.used));
             for name in NAMES {
                 let user = auth.user(name.as_bytes()).map(|(_, user)| user);
                 prop_assert_eq!(user.map(|user| user.hash.as_str()), naive.users.get(name).map(|user| user.0));
                 let roles: Option<Vec<String>> = user.map(|user| user.roles(name).map(String::from).collect());
-                let expected = naive.users.get(name).map(|user| Naive::with_root(name, user.1.as_ref()));
+                let expected = naive.users.get(name).map(|user| AuthModel::with_root(name, user.1.as_ref()));
                 prop_assert_eq!(roles, expected, "{} after {:?}", name, command);
             }
             let visible: Vec<&str> = naive.users.keys().map(String::as_str).filter(|name| *name != "_x").collect();
@@ -305,9 +306,9 @@ proptest! {
         for who in [None, Some("root"), Some("a"), Some("b"), Some("nobody")] {
             for path in PATHS {
                 for (recursive, write) in [(false, false), (false, true), (true, false), (true, true)] {
-                    let access = Access { path: path.as_bytes(), recursive, write };
-                    let asks = who.map_or(Who::Guest, Who::User);
-                    let allowed = auth.allows(asks, access, &mut Tally::default());
+                    let access = KeyAccess { path: path.as_bytes(), recursive, write };
+                    let asks = who.map_or(Principal::Guest, Principal::User);
+                    let allowed = auth.allows(asks, access, &mut OperationCount::default());
                     prop_assert_eq!(allowed, naive.allows(who, path, recursive, write), "{:?}: {:?}", who, access);
                 }
             }
@@ -316,26 +317,26 @@ proptest! {
 
     #[test]
     fn users_and_roles_come_back_from_a_snapshot_as_they_were(commands in vec(command(), 1..20)) {
-        let (mut auth, mut counters) = (Auth::default(), Counters::default());
+        let (mut auth, mut counters) = (AuthState::default(), OperationCounters::default());
         for command in &commands {
             auth.apply(command, &mut counters);
             let bytes = postcard::to_allocvec(command).expect("a command");
             prop_assert_eq!(&postcard::from_bytes::<AuthCommand>(&bytes).expect("the command again"), command);
-            prop_assert!(command.weight() >= bytes.len() / 2, "{} for {} bytes", command.weight(), bytes.len());
+            prop_assert!(command.approx_bytes() >= bytes.len() / 2, "{} for {} bytes", command.approx_bytes(), bytes.len());
         }
         let bytes = postcard::to_allocvec(&auth).expect("users and roles");
-        prop_assert_eq!(postcard::from_bytes::<Auth>(&bytes).expect("the same again"), auth);
+        prop_assert_eq!(postcard::from_bytes::<AuthState>(&bytes).expect("the same again"), auth);
     }
 
     #[test]
     fn a_refused_command_changes_nothing_but_the_places_for_the_records(commands in vec(command(), 1..30)) {
-        let (mut auth, mut counters) = (Auth::default(), Counters::default());
+        let (mut auth, mut counters) = (AuthState::default(), OperationCounters::default());
         for command in &commands {
             let (before, outcome) = (auth.clone(), auth.apply(command, &mut counters));
             if outcome.result.is_err() {
-                let steps = if before.is_used() { 0 } else { outcome.steps };
-                prop_assert!(outcome.steps == steps && [0, FIRST_STEPS].contains(&steps), "{:?}", command);
-                prop_assert_eq!(Auth { used: before.used, ..auth.clone() }, before);
+                let steps = if before.is_initialized() { 0 } else { outcome.consumed_indexes };
+                prop_assert!(outcome.consumed_indexes == steps && [0, INIT_INDEXES].contains(&steps), "{:?}", command);
+                prop_assert_eq!(AuthState { used: before.used, ..auth.clone() }, before);
             }
         }
     }

@@ -1,63 +1,63 @@
-//! Roles: lists of patterns.
+//! Roles, their key patterns, and the commands that change them.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AuthError, RECORD_BYTES, ROOT, Reply, Work, weight};
+use super::{AuthChange, AuthError, AuthExecutor, RECORD_OVERHEAD_BYTES, ROOT, approx_bytes};
 use crate::keyspace::Blob;
 
-/// Patterns of keys. A list that was never set is not the same as an empty one: it is shown as `null`.
+/// Key patterns that a role may read and write. An unset list is shown as `null`, an empty one as `[]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct Permissions {
-    /// What may be read.
     pub read: Option<Vec<String>>,
-    /// What may be written.
     pub write: Option<Vec<String>>,
 }
 
 crate::format::extendable!(Permissions);
 
-/// A role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
-pub struct Role {
-    /// What it may do: as given when the role was made, sorted and each once after a change.
+pub struct StoredRole {
+    /// Patterns keep their original order until the first update, which sorts and deduplicates them.
     pub permissions: Permissions,
-    /// An empty `grant` that came along when the role was made: etcd keeps it until the next change.
+    /// Empty `grant` from the request that created the role. etcd keeps it until the next update.
     pub grant: Option<Permissions>,
-    /// An empty `revoke`, the same.
+    /// Empty `revoke` from the request that created the role. etcd keeps it until the next update.
     pub revoke: Option<Permissions>,
 }
 
-crate::format::extendable!(Role);
+crate::format::extendable!(StoredRole);
 
 impl Permissions {
-    /// Whether no pattern is in it.
     pub fn is_empty(&self) -> bool {
         [&self.read, &self.write].into_iter().flatten().all(Vec::is_empty)
     }
 
-    /// About how many bytes the patterns take.
-    pub(super) fn weight(&self) -> usize {
-        weight([&self.read, &self.write].into_iter().flatten().flatten())
+    pub(super) fn approx_bytes(&self) -> usize {
+        approx_bytes([&self.read, &self.write].into_iter().flatten().flatten())
     }
 
-    /// With more patterns, none of which it may have had.
+    /// Returns a copy with the patterns of `more` added. Fails on a duplicate.
     fn with(&self, more: &Self) -> Result<Self, AuthError> {
-        let read = add(&self.read, &more.read).map_err(|pattern| AuthError::ReadGranted { pattern })?;
-        let write = add(&self.write, &more.write).map_err(|pattern| AuthError::WriteGranted { pattern })?;
+        let read =
+            add_patterns(&self.read, &more.read).map_err(|pattern| AuthError::ReadGranted { pattern })?;
+        let write =
+            add_patterns(&self.write, &more.write).map_err(|pattern| AuthError::WriteGranted { pattern })?;
         Ok(Self { read: Some(read), write: Some(write) })
     }
 
-    /// Without some patterns; those it does not have do not matter.
+    /// Returns a copy without the patterns of `fewer`. Ignores patterns that are not present.
     fn without(&self, fewer: &Self) -> Self {
-        Self { read: Some(take(&self.read, &fewer.read)), write: Some(take(&self.write, &fewer.write)) }
+        Self {
+            read: Some(remove_patterns(&self.read, &fewer.read)),
+            write: Some(remove_patterns(&self.write, &fewer.write)),
+        }
     }
 }
 
-fn add(list: &Option<Vec<String>>, more: &Option<Vec<String>>) -> Result<Vec<String>, String> {
+fn add_patterns(list: &Option<Vec<String>>, more: &Option<Vec<String>>) -> Result<Vec<String>, String> {
     let mut set: BTreeSet<&String> = list.iter().flatten().collect();
     for pattern in more.iter().flatten() {
         if !set.insert(pattern) {
@@ -67,7 +67,7 @@ fn add(list: &Option<Vec<String>>, more: &Option<Vec<String>>) -> Result<Vec<Str
     Ok(set.into_iter().cloned().collect())
 }
 
-fn take(list: &Option<Vec<String>>, fewer: &Option<Vec<String>>) -> Vec<String> {
+fn remove_patterns(list: &Option<Vec<String>>, fewer: &Option<Vec<String>>) -> Vec<String> {
     let mut set: BTreeSet<&String> = list.iter().flatten().collect();
     for pattern in fewer.iter().flatten() {
         set.remove(pattern);
@@ -75,13 +75,12 @@ fn take(list: &Option<Vec<String>>, fewer: &Option<Vec<String>>) -> Vec<String> 
     set.into_iter().cloned().collect()
 }
 
-impl Role {
-    /// About how many bytes a role with this name takes.
-    pub(super) fn weight(&self, name: &str) -> usize {
-        RECORD_BYTES + name.len() + self.permissions.weight()
+impl StoredRole {
+    pub(super) fn approx_bytes(&self, name: &str) -> usize {
+        RECORD_OVERHEAD_BYTES + name.len() + self.permissions.approx_bytes()
     }
 
-    /// May read and write every key: role root, and what role guest is at first.
+    /// Returns a role that may read and write every key: the root role, and the initial guest role.
     pub(super) fn allowing_all() -> Self {
         let all = Some(vec!["/*".to_string()]);
         let permissions = Permissions { read: all.clone(), write: all };
@@ -89,21 +88,21 @@ impl Role {
     }
 }
 
-impl Work<'_> {
-    pub(super) fn create_role(&mut self, name: &str, role: &Role) -> Result<Reply, AuthError> {
+impl AuthExecutor<'_> {
+    pub(super) fn create_role(&mut self, name: &str, role: &StoredRole) -> Result<AuthChange, AuthError> {
         if name == ROOT {
             return Err(AuthError::RootRole);
         }
-        self.prepare();
+        self.ensure_initialized();
         if self.auth.roles.contains_key(name) {
             self.counters.creates.fail += 1;
             return Err(AuthError::RoleExists { name: name.into() });
         }
-        self.make_room(0, role.weight(name))?;
+        self.check_size_limit(0, role.approx_bytes(name))?;
         self.auth.roles.insert(name.into(), role.clone());
         self.counters.creates.success += 1;
-        self.step();
-        Ok(Reply::Role { name: name.into(), role: role.clone(), created: true })
+        self.consume_index();
+        Ok(AuthChange::Role { name: name.into(), role: role.clone(), created: true })
     }
 
     pub(super) fn update_role(
@@ -111,7 +110,7 @@ impl Work<'_> {
         name: &str,
         grant: Option<&Permissions>,
         revoke: Option<&Permissions>,
-    ) -> Result<Reply, AuthError> {
+    ) -> Result<AuthChange, AuthError> {
         if name == ROOT {
             return Err(AuthError::RootRole);
         }
@@ -125,29 +124,29 @@ impl Work<'_> {
         if let Some(revoke) = revoke {
             permissions = permissions.without(revoke);
         }
-        let role = Role { permissions, grant: None, revoke: None };
+        let role = StoredRole { permissions, grant: None, revoke: None };
         if role == *old {
             return Err(AuthError::RoleUnchanged);
         }
-        self.make_room(old.weight(name), role.weight(name))?;
-        self.prepare();
+        self.check_size_limit(old.approx_bytes(name), role.approx_bytes(name))?;
+        self.ensure_initialized();
         self.auth.roles.insert(name.into(), role.clone());
         self.counters.updates.success += 1;
-        self.step();
-        Ok(Reply::Role { name: name.into(), role, created: false })
+        self.consume_index();
+        Ok(AuthChange::Role { name: name.into(), role, created: false })
     }
 
-    pub(super) fn delete_role(&mut self, name: &Blob) -> Result<Reply, AuthError> {
+    pub(super) fn delete_role(&mut self, name: &Blob) -> Result<AuthChange, AuthError> {
         if **name == *ROOT.as_bytes() {
             return Err(AuthError::RootRole);
         }
-        self.prepare();
+        self.ensure_initialized();
         let removed = std::str::from_utf8(name).ok().and_then(|name| self.auth.roles.remove(name));
         self.counters.deletes.count(removed.is_some());
         match removed {
             Some(_) => {
-                self.step();
-                Ok(Reply::Done)
+                self.consume_index();
+                Ok(AuthChange::Done)
             }
             None => Err(AuthError::NoRoleToRemove { name: name.clone() }),
         }

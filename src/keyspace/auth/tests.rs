@@ -1,6 +1,6 @@
 use super::*;
 use crate::clock::Stamp;
-use crate::keyspace::{Applied, Command, Keyspace, Tally};
+use crate::keyspace::{AppliedCommand, Command, Keyspace, OperationCount};
 
 fn hash(text: &str) -> Option<PasswordHash> {
     Some(PasswordHash::new(text))
@@ -28,7 +28,7 @@ fn may(read: &[&str], write: &[&str]) -> Permissions {
 }
 
 fn role(name: &str, read: &[&str], write: &[&str]) -> AuthCommand {
-    let role = Role { permissions: may(read, write), ..Role::default() };
+    let role = StoredRole { permissions: may(read, write), ..StoredRole::default() };
     AuthCommand::CreateRole { name: name.into(), role }
 }
 
@@ -43,15 +43,15 @@ impl Fixture {
         Self(Keyspace::new(1000))
     }
 
-    fn apply(&mut self, command: AuthCommand) -> Result<Reply, AuthError> {
+    fn apply(&mut self, command: AuthCommand) -> Result<AuthChange, AuthError> {
         let command = Command::Auth(Box::new(command));
-        let Applied { event, index, auth } =
+        let AppliedCommand { event, index, auth } =
             self.0.apply(&command, Stamp::default(), &mut Vec::new()).unwrap();
         assert_eq!((event, index), (None, self.0.index()));
         *auth.expect("an answer")
     }
 
-    /// Applies all, none of which may be refused.
+    /// Applies the commands and asserts that each succeeds.
     fn done(&mut self, commands: impl IntoIterator<Item = AuthCommand>) -> &mut Self {
         for command in commands {
             let shown = format!("{command:?}");
@@ -69,9 +69,9 @@ impl Fixture {
         user.roles(name).map(str::to_string).collect()
     }
 
-    fn allows(&self, who: Who, path: &str, recursive: bool, write: bool) -> bool {
-        let access = Access { path: path.as_bytes(), recursive, write };
-        self.0.auth().allows(who, access, &mut Tally::default())
+    fn allows(&self, who: Principal, path: &str, recursive: bool, write: bool) -> bool {
+        let access = KeyAccess { path: path.as_bytes(), recursive, write };
+        self.0.auth().allows(who, access, &mut OperationCount::default())
     }
 }
 
@@ -94,7 +94,7 @@ fn a_refused_removal_may_be_the_first_write() {
     let mut f = Fixture::new();
     let before = f.0.auth().clone();
     assert_eq!(f.refused(delete_user("a")), AuthError::NoUserToRemove { name: "a".into() });
-    assert_eq!((f.0.index(), f.0.auth().is_used()), (4, true));
+    assert_eq!((f.0.index(), f.0.auth().is_initialized()), (4, true));
     assert_ne!(*f.0.auth(), before);
     f.refused(delete_user("a"));
     assert_eq!(f.0.index(), 4);
@@ -109,7 +109,7 @@ fn conditions_that_fail_before_the_first_write_take_no_index() {
     assert_eq!(f.refused(update), AuthError::NoRole { name: "r".into() });
     assert_eq!(f.refused(AuthCommand::Enable), AuthError::NoRootUser);
     assert_eq!(f.refused(AuthCommand::Disable), AuthError::AlreadyDisabled);
-    assert_eq!((f.0.index(), f.0.auth().is_used()), (0, false));
+    assert_eq!((f.0.index(), f.0.auth().is_initialized()), (0, false));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn enabling_makes_the_guest_role_when_it_is_missing() {
     assert_eq!(f.0.index(), 7);
     assert!(f.0.auth().is_enabled());
     assert_eq!(f.0.auth().role_names(), ["guest", "root"]);
-    assert!(f.allows(Who::Guest, "/a", false, true));
+    assert!(f.allows(Principal::Guest, "/a", false, true));
     assert_eq!(f.refused(AuthCommand::Enable), AuthError::AlreadyEnabled);
     assert_eq!(f.refused(delete_user("root")), AuthError::RootNeeded);
     f.done([AuthCommand::Disable, AuthCommand::Enable]);
@@ -159,7 +159,10 @@ fn a_user_without_roles_is_changed_once_by_nothing() {
     f.done([user("a", &[]), nothing()]);
     assert_eq!(f.refused(nothing()), AuthError::UserUnchanged);
     let other = AuthCommand::PutUser { name: "a".into(), hash: hash("other"), roles: None };
-    assert_eq!(f.apply(other), Ok(Reply::User { name: "a".into(), roles: Some(vec![]), created: false }));
+    assert_eq!(
+        f.apply(other),
+        Ok(AuthChange::User { name: "a".into(), roles: Some(vec![]), created: false })
+    );
     assert_eq!(f.0.auth().user(b"a").unwrap().1.hash.as_str(), "other");
 }
 
@@ -184,7 +187,7 @@ fn permissions_are_sorted_by_a_change_and_duplicates_refused() {
 fn patterns_end_in_a_star_or_are_meant_as_written() {
     let mut f = Fixture::new();
     f.done([role("r", &["/x/*", "/exact", ""], &["/w*"]), user("a", &["missing", "r"])]);
-    let a = Who::User("a");
+    let a = Principal::User("a");
     assert!(f.allows(a, "/x/y", false, false) && f.allows(a, "/x/y/z", true, false));
     assert!(!f.allows(a, "/x", false, false), "the prefix ends in a slash");
     assert!(f.allows(a, "/x/", true, false) && !f.allows(a, "/x", true, false));
@@ -200,7 +203,7 @@ fn a_star_between_slashes_is_one_name_in_musters_own_keys_and_itself_elsewhere()
     let mut f = Fixture::new();
     let own = ["/muster/heartbeats/*/m1", "/muster/reboot/*/requests/*"];
     f.done([role("r", &own, &["/app/*/m1"]), user("a", &["r"])]);
-    let reads = |path: &str, recursive: bool| f.allows(Who::User("a"), path, recursive, false);
+    let reads = |path: &str, recursive: bool| f.allows(Principal::User("a"), path, recursive, false);
     assert!(reads("/muster/heartbeats/web/m1", false) && reads("/muster/heartbeats/*/m1", false));
     for other in ["web/m2", "web/m10", "web/m1/x", "web/m1/", "m1", "/m1", "a/b/m1", ""] {
         assert!(!reads(&format!("/muster/heartbeats/{other}"), false), "{other}");
@@ -208,7 +211,7 @@ fn a_star_between_slashes_is_one_name_in_musters_own_keys_and_itself_elsewhere()
     assert!(!reads("/muster/heartbeats/web/m1", true), "a whole directory needs a star at the end");
     assert!(reads("/muster/reboot/db/requests/m1", true) && !reads("/muster/reboot/db/requests", true));
     assert!(!reads("/muster/reboot/db/holders/m1", false) && !reads("/muster/reboot/requests/m1", false));
-    let writes = |path: &str| f.allows(Who::User("a"), path, false, true);
+    let writes = |path: &str| f.allows(Principal::User("a"), path, false, true);
     assert!(writes("/app/*/m1") && !writes("/app/web/m1"));
 }
 
@@ -217,7 +220,7 @@ fn who_writes_what_is_in_one_of_musters_directories_puts_no_file_in_its_place() 
     let mut f = Fixture::new();
     let all = ["/muster/schedule/*", "/app/*"];
     f.done([role("r", &all, &all), user("a", &["r"])]);
-    let may = |path: &str, write: bool| f.allows(Who::User("a"), path, false, write);
+    let may = |path: &str, write: bool| f.allows(Principal::User("a"), path, false, write);
     for directory in ["/muster/schedule/", "/muster/schedule//", "/muster/schedule/./"] {
         assert!(!may(directory, true) && may(directory, false), "{directory}");
     }
@@ -228,11 +231,11 @@ fn who_writes_what_is_in_one_of_musters_directories_puts_no_file_in_its_place() 
 #[test]
 fn a_guest_is_judged_by_a_role_of_its_own_and_a_user_never_by_that() {
     let mut f = Fixture::new();
-    assert!(!f.allows(Who::Guest, "/a", false, false), "there is no such role yet");
+    assert!(!f.allows(Principal::Guest, "/a", false, false), "there is no such role yet");
     f.done([role("guest", &["/a"], &[]), user("a", &[])]);
-    assert!(f.allows(Who::Guest, "/a", true, false), "to a guest a star makes no difference");
-    assert!(!f.allows(Who::User("a"), "/a", false, false));
-    assert!(!f.allows(Who::User("nobody"), "/a", false, false));
+    assert!(f.allows(Principal::Guest, "/a", true, false), "to a guest a star makes no difference");
+    assert!(!f.allows(Principal::User("a"), "/a", false, false));
+    assert!(!f.allows(Principal::User("nobody"), "/a", false, false));
 }
 
 #[test]
@@ -255,7 +258,7 @@ fn a_snapshot_brings_everything_back() {
     let mut f = Fixture::new();
     f.done([user("root", &[]), role("r", &["/a"], &[]), user("a", &["r"]), AuthCommand::Enable]);
     let mut restored = Keyspace::new(1000);
-    f.0.freeze().records().for_each(|record| restored.restore(record).unwrap());
+    f.0.snapshot().records().for_each(|record| restored.restore(record).unwrap());
     assert_eq!(restored.auth(), f.0.auth());
     assert_eq!(restored.counters(), f.0.counters());
 }
@@ -282,11 +285,15 @@ fn users_and_roles_grow_no_larger_than_a_record_may_be_and_what_makes_them_small
     };
     fixture.done([role("large", &[], &[]), user("one", &["a"])]);
     let granted = (0..).take_while(|round| fixture.apply(grant(round * 1000)).is_ok()).count();
-    assert_eq!(granted, AUTH_BYTES / 1_013_000);
-    // What there is was counted for no less than it takes.
+    assert_eq!(granted, MAX_AUTH_BYTES / 1_013_000);
+    // The size estimate is an upper bound on the encoded size.
     let auth = fixture.0.auth().clone();
     let encoded = crate::format::encode(&*auth).unwrap().len();
-    assert!(encoded <= auth.weight() && auth.weight() <= AUTH_BYTES, "{encoded}, {}", auth.weight());
+    assert!(
+        encoded <= auth.approx_bytes() && auth.approx_bytes() <= MAX_AUTH_BYTES,
+        "{encoded}, {}",
+        auth.approx_bytes()
+    );
     let index = fixture.0.index();
     let large = "y".repeat(1_000_000);
     for refused in

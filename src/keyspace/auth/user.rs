@@ -1,32 +1,33 @@
-//! Users: a password and roles.
+//! Users and the commands that change them.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use super::command::PasswordHash;
-use super::{AuthError, RECORD_BYTES, ROOT, Reply, Work, weight};
+use super::{AuthChange, AuthError, AuthExecutor, RECORD_OVERHEAD_BYTES, ROOT, approx_bytes};
 use crate::keyspace::Blob;
 
-/// A user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
-pub struct User {
-    /// The password's hash.
+pub struct StoredUser {
     pub hash: PasswordHash,
-    /// The roles as they were given; sorted and each once after a change; `None` where none were ever given.
+    /// Role names; `None` if never set. They keep their original order until the first update, which sorts and
+    /// deduplicates them.
     roles: Option<Vec<String>>,
 }
 
-crate::format::extendable!(User);
+crate::format::extendable!(StoredUser);
 
-impl User {
-    /// About how many bytes a user with this name takes.
-    pub(super) fn weight(&self, name: &str) -> usize {
-        RECORD_BYTES + name.len() + self.hash.as_str().len() + weight(self.roles.iter().flatten())
+impl StoredUser {
+    pub(super) fn approx_bytes(&self, name: &str) -> usize {
+        RECORD_OVERHEAD_BYTES
+            + name.len()
+            + self.hash.as_str().len()
+            + approx_bytes(self.roles.iter().flatten())
     }
 
-    /// The names of the roles; user root has role root whatever was given.
+    /// Returns the user's role names. The root user always has the root role.
     pub fn roles<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         let given = self.roles.as_deref().unwrap_or_default();
         let attached = name == ROOT && !given.iter().any(|role| role == ROOT);
@@ -34,15 +35,15 @@ impl User {
     }
 }
 
-impl Work<'_> {
+impl AuthExecutor<'_> {
     pub(super) fn create_user(
         &mut self,
         name: &str,
         hash: Option<&PasswordHash>,
         roles: Option<&[String]>,
-    ) -> Result<Reply, AuthError> {
+    ) -> Result<AuthChange, AuthError> {
         let Some(hash) = hash else { return Err(AuthError::EmptyPassword { name: name.into() }) };
-        self.prepare();
+        self.ensure_initialized();
         if self.auth.users.contains_key(name) {
             self.counters.creates.fail += 1;
             return Err(AuthError::UserExists { name: name.into() });
@@ -51,28 +52,28 @@ impl Work<'_> {
         if name == ROOT && !roles.iter().flatten().any(|role| role == ROOT) {
             roles.get_or_insert_default().push(ROOT.into());
         }
-        let user = User { hash: hash.clone(), roles: roles.clone() };
-        self.make_room(0, user.weight(name))?;
+        let user = StoredUser { hash: hash.clone(), roles: roles.clone() };
+        self.check_size_limit(0, user.approx_bytes(name))?;
         self.auth.users.insert(name.into(), user);
         self.counters.creates.success += 1;
-        self.step();
-        Ok(Reply::User { name: name.into(), roles, created: false })
+        self.consume_index();
+        Ok(AuthChange::User { name: name.into(), roles, created: false })
     }
 
-    /// Without roles etcd finds out by itself whether a user is to be made or to be changed.
+    /// Creates the user or updates an existing one, as etcd does for a request without roles.
     pub(super) fn put_user(
         &mut self,
         name: &str,
         hash: Option<&PasswordHash>,
         roles: Option<&[String]>,
-    ) -> Result<Reply, AuthError> {
+    ) -> Result<AuthChange, AuthError> {
         let exists = self.auth.users.contains_key(name);
         self.counters.gets.count(exists);
         if exists {
             return self.update_user(name, hash, &[], &[]);
         }
         match self.create_user(name, hash, roles)? {
-            Reply::User { name, roles, .. } => Ok(Reply::User { name, roles, created: true }),
+            AuthChange::User { name, roles, .. } => Ok(AuthChange::User { name, roles, created: true }),
             other => Ok(other),
         }
     }
@@ -83,7 +84,7 @@ impl Work<'_> {
         hash: Option<&PasswordHash>,
         grant: &[String],
         revoke: &[String],
-    ) -> Result<Reply, AuthError> {
+    ) -> Result<AuthChange, AuthError> {
         let old = self.auth.users.get(name);
         self.counters.gets.count(old.is_some());
         let old = old.ok_or_else(|| AuthError::NoUser { name: name.into() })?;
@@ -99,34 +100,34 @@ impl Work<'_> {
                 return Err(AuthError::RoleNotGranted { user: name.into(), role: role.clone() });
             }
         }
-        // To etcd an empty list and none at all are not the same, so a user without roles can be changed once by
-        // nothing.
+        // etcd distinguishes unset roles from an empty list, so the first empty update of a user with unset roles counts
+        // as a change.
         let same =
             hash.is_none() && roles.iter().eq(before.iter()) && (old.roles.is_some() || !before.is_empty());
         if same {
             return Err(AuthError::UserUnchanged);
         }
         let roles: Vec<String> = roles.into_iter().map(str::to_string).collect();
-        let user = User { hash: hash.unwrap_or(&old.hash).clone(), roles: Some(roles.clone()) };
-        self.make_room(old.weight(name), user.weight(name))?;
-        self.prepare();
+        let user = StoredUser { hash: hash.unwrap_or(&old.hash).clone(), roles: Some(roles.clone()) };
+        self.check_size_limit(old.approx_bytes(name), user.approx_bytes(name))?;
+        self.ensure_initialized();
         self.auth.users.insert(name.into(), user);
         self.counters.updates.success += 1;
-        self.step();
-        Ok(Reply::User { name: name.into(), roles: Some(roles), created: false })
+        self.consume_index();
+        Ok(AuthChange::User { name: name.into(), roles: Some(roles), created: false })
     }
 
-    pub(super) fn delete_user(&mut self, name: &Blob) -> Result<Reply, AuthError> {
+    pub(super) fn delete_user(&mut self, name: &Blob) -> Result<AuthChange, AuthError> {
         if self.auth.enabled && **name == *ROOT.as_bytes() {
             return Err(AuthError::RootNeeded);
         }
-        self.prepare();
+        self.ensure_initialized();
         let removed = std::str::from_utf8(name).ok().and_then(|name| self.auth.users.remove(name));
         self.counters.deletes.count(removed.is_some());
         match removed {
             Some(_) => {
-                self.step();
-                Ok(Reply::Done)
+                self.consume_index();
+                Ok(AuthChange::Done)
             }
             None => Err(AuthError::NoUserToRemove { name: name.clone() }),
         }

@@ -1,11 +1,11 @@
-//! What is taken for a keyspace: every one that there can be, and nothing that was made of one by a mistake.
+//! Property tests of the backup validator: it accepts every valid keyspace and rejects corrupted ones.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::clock::{NANOS, Stamp};
-use crate::keyspace::{Command, Content, Keyspace, Ttl};
+use crate::clock::{NANOS_PER_SECOND, Stamp};
+use crate::keyspace::{Command, Keyspace, Ttl, WriteContent};
 
 fn keyspace() -> impl Strategy<Value = Keyspace> {
     let path = vec(prop::sample::select(vec!["a", "a!", "b", "_h"]), 1..4);
@@ -14,30 +14,30 @@ fn keyspace() -> impl Strategy<Value = Keyspace> {
         let mut keyspace = Keyspace::new(10);
         for (path, dir, ttl) in writes {
             let key = Key::parse(path.join("/").as_bytes()).expect("a key");
-            let content = Content { value: "v".into(), ttl: ttl.map(Ttl::from_secs), refresh: false };
-            // Some meet a file where a directory is needed; the rest makes a tree.
-            let at = Stamp { clock: 5 * NANOS, wall: 1_790_000_000 * NANOS };
+            let content = WriteContent { value: "v".into(), ttl: ttl.map(Ttl::from_secs), refresh: false };
+            // Commands whose parent is a file fail; the others build the tree.
+            let at = Stamp { clock: 5 * NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND };
             let _ = keyspace.apply(&Command::Create { key, dir, content }, at, &mut Vec::new());
         }
         keyspace
     })
 }
 
-fn records(keyspace: &Keyspace) -> Vec<Record> {
-    keyspace.freeze().backup(7 * NANOS).collect()
+fn records(keyspace: &Keyspace) -> Vec<KeyspaceRecord> {
+    keyspace.snapshot().backup(7 * NANOS_PER_SECOND).collect()
 }
 
-fn check(records: &[Record]) -> Result<Counts, Misplaced> {
-    let mut check = Check::default();
+fn check(records: &[KeyspaceRecord]) -> Result<KeyCounts, InvalidRecordError> {
+    let mut check = BackupValidator::default();
     records.iter().try_for_each(|record| check.accept(record))?;
     Ok(check.counts())
 }
 
-fn changed(record: &Record, change: impl FnOnce(&mut Node)) -> Record {
-    let Record::Node(node) = record else { return record.clone() };
-    let mut node = Node::clone(node);
+fn changed(record: &KeyspaceRecord, change: impl FnOnce(&mut TreeNode)) -> KeyspaceRecord {
+    let KeyspaceRecord::Node(node) = record else { return record.clone() };
+    let mut node = TreeNode::clone(node);
     change(&mut node);
-    Record::Node(node.into())
+    KeyspaceRecord::Node(node.into())
 }
 
 proptest! {
@@ -46,13 +46,13 @@ proptest! {
         let records = records(&keyspace);
         let counts = check(&records);
         prop_assert!(counts.is_ok(), "{:?}", counts);
-        let Counts { keys, directories, expiring } = counts.unwrap_or_default();
+        let KeyCounts { keys, directories, expiring } = counts.unwrap_or_default();
         prop_assert_eq!(keys + directories, keyspace.len() as u64);
-        prop_assert_eq!(directories, keyspace.extent().directories as u64);
-        prop_assert_eq!(expiring, keyspace.mortal() as u64);
-        let mut check = Check::default();
+        prop_assert_eq!(directories, keyspace.size().directories as u64);
+        prop_assert_eq!(expiring, keyspace.keys_with_ttl() as u64);
+        let mut check = BackupValidator::default();
         records.iter().try_for_each(|record| check.accept(record)).expect("it has passed");
-        prop_assert_eq!((check.index(), check.clock()), (Some(keyspace.index()), Some(7 * NANOS)));
+        prop_assert_eq!((check.index(), check.clock()), (Some(keyspace.index()), Some(7 * NANOS_PER_SECOND)));
     }
 
     #[test]
@@ -80,8 +80,8 @@ proptest! {
         let mut records = records(&keyspace);
         let gone = records.remove(one.index(records.len()));
         let is_needed = match &gone {
-            Record::Node(gone) => records.iter().any(|record| {
-                matches!(record, Record::Node(node) if node.key.is_below(gone.key.as_bytes()))
+            KeyspaceRecord::Node(gone) => records.iter().any(|record| {
+                matches!(record, KeyspaceRecord::Node(node) if node.key.is_below(gone.key.as_bytes()))
             }),
             _ => !records.is_empty(),
         };
@@ -97,8 +97,8 @@ proptest! {
         records[at] = changed(&records[at], |node| match how {
             0 => node.modified = index + 1,
             1 => node.created = node.modified + 1,
-            2 => node.kind = Kind::GoneFile,
-            3 => node.kind = Kind::GoneDir,
+            2 => node.kind = NodeKind::GoneFile,
+            3 => node.kind = NodeKind::GoneDir,
             _ => node.key = Key::root(),
         });
         prop_assert!(check(&records).is_err(), "{:?}", records[at]);

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::clock::Stamp;
 use crate::format::{Version, record, write_nested};
-use crate::keyspace::{Blob, Deadline, Kind};
+use crate::keyspace::{Blob, Deadline, NodeKind};
 
 pub const FIRST_LINE: &[u8] = b"muster backup 1\n";
 
@@ -26,7 +26,7 @@ pub fn convert(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {
     Ok(converted)
 }
 
-/// Read without a length, written with one.
+/// Deserializes `T` without a length prefix and serializes it with one.
 #[derive(Deserialize)]
 struct AddLength<T>(T);
 
@@ -69,7 +69,7 @@ fn version() -> Version {
 #[derive(Serialize, Deserialize)]
 struct OldNode {
     key: Blob,
-    kind: Kind,
+    kind: NodeKind,
     created: u64,
     modified: u64,
     deadline: Option<Deadline>,

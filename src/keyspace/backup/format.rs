@@ -1,103 +1,90 @@
-//! The form of a backup: one file from which a keyspace can be built again, with checksums by which any damage is
-//! noticed.
+//! The backup file format. A backup holds a whole keyspace and consists of:
 //!
-//! A [`FirstLine`] with the version that its records need; then frames (see [`crate::keyspace::backup::frame`]): the first holds the [`Info`], the others
-//! hold records one after another (see [`crate::format`]), and an empty one ends them. Behind it the number of records
-//! (64 bits, little endian) and the SHA-256 of everything before that sum.
+//! 1. A text line with the version needed to read the records.
+//! 2. A frame (see [`crate::keyspace::backup::frame`]) with the [`BackupInfo`].
+//! 3. Frames with consecutive records (see [`crate::format`]), then an empty frame.
+//! 4. The number of records (64 bits, little endian).
+//! 5. The SHA-256 of all preceding bytes.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::check::{Check, Counts, Misplaced};
+use super::check::{BackupValidator, InvalidRecordError, KeyCounts};
 use super::form1;
-use super::frame::{HEAD_BYTES, Head};
+use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::step::Digest;
-use crate::format::{self, FirstLine, Unusable, Version, record, written_as};
-use crate::keyspace::Record;
+use crate::format::{self, FileFormatError, FileHeader, Version, record, with_encoding_version};
+use crate::keyspace::KeyspaceRecord;
 
-/// What it is called in the first line.
-const WHAT: &str = "backup";
+/// File type as named in the first line.
+const FILE_KIND: &str = "backup";
 
-/// The number of the form.
-const FORM: u16 = 2;
+const FORMAT_VERSION: u16 = 2;
 
-/// Frames are closed when they have reached this many bytes.
-const FRAME_BYTES: usize = 1 << 20;
+/// Size at which the encoder closes a frame.
+const TARGET_FRAME_BYTES: usize = 1 << 20;
 
-/// No frame is longer. A record is a value of 10 MiB at most with its key.
-pub const FRAME_LIMIT: usize = 16 << 20;
+/// Upper bound on a frame. The largest record is a 10 MiB value plus its key.
+pub const MAX_FRAME_BYTES: usize = 16 << 20;
 
-/// The number of records and the checksum.
+/// Size of the record count and the SHA-256 at the end of the file.
 const TRAILER_BYTES: usize = 8 + 32;
 
-/// Where a backup is from. New fields go to the end.
+/// Origin of a backup. Append new fields at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Info {
-    /// The cluster's id.
+pub struct BackupInfo {
     pub cluster: u64,
-    /// The id of the member that wrote it.
+    /// Id of the member that wrote the backup.
     pub member: u64,
-    /// When, by that member's wall clock, in nanoseconds since 1970.
+    /// Creation time on the writer's wall clock, in nanoseconds since 1970.
     pub wall: i64,
-    /// Which Muster wrote it.
+    /// Muster release that wrote the backup.
     pub version: String,
 }
 
-/// What a whole and undamaged backup holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Summary {
-    /// Where it is from.
-    pub info: Info,
-    /// The version that its records need to be read.
-    pub needs: Version,
-    /// The store's index.
+pub struct BackupSummary {
+    pub info: BackupInfo,
+    /// Lowest version that can read the records.
+    pub required_version: Version,
+    /// Store index at backup time.
     pub index: u64,
-    /// How much is in it.
-    pub counts: Counts,
-    /// The size of the backup, in bytes.
+    pub counts: KeyCounts,
+    /// File size.
     pub bytes: u64,
     /// The SHA-256 of the whole file, as `sha256sum` prints it.
     pub sha256: Digest,
-    /// How many chunks of records it has.
+    /// Number of record chunks.
     pub chunks: u64,
-    /// What [`link`] makes of all of them.
-    pub chain: Digest,
+    /// [`chain_checksum`] over all chunks.
+    pub chunks_checksum: Digest,
 }
 
-/// Why bytes are no backup that can be used.
+/// Reason why a backup cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// Something else.
     #[error("it is not a backup of Muster")]
-    Foreign,
-    /// Another version wrote it.
+    NotABackup,
+    /// An incompatible version wrote the backup.
     #[error(transparent)]
-    OtherVersion(Unusable),
-    /// Its end is missing.
+    OtherVersion(FileFormatError),
     #[error("it is cut off after {bytes} bytes: copy it again, or use another backup")]
-    Truncated {
-        /// How many there are.
-        bytes: u64,
-    },
-    /// Bytes have changed since it was written.
+    Truncated { bytes: u64 },
     #[error("it is damaged ({what}): copy it again, or use another backup")]
-    Damaged {
-        /// What does not fit.
-        what: String,
-    },
+    Damaged { what: String },
 }
 
-impl From<Misplaced> for BackupError {
-    fn from(misplaced: Misplaced) -> Self {
+impl From<InvalidRecordError> for BackupError {
+    fn from(misplaced: InvalidRecordError) -> Self {
         Self::damaged(misplaced)
     }
 }
 
-impl From<Unusable> for BackupError {
-    fn from(unusable: Unusable) -> Self {
+impl From<FileFormatError> for BackupError {
+    fn from(unusable: FileFormatError) -> Self {
         match unusable {
-            Unusable::Foreign { .. } => Self::Foreign,
+            FileFormatError::WrongKind { .. } => Self::NotABackup,
             other => Self::OtherVersion(other),
         }
     }
@@ -109,18 +96,18 @@ impl BackupError {
     }
 }
 
-/// Adds a chunk of records to the checksum of those before it.
-pub fn link(before: &Digest, chunk: &[u8]) -> Digest {
+/// Extends the checksum of the preceding chunks with `chunk`.
+pub fn chain_checksum(before: &Digest, chunk: &[u8]) -> Digest {
     Sha256::new().chain_update(before).chain_update(chunk).finalize().into()
 }
 
-/// Reads the records of a chunk, in order.
+/// Decodes the records of a chunk and calls `each` on them in order.
 ///
 /// # Errors
-/// What `each` says, or `Damaged` when the bytes are no records.
-pub fn records<E: From<BackupError>>(
+/// `Damaged` if a record cannot be decoded, or the error of `each`.
+pub fn for_each_record<E: From<BackupError>>(
     chunk: &[u8],
-    mut each: impl FnMut(Record) -> Result<(), E>,
+    mut each: impl FnMut(KeyspaceRecord) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut rest = chunk;
     while !rest.is_empty() {
@@ -133,56 +120,53 @@ pub fn records<E: From<BackupError>>(
     Ok(())
 }
 
-/// Turns records into a backup, piece by piece.
+/// Encodes records into a backup file incrementally.
 #[derive(Debug)]
-pub struct Writer {
+pub struct BackupEncoder {
     hash: Sha256,
     records: u64,
-    open: Vec<u8>,
+    open_frame: Vec<u8>,
     version: Version,
 }
 
-impl Writer {
-    /// Begins a backup whose records are written as `version` has them. The piece is its beginning.
+impl BackupEncoder {
+    /// Starts a backup with records encoded for `version`. Returns the encoder and the first bytes of the file.
     ///
     /// # Errors
-    /// `info` is too long.
-    pub fn begin(info: &Info, version: Version) -> Result<(Self, Bytes), BackupError> {
-        let mut writer = Self { hash: Sha256::new(), records: 0, open: Vec::new(), version };
-        let mut piece = FirstLine { what: WHAT, form: FORM, version }.to_bytes();
-        let info = written_as(version, || format::encode(info)).map_err(BackupError::damaged)?;
+    /// `info` does not fit in a frame.
+    pub fn begin(info: &BackupInfo, version: Version) -> Result<(Self, Bytes), BackupError> {
+        let mut writer = Self { hash: Sha256::new(), records: 0, open_frame: Vec::new(), version };
+        let mut piece = FileHeader { kind: FILE_KIND, form: FORMAT_VERSION, version }.to_bytes();
+        let info = with_encoding_version(version, || format::encode(info)).map_err(BackupError::damaged)?;
         append_frame(&mut piece, &info)?;
         writer.hash.update(&piece);
         Ok((writer, piece.into()))
     }
 
-    /// Takes the next record; returns a piece when one is full.
+    /// Adds a record. Returns a frame to write if one is full.
     ///
     /// # Errors
-    /// The record is larger than any the store takes.
-    pub fn push(&mut self, record: &Record) -> Result<Option<Bytes>, BackupError> {
-        let open = std::mem::take(&mut self.open);
-        let pushed = written_as(self.version, || record::push(open, record));
-        self.open = pushed.map_err(BackupError::damaged)?;
+    /// The frame would exceed [`MAX_FRAME_BYTES`].
+    pub fn push(&mut self, record: &KeyspaceRecord) -> Result<Option<Bytes>, BackupError> {
+        let open = std::mem::take(&mut self.open_frame);
+        let pushed = with_encoding_version(self.version, || record::push(open, record));
+        self.open_frame = pushed.map_err(BackupError::damaged)?;
         self.records += 1;
-        if self.open.len() < FRAME_BYTES {
+        if self.open_frame.len() < TARGET_FRAME_BYTES {
             return Ok(None);
         }
-        let mut piece = Vec::with_capacity(HEAD_BYTES + self.open.len());
-        append_frame(&mut piece, &self.open)?;
-        self.open.clear();
+        let mut piece = Vec::with_capacity(FRAME_HEADER_BYTES + self.open_frame.len());
+        append_frame(&mut piece, &self.open_frame)?;
+        self.open_frame.clear();
         self.hash.update(&piece);
         Ok(Some(piece.into()))
     }
 
-    /// The last piece.
-    ///
-    /// # Errors
-    /// As [`Writer::push`].
+    /// Returns the remaining frames and the trailer.
     pub fn end(mut self) -> Result<Bytes, BackupError> {
         let mut piece = Vec::new();
-        if !self.open.is_empty() {
-            append_frame(&mut piece, &self.open)?;
+        if !self.open_frame.is_empty() {
+            append_frame(&mut piece, &self.open_frame)?;
         }
         append_frame(&mut piece, &[])?;
         piece.extend_from_slice(&self.records.to_le_bytes());
@@ -193,161 +177,169 @@ impl Writer {
 }
 
 fn append_frame(piece: &mut Vec<u8>, bytes: &[u8]) -> Result<(), BackupError> {
-    let head = Head::of(bytes).filter(|_| bytes.len() <= FRAME_LIMIT);
+    let head = FrameHeader::encode(bytes).filter(|_| bytes.len() <= MAX_FRAME_BYTES);
     let head = head.ok_or_else(|| BackupError::damaged("a record is too large"))?;
     piece.extend_from_slice(&head);
     piece.extend_from_slice(bytes);
     Ok(())
 }
 
-/// Takes a backup in pieces of any size and gives out its chunks of records, each checked. Only [`Reader::finish`]
-/// says that the whole is in order.
+/// Incremental backup parser that yields validated chunks of records. The file as a whole is valid only if
+/// [`Self::finish`] succeeds.
 #[derive(Debug, Default)]
-pub struct Reader {
+pub struct BackupReader {
     buffer: BytesMut,
-    at: Part,
+    next_section: BackupSection,
     hash: Sha256,
     bytes: u64,
-    needs: Option<Version>,
+    required_version: Option<Version>,
     /// Chunks of form 1 are converted here, so callers and servers see only the current form.
     is_form1: bool,
-    info: Option<Info>,
-    check: Check,
+    info: Option<BackupInfo>,
+    validator: BackupValidator,
     records: u64,
     chunks: u64,
-    chain: Digest,
+    chunks_checksum: Digest,
     sha256: Digest,
 }
 
-/// What comes next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Part {
+enum BackupSection {
     #[default]
     FirstLine,
     Info,
     Chunk,
     Trailer,
-    Nothing,
+    End,
 }
 
-impl Reader {
-    /// Takes the next bytes. Ask [`Reader::chunk`] until there is none before giving more.
+impl BackupReader {
+    /// Buffers more input. Call [`Self::next_chunk`] until it returns `None` before pushing again.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes += bytes.len() as u64;
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// How much has come so far.
-    pub fn progress(&self) -> (u64, Counts) {
-        (self.bytes, self.check.counts())
+    /// Returns the number of bytes and keys read so far.
+    pub fn progress(&self) -> (u64, KeyCounts) {
+        (self.bytes, self.validator.counts())
     }
 
-    /// The next chunk of records; `None` when more bytes are needed, or none are left.
-    ///
-    /// # Errors
-    /// This is no backup, or a damaged one.
-    pub fn chunk(&mut self) -> Result<Option<Bytes>, BackupError> {
+    /// Returns the next chunk of records; `None` if more input is needed or the backup has ended.
+    pub fn next_chunk(&mut self) -> Result<Option<Bytes>, BackupError> {
         loop {
-            match self.at {
-                Part::FirstLine => {
+            match self.next_section {
+                BackupSection::FirstLine => {
                     if !self.first_line()? {
                         return Ok(None);
                     }
                 }
-                Part::Info => {
+                BackupSection::Info => {
                     let Some(frame) = self.frame()? else { return Ok(None) };
                     self.info = Some(format::decode(&frame).map_err(BackupError::damaged)?);
-                    self.at = Part::Chunk;
+                    self.next_section = BackupSection::Chunk;
                 }
-                Part::Chunk => match self.frame()? {
+                BackupSection::Chunk => match self.frame()? {
                     None => return Ok(None),
-                    Some(frame) if frame.is_empty() => self.at = Part::Trailer,
+                    Some(frame) if frame.is_empty() => self.next_section = BackupSection::Trailer,
                     Some(frame) => return self.take_chunk(frame).map(Some),
                 },
-                Part::Trailer => {
+                BackupSection::Trailer => {
                     if self.buffer.len() < TRAILER_BYTES {
                         return Ok(None);
                     }
                     self.trailer()?;
                 }
-                Part::Nothing if self.buffer.is_empty() => return Ok(None),
-                Part::Nothing => return Err(BackupError::damaged("something follows its end")),
+                BackupSection::End if self.buffer.is_empty() => return Ok(None),
+                BackupSection::End => return Err(BackupError::damaged("something follows its end")),
             }
         }
     }
 
-    /// What the backup holds, now that all of it has been taken.
-    ///
-    /// # Errors
-    /// Its end is missing.
-    pub fn finish(self) -> Result<Summary, BackupError> {
+    /// Returns the summary after all input has been read. Fails if the backup is truncated or has no records.
+    pub fn finish(self) -> Result<BackupSummary, BackupError> {
         let truncated = BackupError::Truncated { bytes: self.bytes };
-        if self.at != Part::Nothing {
+        if self.next_section != BackupSection::End {
             return Err(truncated);
         }
-        let (Some(info), Some(needs), Some(index)) = (self.info, self.needs, self.check.index()) else {
+        let (Some(info), Some(needs), Some(index)) =
+            (self.info, self.required_version, self.validator.index())
+        else {
             return Err(BackupError::damaged("it holds nothing"));
         };
-        let Self { check, bytes, sha256, chunks, chain, .. } = self;
-        Ok(Summary { info, needs, index, counts: check.counts(), bytes, sha256, chunks, chain })
+        let Self { validator: check, bytes, sha256, chunks, chunks_checksum: chain, .. } = self;
+        Ok(BackupSummary {
+            info,
+            required_version: needs,
+            index,
+            counts: check.counts(),
+            bytes,
+            sha256,
+            chunks,
+            chunks_checksum: chain,
+        })
     }
 
-    /// Whether the first line was there and is right.
+    /// Parses the first line. Returns false if more input is needed.
     fn first_line(&mut self) -> Result<bool, BackupError> {
         self.is_form1 = self.buffer.starts_with(form1::FIRST_LINE);
         let (version, length) = if self.is_form1 {
             (form1::VERSION, form1::FIRST_LINE.len())
         } else {
-            let Some((line, length)) = FirstLine::parse(WHAT, FORM, &self.buffer)? else { return Ok(false) };
+            let Some((line, length)) = FileHeader::parse(FILE_KIND, FORMAT_VERSION, &self.buffer)? else {
+                return Ok(false);
+            };
             (line.version, length)
         };
-        self.needs = Some(version);
-        self.eat(length);
-        self.at = Part::Info;
+        self.required_version = Some(version);
+        self.consume(length);
+        self.next_section = BackupSection::Info;
         Ok(true)
     }
 
-    /// The next frame, if it is there as a whole.
+    /// Returns the next frame's payload; `None` if more input is needed.
     fn frame(&mut self) -> Result<Option<Bytes>, BackupError> {
-        let Some(head) = self.buffer.first_chunk::<HEAD_BYTES>() else { return Ok(None) };
-        let head = Head::parse(*head);
-        if head.length > FRAME_LIMIT {
+        let Some(head) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() else { return Ok(None) };
+        let head = FrameHeader::parse(*head);
+        if head.length > MAX_FRAME_BYTES {
             return Err(BackupError::damaged("a frame is too long"));
         }
-        let Some(frame) = self.buffer.get(HEAD_BYTES..HEAD_BYTES + head.length) else { return Ok(None) };
-        if !head.fits(frame) {
+        let Some(frame) = self.buffer.get(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + head.length) else {
+            return Ok(None);
+        };
+        if !head.matches(frame) {
             return Err(BackupError::damaged("a checksum does not match"));
         }
-        self.eat(HEAD_BYTES);
-        Ok(Some(self.eat(head.length)))
+        self.consume(FRAME_HEADER_BYTES);
+        Ok(Some(self.consume(head.length)))
     }
 
     fn take_chunk(&mut self, mut frame: Bytes) -> Result<Bytes, BackupError> {
         if self.is_form1 {
             frame = form1::convert(&frame).map_err(BackupError::damaged)?.into();
         }
-        records(&frame, |record| {
+        for_each_record(&frame, |record| {
             self.records += 1;
-            self.check.accept(&record).map_err(BackupError::from)
+            self.validator.accept(&record).map_err(BackupError::from)
         })?;
         self.chunks += 1;
-        self.chain = link(&self.chain, &frame);
+        self.chunks_checksum = chain_checksum(&self.chunks_checksum, &frame);
         Ok(frame)
     }
 
     fn trailer(&mut self) -> Result<(), BackupError> {
-        let count = self.eat(8).get_u64_le();
+        let count = self.consume(8).get_u64_le();
         let sum: Digest = self.hash.clone().finalize().into();
-        if *self.eat(32) != sum || count != self.records {
+        if *self.consume(32) != sum || count != self.records {
             return Err(BackupError::damaged("the checksum of the whole does not match"));
         }
         self.sha256 = self.hash.clone().finalize().into();
-        self.at = Part::Nothing;
+        self.next_section = BackupSection::End;
         Ok(())
     }
 
-    /// Takes bytes out of the buffer and into the checksum.
-    fn eat(&mut self, length: usize) -> Bytes {
+    /// Removes `length` bytes from the buffer and adds them to the file checksum.
+    fn consume(&mut self, length: usize) -> Bytes {
         let eaten = self.buffer.split_to(length).freeze();
         self.hash.update(&eaten);
         eaten
@@ -357,38 +349,39 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::{NANOS, Stamp};
-    use crate::format::CURRENT;
-    use crate::keyspace::{Command, Content, Key, Keyspace, Ttl};
+    use crate::clock::{NANOS_PER_SECOND, Stamp};
+    use crate::format::CURRENT_VERSION;
+    use crate::keyspace::{Command, Key, Keyspace, Ttl, WriteContent};
 
     fn small() -> Vec<u8> {
         let mut keyspace = Keyspace::new(10);
-        for (path, ttl) in [("/a/b", None), ("/a/c", Some(Ttl { nanos: 9 * NANOS })), ("/d", None)] {
-            let content = Content { value: path.into(), ttl, refresh: false };
+        for (path, ttl) in [("/a/b", None), ("/a/c", Some(Ttl { nanos: 9 * NANOS_PER_SECOND })), ("/d", None)]
+        {
+            let content = WriteContent { value: path.into(), ttl, refresh: false };
             let key = Key::parse(path.as_bytes()).unwrap();
-            let at = Stamp { clock: NANOS, wall: 1_700_000_000 * NANOS };
+            let at = Stamp { clock: NANOS_PER_SECOND, wall: 1_700_000_000 * NANOS_PER_SECOND };
             keyspace.apply(&Command::Set { key, dir: false, content }, at, &mut Vec::new()).unwrap();
         }
         write(&keyspace)
     }
 
     fn write(keyspace: &Keyspace) -> Vec<u8> {
-        let info = Info { cluster: 1, member: 2, wall: 3, version: "4".into() };
-        let (mut writer, piece) = Writer::begin(&info, CURRENT).unwrap();
+        let info = BackupInfo { cluster: 1, member: 2, wall: 3, version: "4".into() };
+        let (mut writer, piece) = BackupEncoder::begin(&info, CURRENT_VERSION).unwrap();
         let mut bytes = piece.to_vec();
-        let frozen = keyspace.freeze();
-        for record in frozen.backup(2 * NANOS) {
+        let frozen = keyspace.snapshot();
+        for record in frozen.backup(2 * NANOS_PER_SECOND) {
             bytes.extend(writer.push(&record).unwrap().unwrap_or_default());
         }
         bytes.extend(writer.end().unwrap());
         bytes
     }
 
-    fn read(bytes: &[u8], step: usize) -> Result<Summary, BackupError> {
-        let mut reader = Reader::default();
+    fn read(bytes: &[u8], step: usize) -> Result<BackupSummary, BackupError> {
+        let mut reader = BackupReader::default();
         for piece in bytes.chunks(step) {
             reader.push(piece);
-            while reader.chunk()?.is_some() {}
+            while reader.next_chunk()?.is_some() {}
         }
         reader.finish()
     }
@@ -398,7 +391,7 @@ mod tests {
         let bytes = small();
         let whole = read(&bytes, bytes.len()).unwrap();
         assert_eq!(whole.index, 3);
-        assert_eq!(whole.counts, Counts { keys: 3, directories: 1, expiring: 1 });
+        assert_eq!(whole.counts, KeyCounts { keys: 3, directories: 1, expiring: 1 });
         assert_eq!(whole.bytes, bytes.len() as u64);
         assert_eq!(whole.sha256, <Digest>::from(Sha256::digest(&bytes)));
         for step in [1, 7, 64] {
@@ -423,7 +416,7 @@ mod tests {
     fn large_values_make_many_chunks() {
         let mut keyspace = Keyspace::new(1);
         for n in 0..30 {
-            let content = Content { value: vec![n; 200_000].into(), ..Content::default() };
+            let content = WriteContent { value: vec![n; 200_000].into(), ..WriteContent::default() };
             let key = Key::parse(format!("/{n}").as_bytes()).unwrap();
             let set = Command::Set { key, dir: false, content };
             keyspace.apply(&set, Stamp::default(), &mut Vec::new()).unwrap();
@@ -458,8 +451,8 @@ mod tests {
 
     #[test]
     fn other_files_and_later_versions_are_told_apart() {
-        assert_eq!(read(b"muster snapshot 1\n", 4096), Err(BackupError::Foreign));
-        assert_eq!(read(b"\x1f\x8b", 4096), Err(BackupError::Foreign));
+        assert_eq!(read(b"muster snapshot 1\n", 4096), Err(BackupError::NotABackup));
+        assert_eq!(read(b"\x1f\x8b", 4096), Err(BackupError::NotABackup));
         let said = |line: &[u8]| read(&[line, b"and more"].concat(), 4096).unwrap_err().to_string();
         assert!(said(b"muster backup 0\n").contains("an earlier version"));
         assert!(said(b"muster backup 3 0.1\n").contains("a later version of Muster"));

@@ -1,18 +1,20 @@
-//! Copies of the whole keyspace: their form, what they must hold, and what replaces the keyspace by one.
+//! Keyspace backups: file format, validation, and restore through the Raft log.
 
 mod check;
+mod deferred_drop;
 mod form1;
 mod format;
 pub mod frame;
-mod outdated;
-mod own;
+mod preserved_keys;
 mod restore;
 mod step;
 
 #[cfg(any(test, fuzzing))]
-pub use check::RESTORED_LIMIT;
-pub use check::{Check, Counts, Misplaced};
-pub use format::{BackupError, FRAME_LIMIT, Info, Reader, Summary, Writer, records};
-pub use outdated::Outdated;
-pub use restore::Staging;
-pub use step::{Digest, Restore, RestoreError, Restored, Staged};
+pub use check::RESTORED_INDEX_LIMIT;
+pub use check::{BackupValidator, InvalidRecordError, KeyCounts};
+pub use deferred_drop::DeferredDrops;
+pub use format::{
+    BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, MAX_FRAME_BYTES, for_each_record,
+};
+pub use restore::StagedRestore;
+pub use step::{CompletedRestore, Digest, RestoreError, RestoreStep, StagingHeader};

@@ -1,19 +1,20 @@
-//! Replacing the whole keyspace by the records of a backup. They come in many log entries and are staged beside the
-//! keyspace, on every node alike; one last entry puts them in its place if their checksum is the expected one. Until
-//! then nothing else is changed.
+//! Restores a backup through the Raft log.
+//!
+//! The records arrive in many entries, and every member stages them in a second keyspace. A final entry verifies the
+//! checksum and swaps the keyspaces. Until then the live keyspace is unaffected.
 
 use std::mem;
 use std::sync::Arc;
 
-use super::check::{Check, Counts};
-use super::format::{BackupError, link, records};
-use super::step::{Digest, Restore, RestoreError, Restored, STAGED_LIMIT_BYTES, Staged};
-use crate::clock::NANOS;
+use super::check::{BackupValidator, KeyCounts};
+use super::format::{BackupError, chain_checksum, for_each_record};
+use super::step::{CompletedRestore, Digest, MAX_STAGED_BYTES, RestoreError, RestoreStep, StagingHeader};
+use crate::clock::NANOS_PER_SECOND;
 use crate::format::Version;
-use crate::keyspace::{Applied, Deadline, Keyspace, Node, Record};
+use crate::keyspace::{AppliedCommand, Deadline, Keyspace, KeyspaceRecord, TreeNode};
 
-/// What is staged is dropped when nothing was added to it for so long on the cluster clock.
-const ABANDONED_AFTER: i64 = 60 * NANOS;
+/// Time without a new chunk, on the cluster clock, after which a staged restore is dropped.
+const STAGING_TIMEOUT_NANOS: i64 = 60 * NANOS_PER_SECOND;
 
 impl From<BackupError> for RestoreError {
     fn from(error: BackupError) -> Self {
@@ -24,90 +25,96 @@ impl From<BackupError> for RestoreError {
     }
 }
 
-/// A keyspace that is being built beside the one in use.
+/// The keyspace that a restore in progress has built so far.
 #[derive(Debug)]
-pub struct Staging {
-    pub(in crate::keyspace) head: Staged,
-    pub(in crate::keyspace) check: Check,
+pub struct StagedRestore {
+    pub(in crate::keyspace) head: StagingHeader,
+    pub(in crate::keyspace) validator: BackupValidator,
     pub(in crate::keyspace) keyspace: Box<Keyspace>,
 }
 
-impl Staging {
-    /// Nothing yet. To go on with what a snapshot has, its records follow.
-    pub(in crate::keyspace) fn new(head: Staged) -> Self {
-        Self { head, check: Check::default(), keyspace: Box::new(Keyspace::new(1)) }
+impl StagedRestore {
+    /// Creates a restore with no records. When a snapshot is loaded, its staged records are added next.
+    pub(in crate::keyspace) fn new(head: StagingHeader) -> Self {
+        Self { head, validator: BackupValidator::default(), keyspace: Box::new(Keyspace::new(1)) }
     }
 
-    /// Takes in a record.
-    pub(in crate::keyspace) fn take(&mut self, record: Record) -> Result<(), BackupError> {
-        self.check.accept(&record)?;
-        self.check.expect_room()?;
+    pub(in crate::keyspace) fn add_record(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
+        self.validator.accept(&record)?;
+        self.validator.require_spare_indexes()?;
         self.keyspace.restore(record)
     }
 
-    fn chunk(&mut self, chunk: &[u8], now: i64) -> Result<(), RestoreError> {
+    fn add_chunk(&mut self, chunk: &[u8], now: i64) -> Result<(), RestoreError> {
         self.head.bytes += chunk.len() as u64;
-        if self.head.bytes > STAGED_LIMIT_BYTES {
+        if self.head.bytes > MAX_STAGED_BYTES {
             return Err(RestoreError::TooLarge);
         }
-        records(chunk, |record| self.take(record))?;
+        for_each_record(chunk, |record| self.add_record(record))?;
         self.head.chunks += 1;
-        self.head.chain = link(&self.head.chain, chunk);
+        self.head.chain = chain_checksum(&self.head.chain, chunk);
         self.head.touched = now;
         Ok(())
     }
 
-    /// When it counts as abandoned, on the cluster clock.
-    pub(in crate::keyspace) fn limit(&self) -> i64 {
-        self.head.touched.saturating_add(ABANDONED_AFTER)
+    /// Returns the cluster clock time at which the restore is abandoned.
+    pub(in crate::keyspace) fn deadline(&self) -> i64 {
+        self.head.touched.saturating_add(STAGING_TIMEOUT_NANOS)
     }
 }
 
 impl Keyspace {
-    /// The first keyspace of a new cluster, with the keys of a backup: `fill` is to hand in every chunk. What is left
-    /// of lifetimes counts from the first entry that is applied. The backup needs `version` to be read, and so does the
-    /// cluster.
+    /// Builds a new cluster's initial keyspace from a backup. `fill` must pass every chunk to its argument.
     ///
-    /// # Errors
-    /// The records are no keyspace, or what `fill` says.
-    pub fn found<E: From<BackupError>>(
+    /// Remaining TTLs start to run with the first applied entry. `version`, which the backup requires, becomes the
+    /// cluster version.
+    pub fn from_backup<E: From<BackupError>>(
         history: u64,
         version: Version,
         fill: impl FnOnce(&mut dyn FnMut(&[u8]) -> Result<(), BackupError>) -> Result<(), E>,
     ) -> Result<Self, E> {
-        let mut staging =
-            Staging::new(Staged { id: 0, chunks: 0, chain: Digest::default(), bytes: 0, touched: 0 });
-        fill(&mut |chunk| records(chunk, |record| staging.take(record)))?;
-        let base = staging.check.clock().ok_or(BackupError::Damaged { what: "it holds nothing".into() })?;
+        let mut staging = StagedRestore::new(StagingHeader {
+            id: 0,
+            chunks: 0,
+            chain: Digest::default(),
+            bytes: 0,
+            touched: 0,
+        });
+        fill(&mut |chunk| for_each_record(chunk, |record| staging.add_record(record)))?;
+        let base =
+            staging.validator.clock().ok_or(BackupError::Damaged { what: "it holds nothing".into() })?;
         let mut keyspace = Self::new(history);
         keyspace.replace(*staging.keyspace);
         keyspace.now.clock = base;
-        keyspace.base = Some(base);
+        keyspace.ttl_base = Some(base);
         keyspace.version = version;
         Ok(keyspace)
     }
 
-    /// The last restore that took place.
-    pub fn restored(&self) -> Option<Restored> {
+    /// Returns the last completed restore.
+    pub fn restored(&self) -> Option<CompletedRestore> {
         self.restored
     }
 
-    /// How many keys and directories are staged by a restore that is under way.
-    pub fn staged(&self) -> Option<Counts> {
-        self.staging.as_ref().map(|staging| staging.check.counts())
+    /// Returns the number of keys staged by the restore in progress, if any.
+    pub fn staged(&self) -> Option<KeyCounts> {
+        self.staging.as_ref().map(|staging| staging.validator.counts())
     }
 
-    pub(in crate::keyspace) fn run_restore(&mut self, step: &Restore) -> Result<Applied, RestoreError> {
+    pub(in crate::keyspace) fn run_restore(
+        &mut self,
+        step: &RestoreStep,
+    ) -> Result<AppliedCommand, RestoreError> {
         match step {
-            Restore::Begin { version, .. } if *version > self.version => {
-                return Err(RestoreError::TooEarly { needed: *version, cluster: self.version });
+            RestoreStep::Begin { version, .. } if *version > self.version => {
+                return Err(RestoreError::ClusterVersionTooLow { needed: *version, cluster: self.version });
             }
-            Restore::Begin { id, .. } => self.begin_restore(*id),
-            Restore::Chunk { id, number, records } => self.stage(*id, *number, records)?,
-            Restore::Commit { id, chunks, chain } => self.commit_restore(*id, *chunks, chain)?,
-            Restore::Abort { id } => {
+            RestoreStep::Begin { id, .. } => self.begin_restore(*id),
+            RestoreStep::Chunk { id, number, records } => self.stage(*id, *number, records)?,
+            RestoreStep::Commit { id, chunks, chain } => self.commit_restore(*id, *chunks, chain)?,
+            RestoreStep::Abort { id } => {
                 let aborted = self.staging.take_if(|staging| staging.head.id == *id);
-                self.outdated.staged(aborted);
+                self.deferred_drops.staged(aborted);
             }
         }
         Ok(self.applied(None))
@@ -121,9 +128,9 @@ impl Keyspace {
         let begun = self.staging.as_ref().is_some_and(|staging| staging.head.id == id);
         if !begun && !self.is_restored(id) {
             let touched = self.now.clock;
-            let head = Staged { id, chunks: 0, chain: Digest::default(), bytes: 0, touched };
-            let earlier = self.staging.replace(Staging::new(head));
-            self.outdated.staged(earlier);
+            let head = StagingHeader { id, chunks: 0, chain: Digest::default(), bytes: 0, touched };
+            let earlier = self.staging.replace(StagedRestore::new(head));
+            self.deferred_drops.staged(earlier);
         }
     }
 
@@ -133,16 +140,16 @@ impl Keyspace {
         }
         let now = self.now.clock;
         let staging = self.staging.as_mut().filter(|staging| staging.head.id == id);
-        let staging = staging.ok_or(RestoreError::Gone)?;
+        let staging = staging.ok_or(RestoreError::Abandoned)?;
         if number < staging.head.chunks {
             return Ok(());
         }
         if number > staging.head.chunks {
-            return Err(RestoreError::Order { expected: staging.head.chunks });
+            return Err(RestoreError::OutOfOrder { expected: staging.head.chunks });
         }
-        let result = staging.chunk(chunk, now);
+        let result = staging.add_chunk(chunk, now);
         if result.is_err() {
-            self.outdated.staged(self.staging.take());
+            self.deferred_drops.staged(self.staging.take());
         }
         result
     }
@@ -151,37 +158,38 @@ impl Keyspace {
         if self.is_restored(id) {
             return Ok(());
         }
-        let mut staging = self.staging.take_if(|staging| staging.head.id == id).ok_or(RestoreError::Gone)?;
+        let mut staging =
+            self.staging.take_if(|staging| staging.head.id == id).ok_or(RestoreError::Abandoned)?;
         let damaged = |what: &str| RestoreError::Damaged { what: what.into() };
         let whole = staging.head.chunks == chunks && staging.head.chain == *chain;
-        let Some(base) = staging.check.clock().filter(|_| whole) else {
-            self.outdated.staged(Some(staging));
+        let Some(base) = staging.validator.clock().filter(|_| whole) else {
+            self.deferred_drops.staged(Some(staging));
             return Err(damaged(if whole {
                 "it holds nothing"
             } else {
                 "the checksum of the whole does not match"
             }));
         };
-        self.keep_what_is_own(&mut staging.keyspace, base);
+        self.preserve_access_state(&mut staging.keyspace, base);
         self.replace(*staging.keyspace);
-        self.restored = Some(Restored { id, index: self.index });
-        self.rebase(base);
+        self.restored = Some(CompletedRestore { id, index: self.index });
+        self.rebase_ttls(base);
         Ok(())
     }
 
-    /// Puts the keys, users and roles of `other` in place of all there are. The index goes on above both, and no watcher may start before
-    /// it: nobody can tell what happened in between.
+    /// Replaces all keys, users and roles with those of `other`. The new index exceeds both old ones. The history is
+    /// cleared, because no events describe the replacement.
     fn replace(&mut self, other: Self) {
         self.index = self.index.max(other.index) + 1;
         let tree = mem::replace(&mut self.tree, other.tree);
-        self.overwritten.note_all(&tree);
+        self.overwritten.count_tree(&tree);
         let deadlines = mem::replace(&mut self.deadlines, other.deadlines);
         self.auth = other.auth;
-        self.outdated.keys(tree, deadlines, self.history.clear(self.index));
+        self.deferred_drops.keys(tree, deadlines, self.history.clear(self.index));
     }
 
-    /// Lets what is left of all lifetimes since `base` count from now.
-    pub(in crate::keyspace) fn rebase(&mut self, base: i64) {
+    /// Shifts all deadlines so that the TTL that remained at cluster time `base` starts now.
+    pub(in crate::keyspace) fn rebase_ttls(&mut self, base: i64) {
         for key in self.deadlines.take() {
             let Some(node) = self.tree.get(key.as_bytes()) else { continue };
             let Some(left) = node.deadline.as_ref().map(|deadline| deadline.clock.saturating_sub(base))
@@ -189,23 +197,24 @@ impl Keyspace {
                 continue;
             };
             let (clock, wall) = (self.now.clock.saturating_add(left), self.now.wall.saturating_add(left));
-            let node = Node { deadline: Some(Box::new(Deadline { clock, wall })), ..Node::clone(node) };
-            self.deadlines.note(&node);
+            let node =
+                TreeNode { deadline: Some(Box::new(Deadline { clock, wall })), ..TreeNode::clone(node) };
+            self.deadlines.insert(&node);
             let node = Arc::new(node);
             if let Some(old) = self.tree.insert(node.clone()) {
-                self.overwritten.note(&old, Some(&node));
+                self.overwritten.count_node(&old, Some(&node));
             }
         }
     }
 
-    /// Does what the passing of time calls for besides expiry.
-    pub(in crate::keyspace) fn settle(&mut self) {
-        if let Some(base) = self.base.take() {
-            self.rebase(base);
+    /// Starts the TTLs of a keyspace built from a backup, and drops a staged restore that has timed out.
+    pub(in crate::keyspace) fn advance_restore_timers(&mut self) {
+        if let Some(base) = self.ttl_base.take() {
+            self.rebase_ttls(base);
         }
         let now = self.now.clock;
-        let abandoned = self.staging.take_if(|staging| staging.limit() <= now);
-        self.outdated.staged(abandoned);
+        let abandoned = self.staging.take_if(|staging| staging.deadline() <= now);
+        self.deferred_drops.staged(abandoned);
     }
 }
 

@@ -1,14 +1,14 @@
-//! Restores whose steps are repeated, lost and mixed with other writes, as clients do that try again.
+//! Property tests of restores whose steps are repeated, lost or interleaved with writes, as with retrying clients.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 
-/// Values so large that a backup has several chunks.
+/// Value size in bytes that makes a backup span several chunks.
 const LARGE: usize = 400_000;
 
-/// A write: which key, how large a value, how long it lives.
+/// Key, value size and TTL of a write.
 type Write = (&'static str, usize, Option<i64>);
 
 fn write() -> impl Strategy<Value = Write> {
@@ -23,12 +23,13 @@ fn written(writes: &[Write]) -> Keyspace {
     keyspace(&writes)
 }
 
-/// Keys, values, and what is left of lifetimes when the clock reads `seconds`.
+/// Returns each key with its value size and remaining TTL at cluster time `seconds`.
 fn contents(keyspace: &Keyspace, seconds: i64) -> Vec<(Key, usize, Option<i64>)> {
-    let left = |node: &Node| node.deadline.as_ref().map(|deadline| deadline.clock - seconds * NANOS);
-    let frozen = keyspace.freeze();
+    let left =
+        |node: &TreeNode| node.deadline.as_ref().map(|deadline| deadline.clock - seconds * NANOS_PER_SECOND);
+    let frozen = keyspace.snapshot();
     let nodes = frozen.backup(0).filter_map(|record| match record {
-        Record::Node(node) => Some((node.key.clone(), node.value().len(), left(&node))),
+        KeyspaceRecord::Node(node) => Some((node.key.clone(), node.value().len(), left(&node))),
         _ => None,
     });
     nodes.collect()
@@ -48,14 +49,14 @@ proptest! {
         let began = now.index().max(saved.index());
         for (at, step) in steps.iter().enumerate() {
             for _ in 0..repeats.get(at).copied().unwrap_or(1) {
-                // To begin again drops what was staged, so only what follows may be repeated blindly.
+                // Repeating a step must not fail.
                 let result = apply(&mut now, step, 2);
                 prop_assert!(result.is_ok(), "{:?}", result);
             }
         }
         prop_assert_eq!(contents(&now, 2), contents(&saved, 1));
         prop_assert_eq!(now.index(), began + 1, "a restore takes one index, however often it is asked for");
-        prop_assert_eq!(now.restored(), Some(Restored { id: 9, index: began + 1 }));
+        prop_assert_eq!(now.restored(), Some(CompletedRestore { id: 9, index: began + 1 }));
         let copy = through_a_snapshot(&now);
         prop_assert_eq!(contents(&copy, 2), contents(&saved, 1));
     }
@@ -90,7 +91,7 @@ proptest! {
                 apply(&mut now, &set(path, &"w".repeat(*size), *ttl), 2).expect("a write");
                 prop_assert_eq!(value(&now, path).map(|value| value.len()), Some(*size));
             }
-            // A node that is restarted in the middle goes on from its snapshot.
+            // A member that restarts during the restore resumes from its snapshot.
             now = through_a_snapshot(&now);
         }
         apply(&mut now, commit, 2).expect("all are there");

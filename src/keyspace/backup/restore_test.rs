@@ -1,9 +1,9 @@
 use super::*;
 use crate::clock::Stamp;
-use crate::format::{self, CURRENT};
+use crate::format::{self, CURRENT_VERSION};
 use crate::keyspace::auth::{AuthCommand, PasswordHash};
-use crate::keyspace::backup::{Info, Reader, Writer};
-use crate::keyspace::{Blob, Change, Command, Content, Key, KeyError, Refusal, Ttl};
+use crate::keyspace::backup::{BackupEncoder, BackupInfo, BackupReader};
+use crate::keyspace::{AppliedChange, Blob, Command, CommandError, Key, KeyError, Ttl, WriteContent};
 
 #[path = "restore_random_test.rs"]
 mod random;
@@ -13,16 +13,20 @@ fn key(path: &str) -> Key {
 }
 
 fn at(seconds: i64) -> Stamp {
-    Stamp { clock: seconds * NANOS, wall: (1_700_000_000 + seconds) * NANOS }
+    Stamp { clock: seconds * NANOS_PER_SECOND, wall: (1_700_000_000 + seconds) * NANOS_PER_SECOND }
 }
 
 fn set(path: &str, value: &str, ttl: Option<i64>) -> Command {
-    let ttl = ttl.map(|seconds| Ttl { nanos: seconds * NANOS });
-    Command::Set { key: key(path), dir: false, content: Content { value: value.into(), ttl, refresh: false } }
+    let ttl = ttl.map(|seconds| Ttl { nanos: seconds * NANOS_PER_SECOND });
+    Command::Set {
+        key: key(path),
+        dir: false,
+        content: WriteContent { value: value.into(), ttl, refresh: false },
+    }
 }
 
-fn apply(keyspace: &mut Keyspace, command: &Command, seconds: i64) -> Result<Applied, KeyError> {
-    keyspace.apply(command, at(seconds), &mut Vec::new()).map_err(|refusal: Refusal| refusal.error)
+fn apply(keyspace: &mut Keyspace, command: &Command, seconds: i64) -> Result<AppliedCommand, KeyError> {
+    keyspace.apply(command, at(seconds), &mut Vec::new()).map_err(|refusal: CommandError| refusal.error)
 }
 
 fn keyspace(commands: &[Command]) -> Keyspace {
@@ -38,45 +42,45 @@ fn value(keyspace: &Keyspace, path: &str) -> Option<String> {
     Some(String::from_utf8_lossy(node.value()).into_owned())
 }
 
-/// The chunks of a backup that is made when the clock reads `seconds`, and their checksum.
+/// Returns the chunks and checksum of a backup taken at cluster time `seconds`.
 fn backup(keyspace: &Keyspace, seconds: i64) -> (Vec<Vec<u8>>, Digest) {
-    let info = Info { cluster: 1, member: 1, wall: 0, version: String::new() };
-    let (mut writer, first) = Writer::begin(&info, CURRENT).unwrap();
-    let mut reader = Reader::default();
+    let info = BackupInfo { cluster: 1, member: 1, wall: 0, version: String::new() };
+    let (mut writer, first) = BackupEncoder::begin(&info, CURRENT_VERSION).unwrap();
+    let mut reader = BackupReader::default();
     let mut chunks = Vec::new();
     let mut feed = |piece: &[u8]| {
         reader.push(piece);
-        while let Some(chunk) = reader.chunk().unwrap() {
+        while let Some(chunk) = reader.next_chunk().unwrap() {
             chunks.push(chunk.to_vec());
         }
     };
     feed(&first);
-    for record in keyspace.freeze().backup(seconds * NANOS) {
+    for record in keyspace.snapshot().backup(seconds * NANOS_PER_SECOND) {
         if let Some(piece) = writer.push(&record).unwrap() {
             feed(&piece);
         }
     }
     feed(&writer.end().unwrap());
-    let chain = reader.finish().unwrap().chain;
+    let chain = reader.finish().unwrap().chunks_checksum;
     (chunks, chain)
 }
 
-/// The steps that restore a backup under the name `id`.
+/// Returns the commands that restore a backup with the restore id `id`.
 fn steps(id: u64, (chunks, chain): &(Vec<Vec<u8>>, Digest)) -> Vec<Command> {
-    let commit = Restore::Commit { id, chunks: chunks.len() as u64, chain: *chain };
-    let chunk = |(number, chunk): (usize, &Vec<u8>)| Restore::Chunk {
+    let commit = RestoreStep::Commit { id, chunks: chunks.len() as u64, chain: *chain };
+    let chunk = |(number, chunk): (usize, &Vec<u8>)| RestoreStep::Chunk {
         id,
         number: number as u64,
         records: chunk.as_slice().into(),
     };
-    std::iter::once(Restore::Begin { id, version: CURRENT })
+    std::iter::once(RestoreStep::Begin { id, version: CURRENT_VERSION })
         .chain(chunks.iter().enumerate().map(chunk))
         .chain([commit])
         .map(Command::Restore)
         .collect()
 }
 
-/// A backup of several chunks.
+/// Returns a keyspace whose backup has several chunks.
 fn large() -> Keyspace {
     let big = "x".repeat(600_000);
     keyspace(&[
@@ -87,14 +91,14 @@ fn large() -> Keyspace {
     ])
 }
 
-/// The keyspace as it comes out of a snapshot.
+/// Copies the keyspace by encoding and decoding a snapshot.
 fn through_a_snapshot(keyspace: &Keyspace) -> Keyspace {
     let mut copy = Keyspace::new(100);
-    for record in keyspace.freeze().records() {
+    for record in keyspace.snapshot().records() {
         let bytes = format::encode(&record).unwrap();
         copy.restore(format::decode(&bytes).unwrap()).unwrap();
     }
-    assert!(copy.freeze().records().eq(keyspace.freeze().records()));
+    assert!(copy.snapshot().records().eq(keyspace.snapshot().records()));
     copy
 }
 
@@ -125,18 +129,18 @@ fn the_index_goes_on_above_both_and_nothing_can_be_watched_across() {
         }
         assert_eq!(now.index(), 10);
         for since in [1, 9, 10] {
-            let refused = now.history().scan(b"/a", true, since, 10).unwrap_err();
+            let refused = now.history().next_event(b"/a", true, since, 10).unwrap_err();
             assert_eq!(refused, KeyError::HistoryCleared { oldest: 11, asked: since });
         }
         apply(&mut now, &set("/a", "", None), 3).unwrap();
-        assert_eq!(now.history().scan(b"/a", true, 11, 11).unwrap().unwrap().index, 11);
+        assert_eq!(now.history().next_event(b"/a", true, 11, 11).unwrap().unwrap().index, 11);
     }
 }
 
 #[test]
 fn what_is_left_of_a_lifetime_counts_from_the_restore() {
     let saved = keyspace(&[set("/a", "", Some(30)), set("/b", "", Some(5))]);
-    // 10 s after it was set, 21 s are left; the other is due and about to go.
+    // At backup time one key has 21 s left; the other is about to expire.
     let saved = backup(&saved, 10);
     let mut now = keyspace(&[]);
     for step in steps(1, &saved) {
@@ -144,7 +148,7 @@ fn what_is_left_of_a_lifetime_counts_from_the_restore() {
     }
     let deadline = now.find(&key("/a")).unwrap().deadline.as_deref().copied().unwrap();
     assert_eq!(deadline, Deadline { clock: at(1021).clock, wall: at(1021).wall });
-    let mut changes: Vec<Change> = Vec::new();
+    let mut changes: Vec<AppliedChange> = Vec::new();
     now.apply(&Command::Expire, at(1000), &mut changes).unwrap();
     assert_eq!(changes.iter().map(|c| c.event.key().clone()).collect::<Vec<_>>(), [key("/b")]);
     apply(&mut now, &Command::Expire, 1020).unwrap();
@@ -168,7 +172,7 @@ fn a_step_that_is_repeated_takes_effect_once() {
         assert_eq!(apply(&mut now, step, 4).unwrap().index, index);
     }
     assert_eq!(value(&now, "/later").as_deref(), Some("kept"));
-    assert_eq!((now.restored(), now.staged()), (Some(Restored { id: 3, index: index - 1 }), None));
+    assert_eq!((now.restored(), now.staged()), (Some(CompletedRestore { id: 3, index: index - 1 }), None));
 }
 
 #[test]
@@ -178,11 +182,11 @@ fn nothing_is_restored_unless_every_chunk_is_there_as_it_was() {
     let good = steps(1, &saved);
     apply(&mut now, &good[0], 2).unwrap();
     let missing = apply(&mut now, &good[2], 2).unwrap_err();
-    assert_eq!(missing, RestoreError::Order { expected: 0 }.into());
+    assert_eq!(missing, RestoreError::OutOfOrder { expected: 0 }.into());
     let early = apply(&mut now, good.last().unwrap(), 2).unwrap_err();
     assert!(matches!(early, KeyError::Restore(RestoreError::Damaged { .. })), "{early:?}");
     let after = apply(&mut now, &good[1], 2).unwrap_err();
-    assert_eq!(after, RestoreError::Gone.into());
+    assert_eq!(after, RestoreError::Abandoned.into());
 
     let mut wrong = saved.clone();
     wrong.1[0] ^= 1;
@@ -192,9 +196,10 @@ fn nothing_is_restored_unless_every_chunk_is_there_as_it_was() {
     assert!(matches!(last, Err(KeyError::Restore(RestoreError::Damaged { .. }))), "{last:?}");
 
     for chunk in [b"\xff\xff".as_slice(), b"\x01", &saved.0[1]] {
-        apply(&mut now, &Command::Restore(Restore::Begin { id: 3, version: CURRENT }), 2).unwrap();
+        apply(&mut now, &Command::Restore(RestoreStep::Begin { id: 3, version: CURRENT_VERSION }), 2)
+            .unwrap();
         let records = chunk.into();
-        let step = Command::Restore(Restore::Chunk { id: 3, number: 0, records });
+        let step = Command::Restore(RestoreStep::Chunk { id: 3, number: 0, records });
         let refused = apply(&mut now, &step, 2).unwrap_err();
         assert!(matches!(refused, KeyError::Restore(RestoreError::Damaged { .. })), "{refused:?}");
         assert_eq!(now.staged(), None);
@@ -204,14 +209,14 @@ fn nothing_is_restored_unless_every_chunk_is_there_as_it_was() {
 
 #[test]
 fn records_that_nest_without_end_are_refused() {
-    let mut record = Record::Staged(Blob::default());
+    let mut record = KeyspaceRecord::Staged(Blob::default());
     for _ in 0..100 {
-        record = Record::Staged(format::encode(&record).unwrap().into());
+        record = KeyspaceRecord::Staged(format::encode(&record).unwrap().into());
     }
     let mut now = keyspace(&[]);
-    apply(&mut now, &Command::Restore(Restore::Begin { id: 1, version: CURRENT }), 1).unwrap();
+    apply(&mut now, &Command::Restore(RestoreStep::Begin { id: 1, version: CURRENT_VERSION }), 1).unwrap();
     let records = format::record::push(Vec::new(), &record).unwrap().into();
-    let step = Command::Restore(Restore::Chunk { id: 1, number: 0, records });
+    let step = Command::Restore(RestoreStep::Chunk { id: 1, number: 0, records });
     assert!(apply(&mut now, &step, 1).is_err());
 }
 
@@ -220,8 +225,11 @@ fn a_backup_of_a_version_that_the_cluster_has_not_reached_is_refused_before_anyt
     let later = Version::new(9, 9);
     let mut now = keyspace(&[set("/a", "kept", None)]);
     let refused =
-        apply(&mut now, &Command::Restore(Restore::Begin { id: 1, version: later }), 2).unwrap_err();
-    assert_eq!(refused, RestoreError::TooEarly { needed: later, cluster: CURRENT }.into());
+        apply(&mut now, &Command::Restore(RestoreStep::Begin { id: 1, version: later }), 2).unwrap_err();
+    assert_eq!(
+        refused,
+        RestoreError::ClusterVersionTooLow { needed: later, cluster: CURRENT_VERSION }.into()
+    );
     assert_eq!(now.staged(), None);
 }
 
@@ -234,11 +242,11 @@ fn another_restore_takes_the_place_of_one_that_is_under_way() {
     );
     apply(&mut now, &first[0], 1).unwrap();
     apply(&mut now, &second[0], 1).unwrap();
-    assert_eq!(apply(&mut now, &first[1], 1).unwrap_err(), RestoreError::Gone.into());
+    assert_eq!(apply(&mut now, &first[1], 1).unwrap_err(), RestoreError::Abandoned.into());
     for step in &second[1..] {
         apply(&mut now, step, 1).unwrap();
     }
-    assert_eq!(apply(&mut now, first.last().unwrap(), 1).unwrap_err(), RestoreError::Gone.into());
+    assert_eq!(apply(&mut now, first.last().unwrap(), 1).unwrap_err(), RestoreError::Abandoned.into());
     assert_eq!(value(&now, "/a").as_deref(), Some("2"));
 }
 
@@ -256,9 +264,9 @@ fn what_nobody_adds_to_any_more_is_dropped_in_time_or_when_asked() {
     assert_eq!((now.staged(), now.next_expiry()), (None, None));
 
     apply(&mut now, &steps[0], 100).unwrap();
-    apply(&mut now, &Command::Restore(Restore::Abort { id: 9 }), 100).unwrap();
+    apply(&mut now, &Command::Restore(RestoreStep::Abort { id: 9 }), 100).unwrap();
     assert!(now.staged().is_some());
-    apply(&mut now, &Command::Restore(Restore::Abort { id: 1 }), 100).unwrap();
+    apply(&mut now, &Command::Restore(RestoreStep::Abort { id: 1 }), 100).unwrap();
     assert_eq!(now.staged(), None);
 }
 
@@ -275,7 +283,7 @@ fn a_replica_that_joins_by_snapshot_in_the_middle_ends_as_the_others() {
         for step in after.iter().chain(&[set("/b", "y", None)]) {
             assert_eq!(apply(&mut old, step, 3), apply(&mut joined, step, 3), "joined before {joins}");
         }
-        assert!(joined.freeze().records().eq(old.freeze().records()), "joined before {joins}");
+        assert!(joined.snapshot().records().eq(old.snapshot().records()), "joined before {joins}");
         assert_eq!(joined.next_expiry(), old.next_expiry());
     }
 }
@@ -286,16 +294,16 @@ fn a_new_cluster_starts_with_the_keys_and_lets_lifetimes_count_from_its_first_en
     let (chunks, _) = backup(&saved, 11);
     let fill =
         |take: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>| chunks.iter().try_for_each(|c| take(c));
-    let founded = Keyspace::found::<BackupError>(100, CURRENT, fill).unwrap();
+    let founded = Keyspace::from_backup::<BackupError>(100, CURRENT_VERSION, fill).unwrap();
     let mut founded = through_a_snapshot(&founded);
     assert_eq!((founded.index(), founded.history().dropped()), (3, 3));
-    // The clock of the new cluster goes on from the backup's, the wall clock is wherever it is.
-    let first = Stamp { clock: 11 * NANOS, wall: 1_800_000_000 * NANOS };
+    // The new cluster clock continues from the backup's; the wall clock is unrelated.
+    let first = Stamp { clock: 11 * NANOS_PER_SECOND, wall: 1_800_000_000 * NANOS_PER_SECOND };
     founded.apply(&Command::Expire, first, &mut Vec::new()).unwrap();
     let deadline = founded.find(&key("/a")).unwrap().deadline.as_deref().copied().unwrap();
-    assert_eq!(deadline, Deadline { clock: 31 * NANOS, wall: 1_800_000_020 * NANOS });
-    assert_eq!(founded.next_expiry(), Some(31 * NANOS));
-    let nothing = Keyspace::found::<BackupError>(100, CURRENT, |_| Ok(()));
+    assert_eq!(deadline, Deadline { clock: 31 * NANOS_PER_SECOND, wall: 1_800_000_020 * NANOS_PER_SECOND });
+    assert_eq!(founded.next_expiry(), Some(31 * NANOS_PER_SECOND));
+    let nothing = Keyspace::from_backup::<BackupError>(100, CURRENT_VERSION, |_| Ok(()));
     assert!(nothing.is_err());
 }
 
@@ -320,7 +328,7 @@ fn users_and_roles_are_those_of_the_backup_afterwards() {
     for step in steps(2, &backup(&keyspace(&[]), 1)) {
         apply(&mut now, &step, 3).unwrap();
     }
-    assert!(!now.auth().is_enabled() && !now.auth().is_used());
+    assert!(!now.auth().is_enabled() && !now.auth().is_initialized());
 }
 
 #[test]
@@ -328,9 +336,9 @@ fn what_was_replaced_or_given_up_is_handed_out_to_be_dropped_elsewhere() {
     let saved = keyspace(&[set("/a", "old", None)]);
     let mut now = keyspace(&[set("/a", "new", None), set("/b", "new", None)]);
     let mut outdated = |step: &Command, seconds| {
-        // A step that is refused may have put something aside, too.
+        // A rejected step can defer drops too.
         let _ = apply(&mut now, step, seconds);
-        now.take_outdated().is_some()
+        now.take_deferred_drops().is_some()
     };
     let good = steps(1, &backup(&saved, 1));
     assert!(good.iter().take(good.len() - 1).all(|step| !outdated(step, 2)));
@@ -338,9 +346,12 @@ fn what_was_replaced_or_given_up_is_handed_out_to_be_dropped_elsewhere() {
     let next = steps(2, &backup(&saved, 1));
     assert!(!outdated(&next[0], 3));
     assert!(outdated(&steps(3, &backup(&saved, 1))[0], 3), "what another restore had staged");
-    assert!(outdated(&Command::Restore(Restore::Abort { id: 3 }), 3));
+    assert!(outdated(&Command::Restore(RestoreStep::Abort { id: 3 }), 3));
     assert!(!outdated(&next[0], 3));
-    assert!(outdated(&Command::Restore(Restore::Commit { id: 2, chunks: 9, chain: Digest::default() }), 3));
+    assert!(outdated(
+        &Command::Restore(RestoreStep::Commit { id: 2, chunks: 9, chain: Digest::default() }),
+        3
+    ));
     assert!(!outdated(&next[0], 3));
     assert!(outdated(&set("/c", "", None), 300), "what was abandoned");
 }
@@ -384,7 +395,7 @@ fn a_cluster_with_its_own_authority_keeps_who_is_let_in() {
         assert_eq!(there(gone), None, "{gone}");
     }
     let barred = now.find(&key("/muster/certificates/barred/1")).unwrap();
-    assert_eq!(barred.deadline.as_ref().unwrap().seconds_left(101 * NANOS), 800);
+    assert_eq!(barred.deadline.as_ref().unwrap().seconds_left(101 * NANOS_PER_SECOND), 800);
     let users: Vec<&str> = now.auth().users().map(|(name, _)| name).collect();
     assert_eq!(users, ["ann", "machine:new", "root"]);
     assert!(now.auth().is_enabled(), "what is closed stays closed");

@@ -1,55 +1,48 @@
-//! The steps of a restore as the log and snapshots hold them, and why one is not taken.
+//! Restore steps and state as stored in the log and in snapshots, and their errors.
 
 use serde::{Deserialize, Serialize};
 
 use crate::format::Version;
 use crate::keyspace::Blob;
 
-/// No more is staged, or one request could fill the memory of all nodes.
-pub(super) const STAGED_LIMIT_BYTES: u64 = 8 << 30;
+/// Keeps a restore from exhausting the memory of all members.
+pub(super) const MAX_STAGED_BYTES: u64 = 8 << 30;
 
 /// A SHA-256 checksum.
 pub type Digest = [u8; 32];
 
-/// One step of a restore. The steps may be repeated: each takes effect once. New kinds go to the end, and so do
-/// new fields of a kind.
+/// One idempotent step of a restore. Append new variants and fields at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Restore {
-    /// Begin; drops what another restore has staged.
+pub enum RestoreStep {
+    /// Starts a restore and drops any other staged restore.
     Begin {
-        /// Names the restore; chosen by whoever asks for it.
+        /// Restore id, chosen by the client.
         id: u64,
-        /// The version that the backup needs to be read.
+        /// Lowest version that can read the backup.
         version: Version,
     },
-    /// Stage records.
+    /// Stages a chunk of records.
     Chunk {
-        /// The number that names the restore.
         id: u64,
-        /// Counts the chunks from 0.
+        /// Sequence number of the chunk, starting at 0.
         number: u64,
-        /// Records one after another.
+        /// Concatenated encoded records.
         records: Blob,
     },
-    /// Replace the keyspace by what is staged.
+    /// Replaces the keyspace with the staged one.
     Commit {
-        /// The number that names the restore.
         id: u64,
-        /// How many chunks there must be.
+        /// Expected number of chunks.
         chunks: u64,
-        /// Their checksum, see [`link`](super::format::link).
+        /// Expected [`chain_checksum`](super::format::chain_checksum) of all chunks.
         chain: Digest,
     },
-    /// Drop what is staged.
-    Abort {
-        /// The number that names the restore.
-        id: u64,
-    },
+    /// Drops the staged records.
+    Abort { id: u64 },
 }
 
-impl Restore {
-    /// Bytes that the step carries.
-    pub fn weight(&self) -> usize {
+impl RestoreStep {
+    pub fn approx_bytes(&self) -> usize {
         match self {
             Self::Chunk { records, .. } => records.len() + 32,
             Self::Begin { .. } | Self::Commit { .. } | Self::Abort { .. } => 64,
@@ -57,58 +50,44 @@ impl Restore {
     }
 }
 
-/// Why a step of a restore was not taken. The keys are as they were.
+/// Reason for rejecting a restore step. The live keys are unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// Nothing is staged under this name: it took too long, or another restore was begun.
+    /// No restore with this id is staged: it timed out, or another restore started.
     #[error("the restore was given up because it rested too long or another one was begun: start it again")]
-    Gone,
-    /// A chunk is missing before this one.
+    Abandoned,
     #[error("chunk {expected} of the backup must come next")]
-    Order {
-        /// The number that is next.
-        expected: u64,
-    },
-    /// What came is no keyspace, or not what was announced. It is dropped.
+    OutOfOrder { expected: u64 },
+    /// The records are invalid or do not match the checksum. The staged restore is dropped.
     #[error("the backup did not arrive as it was sent: {what}")]
-    Damaged {
-        /// What is wrong.
-        what: String,
-    },
+    Damaged { what: String },
     /// Not all members can read the backup.
     #[error(
         "the backup needs version {needed} of the cluster, which is at {cluster}: upgrade all members first"
     )]
-    TooEarly {
-        /// The version that it needs.
-        needed: Version,
-        /// The cluster's version.
-        cluster: Version,
-    },
-    /// It would need too much memory. What was staged is dropped.
-    #[error("the backup is larger than {} GiB", STAGED_LIMIT_BYTES >> 30)]
+    ClusterVersionTooLow { needed: Version, cluster: Version },
+    /// The backup would need too much memory. The staged restore is dropped.
+    #[error("the backup is larger than {} GiB", MAX_STAGED_BYTES >> 30)]
     TooLarge,
 }
 
-/// The last restore that took place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
-pub struct Restored {
-    /// The number that names the restore.
+pub struct CompletedRestore {
     pub id: u64,
-    /// The store's index that it took.
+    /// Store index at which the restore took effect.
     pub index: u64,
 }
 
-crate::format::extendable!(Restored);
+crate::format::extendable!(CompletedRestore);
 
-/// What is staged, but for the keys.
+/// Progress of a staged restore, without its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Staged {
+pub struct StagingHeader {
     pub(super) id: u64,
     pub(super) chunks: u64,
     pub(super) chain: Digest,
     pub(super) bytes: u64,
-    /// When the last chunk came, on the cluster clock.
+    /// Arrival time of the last chunk, on the cluster clock.
     pub(super) touched: i64,
 }

@@ -1,7 +1,7 @@
-//! The members of the cluster, as its log decided.
+//! Replicated membership state: the member list and the members' published attributes.
 
 mod attributes;
-mod roster;
+mod list;
 
-pub use attributes::{Attributes, Members};
-pub use roster::{MemberError, PEER_URLS_BYTES, Roster, Seat};
+pub use attributes::{MemberAttributeMap, MemberAttributes};
+pub use list::{MAX_PEER_URLS_BYTES, MemberEntry, MemberError, MemberList};

@@ -1,4 +1,4 @@
-//! Bytes of values, shared by all that have the same value from the same write, and written in one piece.
+//! Reference-counted values, serialized as a single byte string.
 
 use std::fmt;
 use std::ops::Deref;
@@ -7,12 +7,12 @@ use std::sync::Arc;
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Immutable bytes of a value. A clone shares them: to keep, move or compare a large value costs no copy of it.
+/// Immutable bytes of a value. Clones share the allocation.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Blob(Arc<[u8]>);
 
 impl Blob {
-    /// Whether both are the same bytes in memory.
+    /// Whether both blobs point to the same allocation.
     pub fn is_shared_with(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -28,7 +28,7 @@ impl Deref for Blob {
 
 impl From<&[u8]> for Blob {
     fn from(bytes: &[u8]) -> Self {
-        // The default takes no memory, and most empty values are those of what only matters by its name.
+        // The default does not allocate, and empty values are common for marker keys.
         if bytes.is_empty() { Self::default() } else { Self(bytes.into()) }
     }
 }

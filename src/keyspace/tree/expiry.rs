@@ -1,24 +1,24 @@
-//! Which keys run out when.
+//! Index of keys by expiry time.
 
 use std::collections::BTreeSet;
 
-use crate::keyspace::{Key, Node};
+use crate::keyspace::{Key, TreeNode};
 
 /// The deadlines of all keys that have one, soonest first.
 #[derive(Debug, Default)]
 pub struct Deadlines(BTreeSet<(i64, Key)>);
 
 impl Deadlines {
-    /// Notes the deadline of a node that came, if it has one.
-    pub fn note(&mut self, node: &Node) {
+    /// Adds the node's deadline, if it has one.
+    pub fn insert(&mut self, node: &TreeNode) {
         if let Some(deadline) = &node.deadline {
             let is_new = self.0.insert((deadline.clock, node.key.clone()));
             debug_assert!(is_new, "the deadline of {node:?} was noted already");
         }
     }
 
-    /// Forgets the deadline of a node that went, if it had one.
-    pub fn forget(&mut self, node: &Node) {
+    /// Removes the node's deadline, if it has one.
+    pub fn remove(&mut self, node: &TreeNode) {
         if let Some(deadline) = &node.deadline {
             let was_there = self.0.remove(&(deadline.clock, node.key.clone()));
             debug_assert!(was_there, "the deadline of {node:?} was not noted");
@@ -30,17 +30,16 @@ impl Deadlines {
         self.0.first().map(|(clock, _)| *clock)
     }
 
-    /// A key whose deadline has come when the clock reads `clock`; the earliest first.
+    /// Returns the earliest key that is due at cluster time `clock`.
     pub fn due(&self, clock: i64) -> Option<&Key> {
         self.0.first().filter(|(deadline, _)| *deadline <= clock).map(|(_, key)| key)
     }
 
-    /// Takes all keys that have a deadline, the soonest first.
+    /// Removes and returns all keys, earliest deadline first.
     pub fn take(&mut self) -> impl Iterator<Item = Key> + use<> {
         std::mem::take(&mut self.0).into_iter().map(|(_, key)| key)
     }
 
-    /// How many keys have a deadline.
     pub fn count(&self) -> usize {
         self.0.len()
     }

@@ -6,20 +6,19 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A key: any bytes, in components that each start with `/`.
+/// A key path of arbitrary bytes, with `/` before each component.
 ///
-/// Invariant: empty (the root), or starts with `/`, does not end with `/`, and no component is empty, `.` or `..`.
+/// Invariant: the root is empty. Other keys start with `/`, do not end with `/`, and have no empty, `.` or `..`
+/// component.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Key(Arc<[u8]>);
 
 impl Key {
-    /// The root directory.
     pub fn root() -> Self {
         Self(Arc::from([]))
     }
 
-    /// Takes a path whose components are separated by `/`; empty components and a missing first `/` are tolerated.
-    /// `None` when a component is `.` or `..`.
+    /// Parses a path, ignoring empty components and a missing leading `/`. Returns `None` if a component is `.` or `..`.
     pub fn parse(path: &[u8]) -> Option<Self> {
         let mut bytes = Vec::with_capacity(path.len() + 1);
         for part in path.split(|b| *b == b'/').filter(|part| !part.is_empty()) {
@@ -43,33 +42,32 @@ impl Key {
         &self.0
     }
 
-    /// Whether this is the root.
     pub fn is_root(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The directories above this key from the top down, the root and the key itself left out.
+    /// Returns the ancestor paths, outermost first, excluding the root and the key itself.
     pub fn ancestors(&self) -> impl Iterator<Item = &[u8]> {
         let bytes = &self.0;
         (1..bytes.len()).filter(|i| bytes[*i] == b'/').map(|i| &bytes[..i])
     }
 
-    /// Whether this key lies below `dir`.
+    /// Whether this key is a descendant of `dir`.
     pub fn is_below(&self, dir: &[u8]) -> bool {
         self.0.len() > dir.len() && self.0.starts_with(dir) && self.0[dir.len()] == b'/'
     }
 
-    /// Whether a component behind `above` starts with `_`, which hides the key from whoever looks from there.
+    /// Whether a component after the prefix `above` starts with `_`. Listings and watches of `above` skip such keys.
     pub fn is_hidden_from(&self, above: &[u8]) -> bool {
         self.0[above.len().min(self.0.len())..].windows(2).any(|pair| pair == b"/_")
     }
 }
 
-/// Tree order: a directory comes right before everything below it, so a subtree is one range; siblings are in byte
-/// order of their names.
+/// Compares paths in tree order: a directory directly precedes its descendants, so a subtree is one range. Siblings sort
+/// by the bytes of their names.
 pub fn tree_order(a: &[u8], b: &[u8]) -> Ordering {
     let rank = |byte: u8| if byte == b'/' { 0 } else { u16::from(byte) + 1 };
-    // Long keys that differ late are common among the directories of one: whole blocks are compared first.
+    // The ancestors of a deep key share long prefixes, so compare whole blocks first.
     let (blocks_a, blocks_b) = (a.chunks_exact(64), b.chunks_exact(64));
     let equal = blocks_a.zip(blocks_b).take_while(|(x, y)| x == y).count() * 64;
     let common = equal + a[equal..].iter().zip(&b[equal..]).take_while(|(x, y)| x == y).count();

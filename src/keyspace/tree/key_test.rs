@@ -1,4 +1,4 @@
-//! Keys beside paths taken apart by hand.
+//! Property tests that compare keys with naively split paths.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ fn path() -> impl Strategy<Value = String> {
     "(/{0,2}(a|b!|_h|\\.|\\.\\.|\\.a|é)){0,6}/{0,2}"
 }
 
-/// The components of a path, or nothing when one of them would lead elsewhere.
+/// Splits a path; `None` if a component is `.` or `..`.
 fn components(path: &str) -> Option<Vec<&str>> {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     (!parts.iter().any(|part| matches!(*part, "." | ".."))).then_some(parts)

@@ -1,4 +1,4 @@
-//! The tree of keys: its nodes in order, and which of them run out when.
+//! The ordered tree of keys and its expiry index.
 
 mod blob;
 mod expiry;
@@ -11,6 +11,6 @@ mod ttl;
 pub use blob::Blob;
 pub use expiry::Deadlines;
 pub use key::Key;
-pub use node::{Deadline, Kind, Node, View};
-pub use nodes::{Extent, Tree};
+pub use node::{Deadline, NodeKind, NodeView, TreeNode};
+pub use nodes::{KeyTree, TreeSize};
 pub use ttl::Ttl;

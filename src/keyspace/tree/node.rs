@@ -1,18 +1,15 @@
-//! A file or directory of the keyspace, and how it looked at one moment.
+//! Files and directories of the keyspace, and their expiry deadlines.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{NANOS, Stamp};
+use crate::clock::{NANOS_PER_SECOND, Stamp};
 use crate::keyspace::{Blob, Key, Ttl};
 
-/// What a node is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
-    /// A file with its value.
+pub enum NodeKind {
     File(Blob),
-    /// A directory.
     Dir,
     /// A removed file, as the `node` of a delete or expire event.
     GoneFile,
@@ -20,20 +17,20 @@ pub enum Kind {
     GoneDir,
 }
 
-/// When a node runs out.
+/// Expiry time of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deadline {
-    /// On the cluster clock, in nanoseconds: this decides.
+    /// Nanoseconds on the cluster clock; determines expiry.
     pub clock: i64,
-    /// On the wall clock, in nanoseconds since 1970: this is shown.
+    /// Nanoseconds since 1970 on the wall clock; for display only.
     pub wall: i64,
 }
 
-/// Deadlines before this wall time (2000-01-01) mean "never": etcd's guard against overflown lifetimes.
-const EARLIEST_EXPIRY: i64 = 946_684_800 * NANOS;
+/// Deadlines before this wall time (2000-01-01) mean "never". This is etcd's guard against TTL overflow.
+const EARLIEST_EXPIRY: i64 = 946_684_800 * NANOS_PER_SECOND;
 
 impl Deadline {
-    /// The deadline of a lifetime that starts at `at`; `None` when it never runs out.
+    /// Returns the deadline of a TTL that starts at `at`; `None` if it never expires.
     pub fn new(ttl: Option<Ttl>, at: Stamp) -> Option<Self> {
         let ttl = ttl?;
         let wall = at.wall.wrapping_add(ttl.nanos);
@@ -43,72 +40,68 @@ impl Deadline {
     /// Seconds left at `clock`, rounded up.
     pub fn seconds_left(&self, clock: i64) -> i64 {
         let left = self.clock.saturating_sub(clock);
-        left / NANOS + i64::from(left % NANOS > 0)
+        left / NANOS_PER_SECOND + i64::from(left % NANOS_PER_SECOND > 0)
     }
 }
 
 /// A file or directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
-pub struct Node {
-    /// Where it is.
+pub struct TreeNode {
     pub key: Key,
-    /// What it is.
-    pub kind: Kind,
-    /// Index of the change that made it.
+    pub kind: NodeKind,
+    /// Store index at which the node was created.
     pub created: u64,
-    /// Index of the change that last changed it.
+    /// Store index at which the node was last modified.
     pub modified: u64,
-    /// When it runs out. Boxed because most nodes never do.
+    /// Boxed because most nodes have no TTL.
     pub deadline: Option<Box<Deadline>>,
 }
 
-crate::format::extendable!(Node);
+crate::format::extendable!(TreeNode);
 
-impl Node {
-    /// Whether this is a directory.
+impl TreeNode {
     pub fn is_dir(&self) -> bool {
-        matches!(self.kind, Kind::Dir)
+        matches!(self.kind, NodeKind::Dir)
     }
 
-    /// The value of a file, nothing for a directory.
+    /// Returns a file's value; empty for other nodes.
     pub fn value(&self) -> &[u8] {
         self.blob().map_or(&[], |value| value)
     }
 
-    /// The value of a file, to be shared.
+    /// Returns a file's value as a cheaply cloned blob.
     pub fn blob(&self) -> Option<&Blob> {
         match &self.kind {
-            Kind::File(value) => Some(value),
-            Kind::Dir | Kind::GoneFile | Kind::GoneDir => None,
+            NodeKind::File(value) => Some(value),
+            NodeKind::Dir | NodeKind::GoneFile | NodeKind::GoneDir => None,
         }
     }
 
-    /// Seconds that it has left when the cluster clock reads `clock`; 0 when it never runs out.
+    /// Returns the remaining TTL at cluster time `clock`; 0 if the node has no TTL.
     pub fn seconds_left(&self, clock: i64) -> i64 {
         self.deadline.as_ref().map_or(0, |deadline| deadline.seconds_left(clock))
     }
 
     /// The `node` of the event that removes this node.
-    pub fn gone(&self, index: u64) -> Self {
+    pub fn tombstone(&self, index: u64) -> Self {
         debug_assert!(index > self.modified, "{self:?} was to go at index {index}");
-        let kind = if self.is_dir() { Kind::GoneDir } else { Kind::GoneFile };
+        let kind = if self.is_dir() { NodeKind::GoneDir } else { NodeKind::GoneFile };
         Self { key: self.key.clone(), kind, created: self.created, modified: index, deadline: None }
     }
 }
 
-/// A node as it looked at one moment.
+/// A node with its remaining TTL at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct View {
-    /// The node.
-    pub node: Arc<Node>,
-    /// Seconds it had left; 0 is not shown.
+pub struct NodeView {
+    pub node: Arc<TreeNode>,
+    /// Remaining TTL in seconds; 0 is omitted from responses.
     pub ttl: i64,
 }
 
-impl View {
-    /// How `node` looks when the cluster clock reads `clock`.
-    pub fn new(node: Arc<Node>, clock: i64) -> Self {
+impl NodeView {
+    /// Captures the node's remaining TTL at cluster time `clock`.
+    pub fn new(node: Arc<TreeNode>, clock: i64) -> Self {
         let ttl = node.seconds_left(clock);
         Self { node, ttl }
     }

@@ -1,5 +1,5 @@
-//! The nodes in tree order. The set is persistent: a clone costs nothing and stays as it was, which is how a
-//! snapshot is taken while writes go on.
+//! The set of nodes in tree order. It is a persistent data structure, so a snapshot is a constant-time clone that does
+//! not block writes.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -9,86 +9,86 @@ use equivalent::{Comparable, Equivalent};
 use imbl::OrdSet;
 
 use super::key::tree_order;
-use super::sibling::Sibling;
-use crate::keyspace::{Key, KeyError, Node};
+use super::sibling::SiblingKey;
+use crate::keyspace::{Key, KeyError, TreeNode};
 
-/// Every node but the root, which always exists.
+/// All nodes except the root, which is implicit.
 #[derive(Clone, Debug, Default)]
-pub struct Tree {
-    nodes: OrdSet<Entry>,
-    extent: Extent,
+pub struct KeyTree {
+    nodes: OrdSet<TreeEntry>,
+    size: TreeSize,
 }
 
-/// How much there is, kept along because a walk over all nodes would cost too much.
+/// Totals that are maintained incrementally, because a full traversal is too slow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Extent {
-    /// Directories without the root.
+pub struct TreeSize {
+    /// Number of directories, excluding the root.
     pub directories: usize,
     /// Bytes of all keys and values.
     pub bytes: u64,
 }
 
-impl Extent {
-    fn add(&mut self, node: &Node) {
+impl TreeSize {
+    fn add(&mut self, node: &TreeNode) {
         self.directories += usize::from(node.is_dir());
         self.bytes += size(node);
     }
 
-    fn subtract(&mut self, node: &Node) {
+    fn subtract(&mut self, node: &TreeNode) {
         debug_assert!(self.bytes >= size(node), "{} bytes are left of a tree that held {node:?}", self.bytes);
         self.directories -= usize::from(node.is_dir());
         self.bytes -= size(node);
     }
 }
 
-fn size(node: &Node) -> u64 {
+fn size(node: &TreeNode) -> u64 {
     (node.key.as_bytes().len() + node.value().len()) as u64
 }
 
-/// A node with what tells its place among its neighbours.
+/// A node with its precomputed sort key.
 #[derive(Clone, Debug)]
-struct Entry {
-    sibling: Sibling,
-    node: Arc<Node>,
+struct TreeEntry {
+    sibling: SiblingKey,
+    node: Arc<TreeNode>,
 }
 
-impl Entry {
-    fn new(node: Arc<Node>) -> Self {
-        Self { sibling: Sibling::new(node.key.as_bytes()), node }
+impl TreeEntry {
+    fn new(node: Arc<TreeNode>) -> Self {
+        Self { sibling: SiblingKey::new(node.key.as_bytes()), node }
     }
 }
 
-impl PartialEq for Entry {
+impl PartialEq for TreeEntry {
     fn eq(&self, other: &Self) -> bool {
         self.sibling == other.sibling && self.node.key == other.node.key
     }
 }
 
-impl Eq for Entry {}
+impl Eq for TreeEntry {}
 
-impl Ord for Entry {
+impl Ord for TreeEntry {
     fn cmp(&self, other: &Self) -> Ordering {
         self.sibling.order(&other.sibling).unwrap_or_else(|| self.node.key.cmp(&other.node.key))
     }
 }
 
-impl PartialOrd for Entry {
+impl PartialOrd for TreeEntry {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-/// A place in the order: at a path, or behind everything at and below a path.
+/// A search position in tree order: at a path, or just after its subtree.
 #[derive(Clone, Copy)]
-struct Place<'a> {
-    sibling: Sibling,
+struct TreePosition<'a> {
+    sibling: SiblingKey,
     path: &'a [u8],
     behind: bool,
 }
 
-impl<'a> Place<'a> {
+impl<'a> TreePosition<'a> {
     fn at(path: &'a [u8]) -> Self {
-        Self { sibling: Sibling::new(path), path, behind: false }
+        Self { sibling: SiblingKey::new(path), path, behind: false }
     }
 
     fn behind(path: &'a [u8]) -> Self {
@@ -96,15 +96,15 @@ impl<'a> Place<'a> {
     }
 }
 
-impl Equivalent<Entry> for Place<'_> {
-    fn equivalent(&self, entry: &Entry) -> bool {
+impl Equivalent<TreeEntry> for TreePosition<'_> {
+    fn equivalent(&self, entry: &TreeEntry) -> bool {
         self.compare(entry) == Ordering::Equal
     }
 }
 
-impl Comparable<Entry> for Place<'_> {
-    fn compare(&self, entry: &Entry) -> Ordering {
-        // Another name in the same directory: the entry is neither at nor below the path.
+impl Comparable<TreeEntry> for TreePosition<'_> {
+    fn compare(&self, entry: &TreeEntry) -> Ordering {
+        // The entry is a sibling of the path, so it is outside the path's subtree.
         if let Some(order) = self.sibling.order(&entry.sibling) {
             return order;
         }
@@ -116,29 +116,25 @@ impl Comparable<Entry> for Place<'_> {
     }
 }
 
-impl Tree {
-    /// How many nodes there are.
+impl KeyTree {
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// How much there is.
-    pub fn extent(&self) -> Extent {
-        self.extent
+    pub fn size(&self) -> TreeSize {
+        self.size
     }
 
-    /// Whether there is nothing but the root.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// The node at `path`.
-    pub fn get(&self, path: &[u8]) -> Option<&Arc<Node>> {
-        self.nodes.get(&Place::at(path)).map(|entry| &entry.node)
+    pub fn get(&self, path: &[u8]) -> Option<&Arc<TreeNode>> {
+        self.nodes.get(&TreePosition::at(path)).map(|entry| &entry.node)
     }
 
-    /// The node at `key`, or what stands in the way. The root has no node and must be handled before.
-    pub fn find(&self, key: &Key) -> Result<&Arc<Node>, KeyError> {
+    /// Returns the node at `key`, or `NotFound` or `NotDirectory`. The caller must handle the root, which has no node.
+    pub fn find(&self, key: &Key) -> Result<&Arc<TreeNode>, KeyError> {
         if let Some(node) = self.get(key.as_bytes()) {
             return Ok(node);
         }
@@ -157,64 +153,63 @@ impl Tree {
         Err(KeyError::NotFound { missing: key.clone() })
     }
 
-    /// Puts a node in, in place of the one at the same key.
-    pub fn insert(&mut self, node: Arc<Node>) -> Option<Arc<Node>> {
-        self.extent.add(&node);
-        let old = self.nodes.insert(Entry::new(node)).map(|entry| entry.node);
+    /// Inserts a node and returns the one it replaces.
+    pub fn insert(&mut self, node: Arc<TreeNode>) -> Option<Arc<TreeNode>> {
+        self.size.add(&node);
+        let old = self.nodes.insert(TreeEntry::new(node)).map(|entry| entry.node);
         if let Some(old) = &old {
-            self.extent.subtract(old);
+            self.size.subtract(old);
         }
         old
     }
 
-    /// Takes one node out.
-    pub fn remove(&mut self, path: &[u8]) -> Option<Arc<Node>> {
-        let old = self.nodes.remove(&Place::at(path)).map(|entry| entry.node);
+    /// Removes one node, but not its descendants.
+    pub fn remove(&mut self, path: &[u8]) -> Option<Arc<TreeNode>> {
+        let old = self.nodes.remove(&TreePosition::at(path)).map(|entry| entry.node);
         if let Some(old) = &old {
-            self.extent.subtract(old);
+            self.size.subtract(old);
         }
         old
     }
 
-    /// Takes out everything below `path`, parents before children. When that is most of what there is, the rest is put
-    /// together anew, which is quicker than to take out one after the other.
-    pub fn take_below(&mut self, path: &[u8]) -> Vec<Arc<Node>> {
-        let below: Vec<Arc<Node>> = self.below(path).cloned().collect();
-        below.iter().for_each(|node| self.extent.subtract(node));
+    /// Removes and returns the descendants of `path`, parents first. If they are more than half of the tree, it rebuilds
+    /// the rest, which is faster.
+    pub fn remove_descendants(&mut self, path: &[u8]) -> Vec<Arc<TreeNode>> {
+        let below: Vec<Arc<TreeNode>> = self.below(path).cloned().collect();
+        below.iter().for_each(|node| self.size.subtract(node));
         if below.len() > self.nodes.len() / 2 {
-            let upto = (Bound::Unbounded, Bound::Included(Place::at(path)));
-            let before = self.nodes.range::<_, Place<'_>>(upto).cloned();
-            self.nodes = before.chain(self.following(path, true).cloned().map(Entry::new)).collect();
+            let upto = (Bound::Unbounded, Bound::Included(TreePosition::at(path)));
+            let before = self.nodes.range::<_, TreePosition<'_>>(upto).cloned();
+            self.nodes = before.chain(self.following(path, true).cloned().map(TreeEntry::new)).collect();
         } else {
             for node in &below {
-                self.nodes.remove(&Place::at(node.key.as_bytes()));
+                self.nodes.remove(&TreePosition::at(node.key.as_bytes()));
             }
         }
         below
     }
 
-    /// Everything below `path`, parents before children.
-    pub fn below<'a>(&'a self, path: &'a [u8]) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
+    /// Returns the descendants of `path`, parents first.
+    pub fn below<'a>(&'a self, path: &'a [u8]) -> impl Iterator<Item = &'a Arc<TreeNode>> + use<'a> {
         self.following(path, false).take_while(move |node| node.key.is_below(path))
     }
 
-    /// All nodes in order behind the one at `path`, or `behind` everything below that as well.
+    /// Returns all nodes after `path` in tree order. Skips the descendants of `path` if `behind` is set.
     pub fn following<'a>(
         &'a self,
         path: &'a [u8],
         behind: bool,
-    ) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
-        let from = Bound::Excluded(if behind { Place::behind(path) } else { Place::at(path) });
-        self.nodes.range::<_, Place<'a>>((from, Bound::Unbounded)).map(|entry| &entry.node)
+    ) -> impl Iterator<Item = &'a Arc<TreeNode>> + use<'a> {
+        let from = Bound::Excluded(if behind { TreePosition::behind(path) } else { TreePosition::at(path) });
+        self.nodes.range::<_, TreePosition<'a>>((from, Bound::Unbounded)).map(|entry| &entry.node)
     }
 
-    /// Whether anything lies below `path`.
     pub fn has_children(&self, path: &[u8]) -> bool {
         self.below(path).next().is_some()
     }
 
     /// All nodes, parents before children.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Node>> {
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<TreeNode>> {
         self.nodes.iter().map(|entry| &entry.node)
     }
 }

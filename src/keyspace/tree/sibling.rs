@@ -1,38 +1,36 @@
-//! The order of two nodes of one directory, without a look at their keys. A search in a large tree compares a path with a
-//! dozen nodes, and each key would have to be fetched from somewhere else in memory.
+//! Orders two nodes of the same directory without reading their keys. A search in a large tree compares about a dozen
+//! nodes, and each key access could miss the cache.
 
 use std::cmp::Ordering;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::LazyLock;
 
-/// The same for all trees of a process, and known to nobody who chooses keys.
-static DIRECTORIES: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+/// Shared by all trees of the process. Randomly seeded, so that clients cannot craft collisions.
+static DIRECTORY_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// Which directory a path is in, and how its name begins.
+/// Inline sort key: a hash of the parent directory and a prefix of the name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sibling {
-    /// A hash of the directory's path. That any two of a million directories have the same is less likely than one in ten
-    /// million.
+pub struct SiblingKey {
+    /// Hash of the parent path. Among a million directories, the chance of any collision is below one in ten million.
     directory: u64,
-    /// The first bytes of the name, the first one highest. Zeros follow a short one.
+    /// First eight bytes of the name, big endian and zero-padded.
     name: u64,
 }
 
-impl Sibling {
-    /// What is known of a path.
+impl SiblingKey {
     pub fn new(path: &[u8]) -> Self {
         let (directory, name) = match path.iter().rposition(|byte| *byte == b'/') {
             Some(end) => (&path[..end], &path[end + 1..]),
-            // The root is in none: no path ends with a slash.
+            // The root has no parent. "/" is unambiguous, because no key ends with a slash.
             None => (b"/".as_slice(), path),
         };
         let mut first = [0; 8];
         let length = name.len().min(first.len());
         first[..length].copy_from_slice(&name[..length]);
-        Self { directory: DIRECTORIES.hash_one(directory), name: u64::from_be_bytes(first) }
+        Self { directory: DIRECTORY_HASHER.hash_one(directory), name: u64::from_be_bytes(first) }
     }
 
-    /// The order of both paths; `None` where only the paths themselves tell.
+    /// Returns the order of the two paths; `None` if the full paths must be compared.
     pub fn order(&self, other: &Self) -> Option<Ordering> {
         (self.directory == other.directory && self.name != other.name).then(|| self.name.cmp(&other.name))
     }
@@ -55,19 +53,19 @@ mod tests {
     proptest! {
         #[test]
         fn what_it_tells_is_what_the_paths_tell(a in path(), b in path()) {
-            let told = Sibling::new(&a).order(&Sibling::new(&b));
+            let told = SiblingKey::new(&a).order(&SiblingKey::new(&b));
             prop_assert!(told.is_none_or(|told| told == tree_order(&a, &b)), "{told:?}");
         }
     }
 
     #[test]
     fn it_tells_of_two_names_in_one_directory_and_of_nothing_else() {
-        let told = |a: &str, b: &str| Sibling::new(a.as_bytes()).order(&Sibling::new(b.as_bytes()));
+        let told = |a: &str, b: &str| SiblingKey::new(a.as_bytes()).order(&SiblingKey::new(b.as_bytes()));
         assert_eq!(told("/a/b", "/a/c"), Some(Ordering::Less));
         assert_eq!(told("/b", "/a"), Some(Ordering::Greater));
         assert_eq!(told("/a/b", "/b/a"), None);
         assert_eq!(told("/a/12345678", "/a/123456789"), None);
-        // Everything is below the root, and so behind it and before what is behind all that.
+        // The root is no sibling of its children, so the full paths decide.
         assert_eq!(told("", "/a"), None);
     }
 }

@@ -1,20 +1,18 @@
-//! Lifetimes of keys as requests give them.
+//! Key TTLs as given in requests.
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::NANOS;
+use crate::clock::NANOS_PER_SECOND;
 
-/// How long a key is to live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ttl {
-    /// Nanoseconds from the stamp of the entry; may be zero or negative, as etcd allows.
+    /// Offset from the log entry's timestamp. May be zero or negative, as in etcd.
     pub nanos: i64,
 }
 
 impl Ttl {
-    /// From whole seconds as the API takes them. Values beyond the range wrap around as in etcd, whose conversion to
-    /// nanoseconds overflows.
+    /// Converts the API's whole seconds. Overflow wraps around, as in etcd.
     pub fn from_secs(secs: u64) -> Self {
-        Self { nanos: secs.cast_signed().wrapping_mul(NANOS) }
+        Self { nanos: secs.cast_signed().wrapping_mul(NANOS_PER_SECOND) }
     }
 }

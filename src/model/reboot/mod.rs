@@ -1,114 +1,110 @@
-//! Records of the reboot coordinator: who wants to reboot, and how far each machine that may go has come.
+//! Records of the reboot coordinator: requests, pauses, and the progress of each reboot.
 
-mod member;
+mod rebootd_info;
 
-pub use member::{Member, MemberWindow, RequiredReboot, Schedule};
+pub use rebootd_info::{RebootSchedule, RebootWindowRecord, RebootdInfo, RequiredReboot};
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Moment, REBOOT, REBOOT_LOCK};
+use super::{LOCKSMITH_DIR, REBOOT, RecordTime};
 use crate::ids::MachineId;
 
-/// Machines that share one reboot lock.
+/// Name of a group of machines that share one reboot lock.
 ///
-/// Invariant: 1 to 128 bytes, not `.` or `..`. The group `default` is locksmith's nameless one and the one that
-/// FleetLock's clients name `default`; every other group has a semaphore of its own.
+/// Invariant: 1 to 128 bytes, not `.` or `..`. The group `default` is both locksmith's unnamed group and FleetLock's
+/// `default`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Group(Box<str>);
+pub struct RebootGroup(Box<str>);
 
-/// Why a text is no [`Group`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is not a group name: 1 to {GROUP_MAX} bytes, not \".\" or \"..\"")]
-pub struct BadGroup(String);
+#[error("\"{0}\" is not a group name: 1 to {MAX_GROUP_NAME_BYTES} bytes, not \".\" or \"..\"")]
+pub struct ParseRebootGroupError(String);
 
-const GROUP_MAX: usize = 128;
+const MAX_GROUP_NAME_BYTES: usize = 128;
 const DEFAULT_GROUP: &str = "default";
 
-/// Where a machine stands on its way through a reboot. The order is that of the way.
+/// Phases of a reboot, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Phase {
-    /// Nothing is asked for. Never written: it is the absence of a record.
+pub enum RebootPhase {
+    /// No reboot is pending. Stored as the absence of a record.
     #[default]
     Idle,
-    /// A reboot is wanted, its time has not come.
     WaitingForWindow,
-    /// A reboot is wanted, the lock is not held yet.
     WaitingForLock,
-    /// The lock is held, the machine's work is being moved away.
+    /// The machine holds the lock, and its units are moving to other machines.
     Draining,
-    /// The machine is going down; logind has been asked or is about to be.
+    /// The machine is shutting down, or is about to ask logind to do so.
     Leaving,
     /// The machine has booted again.
     Back,
-    /// The machine waits for its own health.
+    /// The machine is waiting for its health checks to pass.
     Checking,
-    /// The machine is well again and gives back the lock.
+    /// The machine is healthy and is releasing the lock.
     Releasing,
 }
 
-/// `/muster/reboot/GROUP/holders/ID`: a machine on its way through a reboot. Written before the lock is taken and
-/// removed after it was given back, so that a coordinator that starts anew, before or after the reboot, knows what
-/// it was doing.
+/// `/muster/reboot/GROUP/holders/ID`: a reboot in progress. Written before the lock is acquired and removed after its
+/// release, so that a restarted rebootd can resume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holder {
-    /// When the reboot was first wanted.
-    pub since: Moment,
-    /// The kernel's boot id at the time of writing; another one now means that the machine has rebooted.
+pub struct RebootRecord {
+    /// Time at which the reboot was first requested.
+    pub since: RecordTime,
+    /// Kernel boot id when the record was written. A different current id means that the machine has rebooted.
     pub boot_id: String,
-    /// Why the machine reboots, for people.
+    /// Human-readable reason.
     pub reason: String,
-    /// How far it has come.
-    pub phase: Phase,
-    /// What systemd said of the whole system before the reboot: `running`, `degraded`, …
+    pub phase: RebootPhase,
+    /// systemd's system state before the reboot, such as `running` or `degraded`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub system_before: Option<String>,
     /// Id of the store's member on this machine, if it runs one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
-    /// Index of the request that this reboot answers: a later one asks for another reboot.
+    /// Store index of the request that this reboot fulfills. A later request causes another reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_index: Option<u64>,
-    /// Triggers, such as sentinel files, that were set when the machine left. This reboot answers those that are unchanged afterwards.
+    /// Triggers, such as sentinel files, that were active at shutdown. Those that are unchanged after the reboot count
+    /// as handled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub signs: Vec<Fingerprint>,
-    /// The machine's host name: it is not present for a part of its way.
+    pub signs: Vec<TriggerFingerprint>,
+    /// Stored here because the machine's own record expires while it is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
-    /// The machine's coordinator has taken the lock, or is about to: it gives back only that.
+    /// Whether rebootd has acquired the lock or is about to. It releases only a lock that it acquired itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub took_lock: bool,
-    /// What the machine waits for, for people; absent while it gets on.
+    /// Human-readable description of what blocks the reboot, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
-    /// How the machine goes down, once that is decided.
+    /// `None` until the method is chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub method: Option<Method>,
-    /// When systemd began to start user space, at the time of writing: a soft-reboot changes that and keeps the boot id.
+    pub method: Option<RebootMethod>,
+    /// systemd's userspace start time when the record was written. Detects a soft-reboot, which keeps the boot id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub userspace: Option<u64>,
-    /// When it was about to go down.
+    /// Time at which the shutdown began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub left: Option<Moment>,
+    pub left: Option<RecordTime>,
     /// Store index of the write that entered `leaving`; the lowest leaves first. Absent in that write and in records of older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving_index: Option<u64>,
-    /// Another program reboots the machine, which has asked through FleetLock: it may once the machine is `ready`.
+    /// A FleetLock client requested the reboot and performs it once `ready` is set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fleetlock: bool,
-    /// It need not wait for a window.
+    /// The reboot ignores windows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub now: bool,
-    /// What runs here is to run elsewhere before the machine goes down.
+    /// Units move to other machines before the shutdown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drains: bool,
-    /// The machine has not become well in time: nobody else of the group goes before it is.
+    /// The machine did not become healthy in time. It blocks further reboots in its group until it does.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stuck: bool,
-    /// Nothing but the lock is waited for, or, while `leaving`, nothing but the program that reboots the machine.
+    /// The machine waits only for the lock or, in phase `leaving`, only for the FleetLock client to reboot it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ready: bool,
     /// `pre-reboot.d` has started in this boot, so `post-reboot.d` must run even if the reboot is aborted.
@@ -116,14 +112,13 @@ pub struct Holder {
     pub pre_hooks_started: bool,
 }
 
-impl Holder {
-    /// A machine at the beginning of its way.
-    pub fn new(since: Moment, boot_id: String, reason: String) -> Self {
+impl RebootRecord {
+    pub fn new(since: RecordTime, boot_id: String, reason: String) -> Self {
         Self {
             since,
             boot_id,
             reason,
-            phase: Phase::Idle,
+            phase: RebootPhase::Idle,
             system_before: None,
             member: None,
             request_index: None,
@@ -144,29 +139,26 @@ impl Holder {
         }
     }
 
-    /// Whether units leave the machine now because it is about to go down.
-    pub fn empties(&self) -> bool {
-        self.drains && matches!(self.phase, Phase::Draining | Phase::Leaving)
+    /// Returns whether units must currently move off the machine for this reboot.
+    pub fn evicts_units(&self) -> bool {
+        self.drains && matches!(self.phase, RebootPhase::Draining | RebootPhase::Leaving)
     }
 }
 
-/// How a machine goes down, and comes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Method {
-    /// As a whole.
+pub enum RebootMethod {
     Reboot,
-    /// User space alone; the kernel goes on (systemd 254 and later).
+    /// Restarts only userspace (systemd 254 and later).
     SoftReboot,
-    /// Into the kernel that is loaded, past the firmware.
+    /// Boots the loaded kernel directly, skipping the firmware.
     Kexec,
-    /// It stays down.
     PowerOff,
-    /// By a command of the user's.
+    /// Runs the configured `method_command`.
     Command,
 }
 
-impl fmt::Display for Method {
+impl fmt::Display for RebootMethod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Reboot => "reboot",
@@ -178,67 +170,63 @@ impl fmt::Display for Method {
     }
 }
 
-/// `/muster/reboot/GROUP/pause` and `/muster/reboot/GROUP/pauses/ID`: nobody of the group, or not this machine, goes down for now.
+/// Suspends reboots for a group (`/muster/reboot/GROUP/pause`) or one machine (`/muster/reboot/GROUP/pauses/ID`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pause {
-    /// Since when.
-    pub since: Moment,
-    /// Why, for people.
+pub struct RebootPause {
+    pub since: RecordTime,
+    /// Human-readable reason.
     pub reason: String,
     /// Planned end. The TTL of the key ends the pause, so older versions honor it too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub until: Option<Moment>,
+    pub until: Option<RecordTime>,
 }
 
-/// `/muster/reboot/GROUP/requests/ID`: somebody wants the machine ID to reboot.
+/// `/muster/reboot/GROUP/requests/ID`: a request to reboot one machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
-    /// When it was asked for, if known.
+pub struct RebootRequest {
+    /// Time of the request, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub since: Option<Moment>,
-    /// Why, for people.
+    pub since: Option<RecordTime>,
+    /// Human-readable reason.
     pub reason: String,
-    /// Outside of windows as well.
+    /// The reboot ignores windows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub now: bool,
-    /// Another program asks through FleetLock, and reboots the machine itself.
+    /// The request comes from a FleetLock client, which performs the reboot itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fleetlock: bool,
 }
 
-/// `/muster/reboot/GROUP/answered/ID`: the last reboot for a sign of the machine itself, such as a file. What is still there afterwards
-/// does not reboot the machine again.
+/// `/muster/reboot/GROUP/answered/ID`: the last reboot caused by a local trigger, such as a sentinel file. Triggers that
+/// survive that reboot do not cause another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answered {
-    /// The boot that it ended in.
+pub struct HandledTriggers {
+    /// Boot id after the reboot.
     pub boot_id: String,
-    /// When that boot was found well.
-    pub since: Moment,
-    /// The signs that were there when the machine left, and have been since.
+    /// Time at which the machine was healthy again.
+    pub since: RecordTime,
+    /// Triggers that have stayed active since before the reboot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub left: Vec<Fingerprint>,
-    /// What the sign is not obeyed for, for people; absent while there is none, or it is.
+    pub left: Vec<TriggerFingerprint>,
+    /// Human-readable reason why an active trigger is being ignored, if one is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub says: Option<String>,
-    /// When there were such reboots in the last day.
+    /// Times of triggered reboots in the last day.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub times: Vec<Moment>,
+    pub times: Vec<RecordTime>,
 }
 
-/// What tells one sign that asks for a reboot from another: a file, in one of its states, or a command.
+/// Identifies a reboot trigger: one version of a sentinel file, or a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fingerprint {
-    /// SHA-1 of its name and its content, or of the beginning of a long one, in hex.
+pub struct TriggerFingerprint {
+    /// Hex SHA-1 of the trigger's name and content. Long content is truncated.
     pub content: String,
-    /// When it was changed last, in nanoseconds since 1970; 0 for a command.
+    /// Modification time in nanoseconds since 1970; 0 for a command.
     pub modified: i64,
 }
 
-impl Request {
-    /// Reads a value. Anything but a JSON object is a reason that somebody wrote by hand.
-    ///
-    /// # Errors
-    /// A JSON object that is no request.
+impl RebootRequest {
+    /// Parses a stored request. Text that does not start with `{` is taken as a handwritten reason.
     pub fn parse(text: &str) -> Result<Self, serde_json::Error> {
         if text.trim_start().starts_with('{') {
             serde_json::from_str(text)
@@ -248,111 +236,102 @@ impl Request {
     }
 }
 
-impl Group {
-    /// The name, as given.
+impl RebootGroup {
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether this is locksmith's nameless group, which is always there.
+    /// Returns whether this is locksmith's unnamed group, which always exists.
     pub fn is_default(&self) -> bool {
         &*self.0 == DEFAULT_GROUP
     }
 
-    /// Key of the group's semaphore document, as locksmith names it.
-    pub fn semaphore(&self) -> String {
+    /// Returns the key of the group's semaphore in locksmith's layout.
+    pub fn semaphore_key(&self) -> String {
         if self.is_default() {
-            format!("{REBOOT_LOCK}/semaphore")
+            format!("{LOCKSMITH_DIR}/semaphore")
         } else {
-            format!("{REBOOT_LOCK}/groups/{}/semaphore", query_escaped(&self.0))
+            format!("{LOCKSMITH_DIR}/groups/{}/semaphore", query_escaped(&self.0))
         }
     }
 
-    /// Folder of the machines on their way through a reboot.
-    pub fn holders(&self) -> String {
+    /// Returns the directory of the group's [`RebootRecord`]s.
+    pub fn records_dir(&self) -> String {
         format!("{REBOOT}/{}/holders", query_escaped(&self.0))
     }
 
-    /// Key of a [`Holder`].
-    pub fn holder(&self, id: &MachineId) -> String {
-        format!("{}/{id}", self.holders())
+    /// Returns the key of a machine's [`RebootRecord`].
+    pub fn record_key(&self, id: &MachineId) -> String {
+        format!("{}/{id}", self.records_dir())
     }
 
-    /// Folder of the reboots for files.
-    pub fn answered_all(&self) -> String {
+    pub fn handled_triggers_dir(&self) -> String {
         format!("{REBOOT}/{}/answered", query_escaped(&self.0))
     }
 
-    /// Key of an [`Answered`].
-    pub fn answered(&self, id: &MachineId) -> String {
-        format!("{}/{id}", self.answered_all())
+    pub fn handled_triggers_key(&self, id: &MachineId) -> String {
+        format!("{}/{id}", self.handled_triggers_dir())
     }
 
-    /// Key of how many of the group may be away, where that is a part of it in percent.
-    pub fn share(&self) -> String {
+    /// Returns the key that holds the group's limit on concurrent reboots, if it is set as a percentage.
+    pub fn max_unavailable_key(&self) -> String {
         format!("{REBOOT}/{}/share", query_escaped(&self.0))
     }
 
-    /// Folder of what coordinators say of themselves.
-    pub fn members(&self) -> String {
+    pub fn rebootd_info_dir(&self) -> String {
         format!("{REBOOT}/{}/members", query_escaped(&self.0))
     }
 
-    /// Key of a [`Member`].
-    pub fn member(&self, id: &MachineId) -> String {
-        format!("{}/{id}", self.members())
+    pub fn rebootd_info_key(&self, id: &MachineId) -> String {
+        format!("{}/{id}", self.rebootd_info_dir())
     }
 
-    /// Key of the [`Pause`] of the whole group.
-    pub fn pause(&self) -> String {
+    /// Returns the key that pauses the whole group.
+    pub fn pause_key(&self) -> String {
         format!("{REBOOT}/{}/pause", query_escaped(&self.0))
     }
 
-    /// Key of the [`Pause`] of one machine.
-    pub fn pause_of(&self, id: &MachineId) -> String {
-        format!("{}/{id}", self.pauses())
+    pub fn machine_pause_key(&self, id: &MachineId) -> String {
+        format!("{}/{id}", self.machine_pauses_dir())
     }
 
-    /// Folder of the pauses of machines.
-    pub fn pauses(&self) -> String {
+    pub fn machine_pauses_dir(&self) -> String {
         format!("{REBOOT}/{}/pauses", query_escaped(&self.0))
     }
 
-    /// Folder of the requests.
-    pub fn requests(&self) -> String {
+    pub fn requests_dir(&self) -> String {
         format!("{REBOOT}/{}/requests", query_escaped(&self.0))
     }
 
-    /// Key of a [`Request`].
-    pub fn request(&self, id: &MachineId) -> String {
-        format!("{}/{id}", self.requests())
+    pub fn request_key(&self, id: &MachineId) -> String {
+        format!("{}/{id}", self.requests_dir())
     }
 }
 
-impl Default for Group {
+impl Default for RebootGroup {
     fn default() -> Self {
         Self(DEFAULT_GROUP.into())
     }
 }
 
-impl FromStr for Group {
-    type Err = BadGroup;
+impl FromStr for RebootGroup {
+    type Err = ParseRebootGroupError;
 
-    fn from_str(text: &str) -> Result<Self, BadGroup> {
-        if text.is_empty() || text.len() > GROUP_MAX || text == "." || text == ".." {
-            return Err(BadGroup(text.into()));
+    fn from_str(text: &str) -> Result<Self, ParseRebootGroupError> {
+        if text.is_empty() || text.len() > MAX_GROUP_NAME_BYTES || text == "." || text == ".." {
+            return Err(ParseRebootGroupError(text.into()));
         }
         Ok(Self(text.into()))
     }
 }
 
-impl fmt::Display for Group {
+impl fmt::Display for RebootGroup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0)
     }
 }
 
-impl fmt::Display for Phase {
+impl fmt::Display for RebootPhase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Idle => "idle",
@@ -367,17 +346,17 @@ impl fmt::Display for Phase {
     }
 }
 
-/// The machine whose way through a reboot a key below [`REBOOT`] tells, in whatever group.
-pub fn holder_key(key: &str) -> Option<MachineId> {
-    key_of(key, "holders")
+/// Returns the machine id in the key of a [`RebootRecord`] of any group.
+pub fn parse_reboot_record_key(key: &str) -> Option<MachineId> {
+    parse_machine_id(key, "holders")
 }
 
-/// The machine whose [`Member`] a key below [`REBOOT`] is, in whatever group.
-pub fn member_key(key: &str) -> Option<MachineId> {
-    key_of(key, "members")
+/// Returns the machine id in the key of a [`RebootdInfo`] of any group.
+pub fn parse_rebootd_info_key(key: &str) -> Option<MachineId> {
+    parse_machine_id(key, "members")
 }
 
-fn key_of(key: &str, kind: &str) -> Option<MachineId> {
+fn parse_machine_id(key: &str, kind: &str) -> Option<MachineId> {
     let mut parts = key.strip_prefix(REBOOT)?.strip_prefix('/')?.split('/');
     let (_, folder, id) = (parts.next()?, parts.next()?, parts.next()?);
     if folder != kind || parts.next().is_some() {
@@ -386,22 +365,21 @@ fn key_of(key: &str, kind: &str) -> Option<MachineId> {
     id.parse().ok()
 }
 
-/// The group whose key below [`REBOOT`] this is.
-pub fn group_of(key: &str) -> Option<Group> {
+/// Returns the group that a key below [`REBOOT`] belongs to.
+pub fn group_of(key: &str) -> Option<RebootGroup> {
     let (name, _) = key.strip_prefix(REBOOT)?.strip_prefix('/')?.split_once('/')?;
-    // As a field of a form without a value.
+    // Decode the name as a form field without a value.
     url::form_urlencoded::parse(name.as_bytes()).next()?.0.parse().ok()
 }
 
-/// The machines that hold a lock by its document, which is locksmith's; nobody if that makes no sense.
+/// Returns the holders in a locksmith semaphore document, or none if it is invalid.
 pub fn lock_holders(document: &str) -> Vec<MachineId> {
     let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
     let ids = document["holders"].as_array().into_iter().flatten().filter_map(serde_json::Value::as_str);
     ids.filter_map(|id| id.parse().ok()).collect()
 }
 
-/// Escapes as the query of a URL is escaped (HTML forms: a blank is `+`), which is how locksmith puts a group's
-/// name into a key.
+/// Applies URL query escaping, with `+` for a space, as locksmith does for group names in keys.
 fn query_escaped(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -421,28 +399,28 @@ fn query_escaped(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn group(text: &str) -> Group {
+    fn group(text: &str) -> RebootGroup {
         text.parse().unwrap()
     }
 
     #[test]
     fn the_default_group_is_locksmiths_nameless_one() {
-        assert_eq!(Group::default().semaphore(), "/coreos.com/updateengine/rebootlock/semaphore");
-        assert_eq!(Group::default(), group("default"));
+        assert_eq!(RebootGroup::default().semaphore_key(), "/coreos.com/updateengine/rebootlock/semaphore");
+        assert_eq!(RebootGroup::default(), group("default"));
     }
 
     #[test]
     fn group_names_are_escaped_as_in_a_query() {
         assert_eq!(
-            group("web servers/a~b").semaphore(),
+            group("web servers/a~b").semaphore_key(),
             "/coreos.com/updateengine/rebootlock/groups/web+servers%2Fa~b/semaphore"
         );
-        assert_eq!(group("a/b").requests(), "/muster/reboot/a%2Fb/requests");
+        assert_eq!(group("a/b").requests_dir(), "/muster/reboot/a%2Fb/requests");
         let id: MachineId = "m1".parse().unwrap();
-        assert_eq!(holder_key(&group("a/b").holder(&id)), Some(id.clone()));
-        assert_eq!(holder_key(&group("a/b").request(&id)), None);
+        assert_eq!(parse_reboot_record_key(&group("a/b").record_key(&id)), Some(id.clone()));
+        assert_eq!(parse_reboot_record_key(&group("a/b").request_key(&id)), None);
         for name in ["default", "a/b c=d&e%f+g"] {
-            assert_eq!(group_of(&group(name).holder(&id)), Some(group(name)));
+            assert_eq!(group_of(&group(name).record_key(&id)), Some(group(name)));
         }
         assert_eq!(group_of("/muster/reboot"), None);
     }
@@ -450,33 +428,38 @@ mod tests {
     #[test]
     fn names_that_would_leave_the_folder_are_refused() {
         for bad in ["", ".", ".."] {
-            assert!(bad.parse::<Group>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<RebootGroup>().is_err(), "{bad:?} was taken");
         }
-        assert!("x".repeat(129).parse::<Group>().is_err());
+        assert!("x".repeat(129).parse::<RebootGroup>().is_err());
     }
 
     #[test]
     fn a_record_reads_back_and_leaves_out_what_is_unknown() {
         let text =
             r#"{"since":"2026-01-31T12:00:00Z","boot_id":"b","reason":"kernel","phase":"waiting-for-lock"}"#;
-        let holder: Holder = serde_json::from_str(text).unwrap();
-        assert_eq!(holder.phase, Phase::WaitingForLock);
+        let holder: RebootRecord = serde_json::from_str(text).unwrap();
+        assert_eq!(holder.phase, RebootPhase::WaitingForLock);
         assert!(!holder.took_lock);
         assert_eq!(serde_json::to_string(&holder).unwrap(), text);
     }
 
     #[test]
     fn a_request_may_be_a_plain_reason() {
-        let request = Request::parse("new kernel\n").unwrap();
-        assert_eq!(request, Request { reason: "new kernel".into(), ..Request::default() });
-        let request = Request::parse(r#"{"since":"2026-01-31T12:00:00Z","reason":"r"}"#).unwrap();
+        let request = RebootRequest::parse("new kernel\n").unwrap();
+        assert_eq!(request, RebootRequest { reason: "new kernel".into(), ..RebootRequest::default() });
+        let request = RebootRequest::parse(r#"{"since":"2026-01-31T12:00:00Z","reason":"r"}"#).unwrap();
         assert!(request.since.is_some());
-        assert!(Request::parse(r#"{"why":"r"}"#).is_err());
+        assert!(RebootRequest::parse(r#"{"why":"r"}"#).is_err());
     }
 
     #[test]
     fn phases_are_shown_as_they_are_written() {
-        for phase in [Phase::WaitingForWindow, Phase::WaitingForLock, Phase::Leaving, Phase::Releasing] {
+        for phase in [
+            RebootPhase::WaitingForWindow,
+            RebootPhase::WaitingForLock,
+            RebootPhase::Leaving,
+            RebootPhase::Releasing,
+        ] {
             assert_eq!(serde_json::to_string(&phase).unwrap(), format!("\"{phase}\""));
         }
     }

@@ -9,10 +9,9 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 
-use crate::raft::node::Node;
+use crate::raft::node::RaftNode;
 use crate::raft::types::TypeConfig;
 
-/// The two rounds of an election.
 #[derive(Clone, Copy, Debug)]
 pub enum VoteRound {
     PreVote,
@@ -20,7 +19,7 @@ pub enum VoteRound {
 }
 
 /// Campaigns whenever no leader was heard for too long. Runs until Raft ends.
-pub async fn run_election_timer(node: Arc<Node>) {
+pub async fn run_election_timer(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     let (mut reset_at, mut jitter) = (Instant::now(), random_fraction());
     // The terms since the last one that had a leader are failed elections.
@@ -36,7 +35,7 @@ pub async fn run_election_timer(node: Arc<Node>) {
         if vote.committed {
             last_led_term = vote.leader_id.term;
         }
-        let heard_at = node.statistics().heard_at();
+        let heard_at = node.statistics().last_leader_contact();
         let failed = u32::try_from(vote.leader_id.term.saturating_sub(last_led_term)).unwrap_or(u32::MAX);
         let timeouts = node.timeouts();
         let mut due = reset_at + timeouts.campaign_retry(failed, jitter);
@@ -50,7 +49,7 @@ pub async fn run_election_timer(node: Arc<Node>) {
             },
             () = tokio::time::sleep_until(due.into()), if !node.is_leader() => {}
         }
-        if node.statistics().heard_at() > heard_at {
+        if node.statistics().last_leader_contact() > heard_at {
             continue;
         }
         (reset_at, jitter) = (Instant::now(), random_fraction());
@@ -63,7 +62,7 @@ pub async fn run_election_timer(node: Arc<Node>) {
 }
 
 /// Sends a heartbeat every `interval` while this node leads. Runs until Raft ends.
-pub async fn run_heartbeat_timer(node: Arc<Node>, interval: Duration) {
+pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration) {
     let mut metrics = node.raft().server_metrics();
     loop {
         while !node.is_leader() {
@@ -80,12 +79,13 @@ pub async fn run_heartbeat_timer(node: Arc<Node>, interval: Duration) {
 
 /// Answers a candidate. A follower that hears its leader refuses, unless that leader asked for the election.
 pub async fn answer_candidate(
-    node: &Node,
+    node: &RaftNode,
     round: VoteRound,
     request: VoteRequest<TypeConfig>,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
     let vote = node.vote();
-    let hears_leader = vote.committed && node.statistics().silence() < node.timeouts().vote_lease();
+    let hears_leader =
+        vote.committed && node.statistics().leader_contact_age() < node.timeouts().vote_lease();
     if hears_leader && !request.leadership_transfer {
         return Ok(VoteResponse::new(vote, None, false));
     }
@@ -97,14 +97,14 @@ pub async fn answer_candidate(
 }
 
 /// Starts a Pre-Vote. Openraft ignores the call on a leader and on a learner.
-async fn campaign(node: &Node) -> Result<(), Fatal<TypeConfig>> {
+async fn campaign(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
     end_openraft_lease(node).await?;
     node.raft().trigger().elect(true).await
 }
 
 /// Ends openraft's own follower lease, which lasts as long as its RPC timeout. Its one way to do so is the notice of a
 /// leadership transfer to another member; the notice has no other effect.
-async fn end_openraft_lease(node: &Node) -> Result<(), Fatal<TypeConfig>> {
+async fn end_openraft_lease(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
     let vote = node.vote();
     let leader = vote.leader_id.voted_for;
     if !vote.committed || leader == node.identity.member {

@@ -1,4 +1,4 @@
-//! Who leads, whether with a quorum, and how a leader hands over.
+//! Leadership queries and leadership transfer.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -7,33 +7,33 @@ use std::time::{Duration, Instant};
 use openraft::ServerState;
 use openraft::async_runtime::{Instant as _, WatchReceiver};
 
-use crate::raft::node::Node;
+use crate::raft::node::RaftNode;
 
-impl Node {
-    /// The member that leads, as far as this node knows.
+impl RaftNode {
+    /// Returns the last known leader, which may be unreachable.
     pub fn leader(&self) -> Option<u64> {
         self.raft().server_metrics().borrow_watched().current_leader
     }
 
-    /// The member that leads and has a quorum behind it, as far as this node knows.
+    /// Returns the leader if this node has heard from it recently or, on the leader, if it still has a quorum.
     pub fn acting_leader(&self) -> Option<u64> {
         let is_in_touch = if self.is_leader() {
             !self.has_lost_quorum()
         } else {
-            // With Pre-Vote a member that is cut off goes on naming the leader it had.
-            self.statistics().silence() <= self.timeouts().member_lost()
+            // With Pre-Vote, a partitioned member keeps reporting its last leader.
+            self.statistics().leader_contact_age() <= self.timeouts().member_lost()
         };
         self.leader().filter(|_| is_in_touch)
     }
 
     /// Whether this node leads and no quorum has acknowledged it for too long.
     pub(in crate::raft) fn has_lost_quorum(&self) -> bool {
-        self.quorum_silence() > self.timeouts().quorum_lost()
+        self.quorum_ack_age() > self.timeouts().quorum_lost()
     }
 
     /// Age of the newest message that a quorum has acknowledged; before the first one, the time since the election. Zero on
     /// a follower and on the only voter.
-    pub(in crate::raft) fn quorum_silence(&self) -> Duration {
+    pub(in crate::raft) fn quorum_ack_age(&self) -> Duration {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let mut voters = metrics.membership_config.membership().get_joint_config().iter().flatten();
@@ -42,17 +42,16 @@ impl Node {
         }
         match &metrics.last_quorum_acked {
             Some(acked) => acked.elapsed(),
-            None => self.statistics().leads_for(self.identity.member).unwrap_or_default(),
+            None => self.statistics().leader_uptime(self.identity.member).unwrap_or_default(),
         }
     }
 
-    /// Whether this node leads.
     pub fn is_leader(&self) -> bool {
         self.raft().server_metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// Waits until the leader that this node knows of is another than `known`, or for `limit`.
-    pub async fn leader_other_than(&self, known: Option<u64>, limit: Duration) {
+    /// Waits until the leader differs from `known`, for at most `limit`.
+    pub async fn wait_for_leader_change(&self, known: Option<u64>, limit: Duration) {
         let mut metrics = self.raft().server_metrics();
         let changed = async {
             while metrics.borrow_watched().current_leader == known {
@@ -61,37 +60,37 @@ impl Node {
                 }
             }
         };
-        // Both outcomes are fine: the caller looks again.
+        // A timeout is fine: the caller checks again.
         let _ = tokio::time::timeout(limit, changed).await;
     }
 
-    /// Leads no more, if this node leads and another voter can take over within `limit`. `true` when another leads.
+    /// Transfers leadership to another voter, waiting about `limit`. Returns whether another member now leads.
     pub async fn hand_over(&self, limit: Duration) -> bool {
         self.hand_over_to(&self.members().into_keys().collect(), limit).await
     }
 
-    /// Has one of `heirs` lead instead of this node within `limit`. `true` when another leads.
+    /// Transfers leadership to one of `heirs`, waiting about `limit`. Returns whether another member now leads.
     pub(in crate::raft) async fn hand_over_to(&self, heirs: &BTreeSet<u64>, limit: Duration) -> bool {
         let me = self.identity.member;
         let until = Instant::now() + limit;
         while self.leader() == Some(me) {
-            let Some(heir) = self.heir(heirs) else { return false };
+            let Some(heir) = self.best_successor(heirs) else { return false };
             self.transfer_term.store(self.vote().leader_id.term, Ordering::Release);
             if self.raft().trigger().transfer_leader(heir).await.is_err() {
                 return false;
             }
-            self.leader_other_than(Some(me), limit / 4).await;
+            self.wait_for_leader_change(Some(me), limit / 4).await;
             if self.leader() == Some(me) && Instant::now() >= until {
                 return false;
             }
         }
         let left = until.saturating_duration_since(Instant::now());
-        self.leader_other_than(None, left).await;
+        self.wait_for_leader_change(None, left).await;
         self.leader().is_some_and(|leader| leader != me)
     }
 
-    /// The voter among `heirs`, beside this one, with the longest log; among equals, the one that replied last.
-    fn heir(&self, heirs: &BTreeSet<u64>) -> Option<u64> {
+    /// Returns the other voter in `heirs` with the longest log. The most recent reply breaks ties.
+    fn best_successor(&self, heirs: &BTreeSet<u64>) -> Option<u64> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let mut voters: BTreeSet<u64> = metrics.membership_config.membership().voter_ids().collect();

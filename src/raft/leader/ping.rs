@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 
-use crate::raft::node::Node;
+use crate::raft::node::RaftNode;
 use crate::raft::peer::dial::CONNECT_TIMEOUT;
-use crate::raft::peer::network::Lane;
+use crate::raft::peer::network::TrafficClass;
 use crate::raft::peer::round_trips::PingResult;
 use crate::raft::peer::wire::PeerRequest;
 use crate::raft::types::Peer;
@@ -29,7 +29,7 @@ enum LinkState {
     Down,
 }
 
-impl Node {
+impl RaftNode {
     /// The usual round trip to member `id`, or why its latest ping failed; `None` before the first ping.
     pub fn ping_result(&self, id: u64) -> Option<PingResult> {
         self.peers.round_trips().latest(id)
@@ -48,7 +48,7 @@ impl Node {
 }
 
 /// Runs until Raft ends.
-pub async fn run(node: Arc<Node>) {
+pub async fn run(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     loop {
         let members = node.members();
@@ -71,7 +71,7 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-async fn keep_pinging(node: &Node, id: u64, peer: &Peer) {
+async fn keep_pinging(node: &RaftNode, id: u64, peer: &Peer) {
     let mut state = node.ping_result(id).map(|result| link_state(result, None, node.election));
     loop {
         let error = ping_and_record(node, id, peer).await;
@@ -98,7 +98,7 @@ fn link_state(result: PingResult, before: Option<LinkState>, election: Duration)
 }
 
 fn log_change(
-    node: &Node,
+    node: &RaftNode,
     id: u64,
     change: (Option<LinkState>, LinkState),
     result: PingResult,
@@ -125,16 +125,16 @@ fn log_change(
 }
 
 /// Returns the full error of a failed ping; only its kind is recorded.
-async fn ping_and_record(node: &Node, id: u64, peer: &Peer) -> Option<io::Error> {
+async fn ping_and_record(node: &RaftNode, id: u64, peer: &Peer) -> Option<io::Error> {
     let result = ping(node, id, peer).await;
     node.peers.round_trips().record(id, result.as_ref().copied().map_err(io::Error::kind));
     result.err()
 }
 
-async fn ping(node: &Node, id: u64, peer: &Peer) -> io::Result<Duration> {
-    let control = node.peers.channel(id, peer, Lane::Control);
+async fn ping(node: &RaftNode, id: u64, peer: &Peer) -> io::Result<Duration> {
+    let control = node.peers.channel(id, peer, TrafficClass::Control);
     control.connection().await?;
-    node.peers.channel(id, peer, Lane::Log).connect_in_background();
+    node.peers.channel(id, peer, TrafficClass::Log).connect_in_background();
     let sent_at = Instant::now();
     control.call(&PeerRequest::Belong, CONNECT_TIMEOUT).await?;
     Ok(sent_at.elapsed())

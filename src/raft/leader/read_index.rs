@@ -13,7 +13,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{RaftState, ServerState};
 
 use crate::raft::membership::plan::has_quorum;
-use crate::raft::peer::network::{Lane, Peers};
+use crate::raft::peer::network::{PeerNetwork, TrafficClass};
 use crate::raft::peer::wire::{PeerRequest, PeerResponse};
 use crate::raft::types::{RaftMembership, RaftVote, TypeConfig};
 
@@ -47,7 +47,7 @@ impl UnconfirmedRead {
 
     /// Sends a heartbeat to the voters, and returns the index as soon as a quorum has accepted it. `clock` is the leader's
     /// reading of the cluster clock. The caller sets the timeout.
-    pub async fn confirm(self, peers: &Peers, clock: i64) -> Option<u64> {
+    pub async fn confirm(self, peers: &PeerNetwork, clock: i64) -> Option<u64> {
         let Self { index, vote, membership } = self;
         let (membership, me) = (membership.membership(), vote.leader_id.voted_for);
         let entries =
@@ -56,8 +56,9 @@ impl UnconfirmedRead {
         let is_quorum =
             |ids: &BTreeSet<u64>| membership.get_joint_config().iter().all(|voters| has_quorum(voters, ids));
         // The periodic heartbeats reconnect; reads would try it thousands of times a second.
-        let connected =
-            |id| Some((id, peers.channel(id, membership.get_node(&id)?, Lane::Control).open_connection()?));
+        let connected = |id| {
+            Some((id, peers.channel(id, membership.get_node(&id)?, TrafficClass::Control).open_connection()?))
+        };
         let mut voters: Vec<_> =
             membership.voter_ids().filter(|id| *id != me).filter_map(connected).collect();
         let prompt = voters.iter().filter(|(_, connection)| connection.unanswered() < BACKLOG_REQUESTS);

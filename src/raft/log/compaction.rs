@@ -1,33 +1,31 @@
-//! Purges the log: by the number of entries, and by the [budget](super::budget) on disk, since a few large values take as
-//! much room as thousands of small ones. [Holds](super::purge_holds) delay a purge unless the log is full.
+//! Purges the log by entry count and by the [disk budget](super::disk_budget), since entry sizes vary widely.
+//! [Holds](super::purge_holds) delay a purge unless the log is full.
 
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
 
-use super::budget::{Budget, Standing, Verdict};
+use super::disk_budget::{CompactionPlan, DiskBudget, DiskUsage};
 use super::purge_holds::PurgeHolds;
 use super::store::LogStore;
 use crate::raft::state::machine::{Raft, StateMachine};
-use crate::raft::state::snapshot::Sizes;
+use crate::raft::state::snapshot::SnapshotSizes;
 
-/// Pause between two looks when nothing calls for one.
-const PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Pause between two looks while the log is nearly full.
-const SHORT_PAUSE: Duration = Duration::from_millis(20);
+/// Poll interval while the log is nearly full.
+const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Fewest entries that are worth a purge.
 const MIN_PURGE_ENTRIES: u64 = 256;
 
 /// Runs until raft ends. `kept_entries` stay in the log although a snapshot has them.
 pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHolds, kept_entries: u64) {
     let mut seen = None;
-    let mut pause = PAUSE;
+    let mut pause = POLL_INTERVAL;
     loop {
-        // Neither a snapshot that is finished nor live data that shrink come with more entries.
+        // Also poll: a snapshot can complete, or live data can shrink, without the log growing.
         tokio::select! {
-            () = log.grown() => {}
+            () = log.wait_for_growth() => {}
             () = tokio::time::sleep(pause) => {}
         }
         let covered = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
@@ -37,24 +35,27 @@ pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHol
         if is_purge_due && raft.trigger().purge_log(upto).await.is_err() {
             return;
         }
-        let sizes = match state.folder().sizes() {
+        let sizes = match state.snapshot_dir().sizes() {
             Ok(sizes) => sizes,
             Err(error) => {
-                tracing::warn!(%error, "cannot see how much room the snapshots take");
+                tracing::warn!(%error, "cannot read the snapshot directory; the disk budget is not enforced");
                 continue;
             }
         };
-        let now = (covered, purge_limit, *state.applied().borrow(), log.room().bytes(), sizes);
+        let now = (covered, purge_limit, *state.applied().borrow(), log.disk_limit().bytes(), sizes);
         if seen == Some(now) {
             continue;
         }
         seen = Some(now);
-        let standing = standing(&log, &state, covered, sizes);
-        let verdict = Budget::default().judge(&standing);
-        tracing::trace!(?standing, ?verdict, "room on disk");
-        pause = if verdict.hurry { SHORT_PAUSE } else { PAUSE };
+        let standing = disk_usage(&log, &state, covered, sizes);
+        let verdict = DiskBudget::default().plan_compaction(&standing);
+        tracing::trace!(?standing, ?verdict, "checked the disk budget");
+        pause = if verdict.is_urgent { URGENT_POLL_INTERVAL } else { POLL_INTERVAL };
         let is_full = standing.log >= verdict.limit;
-        if act(&raft, &log, &state, if is_full { covered } else { purge_limit }, verdict).await.is_err() {
+        if execute_plan(&raft, &log, &state, if is_full { covered } else { purge_limit }, verdict)
+            .await
+            .is_err()
+        {
             return;
         }
     }
@@ -66,43 +67,50 @@ fn purge_limit(raft: &Raft, holds: &PurgeHolds, covered: u64) -> u64 {
     holds.purge_limit(covered, &matched.collect(), Instant::now())
 }
 
-/// How things stand when the newest snapshot has the entries up to index `covered`.
-fn standing(log: &LogStore, state: &StateMachine, covered: u64, sizes: Sizes) -> Standing {
+/// Measures disk usage. `covered` is the last index in the newest snapshot.
+fn disk_usage(log: &LogStore, state: &StateMachine, covered: u64, sizes: SnapshotSizes) -> DiskUsage {
     let (live, applied) = {
         let replica = state.read();
-        let (keys, extent) = (replica.keyspace.len() as u64, replica.keyspace.extent());
-        (Budget::live(keys, extent.bytes), replica.applied.map_or(0, |id| id.index))
+        let (keys, extent) = (replica.keyspace.len() as u64, replica.keyspace.size());
+        (DiskBudget::live_bytes(keys, extent.bytes), replica.applied.map_or(0, |id| id.index))
     };
-    let Sizes { whole, unfinished, newest } = sizes;
+    let SnapshotSizes { complete: whole, unfinished, newest } = sizes;
     let [covered, uncovered, unapplied] = log.bytes_between(covered, applied);
-    let (log, segment) = (log.room().bytes(), log.segment_bytes());
-    Standing { live, whole, unfinished, newest, log, covered, uncovered, unapplied, segment }
+    let (log, segment) = (log.disk_limit().bytes(), log.segment_bytes());
+    DiskUsage {
+        live,
+        complete_snapshots: whole,
+        partial_snapshots: unfinished,
+        newest_snapshot: newest,
+        log,
+        covered,
+        uncovered,
+        unapplied,
+        segment,
+    }
 }
 
-/// Sees to it that what is due is done.
-///
-/// # Errors
-/// Raft has ended.
-async fn act(
+/// Sets the log's disk limit and triggers the planned purge and snapshot. Fails if Raft has stopped.
+async fn execute_plan(
     raft: &Raft,
     log: &LogStore,
     state: &StateMachine,
     purge_limit: u64,
-    verdict: Verdict,
+    verdict: CompactionPlan,
 ) -> Result<(), ()> {
-    let Verdict { snapshot, hurry, keep, limit, crowded } = verdict;
-    log.room().limit(limit);
-    state.hurry(hurry);
+    let CompactionPlan { snapshot, is_urgent: hurry, keep, limit, cancel_old_transfers: crowded } = verdict;
+    log.disk_limit().limit(limit);
+    state.set_snapshot_urgent(hurry);
     if crowded {
-        state.folder().stop_sending_older();
+        state.snapshot_dir().stop_sending_older();
     }
-    if let Some(upto) = keep.and_then(|keep| log.purge_for(purge_limit, keep)) {
-        tracing::debug!(upto, "log entries go because of their size");
-        log.give_up(upto);
+    if let Some(upto) = keep.and_then(|keep| log.purge_index_for_size(purge_limit, keep)) {
+        tracing::debug!(upto, "purging log entries to stay within the disk budget");
+        log.announce_purge(upto);
         raft.trigger().purge_log(upto).await.map_err(|_| ())?;
     }
     if snapshot {
-        tracing::debug!("a snapshot is due because of the log's size");
+        tracing::debug!("starting a snapshot to stay within the disk budget");
         raft.trigger().snapshot().await.map_err(|_| ())?;
     }
     Ok(())
@@ -116,22 +124,30 @@ mod tests {
 
     use super::*;
     use crate::raft::node_test::alone;
-    use crate::raft::offline::folder::Nobody;
+    use crate::raft::offline::data_dir::NoopObserver;
 
     #[tokio::test]
     async fn a_crowded_disk_has_older_snapshots_sent_no_further() {
         let root = tempfile::tempdir().unwrap();
-        let node = alone(root.path(), Arc::new(Nobody)).await;
-        let folder = node.state().folder();
+        let node = alone(root.path(), Arc::new(NoopObserver)).await;
+        let folder = node.state().snapshot_dir();
         let [older, newest] = [1, 2].map(|index| root.path().join(format!("snapshots/{index:020}.snap")));
         for path in [&older, &newest] {
             std::fs::write(path, "").unwrap();
         }
-        let (old, new) = (folder.send(&older), folder.send(&newest));
-        let verdict = Verdict { limit: u64::MAX, ..Verdict::default() };
-        act(node.raft(), &node.log, node.state(), 0, verdict).await.unwrap();
+        let (old, new) = (folder.begin_transfer(&older), folder.begin_transfer(&newest));
+        let verdict = CompactionPlan { limit: u64::MAX, ..CompactionPlan::default() };
+        execute_plan(node.raft(), &node.log, node.state(), 0, verdict).await.unwrap();
         assert!(old.stopped().now_or_never().is_none());
-        act(node.raft(), &node.log, node.state(), 0, Verdict { crowded: true, ..verdict }).await.unwrap();
+        execute_plan(
+            node.raft(),
+            &node.log,
+            node.state(),
+            0,
+            CompactionPlan { cancel_old_transfers: true, ..verdict },
+        )
+        .await
+        .unwrap();
         assert!(old.stopped().now_or_never().is_some());
         assert!(new.stopped().now_or_never().is_none(), "the newest is sent to its end");
         node.stop().await;

@@ -1,16 +1,16 @@
-//! The log's files, see [`crate::fuzzing`].
+//! Fuzz targets for the log's files; see [`crate::fuzzing`].
 
-use super::watermark::{PLACE_BYTES, form, record};
+use super::watermark::{SLOT_BYTES, decode_slot, slot_format};
 
 pub use super::wal::fuzz_test::log_segment;
 
-/// A place of the watermark, filled up with zeros; once more with the right checksum.
+/// Parses `input` as a zero-padded watermark slot, then again with a valid checksum.
 pub fn watermark(input: &[u8]) {
-    let mut place = [0; PLACE_BYTES];
+    let mut place = [0; SLOT_BYTES];
     place.iter_mut().zip(input).for_each(|(byte, given)| *byte = *given);
-    let _ = (record(&place), form(&place));
+    let _ = (decode_slot(&place), slot_format(&place));
     let crc = crc32fast::hash(&place[4..]);
     place[..4].copy_from_slice(&crc.to_le_bytes());
-    assert!(form(&place).is_some());
-    let _ = record(&place);
+    assert!(slot_format(&place).is_some());
+    let _ = decode_slot(&place);
 }

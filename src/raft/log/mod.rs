@@ -1,13 +1,16 @@
-//! Raft's log on disk.
+//! The Raft log on disk.
+//!
+//! [`store`] implements openraft's log storage on the write-ahead log in `wal`. `watermark` detects a lost log tail.
+//! [`compaction`] purges entries according to [`disk_budget`], and [`disk_limit`] blocks writes while the log is full.
 
-pub mod budget;
 pub mod compaction;
+pub mod disk_budget;
+pub mod disk_limit;
 pub mod faults;
+pub mod filesystem;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
-pub mod medium;
 pub mod purge_holds;
-pub mod room;
 pub mod store;
 mod wal;
 mod watermark;

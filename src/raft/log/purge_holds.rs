@@ -10,10 +10,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The holds of all members that are catching up. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct PurgeHolds(Arc<Mutex<Vec<Hold>>>);
+pub struct PurgeHolds(Arc<Mutex<Vec<PurgeHold>>>);
 
 #[derive(Debug)]
-struct Hold {
+struct PurgeHold {
     member: u64,
     /// Entries after this index are kept.
     index: u64,
@@ -33,7 +33,7 @@ pub struct TransferHold {
 impl PurgeHolds {
     /// Holds the entries after `index`, the last one in the snapshot that `member` is about to receive.
     pub fn begin_transfer(&self, member: u64, index: u64) -> TransferHold {
-        self.lock().push(Hold { member, index, progress_at: None });
+        self.lock().push(PurgeHold { member, index, progress_at: None });
         TransferHold { holds: self.clone(), member, index, installed_at: None }
     }
 
@@ -52,7 +52,7 @@ impl PurgeHolds {
         holds.iter().map(|hold| hold.index).fold(snapshot, u64::min)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Hold>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<PurgeHold>> {
         self.0.lock().expect("purge holds lock poisoned")
     }
 }
@@ -68,7 +68,7 @@ impl Drop for TransferHold {
     fn drop(&mut self) {
         let mut holds = self.holds.lock();
         let is_own =
-            |hold: &Hold| (hold.member, hold.index, hold.progress_at) == (self.member, self.index, None);
+            |hold: &PurgeHold| (hold.member, hold.index, hold.progress_at) == (self.member, self.index, None);
         let Some(own) = holds.iter().position(is_own) else { return };
         if self.installed_at.is_some() {
             holds[own].progress_at = self.installed_at;

@@ -1,6 +1,6 @@
-//! Raft's log: entries and the vote, in the write-ahead log. Both are acknowledged only after they are durable, and no
-//! async thread waits for their flush. What comes once or rarely does wait: the look at the log's end when raft starts,
-//! and the note of a version that the data folder needs from then on.
+//! openraft's log storage, backed by the write-ahead log. Entries and votes are acknowledged only once durable, and
+//! their flushes never block an async thread. Two rare operations do block: reading the last entry at startup and
+//! raising the data directory's version.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -19,30 +19,28 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot, watch};
 
-use super::medium::Directory;
-use super::room::Room;
-use super::wal::{Opened, SIZES, Told, Wal};
-use crate::format::{self, LOWEST};
+use super::disk_limit::LogDiskLimit;
+use super::filesystem::OsFilesystem;
+use super::wal::{DurableCallback, RecoveredState, SEGMENT_SIZES, Wal};
+use crate::format::{self, MIN_VERSION};
 use crate::keyspace::batch;
 use crate::raft::data_version;
 use crate::raft::data_version::DAMAGE_ADVICE;
-use crate::raft::metrics::{Metrics, observe};
+use crate::raft::metrics::{RaftLayerMetrics, observe};
 use crate::raft::types::{Peer, RaftEntry, RaftLogId, RaftVote, TypeConfig};
 
-/// Bytes of a segment on disk, of a log with the usual sizes.
-pub const SEGMENT_BYTES: u64 = SIZES.segment;
+pub const SEGMENT_BYTES: u64 = SEGMENT_SIZES.segment;
 
-/// How many bytes of recent entries are kept decoded, for followers that are about to ask for them.
-const CACHE_BYTES: usize = 32 << 20;
+/// Size limit of the cache of recent decoded entries, which serves replication.
+const MAX_CACHE_BYTES: usize = 32 << 20;
 
-/// About how many bytes of entries are read at a time where not all are needed at once; an entry larger than that
-/// comes alone.
-const READ_BYTES: usize = 4 << 20;
+/// Approximate size of one batched read. A larger entry is read alone.
+const READ_BATCH_BYTES: usize = 4 << 20;
 
-/// After so many bytes of entries it is told that the log has grown.
-const LOOK_BYTES: u64 = 4 << 20;
+/// Number of appended bytes after which compaction is woken.
+const GROWTH_NOTIFY_BYTES: u64 = 4 << 20;
 
-/// Raft's log on disk. Clones share it.
+/// The Raft log on disk. Clones share it.
 #[derive(Clone)]
 pub struct LogStore(Arc<Inner>);
 
@@ -51,125 +49,128 @@ struct Inner {
     purged: Mutex<Option<RaftLogId>>,
     committed: u64,
     vote: Mutex<Option<RaftVote>>,
-    cache: Mutex<Cache>,
-    /// Told now and then while entries come in.
+    cache: Mutex<EntryCache>,
+    /// Notified after every [`GROWTH_NOTIFY_BYTES`] of appended entries.
     grown: Notify,
-    /// Bytes that came in since then.
+    /// Bytes appended since `grown` was last notified.
     growth: AtomicU64,
-    given_up: watch::Sender<u64>,
-    metrics: Arc<Metrics>,
+    announced_purge: watch::Sender<u64>,
+    metrics: Arc<RaftLayerMetrics>,
     data_dir: PathBuf,
-    /// The version that the data folder is known to say it needs.
-    noted: AtomicU16,
+    /// Highest version known to be recorded in the data directory's `version` file.
+    recorded_version: AtomicU16,
 }
 
 #[derive(Default)]
-struct Cache {
+struct EntryCache {
     entries: BTreeMap<u64, RaftEntry>,
     bytes: usize,
 }
 
 impl LogStore {
-    /// Opens or makes the log in the data folder. It must be there already when the member is `known`.
+    /// Opens or creates the log. `known` means that the member has run before, so the log must exist.
     ///
     /// # Errors
-    /// The folder cannot be used, or what it holds is damaged or incomplete; the error names it.
-    pub fn open(data_dir: &Path, known: bool, metrics: Arc<Metrics>) -> io::Result<Self> {
-        let medium = Arc::new(Directory::new(data_dir));
-        let (wal, opened) = Wal::open(medium, SIZES, known, metrics.clone())?;
-        let Opened { purged, vote, committed } = opened;
+    /// The directory is inaccessible, or the log is corrupt or incomplete.
+    pub fn open(data_dir: &Path, known: bool, metrics: Arc<RaftLayerMetrics>) -> io::Result<Self> {
+        let medium = Arc::new(OsFilesystem::new(data_dir));
+        let (wal, opened) = Wal::open(medium, SEGMENT_SIZES, known, metrics.clone())?;
+        let RecoveredState { purged, vote, committed } = opened;
         let vote: Option<RaftVote> = vote.map(|bytes| decode(&bytes, "vote")).transpose()?;
         let purged: Option<RaftLogId> = purged.map(|bytes| decode(&bytes, "purge point")).transpose()?;
         let (first, _) = wal.range();
         let start = purged.map_or(0, |id| id.index + 1);
         if start < first {
-            return Err(lost(data_dir, &format!("entries {start} to {} are missing", first - 1)));
+            return Err(damaged_log_error(
+                data_dir,
+                &format!("entries {start} to {} are missing", first - 1),
+            ));
         }
         let vote = Mutex::new(vote);
         let (purged, cache) = (Mutex::new(purged), Mutex::default());
         let data_dir = data_dir.to_path_buf();
-        let noted = AtomicU16::new(LOWEST.number());
+        let noted = AtomicU16::new(MIN_VERSION.number());
         let (grown, growth, given_up) = (Notify::new(), AtomicU64::new(0), watch::Sender::new(0));
-        let inner =
-            Inner { wal, purged, committed, vote, cache, grown, growth, given_up, metrics, data_dir, noted };
+        let inner = Inner {
+            wal,
+            purged,
+            committed,
+            vote,
+            cache,
+            grown,
+            growth,
+            announced_purge: given_up,
+            metrics,
+            data_dir,
+            recorded_version: noted,
+        };
         Ok(Self(Arc::new(inner)))
     }
 
-    /// The last entry that is no longer in the log because a snapshot has it.
+    /// Returns the id of the last purged entry.
     pub fn purged(&self) -> Option<RaftLogId> {
         *lock(&self.0.purged)
     }
 
-    /// Nothing was ever written here.
+    /// Whether the log has no entries, purge point or vote.
     pub fn is_untouched(&self) -> bool {
         let (first, next) = self.0.wal.range();
         first == next && self.purged().is_none() && lock(&self.0.vote).is_none()
     }
 
-    /// Where to wait for room.
-    pub fn room(&self) -> &Arc<Room> {
-        self.0.wal.room()
+    pub fn disk_limit(&self) -> &Arc<LogDiskLimit> {
+        self.0.wal.disk_limit()
     }
 
-    /// Bytes of a segment on disk.
     pub fn segment_bytes(&self) -> u64 {
         self.0.wal.segment_bytes()
     }
 
-    /// Bytes of the entries up to index `covered`, of those behind it up to `applied`, and of the rest.
+    /// Returns the total entry sizes in three ranges: up to `covered`, from there up to `applied`, and the rest.
     pub fn bytes_between(&self, covered: u64, applied: u64) -> [u64; 3] {
         self.0.wal.bytes_between([covered, applied.max(covered)])
     }
 
-    /// The index up to which entries must go so that those up to and including `upto` take at most `keep` bytes; `None`
-    /// when they do.
-    pub fn purge_for(&self, upto: u64, keep: u64) -> Option<u64> {
-        self.0.wal.purge_for(upto, keep)
+    /// Returns the index to purge through so that entries up to `upto` use at most `keep` bytes; `None` if they already
+    /// do.
+    pub fn purge_index_for_size(&self, upto: u64, keep: u64) -> Option<u64> {
+        self.0.wal.purge_index_for_size(upto, keep)
     }
 
-    /// Waits until the log's files take more room than they did.
-    pub async fn grown(&self) {
+    pub async fn wait_for_growth(&self) {
         self.0.grown.notified().await;
     }
 
-    /// Entries up to `index` are about to be purged: nobody shall be sent any of them.
-    pub fn give_up(&self, index: u64) {
-        self.0.given_up.send_if_modified(|known| {
+    /// Announces that entries up to `index` will be purged, so replication stops sending them.
+    pub fn announce_purge(&self, index: u64) {
+        self.0.announced_purge.send_if_modified(|known| {
             let more = index + 1 > *known;
             *known = (*known).max(index + 1);
             more
         });
     }
 
-    /// Follows before which index entries are about to be purged; 0 when none are.
-    pub fn given_up(&self) -> watch::Receiver<u64> {
-        self.0.given_up.subscribe()
+    /// Watches the first index that survives the announced purge; 0 if none was announced.
+    pub fn announced_purge(&self) -> watch::Receiver<u64> {
+        self.0.announced_purge.subscribe()
     }
 
-    /// Whether raft has run here: then there is a vote, or a leader was followed.
+    /// Whether a vote is stored, which shows that Raft has run on this log.
     pub fn has_vote(&self) -> bool {
         lock(&self.0.vote).is_some()
     }
 
-    /// Bytes of the segments on disk.
     pub fn size_on_disk(&self) -> u64 {
-        self.room().bytes()
+        self.disk_limit().bytes()
     }
 
-    /// The last entry's id, or that of the last one that was removed behind a snapshot.
-    ///
-    /// # Errors
-    /// The disk fails, or the entry cannot be read.
+    /// Returns the id of the last entry, or of the last purged entry if the log is empty.
     pub fn last_id(&self) -> io::Result<Option<RaftLogId>> {
         let (first, next) = self.0.wal.range();
         let last = if next > first { self.entry(next - 1)?.map(|entry| entry.log_id) } else { None };
         Ok(last.max(self.purged()))
     }
 
-    /// The newest membership in the log.
-    ///
-    /// # Errors
-    /// The disk fails, or an entry cannot be read.
     pub fn last_membership(&self) -> io::Result<Option<openraft::Membership<u64, Peer>>> {
         let (first, next) = self.0.wal.range();
         for index in (first..next).rev() {
@@ -181,58 +182,56 @@ impl LogStore {
         Ok(None)
     }
 
-    /// Appends entries behind `last` while raft does not run; durable when this returns. When a snapshot has more than
-    /// the log, the log goes on behind the snapshot.
-    ///
-    /// # Errors
-    /// The disk fails.
+    /// Durably appends `entries` after `last` while Raft is stopped. If the log ends before `last` because a snapshot is
+    /// ahead of it, first purges up to `last`.
     pub fn append_durably(&self, last: RaftLogId, entries: &[RaftEntry]) -> io::Result<()> {
         if self.0.wal.range().1 <= last.index {
             let id = encode(&last)?;
-            wait(|told| self.0.wal.purge(last.index, id, told))?;
+            write_blocking(|told| self.0.wal.purge(last.index, id, told))?;
         }
         let encoded = entries.iter().map(|entry| Ok((entry.log_id.index, encode(entry)?)));
         let encoded = encoded.collect::<io::Result<Vec<_>>>()?;
-        wait(|told| self.0.wal.append(encoded, told))
+        write_blocking(|told| self.0.wal.append(encoded, told))
     }
 
-    /// Makes sure that this process knows the version of an entry, and that the data folder says so before it is there.
-    fn prepare(&self, entry: &RaftEntry) -> io::Result<()> {
+    /// Checks that the entry's version is supported and records it in the data directory. Must precede the entry's
+    /// write.
+    fn record_entry_version(&self, entry: &RaftEntry) -> io::Result<()> {
         let EntryPayload::Normal(proposal) = &entry.payload else { return Ok(()) };
         let needed = batch::check(&proposal.commands).map_err(|error| {
             io::Error::new(io::ErrorKind::InvalidData, format!("log entry {}: {error}", entry.log_id))
         })?;
-        if needed.number() > self.0.noted.load(Ordering::Relaxed) {
+        if needed.number() > self.0.recorded_version.load(Ordering::Relaxed) {
             data_version::raise(&self.0.data_dir, needed)?;
-            self.0.noted.store(needed.number(), Ordering::Relaxed);
+            self.0.recorded_version.store(needed.number(), Ordering::Relaxed);
         }
         Ok(())
     }
 
-    /// Notes that so many bytes come in.
-    fn grow(&self, bytes: u64) {
+    fn record_growth(&self, bytes: u64) {
         self.0.metrics.log_bytes.inc_by(bytes);
-        if self.0.growth.fetch_add(bytes, Ordering::Relaxed) + bytes >= LOOK_BYTES {
+        if self.0.growth.fetch_add(bytes, Ordering::Relaxed) + bytes >= GROWTH_NOTIFY_BYTES {
             self.0.growth.store(0, Ordering::Relaxed);
             self.0.grown.notify_one();
         }
     }
 
-    fn cache(&self) -> MutexGuard<'_, Cache> {
+    fn cache(&self) -> MutexGuard<'_, EntryCache> {
         lock(&self.0.cache)
     }
 
-    /// Runs `work`, which writes, and waits until that is durable.
-    async fn durable(&self, work: impl FnOnce(&Wal, Told) -> io::Result<()>) -> io::Result<()> {
+    /// Runs the write `work` and waits until it is durable.
+    async fn write_durably(
+        &self,
+        work: impl FnOnce(&Wal, DurableCallback) -> io::Result<()>,
+    ) -> io::Result<()> {
         let (tell, told) = oneshot::channel();
-        // The receiver waits below.
         work(&self.0.wal, Box::new(move |result| drop(tell.send(result))))?;
         told.await.map_err(|_| io::Error::other("the log's disk thread has ended"))?
     }
 
-    /// The entries from index `from` up to but not including `until`: all that there are, or as many as fit into about
-    /// `limit` bytes and at least one. None when the first of them is not in the log, for example because it was purged
-    /// a moment ago.
+    /// Returns the entries in `from..until`, up to about `limit` bytes but at least one. Returns none if entry `from` is
+    /// missing, for example after a concurrent purge.
     async fn entries(&self, from: u64, until: u64, limit: usize) -> io::Result<Vec<RaftEntry>> {
         if until <= from {
             return Ok(Vec::new());
@@ -244,13 +243,13 @@ impl LogStore {
         tokio::task::spawn_blocking(move || log.read(from, until, limit)).await.map_err(io::Error::other)?
     }
 
-    /// As [`LogStore::entries`]: reads from the disk, and goes on in the cache with what is not durable yet. Blocks.
+    /// Blocking form of [`LogStore::entries`] that combines entries from the disk and the cache.
     fn read(&self, from: u64, until: u64, limit: usize) -> io::Result<Vec<RaftEntry>> {
         let mut entries: Vec<RaftEntry> = Vec::new();
         let mut next = from;
         let mut left = limit;
         while next < until {
-            // What is not durable is in the cache. What leaves the cache between these two looks is durable by then.
+            // Only durable entries are evicted, so a cache miss can be read from disk.
             let cached = self.cache().range(next, Bound::Excluded(until), left);
             let found = match cached {
                 Some(found) => found,
@@ -262,7 +261,7 @@ impl LogStore {
             };
             let Some(last) = found.last() else { break };
             next = last.log_id.index + 1;
-            left = left.saturating_sub(found.iter().map(weight).sum());
+            left = left.saturating_sub(found.iter().map(approximate_bytes).sum());
             entries.extend(found);
             if left == 0 {
                 break;
@@ -271,7 +270,7 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// The bounds of a range: the first index, and the one behind the last.
+    /// Converts `range` into a half-open pair of indexes.
     fn bounds(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
         let (first, next) = self.0.wal.range();
         let from = match range.start_bound() {
@@ -291,7 +290,7 @@ impl LogStore {
         if let Some(entry) = self.cache().entries.get(&index) {
             return Ok(Some(entry.clone()));
         }
-        let found = self.0.wal.read(index, index + 1, READ_BYTES)?;
+        let found = self.0.wal.read(index, index + 1, READ_BATCH_BYTES)?;
         found.first().map(|bytes| decode(bytes, "entry")).transpose()
     }
 }
@@ -300,15 +299,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("log store lock poisoned")
 }
 
-/// Does `work`, which writes, and waits on this thread until that is durable.
-fn wait(work: impl FnOnce(Told) -> io::Result<()>) -> io::Result<()> {
+/// Runs the write `work` and blocks until it is durable.
+fn write_blocking(work: impl FnOnce(DurableCallback) -> io::Result<()>) -> io::Result<()> {
     let (tell, told) = std::sync::mpsc::channel();
-    // The receiver waits below.
     work(Box::new(move |result| drop(tell.send(result))))?;
     told.recv().map_err(|_| io::Error::other("the log's disk thread has ended"))?
 }
 
-fn lost(data_dir: &Path, what: &str) -> io::Error {
+fn damaged_log_error(data_dir: &Path, what: &str) -> io::Error {
     let what = format!("damaged log {}/log: {what}; {DAMAGE_ADVICE}", data_dir.display());
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
@@ -323,37 +321,37 @@ pub(in crate::raft) fn decode<T: DeserializeOwned>(bytes: &[u8], what: &str) -> 
     })
 }
 
-impl Cache {
+impl EntryCache {
     fn push(&mut self, entry: RaftEntry) {
-        self.bytes += weight(&entry);
+        self.bytes += approximate_bytes(&entry);
         if let Some(old) = self.entries.insert(entry.log_id.index, entry) {
-            self.bytes -= weight(&old);
+            self.bytes -= approximate_bytes(&old);
         }
     }
 
-    /// Drops the oldest entries that are too many, but none from index `durable_until` on: those are only here.
+    /// Evicts the oldest entries above the size limit. Entries from `durable_until` on stay, as they are not on disk
+    /// yet.
     fn shrink(&mut self, durable_until: u64) {
-        while self.bytes > CACHE_BYTES
+        while self.bytes > MAX_CACHE_BYTES
             && let Some(first) = self.entries.first_entry()
             && *first.key() < durable_until
         {
-            self.bytes -= weight(&first.remove());
+            self.bytes -= approximate_bytes(&first.remove());
         }
     }
 
-    /// Keeps the entries that `keep` accepts by index.
     fn retain(&mut self, keep: impl Fn(u64) -> bool) {
         self.entries.retain(|index, _| keep(*index));
-        self.bytes = self.entries.values().map(weight).sum();
+        self.bytes = self.entries.values().map(approximate_bytes).sum();
     }
 
-    /// The entries from `start` on as far as they fit into `limit` bytes, if the cache has the first of them.
+    /// Returns entries from `start`, up to `limit` bytes but at least one; `None` if `start` is not cached.
     fn range(&self, start: u64, end: Bound<u64>, limit: usize) -> Option<Vec<RaftEntry>> {
         self.entries.contains_key(&start).then(|| {
             let mut bytes = 0;
             let fits = |entry: &&RaftEntry| {
-                bytes += weight(entry);
-                bytes == weight(entry) || bytes <= limit
+                bytes += approximate_bytes(entry);
+                bytes == approximate_bytes(entry) || bytes <= limit
             };
             self.entries
                 .range((Bound::Included(start), end))
@@ -365,7 +363,7 @@ impl Cache {
     }
 }
 
-fn weight(entry: &RaftEntry) -> usize {
+fn approximate_bytes(entry: &RaftEntry) -> usize {
     let payload = match &entry.payload {
         EntryPayload::Normal(proposal) => proposal.commands.len(),
         _ => entry.payload.get_membership().map_or(0, |_| 256),
@@ -379,17 +377,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: RB,
     ) -> io::Result<Vec<RaftEntry>> {
         let (from, until) = self.bounds(&range);
-        // What has been purged may be missing.
+        // Skip purged entries.
         self.entries(from.max(self.0.wal.range().0), until, usize::MAX).await
     }
 
-    /// When the first one was purged, none: openraft sends a heartbeat instead, and then a snapshot.
+    /// Returns no entries if `start` was purged. openraft then sends a heartbeat, followed by a snapshot.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
-        self.entries(start, end, READ_BYTES).await
+        self.entries(start, end, READ_BATCH_BYTES).await
     }
 
-    /// Read in parts, so that applying many large entries does not need them all in memory. All of them are to be
-    /// applied: one that is missing is an error.
+    /// Streams entries for applying, in batches to bound memory. A missing entry is an error.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
@@ -399,7 +396,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             if from >= until {
                 return Ok(None);
             }
-            let entries = log.entries(from, until, READ_BYTES).await?;
+            let entries = log.entries(from, until, READ_BATCH_BYTES).await?;
             let Some(last) = entries.last() else {
                 return Err(io::Error::new(io::ErrorKind::NotFound, format!("log entry {from} is missing")));
             };
@@ -427,15 +424,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &RaftVote) -> io::Result<()> {
         let bytes = encode(vote)?;
-        self.durable(|wal, told| wal.write_vote(bytes, told)).await?;
+        self.write_durably(|wal, told| wal.write_vote(bytes, told)).await?;
         *lock(&self.0.vote) = Some(*vote);
         Ok(())
     }
 
-    /// Written along with whatever is written next: it only spares a restarted node the wait for a leader before it
-    /// applies what it has.
+    /// Saves the commit index lazily, with the next record. It only lets a restarted node apply entries before it finds
+    /// a leader.
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
-        self.0.wal.note_commit(committed.map_or(0, |id| id.index));
+        self.0.wal.set_commit_index(committed.map_or(0, |id| id.index));
         Ok(())
     }
 
@@ -458,7 +455,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut bytes_in = 0;
         let mut cache = self.cache();
         for entry in entries {
-            self.prepare(&entry)?;
+            self.record_entry_version(&entry)?;
             let bytes = encode(&entry)?;
             bytes_in += bytes.len() as u64;
             encoded.push((entry.log_id.index, bytes));
@@ -466,7 +463,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         cache.shrink(self.0.wal.durable_until());
         drop(cache);
-        self.grow(bytes_in);
+        self.record_growth(bytes_in);
         let metrics = self.0.metrics.clone();
         let told = move |result| {
             observe(&metrics.append, began.elapsed());
@@ -478,13 +475,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> io::Result<()> {
         let from = last.map_or(0, |id| id.index + 1);
         self.cache().retain(|index| index < from);
-        self.durable(|wal, told| wal.truncate(from, told)).await
+        self.write_durably(|wal, told| wal.truncate(from, told)).await
     }
 
     async fn purge(&mut self, upto: RaftLogId) -> io::Result<()> {
         self.cache().retain(|index| index > upto.index);
         let id = encode(&upto)?;
-        self.durable(|wal, told| wal.purge(upto.index, id, told)).await?;
+        self.write_durably(|wal, told| wal.purge(upto.index, id, told)).await?;
         *lock(&self.0.purged) = Some(upto);
         Ok(())
     }
@@ -494,12 +491,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 mod tests {
     use super::*;
     use crate::clock::Stamp;
-    use crate::raft::types::{CommittedLeader, Proposal, Ticket};
+    use crate::raft::types::{BatchId, CommittedLeader, Proposal};
 
     #[test]
     fn a_member_that_has_run_is_refused_without_its_log_at_every_start() {
         let folder = tempfile::tempdir().unwrap();
-        let open = |known| LogStore::open(folder.path(), known, Metrics::new().unwrap());
+        let open = |known| LogStore::open(folder.path(), known, RaftLayerMetrics::new().unwrap());
         for _ in 0..2 {
             let error = open(true).err().unwrap().to_string();
             assert!(error.contains("log") && error.contains("missing"), "{error}");
@@ -508,12 +505,12 @@ mod tests {
         open(true).unwrap();
     }
 
-    /// A log of large entries: two of them are more than one part.
+    /// Creates a log whose entries each exceed half a read batch.
     async fn large(folder: &Path, count: u64) -> LogStore {
-        let log = LogStore::open(folder, false, Metrics::new().unwrap()).unwrap();
+        let log = LogStore::open(folder, false, RaftLayerMetrics::new().unwrap()).unwrap();
         let entry = |index| {
-            let ticket = Ticket { node: 1, session: 1, seq: index };
-            let commands = vec![0; READ_BYTES / 2 + 1].into();
+            let ticket = BatchId { node: 1, session: 1, seq: index };
+            let commands = vec![0; READ_BATCH_BYTES / 2 + 1].into();
             let proposal = Proposal { at: Stamp::default(), ticket, commands };
             let log_id = RaftLogId::new(CommittedLeader::new(1), index);
             RaftEntry { log_id, payload: EntryPayload::Normal(proposal) }
@@ -521,7 +518,7 @@ mod tests {
         for index in 0..count {
             log.cache().push(entry(index));
             let encoded = vec![(index, encode(&entry(index)).unwrap())];
-            log.durable(|wal, told| wal.append(encoded, told)).await.unwrap();
+            log.write_durably(|wal, told| wal.append(encoded, told)).await.unwrap();
         }
         log
     }
@@ -561,10 +558,10 @@ mod tests {
     #[tokio::test]
     async fn an_entry_that_needs_a_version_that_is_not_known_is_refused_before_anything_of_it_is_written() {
         let folder = tempfile::tempdir().unwrap();
-        let mut log = LogStore::open(folder.path(), false, Metrics::new().unwrap()).unwrap();
+        let mut log = LogStore::open(folder.path(), false, RaftLayerMetrics::new().unwrap()).unwrap();
         for (commands, why) in [(&b"\x09\x09later"[..], "needs Muster 9.9 or later"), (b"\x01", "no version")]
         {
-            let ticket = Ticket { node: 1, session: 1, seq: 1 };
+            let ticket = BatchId { node: 1, session: 1, seq: 1 };
             let proposal = Proposal { at: Stamp::default(), ticket, commands: commands.into() };
             let log_id = RaftLogId::new(CommittedLeader::new(1), 0);
             let entry = RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };

@@ -1,53 +1,49 @@
-//! How many records of the log were flushed, noted outside of it.
+//! The watermark file, which holds the sequence number of the last flushed log record.
 //!
-//! The end of a log tells nothing of what may have stood behind it: a write that was not finished and a piece that the
-//! disk lost look alike. So the number of the last flushed record is written to a small file beside the log, after
-//! each flush and before anyone is told. The file itself is not flushed: it never claims more than the log
-//! holds, and after a loss of power it may claim less. After the end of a process, even by SIGKILL, it is exact.
+//! Within the log, a torn write and a tail lost by the disk look alike; the watermark tells them apart. It is written
+//! after each flush and before the acknowledgement, but is not flushed itself. It is never ahead of the log. It may lag
+//! after a power loss, but not after a process exit or SIGKILL.
 //!
-//! Two places of a sector each take turns, so that one of them is always whole.
+//! Writes alternate between two one-sector slots, so one slot is always intact.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::medium::{Handle, Medium};
+use super::filesystem::{Filesystem, SharedLogFile};
 
-/// Its name.
-const NAME: &str = "watermark";
+const FILE_NAME: &str = "watermark";
 
-/// A place is one sector: a disk writes it whole or not at all.
-pub(super) const PLACE_BYTES: usize = 512;
+/// One sector, so that a slot is written atomically.
+pub(super) const SLOT_BYTES: usize = 512;
 
-/// The number of its form. At the beginning of a place: CRC-32 of what follows, then this, then the record's number.
-const VERSION: u32 = 1;
+/// A slot holds a CRC-32 of its remaining bytes, this version, and the sequence number.
+const FORMAT_VERSION: u32 = 1;
 
-/// The file.
 pub struct Watermark {
     path: PathBuf,
-    file: Handle,
+    file: SharedLogFile,
     record: u64,
-    /// The place that is written next.
-    next: u64,
+    next_slot: u64,
 }
 
 impl Watermark {
-    /// Opens the file; makes it if it is not there and the log is `new` as well.
+    /// Opens the watermark file, creating it only if the log is `new`.
     ///
     /// # Errors
-    /// It cannot be used, it is missing beside a log, or neither of its places can be read; the error names it.
-    pub fn open(medium: &dyn Medium, new: bool) -> io::Result<Self> {
-        let path = medium.path(NAME);
+    /// The file is inaccessible, is missing for an existing log, or has no valid slot.
+    pub fn open(medium: &dyn Filesystem, new: bool) -> io::Result<Self> {
+        let path = medium.path(FILE_NAME);
         let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
-        let there = medium.exists(NAME)?;
+        let there = medium.exists(FILE_NAME)?;
         if !new && !there {
             let why = "damaged: it is missing, but the log is there";
             return Err(named(io::Error::new(io::ErrorKind::NotFound, why)));
         }
-        let file = if there { medium.open(NAME)? } else { medium.create(NAME)? };
+        let file = if there { medium.open(FILE_NAME)? } else { medium.create(FILE_NAME)? };
         let mut places = [0, 1].map(|place| read(&file, place));
         if new && places.iter().flatten().all(|record| *record == 0) {
-            // What stands here may not be flushed: an earlier start may have been broken off.
-            found(medium, &file)?;
+            // Rewrite even valid slots: an earlier start may have crashed before syncing them.
+            initialize(medium, &file)?;
             places = [Some(0), Some(0)];
         }
         let (record, next) = match places {
@@ -55,88 +51,83 @@ impl Watermark {
             [Some(a), None] => (a, 1),
             [None, Some(b)] => (b, 0),
             [None, None] => {
-                let mut first = [0; PLACE_BYTES];
-                let form = file.read_exact_at(&mut first, 0).ok().and_then(|()| form(&first));
-                let why = match form.filter(|form| *form != VERSION) {
+                let mut first = [0; SLOT_BYTES];
+                let form = file.read_exact_at(&mut first, 0).ok().and_then(|()| slot_format(&first));
+                let why = match form.filter(|form| *form != FORMAT_VERSION) {
                     Some(form) => format!(
-                        "another version wrote it: its form is {form}, and this one reads form {VERSION}"
+                        "another version wrote it: its form is {form}, and this one reads form {FORMAT_VERSION}"
                     ),
                     None => "damaged: no place has its checksum".into(),
                 };
                 return Err(named(io::Error::new(io::ErrorKind::InvalidData, why)));
             }
         };
-        Ok(Self { path, file, record, next })
+        Ok(Self { path, file, record, next_slot: next })
     }
 
-    /// Where it lies.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The number of the last record that is known to have been flushed; 0 before the first.
+    /// Returns the sequence number of the last record known to be flushed; 0 if none.
     pub fn record(&self) -> u64 {
         self.record
     }
 
-    /// Notes that records up to `record` are flushed.
-    ///
-    /// # Errors
-    /// The disk fails.
-    pub fn note(&mut self, record: u64) -> io::Result<()> {
-        self.file.write_all_at(&place(record), self.next * PLACE_BYTES as u64)?;
-        (self.record, self.next) = (record, 1 - self.next);
+    pub fn set_flushed(&mut self, record: u64) -> io::Result<()> {
+        self.file.write_all_at(&encode_slot(record), self.next_slot * SLOT_BYTES as u64)?;
+        (self.record, self.next_slot) = (record, 1 - self.next_slot);
         Ok(())
     }
 }
 
-/// Fills a new file, so that later writes need no new room on the disk.
-fn found(medium: &dyn Medium, file: &Handle) -> io::Result<()> {
-    file.write_all_at(&[place(0), place(0)].concat(), 0)?;
+/// Writes both slots durably, so later writes need no new disk space.
+fn initialize(medium: &dyn Filesystem, file: &SharedLogFile) -> io::Result<()> {
+    file.write_all_at(&[encode_slot(0), encode_slot(0)].concat(), 0)?;
     file.sync_all()?;
-    medium.sync_folder("")
+    medium.sync_dir("")
 }
 
-/// The form that a whole place says it has.
-pub(super) fn form(place: &[u8; PLACE_BYTES]) -> Option<u32> {
+/// Returns the slot's format version; `None` if its checksum is wrong.
+pub(super) fn slot_format(place: &[u8; SLOT_BYTES]) -> Option<u32> {
     let crc = u32::from_le_bytes(place[..4].try_into().ok()?);
     let form = u32::from_le_bytes(place[4..8].try_into().ok()?);
     (crc == crc32fast::hash(&place[4..])).then_some(form)
 }
 
-fn place(record: u64) -> [u8; PLACE_BYTES] {
-    let mut place = [0; PLACE_BYTES];
-    place[4..8].copy_from_slice(&VERSION.to_le_bytes());
+fn encode_slot(record: u64) -> [u8; SLOT_BYTES] {
+    let mut place = [0; SLOT_BYTES];
+    place[4..8].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
     place[8..16].copy_from_slice(&record.to_le_bytes());
     let crc = crc32fast::hash(&place[4..]);
     place[..4].copy_from_slice(&crc.to_le_bytes());
     place
 }
 
-fn read(file: &Handle, number: u64) -> Option<u64> {
-    let mut bytes = [0; PLACE_BYTES];
-    file.read_exact_at(&mut bytes, number * PLACE_BYTES as u64).ok()?;
-    record(&bytes)
+fn read(file: &SharedLogFile, number: u64) -> Option<u64> {
+    let mut bytes = [0; SLOT_BYTES];
+    file.read_exact_at(&mut bytes, number * SLOT_BYTES as u64).ok()?;
+    decode_slot(&bytes)
 }
 
-/// The number in a place; `None` when it is damaged.
-pub(super) fn record(bytes: &[u8; PLACE_BYTES]) -> Option<u64> {
+/// Returns the slot's sequence number; `None` if the slot is corrupt.
+pub(super) fn decode_slot(bytes: &[u8; SLOT_BYTES]) -> Option<u64> {
     let record = u64::from_le_bytes(bytes[8..16].try_into().ok()?);
-    (*bytes == place(record)).then_some(record)
+    (*bytes == encode_slot(record)).then_some(record)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::log::medium::Directory;
+    use crate::raft::log::filesystem::OsFilesystem;
 
     #[test]
     fn what_was_noted_last_is_read_back() {
         let folder = tempfile::tempdir().unwrap();
-        let medium = Directory::new(folder.path());
+        let medium = OsFilesystem::new(folder.path());
         assert_eq!(Watermark::open(&medium, true).unwrap().record(), 0);
         for record in [1, 2, 5, 9] {
-            Watermark::open(&medium, false).unwrap().note(record).unwrap();
+            Watermark::open(&medium, false).unwrap().set_flushed(record).unwrap();
             assert_eq!(Watermark::open(&medium, false).unwrap().record(), record);
         }
     }
@@ -144,26 +135,26 @@ mod tests {
     #[test]
     fn one_damaged_place_leaves_the_other_and_two_are_an_error_that_names_the_file() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(NAME);
-        let medium = Directory::new(folder.path());
+        let path = folder.path().join(FILE_NAME);
+        let medium = OsFilesystem::new(folder.path());
         let mut watermark = Watermark::open(&medium, true).unwrap();
-        watermark.note(6).unwrap();
-        watermark.note(7).unwrap();
+        watermark.set_flushed(6).unwrap();
+        watermark.set_flushed(7).unwrap();
         let whole = std::fs::read(&path).unwrap();
-        for at in (0..2 * PLACE_BYTES).step_by(7) {
+        for at in (0..2 * SLOT_BYTES).step_by(7) {
             let mut bytes = whole.clone();
             bytes[at] ^= 1;
             std::fs::write(&path, &bytes).unwrap();
             assert!(Watermark::open(&medium, false).unwrap().record() >= 6, "byte {at}");
         }
-        let mut later = place(7);
+        let mut later = encode_slot(7);
         later[4] += 1;
         let crc = crc32fast::hash(&later[4..]);
         later[..4].copy_from_slice(&crc.to_le_bytes());
         std::fs::write(&path, [later, later].concat()).unwrap();
         let error = Watermark::open(&medium, false).err().unwrap().to_string();
         assert!(error.contains("its form is 2"), "{error}");
-        std::fs::write(&path, vec![0; 2 * PLACE_BYTES]).unwrap();
+        std::fs::write(&path, vec![0; 2 * SLOT_BYTES]).unwrap();
         let error = Watermark::open(&medium, false).err().unwrap().to_string();
         assert!(error.contains("watermark") && error.contains("damaged"), "{error}");
         std::fs::remove_file(&path).unwrap();

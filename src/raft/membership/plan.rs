@@ -1,92 +1,98 @@
-//! What the leader has to do next so that raft's membership follows the roster. Decides and never acts.
+//! Plans the next change that brings the Raft membership in line with the keyspace's member list. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::keyspace::Roster;
+use crate::keyspace::MemberList;
 use crate::raft::types::Peer;
 
-/// What the leader sees.
+/// The leader's view of the desired and actual membership.
 #[derive(Clone, Debug)]
-pub struct Seen<'a> {
-    /// The leader.
+pub struct MembershipView<'a> {
+    /// The leader's member id.
     pub me: u64,
-    /// Who belongs to the cluster.
-    pub roster: &'a Roster,
-    /// Who votes in raft's membership; in a joint one, who votes in either half.
+    /// Desired members.
+    pub roster: &'a MemberList,
+    /// Current voters; during joint consensus, those of both configurations.
     pub voters: BTreeSet<u64>,
-    /// Raft is between two memberships.
+    /// Whether Raft is in joint consensus.
     pub joint: bool,
-    /// Everybody in raft's membership.
+    /// Current voters and learners.
     pub nodes: BTreeMap<u64, Peer>,
-    /// Who has answered lately; the leader is among them.
+    /// Members that responded recently, including the leader.
     pub running: BTreeSet<u64>,
-    /// Whose log is close to the leader's.
+    /// Members whose log is close to the leader's.
     pub caught_up: BTreeSet<u64>,
 }
 
-/// One change of raft's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Finish a change that an earlier leader has begun.
+pub enum MembershipChange {
+    /// Complete a joint consensus that was left unfinished.
     Settle,
-    /// Send everything to a new member.
+    /// Add a learner.
     Learn(u64, Peer),
-    /// Reach a member elsewhere.
+    /// Update a member's peer URLs.
     Readdress(u64, Peer),
-    /// Send nothing more to those that were removed and do not vote.
+    /// Remove these learners.
     Forget(BTreeSet<u64>),
-    /// Let another lead: the leader was removed.
+    /// Transfer leadership, because the leader is being removed.
     HandOver,
-    /// These vote from now on, and nobody else.
+    /// Replace the set of voters.
     Vote(BTreeSet<u64>),
 }
 
-/// The next step, if there is any to take at present.
-pub fn next(seen: &Seen<'_>) -> Option<Step> {
+/// Returns the next change; `None` if none is needed or currently safe.
+pub fn next(seen: &MembershipView<'_>) -> Option<MembershipChange> {
     if seen.roster.members().is_empty() {
         return None;
     }
     if seen.joint {
-        return Some(Step::Settle);
+        return Some(MembershipChange::Settle);
     }
-    addresses(seen).or_else(|| forget(seen)).or_else(|| vote(seen))
+    add_or_readdress(seen).or_else(|| remove_learners(seen)).or_else(|| change_voters(seen))
 }
 
-/// Members that raft does not know, or knows under other addresses.
-fn addresses(seen: &Seen<'_>) -> Option<Step> {
+/// Finds a member that Raft lacks or knows under outdated URLs.
+fn add_or_readdress(seen: &MembershipView<'_>) -> Option<MembershipChange> {
     seen.roster.members().iter().find_map(|(id, seat)| match seen.nodes.get(id) {
-        None => Some(Step::Learn(*id, Peer { name: String::new(), peer_urls: seat.peer_urls.clone() })),
-        Some(known) if known.peer_urls != seat.peer_urls => {
-            Some(Step::Readdress(*id, Peer { name: known.name.clone(), peer_urls: seat.peer_urls.clone() }))
-        }
+        None => Some(MembershipChange::Learn(
+            *id,
+            Peer { name: String::new(), peer_urls: seat.peer_urls.clone() },
+        )),
+        Some(known) if known.peer_urls != seat.peer_urls => Some(MembershipChange::Readdress(
+            *id,
+            Peer { name: known.name.clone(), peer_urls: seat.peer_urls.clone() },
+        )),
         Some(_) => None,
     })
 }
 
-fn forget(seen: &Seen<'_>) -> Option<Step> {
+fn remove_learners(seen: &MembershipView<'_>) -> Option<MembershipChange> {
     let gone = |id: &&u64| seen.roster.get(**id).is_none() && !seen.voters.contains(id);
     let gone: BTreeSet<u64> = seen.nodes.keys().filter(gone).copied().collect();
-    (!gone.is_empty()).then_some(Step::Forget(gone))
+    (!gone.is_empty()).then_some(MembershipChange::Forget(gone))
 }
 
-/// Who was removed stops voting, and who has caught up begins, but only as long as a majority of those that will vote
-/// is there to go on: a change that would lose the quorum waits.
-fn vote(seen: &Seen<'_>) -> Option<Step> {
+/// Drops removed voters or promotes one caught-up learner, but only if a majority of the resulting voters is running.
+fn change_voters(seen: &MembershipView<'_>) -> Option<MembershipChange> {
     let stay: BTreeSet<u64> =
         seen.voters.iter().filter(|id| seen.roster.get(**id).is_some()).copied().collect();
     if stay != seen.voters && has_quorum(&stay, &seen.running) {
-        return Some(if stay.contains(&seen.me) { Step::Vote(stay) } else { Step::HandOver });
+        return Some(if stay.contains(&seen.me) {
+            MembershipChange::Vote(stay)
+        } else {
+            MembershipChange::HandOver
+        });
     }
-    let ready = |(id, seat): &(&u64, &crate::keyspace::Seat)| {
+    let ready = |(id, seat): &(&u64, &crate::keyspace::MemberEntry)| {
         !seat.replica && !seen.voters.contains(id) && seen.running.contains(id) && seen.caught_up.contains(id)
     };
     let (newcomer, _) = seen.roster.members().iter().find(ready)?;
     let mut voters = seen.voters.clone();
     voters.insert(*newcomer);
-    has_quorum(&voters, &seen.running).then_some(Step::Vote(voters))
+    has_quorum(&voters, &seen.running).then_some(MembershipChange::Vote(voters))
 }
 
-/// Whether those of `voters` that are running are a majority of them.
+/// Whether a majority of `voters` is in `running`.
 pub fn has_quorum(voters: &BTreeSet<u64>, running: &BTreeSet<u64>) -> bool {
     !voters.is_empty() && voters.intersection(running).count() > voters.len() / 2
 }
@@ -101,7 +107,7 @@ mod tests {
         Peer { name: String::new(), peer_urls: vec![format!("http://10.0.0.{id}:2380")] }
     }
 
-    /// Three voters that all run; member 1 leads.
+    /// Three running voters, led by member 1.
     struct Scene {
         keyspace: Keyspace,
         voters: BTreeSet<u64>,
@@ -116,7 +122,7 @@ mod tests {
             let ids = BTreeSet::from([1, 2, 3]);
             let nodes: BTreeMap<u64, Peer> = ids.iter().map(|id| (*id, peer(*id))).collect();
             let mut keyspace = Keyspace::new(10);
-            keyspace.seed_roster(nodes.iter().map(|(id, peer)| (*id, peer.peer_urls.clone())));
+            keyspace.seed_member_list(nodes.iter().map(|(id, peer)| (*id, peer.peer_urls.clone())));
             Self { keyspace, voters: ids.clone(), nodes, running: ids.clone(), caught_up: ids, joint: false }
         }
 
@@ -132,10 +138,10 @@ mod tests {
             self.apply(Command::RemoveMember { id, seen: None });
         }
 
-        fn next(&self) -> Option<Step> {
-            next(&Seen {
+        fn next(&self) -> Option<MembershipChange> {
+            next(&MembershipView {
                 me: 1,
-                roster: self.keyspace.roster(),
+                roster: self.keyspace.member_list(),
                 voters: self.voters.clone(),
                 joint: self.joint,
                 nodes: self.nodes.clone(),
@@ -154,13 +160,13 @@ mod tests {
     fn a_new_member_learns_first_and_votes_once_it_has_caught_up_and_runs() {
         let mut scene = Scene::new();
         scene.add(4, false);
-        assert_eq!(scene.next(), Some(Step::Learn(4, peer(4))));
+        assert_eq!(scene.next(), Some(MembershipChange::Learn(4, peer(4))));
         scene.nodes.insert(4, peer(4));
         assert_eq!(scene.next(), None, "it has not caught up");
         scene.caught_up.insert(4);
         assert_eq!(scene.next(), None, "it has not answered");
         scene.running.insert(4);
-        assert_eq!(scene.next(), Some(Step::Vote(BTreeSet::from([1, 2, 3, 4]))));
+        assert_eq!(scene.next(), Some(MembershipChange::Vote(BTreeSet::from([1, 2, 3, 4]))));
     }
 
     #[test]
@@ -172,23 +178,23 @@ mod tests {
         scene.running.insert(4);
         assert_eq!(scene.next(), None);
         scene.apply(Command::PromoteMember { id: 4 });
-        assert_eq!(scene.next(), Some(Step::Vote(BTreeSet::from([1, 2, 3, 4]))));
+        assert_eq!(scene.next(), Some(MembershipChange::Vote(BTreeSet::from([1, 2, 3, 4]))));
     }
 
     #[test]
     fn a_removed_member_stops_voting_and_then_is_forgotten() {
         let mut scene = Scene::new();
         scene.remove(3);
-        assert_eq!(scene.next(), Some(Step::Vote(BTreeSet::from([1, 2]))));
+        assert_eq!(scene.next(), Some(MembershipChange::Vote(BTreeSet::from([1, 2]))));
         scene.voters.remove(&3);
-        assert_eq!(scene.next(), Some(Step::Forget(BTreeSet::from([3]))));
+        assert_eq!(scene.next(), Some(MembershipChange::Forget(BTreeSet::from([3]))));
     }
 
     #[test]
     fn a_leader_that_was_removed_hands_over() {
         let mut scene = Scene::new();
         scene.remove(1);
-        assert_eq!(scene.next(), Some(Step::HandOver));
+        assert_eq!(scene.next(), Some(MembershipChange::HandOver));
     }
 
     #[test]
@@ -198,7 +204,11 @@ mod tests {
         scene.remove(2);
         assert_eq!(scene.next(), None, "1 and 3 would have to agree, and 3 is gone");
         scene.remove(3);
-        assert_eq!(scene.next(), Some(Step::Vote(BTreeSet::from([1]))), "both leave in one change");
+        assert_eq!(
+            scene.next(),
+            Some(MembershipChange::Vote(BTreeSet::from([1]))),
+            "both leave in one change"
+        );
     }
 
     #[test]
@@ -206,14 +216,14 @@ mod tests {
         let mut scene = Scene::new();
         scene.add(4, false);
         scene.joint = true;
-        assert_eq!(scene.next(), Some(Step::Settle));
+        assert_eq!(scene.next(), Some(MembershipChange::Settle));
     }
 
     #[test]
     fn other_addresses_are_told_to_raft() {
         let mut scene = Scene::new();
         scene.apply(Command::UpdateMember { id: 2, peer_urls: peer(9).peer_urls });
-        assert_eq!(scene.next(), Some(Step::Readdress(2, peer(9))));
+        assert_eq!(scene.next(), Some(MembershipChange::Readdress(2, peer(9))));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Has raft's membership follow the roster, while this node leads: takes one step after the other.
+//! Applies membership changes on the leader, one at a time, until Raft matches the keyspace's member list.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,25 +8,22 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 
 use super::plan;
-use super::plan::{Seen, Step};
-use super::progress::Progress;
-use crate::raft::node::Node;
-use crate::repeats::Repeats;
+use super::plan::{MembershipChange, MembershipView};
+use super::progress::ReplicationProgress;
+use crate::raft::node::RaftNode;
+use crate::repeats::LogThrottle;
 
-/// How often it is looked whether there is something to do; what changes the roster wakes it as well.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long one step may take before everything is looked at anew.
-const STEP_LIMIT: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A newcomer votes once it lacks at most this many entries, beside those that are on their way to it.
-const CLOSE_ENTRIES: u64 = 200;
+/// Largest lag at which a learner is promoted, not counting entries in flight.
+const MAX_NEW_VOTER_LAG_ENTRIES: u64 = 200;
 
-/// What can be wrong with a step.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Trouble {
+enum ChangeFailure {
     Failed,
-    Slow,
+    TimedOut,
 }
 
 /// Estimates how many entries are on their way to the farthest member: those of two round trips.
@@ -37,61 +34,67 @@ struct InFlightEstimate {
 }
 
 impl InFlightEstimate {
-    fn update(&mut self, node: &Node) {
+    fn update(&mut self, node: &RaftNode) {
         let elapsed = self.sampled_at.elapsed();
         if elapsed < Duration::from_secs(1) {
             return;
         }
         let round_trips = node.members().into_keys().map(|id| node.peers.round_trips().to_member(id));
         let share = (round_trips.max().unwrap_or_default() * 2).div_duration_f64(elapsed);
-        let (_, index) = node.progress();
+        let (_, index) = node.term_and_last_index();
         let entries = (index.saturating_sub(self.sampled_index) as f64 * share) as u64;
         *self = Self { entries, sampled_index: index, sampled_at: Instant::now() };
     }
 }
 
-/// Runs until raft ends.
-pub async fn run(node: Arc<Node>) {
+/// Runs until Raft stops.
+pub async fn run(node: Arc<RaftNode>) {
     let mut applied = node.state().applied();
-    let troubles = Repeats::new();
-    let mut in_flight =
-        InFlightEstimate { entries: 0, sampled_index: node.progress().1, sampled_at: Instant::now() };
+    let troubles = LogThrottle::new();
+    let mut in_flight = InFlightEstimate {
+        entries: 0,
+        sampled_index: node.term_and_last_index().1,
+        sampled_at: Instant::now(),
+    };
     loop {
-        let woken = tokio::time::timeout(LOOK_EVERY, applied.changed()).await;
+        let woken = tokio::time::timeout(POLL_INTERVAL, applied.changed()).await;
         if matches!(woken, Ok(Err(_))) || node.raft().metrics().borrow_watched().running_state.is_err() {
             return;
         }
         in_flight.update(&node);
-        let max_lag = CLOSE_ENTRIES + in_flight.entries;
-        if !node.is_leader() || next(&node, max_lag).is_none() {
-            // Under load entries are applied all the time: this pause keeps the looking cheap.
-            tokio::time::sleep(LOOK_EVERY / 4).await;
+        let max_lag = MAX_NEW_VOTER_LAG_ENTRIES + in_flight.entries;
+        if !node.is_leader() || next_change(&node, max_lag).is_none() {
+            // Under load every applied entry wakes this loop, so limit its rate.
+            tokio::time::sleep(POLL_INTERVAL / 4).await;
             continue;
         }
-        // What this node has applied may be older than its term: only a fresh look counts.
-        if node.read_barrier(Instant::now() + STEP_LIMIT).await.is_err() || !node.is_leader() {
+        // A new leader's applied state may be stale; plan again after a read barrier.
+        if node.read_barrier(Instant::now() + CHANGE_TIMEOUT).await.is_err() || !node.is_leader() {
             continue;
         }
-        let Some(step) = next(&node, max_lag) else { continue };
-        tracing::info!(?step, "members of the cluster change");
-        match tokio::time::timeout(STEP_LIMIT, take(&node, step)).await {
+        let Some(step) = next_change(&node, max_lag) else { continue };
+        tracing::info!(?step, "changing the Raft membership");
+        match tokio::time::timeout(CHANGE_TIMEOUT, apply_change(&node, step)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                if let Some(before) = troubles.say(&Trouble::Failed) {
-                    tracing::warn!(%error, before, "a change of members did not come about, trying again");
+                if let Some(before) = troubles.should_log(&ChangeFailure::Failed) {
+                    tracing::warn!(%error, before, "Raft membership change failed; retrying");
                 }
             }
             Err(_) => {
-                if let Some(before) = troubles.say(&Trouble::Slow) {
-                    tracing::warn!(before, "a change of members takes long: is there a quorum?");
+                if let Some(before) = troubles.should_log(&ChangeFailure::TimedOut) {
+                    tracing::warn!(
+                        before,
+                        "Raft membership change timed out; check that a majority is running"
+                    );
                 }
             }
         }
     }
 }
 
-fn next(node: &Node, max_lag: u64) -> Option<Step> {
-    let progress = node.progress_here()?;
+fn next_change(node: &RaftNode, max_lag: u64) -> Option<MembershipChange> {
+    let progress = node.progress_as_leader()?;
     let metrics = node.raft().metrics();
     let (joint, nodes) = {
         let metrics = metrics.borrow_watched();
@@ -99,29 +102,38 @@ fn next(node: &Node, max_lag: u64) -> Option<Step> {
         let nodes: BTreeMap<_, _> = membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect();
         (membership.get_joint_config().len() > 1, nodes)
     };
-    let Progress { leader: me, .. } = progress;
-    let (voters, running, caught_up) = (progress.voters(), progress.running(), progress.within(max_lag));
+    let ReplicationProgress { leader: me, .. } = progress;
+    let (voters, running, caught_up) =
+        (progress.voters(), progress.responding(), progress.caught_up_within(max_lag));
     let replica = node.state().read();
-    plan::next(&Seen { me, roster: replica.keyspace.roster(), voters, joint, nodes, running, caught_up })
+    plan::next(&MembershipView {
+        me,
+        roster: replica.keyspace.member_list(),
+        voters,
+        joint,
+        nodes,
+        running,
+        caught_up,
+    })
 }
 
-async fn take(node: &Node, step: Step) -> Result<(), String> {
+async fn apply_change(node: &RaftNode, step: MembershipChange) -> Result<(), String> {
     let change = match step {
-        Step::HandOver => {
+        MembershipChange::HandOver => {
             let staying = {
                 let replica = node.state().read();
-                replica.keyspace.roster().members().keys().copied().collect()
+                replica.keyspace.member_list().members().keys().copied().collect()
             };
-            let handed = node.hand_over_to(&staying, STEP_LIMIT).await;
+            let handed = node.hand_over_to(&staying, CHANGE_TIMEOUT).await;
             return if handed { Ok(()) } else { Err("no other member took over".into()) };
         }
-        Step::Settle => ChangeMembers::AddVoterIds(Default::default()),
-        Step::Learn(id, peer) => ChangeMembers::AddNodes(BTreeMap::from([(id, peer)])),
-        Step::Readdress(id, peer) => ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])),
-        Step::Forget(gone) => ChangeMembers::RemoveNodes(gone),
-        Step::Vote(voters) => ChangeMembers::ReplaceAllVoters(voters),
+        MembershipChange::Settle => ChangeMembers::AddVoterIds(Default::default()),
+        MembershipChange::Learn(id, peer) => ChangeMembers::AddNodes(BTreeMap::from([(id, peer)])),
+        MembershipChange::Readdress(id, peer) => ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])),
+        MembershipChange::Forget(gone) => ChangeMembers::RemoveNodes(gone),
+        MembershipChange::Vote(voters) => ChangeMembers::ReplaceAllVoters(voters),
     };
-    // Voters that leave are not kept as learners; learners are nodes that stay whatever this says.
+    // Removed voters do not become learners. This flag does not affect existing learners.
     let retain = false;
     node.raft().change_membership(change, retain).await.map(drop).map_err(|error| error.to_string())
 }

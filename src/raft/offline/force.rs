@@ -1,4 +1,4 @@
-//! Disaster recovery: makes a node's data that of a cluster of its own.
+//! Disaster recovery: turns a node into a single-member cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -7,16 +7,15 @@ use openraft::{EntryPayload, LogId, Membership};
 
 use crate::clock::{Stamp, wall_nanos};
 use crate::keyspace::{Command, batch};
-use crate::raft::membership::admission::Admission;
-use crate::raft::peer::card::Refusal;
+use crate::raft::membership::join_record::JoinRecord;
+use crate::raft::peer::identity::RejectionReason;
 use crate::raft::state::snapshot;
-use crate::raft::storage::{DISMISSED, Storage};
-use crate::raft::types::{Peer, Proposal, RaftEntry, RaftLogId, RaftMembership, Ticket};
+use crate::raft::storage::{REJECTION_KEY, Storage};
+use crate::raft::types::{BatchId, Peer, Proposal, RaftEntry, RaftLogId, RaftMembership};
 
 impl Storage {
-    /// Writes into the log that this node is the only member of its cluster, behind whatever else is there: entries
-    /// that were never acknowledged are committed with it, as in etcd. Keys, index and the cluster's id stay. Where
-    /// the node is reached stays, too; `peer_urls` is for data that does not know.
+    /// Appends log entries that make this node the only member. As in etcd, this also commits all uncommitted entries.
+    /// Keys, index, cluster id and peer URLs are kept; `peer_urls` is used only if none are stored.
     ///
     /// # Errors
     /// There is no data, or the disk fails.
@@ -24,7 +23,7 @@ impl Storage {
         let nothing = || io::Error::new(io::ErrorKind::NotFound, "there is no data to start a cluster from");
         let identity = self.identity.clone().ok_or_else(nothing)?;
         let me = identity.member;
-        let saved = match self.folder.newest()? {
+        let saved = match self.snapshot_dir.newest()? {
             Some(path) => Some(snapshot::read_meta(&path)?),
             None => None,
         };
@@ -37,17 +36,17 @@ impl Storage {
         let peer = known.as_ref().and_then(|membership| membership.get_node(&me)).cloned();
         let peer = peer.unwrap_or_else(|| Peer { name: String::new(), peer_urls: peer_urls.to_vec() });
 
-        let incarnation = crate::raft::unique()?;
-        let folders = BTreeMap::from([(me, self.folder_id)]);
+        let incarnation = crate::raft::random_id()?;
+        let folders = BTreeMap::from([(me, self.data_dir_id)]);
         let alone = Command::KeepOnlyMember { id: me, peer_urls: peer.peer_urls.clone() };
         let founded = Command::Found { incarnation, folders: folders.clone() };
         let commands = batch::encode(&[alone, founded], self.version).map_err(io::Error::other)?.into();
-        // The clock's reading of the data is kept: time does not go back for a stamp that is older.
+        // The cluster clock ignores older stamps, so `i64::MIN` leaves it unchanged.
         let at = Stamp { clock: i64::MIN, wall: wall_nanos() };
-        // A run of its own, between the earlier ones and this one.
-        let session = self.run;
-        self.run = self.identity_store.next_run(session)?;
-        let ticket = Ticket { node: me, session, seq: 1 };
+        // This batch uses its own start epoch, below that of all later batches.
+        let session = self.start_epoch;
+        self.start_epoch = self.metadata.next_start_epoch(session)?;
+        let ticket = BatchId { node: me, session, seq: 1 };
         let alone = Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, peer)]));
         let alone = alone.map_err(io::Error::other)?;
         let place = |further: u64| LogId::new(*last.committed_leader_id(), last.index + further);
@@ -55,11 +54,11 @@ impl Storage {
             RaftEntry { log_id: place(1), payload: EntryPayload::Membership(alone) },
             RaftEntry { log_id: place(2), payload: EntryPayload::Normal(Proposal { at, ticket, commands }) },
         ];
-        // From here on it is another founding, with which the members that it had have nothing to do.
+        // The new bootstrap id makes this node and its former peers reject each other.
         let founders = BTreeMap::new();
-        self.admit(Admission { identity, incarnation, folders, founds: true, founders })?;
-        self.identity_store.write(DISMISSED, &None::<Refusal>)?;
-        self.dismissed = None;
+        self.save_join_record(JoinRecord { identity, incarnation, folders, founds: true, founders })?;
+        self.metadata.write(REJECTION_KEY, &None::<RejectionReason>)?;
+        self.rejection = None;
         self.log.append_durably(last, &entries)?;
         Ok(())
     }

@@ -5,14 +5,14 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use crate::raft::identity::{Identity, IdentityStore};
-use crate::raft::storage::IDENTITY;
+use crate::raft::metadata_store::{MemberIdentity, MetadataStore};
+use crate::raft::storage::IDENTITY_KEY;
 
 /// Returns the identity stored in `database`, and a lock that keeps a node from starting until it is dropped.
 ///
 /// # Errors
 /// A node is running, the database is unreadable or has no identity, or no temporary directory is writable.
-pub fn lock_and_read(database: &Path) -> io::Result<(File, Identity)> {
+pub fn lock_and_read(database: &Path) -> io::Result<(File, MemberIdentity)> {
     let with_path =
         |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", database.display()));
     // sled holds an exclusive flock(2) on this file.
@@ -35,17 +35,17 @@ pub fn lock_and_read(database: &Path) -> io::Result<(File, Identity)> {
     Ok((lock, identity.and_then(|identity| identity.ok_or_else(missing)).map_err(with_path)?))
 }
 
-fn read_copy(database: &Path, parent: &Path) -> io::Result<Option<Identity>> {
+fn read_copy(database: &Path, parent: &Path) -> io::Result<Option<MemberIdentity>> {
     let not_copied = |error: io::Error| {
         let message =
             format!("cannot copy it to {} (TMPDIR selects another directory): {error}", parent.display());
         io::Error::new(error.kind(), message)
     };
-    let path = parent.join(format!("muster-identity-{:016x}", crate::raft::unique()?));
+    let path = parent.join(format!("muster-identity-{:016x}", crate::raft::random_id()?));
     DirBuilder::new().mode(0o700).create(&path).map_err(not_copied)?;
     let copy = TemporaryDirectory(path);
     copy_contents(database, &copy.0).map_err(not_copied)?;
-    IdentityStore::open(&copy.0)?.read(IDENTITY)
+    MetadataStore::open(&copy.0)?.read(IDENTITY_KEY)
 }
 
 /// Does not copy permissions, so the copy of a read-only file is writable.

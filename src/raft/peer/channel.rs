@@ -1,4 +1,4 @@
-//! One connection to another member: made when first needed, made anew when it broke, many requests open at a time.
+//! Client side of a peer connection: connects on demand, reconnects after failures and multiplexes requests.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -15,16 +15,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::card::{Card, Dismissal, Refusal};
-use super::dial::{Address, CONNECT_TIMEOUT, Dialer};
-use super::gate::Gate;
-use super::hello;
-use super::hello::{Hello, PREFACE, Refused, Welcome};
+use super::dial::{CONNECT_TIMEOUT, Dialer, PeerAddress};
+use super::handshake;
+use super::handshake::{HandshakeError, Hello, HelloResponse, PREFACE};
+use super::identity::{PeerIdentity, PeerRejection, RejectionReason};
+use super::registry::PeerRegistry;
 use super::wire;
 use super::wire::{PeerRequest, PeerResponse};
-use crate::format::{LOWEST, Version};
-use crate::raft::versions::Versions;
-use crate::trust::{Stream, WriteHalf};
+use crate::format::{MIN_VERSION, Version};
+use crate::raft::cluster_version::ClusterVersion;
+use crate::trust::{MaybeTlsStream, WriteHalf};
 
 /// Most requests without a reply on one connection. Limits the memory that a suspended member costs.
 const MAX_UNANSWERED_REQUESTS: usize = 8192;
@@ -40,91 +40,96 @@ const MIN_LINK_BYTES_PER_SECOND: u32 = 16 << 10;
 /// Delay after which a member's next address is tried beside those that have not answered yet.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(500);
 
-/// A way to one member. Clones share the connection.
+/// A reconnecting channel to one member. Clones share the connection.
 #[derive(Clone)]
-pub struct Channel(Arc<Inner>);
+pub struct PeerChannel(Arc<Inner>);
 
 struct Inner {
-    connector: Connector,
-    /// Where the member is reached.
-    addresses: Mutex<Vec<Address>>,
+    connector: PeerConnector,
+    addresses: Mutex<Vec<PeerAddress>>,
     /// The latest attempt to connect; the open connection is its result.
-    attempt: Mutex<Option<Attempt>>,
+    attempt: Mutex<Option<ConnectAttempt>>,
 }
 
 /// An attempt to connect, shared by all callers. It runs as a task, so a caller's timeout does not cancel it.
-type Attempt = Shared<BoxFuture<'static, Result<Connection, Arc<io::Error>>>>;
+type ConnectAttempt = Shared<BoxFuture<'static, Result<PeerConnection, Arc<io::Error>>>>;
 
 /// Opens connections to one member.
 #[derive(Clone)]
-struct Connector {
+struct PeerConnector {
     hello: Hello,
-    /// Whom this member has to do with; a stranger has none.
-    gate: Option<Arc<Gate>>,
-    versions: Versions,
+    /// Verifies the peer's identity; `None` accepts any peer.
+    registry: Option<Arc<PeerRegistry>>,
+    versions: ClusterVersion,
     dialer: Dialer,
 }
 
-/// An open connection.
 #[derive(Clone)]
-pub struct Connection(Arc<Open>);
+pub struct PeerConnection(Arc<PeerConnectionState>);
 
-struct Open {
-    /// Hears of refusals; a stranger has none.
-    gate: Option<Arc<Gate>>,
+struct PeerConnectionState {
+    /// Records rejections; `None` on an anonymous connection.
+    registry: Option<Arc<PeerRegistry>>,
     frames: mpsc::UnboundedSender<Bytes>,
-    /// What both sides have agreed on.
+    /// Version negotiated in the handshake.
     version: Version,
-    waiting: Arc<Mutex<Waiting>>,
+    waiting: Arc<Mutex<PendingRequests>>,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
 
-/// Requests without an answer yet.
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingRequests {
     next: u64,
     closed: bool,
     requests: HashMap<u64, oneshot::Sender<PeerResponse>>,
 }
 
-impl Channel {
-    /// A way to the member `to`, at any of `addresses`, in one of `versions`, if `gate` has to do with who answers there.
+impl PeerChannel {
+    /// Creates an unconnected channel to member `to`. `gate` verifies the identity of the node that answers.
     pub fn new(
         to: u64,
-        gate: Arc<Gate>,
+        gate: Arc<PeerRegistry>,
         dialer: Dialer,
-        addresses: Vec<Address>,
-        versions: Versions,
+        addresses: Vec<PeerAddress>,
+        versions: ClusterVersion,
     ) -> Self {
-        let hello = Hello::new(gate.card().clone(), to);
-        Self::of(Connector { hello, gate: Some(gate), versions, dialer }, addresses)
+        let hello = Hello::new(gate.identity().clone(), to);
+        Self::from_connector(PeerConnector { hello, registry: Some(gate), versions, dialer }, addresses)
     }
 
-    /// A way to `host:port` for somebody who says `hello` and has to do with whoever answers.
+    /// Creates a channel to `host:port` addresses that sends `hello` and accepts any peer.
     #[cfg(test)]
-    pub fn saying(hello: Hello, addresses: Vec<String>, versions: Versions) -> Self {
-        let addresses =
-            addresses.iter().filter_map(|address| Address::of(&format!("http://{address}"))).collect();
-        Self::of(Connector { hello, gate: None, versions, dialer: Dialer::default() }, addresses)
+    pub fn with_hello(hello: Hello, addresses: Vec<String>, versions: ClusterVersion) -> Self {
+        let addresses = addresses
+            .iter()
+            .filter_map(|address| PeerAddress::from_url(&format!("http://{address}")))
+            .collect();
+        Self::from_connector(
+            PeerConnector { hello, registry: None, versions, dialer: Dialer::default() },
+            addresses,
+        )
     }
 
-    fn of(connector: Connector, addresses: Vec<Address>) -> Self {
+    fn from_connector(connector: PeerConnector, addresses: Vec<PeerAddress>) -> Self {
         Self(Arc::new(Inner { connector, addresses: Mutex::new(addresses), attempt: Mutex::default() }))
     }
 
-    /// New connections go to `addresses`.
-    pub fn readdress(&self, addresses: Vec<Address>) {
+    /// Affects only new connections.
+    pub fn set_addresses(&self, addresses: Vec<PeerAddress>) {
         *self.0.addresses.lock().expect("peer addresses lock poisoned") = addresses;
     }
 
-    /// The open connection, made now if there is none.
+    /// Returns the open connection, connecting if necessary.
     ///
     /// # Errors
-    /// No address could be reached in time, or one of the two ends refuses the other.
-    pub async fn connection(&self) -> io::Result<Connection> {
+    /// No address is reachable in time, or either side rejects the other.
+    pub async fn connection(&self) -> io::Result<PeerConnection> {
         if self.has_lost_entries() {
-            let what =
-                format!("member {:x} is not spoken to: {}", self.0.connector.hello.to, Refusal::LostEntries);
+            let what = format!(
+                "member {:x} is not spoken to: {}",
+                self.0.connector.hello.to,
+                RejectionReason::LostEntries
+            );
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
         }
         self.attempt().await.map_err(|error| io::Error::new(error.kind(), error.to_string()))
@@ -135,21 +140,21 @@ impl Channel {
         drop(self.attempt());
     }
 
-    /// The open connection, if there is one.
-    pub fn open_connection(&self) -> Option<Connection> {
+    /// Returns the current connection if it is open. Does not connect.
+    pub fn open_connection(&self) -> Option<PeerConnection> {
         let attempt = self.0.attempt.lock().expect("peer connection lock poisoned").clone()?;
         attempt.now_or_never()?.ok().filter(|connection| !connection.is_closed() && !self.has_lost_entries())
     }
 
     fn has_lost_entries(&self) -> bool {
-        let Connector { hello, gate, .. } = &self.0.connector;
-        gate.as_ref().is_some_and(|gate| gate.has_lost(hello.to))
+        let PeerConnector { hello, registry: gate, .. } = &self.0.connector;
+        gate.as_ref().is_some_and(|gate| gate.has_lost_entries(hello.to))
     }
 
     /// Returns the latest attempt if it is under way or its connection is open; otherwise starts a new one.
-    fn attempt(&self) -> Attempt {
+    fn attempt(&self) -> ConnectAttempt {
         let mut latest = self.0.attempt.lock().expect("peer connection lock poisoned");
-        let usable = |attempt: &&Attempt| match Attempt::clone(attempt).now_or_never() {
+        let usable = |attempt: &&ConnectAttempt| match ConnectAttempt::clone(attempt).now_or_never() {
             None => true,
             Some(Ok(connection)) => !connection.is_closed(),
             Some(Err(_)) => false,
@@ -163,10 +168,10 @@ impl Channel {
         latest.insert(attempt.boxed().shared()).clone()
     }
 
-    /// Sends a request and waits for its answer for at most `limit`.
+    /// Sends a request and waits up to `limit` for the response.
     ///
     /// # Errors
-    /// No connection, it broke, no answer in time, or a refusal ([`dismissed`]).
+    /// The connection fails, the request times out, or the peer rejects this member (see [`peer_rejection`]).
     pub async fn call(&self, request: &PeerRequest, limit: Duration) -> io::Result<PeerResponse> {
         let work = async { self.connection().await?.send(request)?.1.await };
         match tokio::time::timeout(limit, work).await {
@@ -176,9 +181,9 @@ impl Channel {
     }
 }
 
-impl Connector {
+impl PeerConnector {
     /// Connects to the first of `addresses` that answers.
-    async fn connect_to_any(self, addresses: Vec<Address>) -> io::Result<Connection> {
+    async fn connect_to_any(self, addresses: Vec<PeerAddress>) -> io::Result<PeerConnection> {
         let mut last = io::Error::new(io::ErrorKind::NotFound, "the member has no address");
         let (mut untried, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
         loop {
@@ -197,7 +202,7 @@ impl Connector {
         }
     }
 
-    async fn connect(&self, address: Address) -> io::Result<Connection> {
+    async fn connect(&self, address: PeerAddress) -> io::Result<PeerConnection> {
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_and_greet(&address));
         let connected = connecting.await.unwrap_or_else(|_| {
             Err(io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {CONNECT_TIMEOUT:?}")))
@@ -205,21 +210,21 @@ impl Connector {
         connected.map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))
     }
 
-    async fn connect_and_greet(&self, address: &Address) -> io::Result<Connection> {
-        let Self { hello, gate, versions, dialer } = self;
+    async fn connect_and_greet(&self, address: &PeerAddress) -> io::Result<PeerConnection> {
+        let Self { hello, registry: gate, versions, dialer } = self;
         let stream = dialer.connect(address).await?;
-        let (connection, card) = Connection::open(stream, hello, versions, gate.clone()).await?;
+        let (connection, card) = PeerConnection::open(stream, hello, versions, gate.clone()).await?;
         let Some(gate) = gate else { return Ok(connection) };
         let judged = if card.member == hello.to {
-            gate.admit(&card).await
+            gate.accept(&card).await
         } else {
-            Err(Refusal::OtherMember(hello.to))
+            Err(RejectionReason::OtherMember(hello.to))
         };
         if let Err(refusal) = judged {
-            gate.say(hello.to, refusal, "this member has nothing to do with another one");
+            gate.log_rejection(hello.to, refusal, "rejecting a peer after connecting to it");
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal));
         }
-        gate.was_taken(card.member);
+        gate.record_acceptance(card.member);
         Ok(connection)
     }
 }
@@ -229,28 +234,28 @@ pub fn transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / MIN_LINK_BYTES_PER_SECOND
 }
 
-/// The refusal that an error stands for, if it is one.
-pub fn dismissed(error: &io::Error) -> Option<Dismissal> {
-    error.get_ref()?.downcast_ref::<Dismissal>().copied()
+/// Extracts the rejection that `error` wraps, if any.
+pub fn peer_rejection(error: &io::Error) -> Option<PeerRejection> {
+    error.get_ref()?.downcast_ref::<PeerRejection>().copied()
 }
 
-/// Takes note of a refusal, and gives it as an error. That another member answers says something of the place that was
-/// called, and nothing of who called.
-fn note(gate: Option<&Arc<Gate>>, dismissal: Dismissal) -> io::Error {
+/// Records a rejection and converts it to an error. `OtherMember` is only logged, because it concerns the dialed address
+/// and not this member.
+fn record_rejection(gate: Option<&Arc<PeerRegistry>>, dismissal: PeerRejection) -> io::Error {
     match (gate, dismissal.refusal) {
-        (Some(gate), refusal @ Refusal::OtherMember(_)) => {
-            gate.say(dismissal.by, refusal, "another member answers where one is looked for");
+        (Some(gate), refusal @ RejectionReason::OtherMember(_)) => {
+            gate.log_rejection(dismissal.by, refusal, "a different member answers at a peer's URL");
         }
-        (Some(gate), _) => gate.was_told(dismissal),
+        (Some(gate), _) => gate.record_rejection(dismissal),
         (None, _) => {}
     }
     io::Error::new(io::ErrorKind::PermissionDenied, dismissal)
 }
 
-/// Passes an answer on, unless it is a refusal, which is noted.
-fn heed(gate: Option<&Arc<Gate>>, response: PeerResponse) -> io::Result<PeerResponse> {
+/// Records a rejection and returns it as an error; passes other responses through.
+fn check_rejection(gate: Option<&Arc<PeerRegistry>>, response: PeerResponse) -> io::Result<PeerResponse> {
     match response {
-        PeerResponse::Dismissed(dismissal) => Err(note(gate, dismissal)),
+        PeerResponse::Dismissed(dismissal) => Err(record_rejection(gate, dismissal)),
         response => Ok(response),
     }
 }
@@ -274,43 +279,41 @@ async fn write(
     }
 }
 
-/// Ends every wait: a dropped sender is an error on the waiting side.
-fn close(waiting: &Mutex<Waiting>) {
+/// Fails all pending requests by dropping their senders.
+fn close(waiting: &Mutex<PendingRequests>) {
     let mut waiting = waiting.lock().expect("open requests lock poisoned");
     waiting.closed = true;
     waiting.requests.clear();
 }
 
-impl Connection {
-    /// Says `hello` on a new connection, and waits until the other has said who it is and both agree on a version.
-    ///
-    /// # Errors
-    /// The connection breaks, or the other refuses.
+impl PeerConnection {
+    /// Performs the client handshake on `stream`. Returns the connection and the peer's identity.
     pub async fn open(
-        stream: Stream,
+        stream: MaybeTlsStream,
         hello: &Hello,
-        versions: &Versions,
-        gate: Option<Arc<Gate>>,
-    ) -> io::Result<(Self, Card)> {
+        versions: &ClusterVersion,
+        gate: Option<Arc<PeerRegistry>>,
+    ) -> io::Result<(Self, PeerIdentity)> {
         let (read, mut write_half) = stream.into_split();
         write_half.write_all(PREFACE).await?;
         let mut sink = FramedWrite::new(write_half, wire::codec());
-        let mut source = FramedRead::new(read, wire::greeting_codec());
-        // Of no version yet: both sides must understand these two.
-        sink.send(wire::encode(0, &hello.speaking(versions), LOWEST)?).await?;
+        let mut source = FramedRead::new(read, wire::handshake_codec());
+        // No version is negotiated yet, so the handshake uses the oldest encoding.
+        sink.send(wire::encode(0, &hello.with_cluster_version(versions), MIN_VERSION)?).await?;
         let welcome = source.next().await.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()))?;
-        let unreadable = |error| Refused { why: format!("its answer cannot be read: {error}"), needed: None };
-        let welcome = wire::decode::<Welcome>(welcome)?.1.map_err(unreadable)?;
+        let unreadable =
+            |error| HandshakeError { why: format!("its answer cannot be read: {error}"), needed: None };
+        let welcome = wire::decode::<HelloResponse>(welcome)?.1.map_err(unreadable)?;
         let card = match &welcome {
-            Welcome::Agreed { card, .. } => card.clone(),
-            Welcome::Refused { .. } => Card::default(),
-            Welcome::Unwelcome(dismissal) => return Err(note(gate.as_ref(), *dismissal)),
+            HelloResponse::Agreed { card, .. } => card.clone(),
+            HelloResponse::Refused { .. } => PeerIdentity::default(),
+            HelloResponse::Unwelcome(dismissal) => return Err(record_rejection(gate.as_ref(), *dismissal)),
         };
-        let version = hello::accept(welcome, versions)?;
-        source.decoder_mut().set_max_frame_length(wire::FRAME_LIMIT);
+        let version = handshake::accept(welcome, versions)?;
+        source.decoder_mut().set_max_frame_length(wire::MAX_FRAME_BYTES);
 
         let (frames, queue) = mpsc::unbounded_channel::<Bytes>();
-        let waiting = Arc::new(Mutex::new(Waiting::default()));
+        let waiting = Arc::new(Mutex::new(PendingRequests::default()));
         let told = waiting.clone();
         let writer = tokio::spawn(async move {
             write(queue, sink).await;
@@ -325,14 +328,17 @@ impl Connection {
                 });
                 let waiter = told.lock().expect("open requests lock poisoned").requests.remove(&number);
                 if let Some(waiter) = waiter {
-                    // The caller may have given up; then nobody needs the answer.
+                    // The caller may have timed out.
                     let _ = waiter.send(response);
                 }
             }
             close(&told);
         });
         let tasks = [AbortOnDropHandle::new(writer), AbortOnDropHandle::new(reader)];
-        Ok((Self(Arc::new(Open { gate, frames, version, waiting, _tasks: tasks })), card))
+        Ok((
+            Self(Arc::new(PeerConnectionState { registry: gate, frames, version, waiting, _tasks: tasks })),
+            card,
+        ))
     }
 
     /// Number of requests that have no reply yet.
@@ -361,11 +367,11 @@ impl Connection {
         std::future::pending().await
     }
 
-    /// Queues a request at once, so that calls keep their order, and gives its length in bytes and a future of the
-    /// answer.
+    /// Queues a request immediately, so requests are sent in call order. Returns its size in bytes and a future for the
+    /// response.
     ///
     /// # Errors
-    /// The request cannot be encoded or the connection is closed.
+    /// The request cannot be encoded, or the connection is closed or has too many unanswered requests.
     pub fn send(
         &self,
         request: &PeerRequest,
@@ -402,17 +408,17 @@ impl Connection {
                 return Err(error);
             }
         };
-        // The handle keeps the connection's tasks alive until the answer is there.
+        // The clone keeps the connection's tasks alive until the response arrives.
         let connection = self.clone();
         let answer = async move {
             let answer = tokio::select! {
                 biased;
                 answer = told => answer,
-                never = connection.probe_for_loss(number), if connection.0.gate.is_some() => match never {},
+                never = connection.probe_for_loss(number), if connection.0.registry.is_some() => match never {},
             };
             let answer =
                 answer.map_err(|_| io::Error::new(io::ErrorKind::ConnectionReset, "the connection broke"))?;
-            heed(connection.0.gate.as_ref(), answer)
+            check_rejection(connection.0.registry.as_ref(), answer)
         };
         Ok((length, answer))
     }

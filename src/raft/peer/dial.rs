@@ -1,4 +1,4 @@
-//! How members are called: at the address in a peer URL, with TLS where that begins with `https`.
+//! Connects to peer URLs, with TLS for `https`.
 
 use std::fmt;
 use std::io;
@@ -8,34 +8,32 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use url::Url;
 
-use super::socket::tune;
-use crate::trust::{self, Certificate, Stream};
+use super::socket::set_socket_options;
+use crate::trust::{self, Certificate, MaybeTlsStream};
 
-/// Time limit for connecting to a member, including TLS and the greeting: up to four round trips, and lost packets.
+/// Time limit for connecting to a member, including the TLS and peer handshakes. Allows for four round trips and lost
+/// packets.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Shorter than [`CONNECT_TIMEOUT`], so that a silent name server is reported as such.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(4500);
 
-/// Calls members. Clones share what is known of certificates.
+/// Opens connections to members. Clones share the TLS client.
 #[derive(Clone, Debug, Default)]
-pub struct Dialer(Option<trust::Client>);
+pub struct Dialer(Option<trust::TlsClient>);
 
-/// Where a member is reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Address {
+pub struct PeerAddress {
     host: String,
     port: u16,
-    /// It speaks TLS there.
-    secure: bool,
+    uses_tls: bool,
 }
 
-impl Address {
-    /// Of a peer URL, if it is one.
-    pub fn of(url: &str) -> Option<Self> {
+impl PeerAddress {
+    pub fn from_url(url: &str) -> Option<Self> {
         let url = Url::parse(url).ok()?;
         let (host, port) = (url.host_str()?.to_string(), url.port_or_known_default()?);
-        Some(Self { host, port, secure: url.scheme() == "https" })
+        Some(Self { host, port, uses_tls: url.scheme() == "https" })
     }
 
     async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
@@ -54,34 +52,30 @@ impl Address {
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for PeerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.host, self.port)
     }
 }
 
 impl Dialer {
-    /// With this for those that speak TLS.
-    pub fn new(tls: trust::Client) -> Self {
+    pub fn new(tls: trust::TlsClient) -> Self {
         Self(Some(tls))
     }
 
-    /// The certificate that this member shows now, if it has any.
-    pub async fn shown(&self) -> Option<Certificate> {
+    /// Reloads the TLS files and returns this member's client certificate, if any.
+    pub async fn client_certificate(&self) -> Option<Certificate> {
         let tls = self.0.as_ref()?;
         tls.reload().await;
-        tls.shown()
+        tls.client_certificate()
     }
 
-    /// Makes a connection, as long as it takes.
-    ///
-    /// # Errors
-    /// Nobody is reached there, or somebody else.
-    pub async fn connect(&self, address: &Address) -> io::Result<Stream> {
+    /// Connects to `address`, with a TLS handshake if required. The caller sets the timeout.
+    pub async fn connect(&self, address: &PeerAddress) -> io::Result<MaybeTlsStream> {
         let stream = TcpStream::connect(address.resolve().await?.as_slice()).await?;
-        tune(&stream)?;
+        set_socket_options(&stream)?;
         let tls = match &self.0 {
-            _ if !address.secure => return Ok(Stream::Plain(stream)),
+            _ if !address.uses_tls => return Ok(MaybeTlsStream::Plain(stream)),
             Some(tls) => tls,
             None => return Err(io::Error::other("nothing is known of certificates")),
         };

@@ -1,4 +1,4 @@
-//! Connections between members, see [`crate::fuzzing`].
+//! Fuzz targets for the peer protocol; see [`crate::fuzzing`].
 
 use bytes::BytesMut;
 use openraft::EntryPayload;
@@ -6,34 +6,36 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::codec::Decoder;
 
-use super::card::{Acquaintance, Card};
-use super::hello::{Hello, PREFACE, Welcome, accept, agree, check_preface};
+use super::handshake::{Hello, HelloResponse, PREFACE, accept, check_preface, negotiate_version};
+use super::identity::{KnownPeer, PeerIdentity};
 use super::wire::{
-    GREETING_LIMIT, PeerRequest, PeerResponse, decode, encode, greeting_codec, not_understood,
+    MAX_HANDSHAKE_FRAME_BYTES, PeerRequest, PeerResponse, decode, decode_error_response, encode,
+    handshake_codec,
 };
-use crate::format::CURRENT;
+use crate::format::CURRENT_VERSION;
 use crate::keyspace::batch;
-use crate::raft::versions::Versions;
+use crate::raft::cluster_version::ClusterVersion;
 
-/// The preface and frames behind it, of the side that calls or of the one that is called.
+/// Fuzzes the preface and the handshake frames of both sides.
 pub fn hello(input: &[u8]) {
     let Some((preface, frames)) = input.split_first_chunk::<{ PREFACE.len() }>() else { return };
     assert_eq!(check_preface(preface).is_ok(), preface == PREFACE);
-    let (mut codec, mut frames) = (greeting_codec(), BytesMut::from(frames));
-    let (me, versions) = (Card { cluster: 1, member: 2, ..Card::default() }, Versions::of_stranger());
+    let (mut codec, mut frames) = (handshake_codec(), BytesMut::from(frames));
+    let (me, versions) =
+        (PeerIdentity { cluster: 1, member: 2, ..PeerIdentity::default() }, ClusterVersion::unknown());
     while let Ok(Some(frame)) = codec.decode(&mut frames) {
-        assert!(frame.len() <= GREETING_LIMIT);
+        assert!(frame.len() <= MAX_HANDSHAKE_FRAME_BYTES);
         if let Some(hello) = reread::<Hello>(&frame) {
-            let known = Acquaintance { folder: Some(3), runs: [4, 5], lost: false };
-            let _ = (agree(&hello, &versions), me.accepts(&hello.card, known));
+            let known = KnownPeer { data_dir_id: Some(3), start_epochs: [4, 5], has_lost_entries: false };
+            let _ = (negotiate_version(&hello, &versions), me.accepts(&hello.card, known));
         }
-        if let Some(welcome) = reread::<Welcome>(&frame) {
+        if let Some(welcome) = reread::<HelloResponse>(&frame) {
             let _ = accept(welcome, &versions);
         }
     }
 }
 
-/// A frame's content: a request or an answer, behind its number.
+/// Decodes `input` as a request frame and as a response frame.
 pub fn message(input: &[u8]) {
     reread::<PeerResponse>(input);
     match reread::<PeerRequest>(input) {
@@ -49,14 +51,14 @@ pub fn message(input: &[u8]) {
     }
 }
 
-/// What can be read is written so that it is read as the same, and takes no more room than what came.
+/// Checks that a decodable frame survives re-encoding and stays within about twice its size.
 fn reread<T: Serialize + DeserializeOwned>(frame: &[u8]) -> Option<T> {
     let (number, message) = decode::<T>(frame.into()).ok()?;
-    let message = message.inspect_err(|error| drop(not_understood(error))).ok()?;
-    let written = encode(number, &message, CURRENT).expect("what was read can be written");
+    let message = message.inspect_err(|error| drop(decode_error_response(error))).ok()?;
+    let written = encode(number, &message, CURRENT_VERSION).expect("what was read can be written");
     assert!(written.len() <= 2 * frame.len() + 64, "{} bytes became {}", frame.len(), written.len());
     let (_, again) = decode::<T>((&*written).into()).expect("it has a number");
-    let again = encode(number, &again.expect("and can be read"), CURRENT).expect("and written again");
+    let again = encode(number, &again.expect("and can be read"), CURRENT_VERSION).expect("and written again");
     assert_eq!(again, written);
     Some(message)
 }

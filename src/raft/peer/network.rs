@@ -1,4 +1,4 @@
-//! How openraft reaches the other members.
+//! openraft's network layer, implemented on peer channels.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -17,83 +17,80 @@ use openraft::raft::{
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::watch;
 
-use super::channel::{Channel, Connection, transfer_time};
-use super::dial::{Address, Dialer};
-use super::gate::Gate;
-use super::outgoing::send_snapshot;
+use super::channel::{PeerChannel, PeerConnection, transfer_time};
+use super::commit_notify::{FollowerReads, coalesce_commits};
+use super::dial::{Dialer, PeerAddress};
 use super::pipeline::pipelined;
+use super::registry::PeerRegistry;
 use super::round_trips::{DISTANT_ROUND_TRIP, RoundTrips};
-use super::tidings::{Readers, gathered};
+use super::snapshot_sender::send_snapshot;
 use super::wire::{PeerRequest, PeerResponse, unexpected};
 use crate::raft::log::purge_holds::PurgeHolds;
 use crate::raft::metrics::PeerMetrics;
+use crate::raft::settings::RaftSettings;
 use crate::raft::state::machine::{SnapshotFile, StateMachine};
-use crate::raft::statistics::Statistics;
-use crate::raft::tuning::Tuning;
+use crate::raft::statistics::RaftStatistics;
 use crate::raft::types::{Peer, RaftVote, TypeConfig};
 
-/// Time that the reply to log entries may take after their transfer: a slow disk is no reason to send everything again.
+/// Response timeout for AppendEntries, excluding transfer time. Long enough that a slow disk causes no resend.
 pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a connection is for. Each kind has its own, so that nothing urgent waits behind something large.
+/// Each class has its own connection, so urgent messages never wait behind large ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Lane {
+pub enum TrafficClass {
     /// Votes, heartbeats, forwarded proposals, read indexes.
     Control,
     /// Log entries.
     Log,
-    /// For snapshots, whose size would keep everything else waiting.
     Snapshot,
 }
 
-/// The ways to all members. Clones share them.
+/// Channels to all other members. Clones share them.
 #[derive(Clone)]
-pub struct Peers(Arc<Inner>);
+pub struct PeerNetwork(Arc<Inner>);
 
 struct Inner {
-    gate: Arc<Gate>,
+    registry: Arc<PeerRegistry>,
     dialer: Dialer,
-    statistics: Arc<Statistics>,
+    statistics: Arc<RaftStatistics>,
     state: StateMachine,
-    given_up: watch::Receiver<u64>,
-    channels: Mutex<HashMap<(u64, Lane), (Peer, Channel)>>,
-    readers: Readers,
+    announced_purge: watch::Receiver<u64>,
+    channels: Mutex<HashMap<(u64, TrafficClass), (Peer, PeerChannel)>>,
+    readers: FollowerReads,
     round_trips: RoundTrips,
     purge_holds: PurgeHolds,
     heartbeat: Duration,
 }
 
-impl Peers {
-    /// The ways from the member that `gate` keeps, which tell others its reading of the cluster clock in `state`.
-    /// Entries of the log before the index in `given_up` are sent to nobody.
+impl PeerNetwork {
+    /// `state` supplies the cluster clock for AppendEntries. Replication of entries before the index in `given_up` is
+    /// aborted.
     pub fn new(
-        gate: Arc<Gate>,
-        statistics: Arc<Statistics>,
+        gate: Arc<PeerRegistry>,
+        statistics: Arc<RaftStatistics>,
         state: StateMachine,
         given_up: watch::Receiver<u64>,
-        tuning: &Tuning,
+        tuning: &RaftSettings,
     ) -> Self {
         Self(Arc::new(Inner {
-            gate,
+            registry: gate,
             dialer: tuning.dialer.clone(),
             statistics,
             state,
-            given_up,
+            announced_purge: given_up,
             channels: Mutex::default(),
-            readers: Readers::default(),
+            readers: FollowerReads::default(),
             round_trips: RoundTrips::default(),
             purge_holds: PurgeHolds::default(),
-            heartbeat: tuning.heartbeat,
+            heartbeat: tuning.heartbeat_interval,
         }))
     }
 
-    /// Whom this member has to do with.
-    pub fn gate(&self) -> &Gate {
-        &self.0.gate
+    pub fn registry(&self) -> &PeerRegistry {
+        &self.0.registry
     }
 
-    /// Those who read through other members while this one leads.
-    pub fn readers(&self) -> &Readers {
+    pub fn follower_reads(&self) -> &FollowerReads {
         &self.0.readers
     }
 
@@ -105,36 +102,40 @@ impl Peers {
         &self.0.purge_holds
     }
 
-    /// How members are called.
     pub fn dialer(&self) -> &Dialer {
         &self.0.dialer
     }
 
-    /// The way to `target`, at the addresses that `peer` has.
-    pub fn channel(&self, target: u64, peer: &Peer, lane: Lane) -> Channel {
+    /// Returns the channel to `target`, creating it or updating its addresses from `peer`.
+    pub fn channel(&self, target: u64, peer: &Peer, lane: TrafficClass) -> PeerChannel {
         let mut channels = self.0.channels.lock().expect("peer channels lock poisoned");
         if let Some((known, channel)) = channels.get_mut(&(target, lane)) {
             if known != peer {
-                channel.readdress(addresses(peer));
+                channel.set_addresses(addresses(peer));
                 *known = peer.clone();
             }
             return channel.clone();
         }
-        let versions = self.0.state.versions().clone();
-        let channel =
-            Channel::new(target, self.0.gate.clone(), self.0.dialer.clone(), addresses(peer), versions);
+        let versions = self.0.state.cluster_version().clone();
+        let channel = PeerChannel::new(
+            target,
+            self.0.registry.clone(),
+            self.0.dialer.clone(),
+            addresses(peer),
+            versions,
+        );
         channels.insert((target, lane), (peer.clone(), channel.clone()));
         channel
     }
 
-    /// Takes note of where members are reached now, and forgets those that are no members any more. Connections that
-    /// are open stay so; openraft keeps a way to a member for long, and it leads to the new place from then on.
-    pub fn learn(&self, members: &BTreeMap<u64, Peer>) {
+    /// Updates channel addresses and drops the channels of former members. Open connections stay open. Channels that
+    /// openraft holds use the new addresses when they reconnect.
+    pub fn update_members(&self, members: &BTreeMap<u64, Peer>) {
         let mut channels = self.0.channels.lock().expect("peer channels lock poisoned");
         channels.retain(|(id, _), (known, channel)| {
             let Some(peer) = members.get(id) else { return false };
             if known != peer {
-                channel.readdress(addresses(peer));
+                channel.set_addresses(addresses(peer));
                 *known = peer.clone();
             }
             true
@@ -142,44 +143,42 @@ impl Peers {
     }
 }
 
-/// Where each of the peer URLs leads.
-fn addresses(peer: &Peer) -> Vec<Address> {
-    peer.peer_urls.iter().filter_map(|url| Address::of(url)).collect()
+fn addresses(peer: &Peer) -> Vec<PeerAddress> {
+    peer.peer_urls.iter().filter_map(|url| PeerAddress::from_url(url)).collect()
 }
 
-/// Openraft's way to one member.
-pub struct Link {
+/// openraft's RPC client for one member.
+pub struct PeerClient {
     target: u64,
-    channel: Channel,
-    /// For votes, which must not wait behind entries.
-    control: Channel,
-    lane: Lane,
+    channel: PeerChannel,
+    /// Carries votes, which must not wait behind log entries.
+    control: PeerChannel,
+    class: TrafficClass,
     appends: AppendStatistics,
-    peers: Peers,
+    peers: PeerNetwork,
 }
 
-/// Where it is noted how a member takes AppendEntries.
+/// Records the outcomes of AppendEntries to one member.
 #[derive(Clone)]
 struct AppendStatistics {
     target: u64,
-    statistics: Arc<Statistics>,
+    statistics: Arc<RaftStatistics>,
     metrics: PeerMetrics,
-    gate: Arc<Gate>,
+    registry: Arc<PeerRegistry>,
 }
 
 impl AppendStatistics {
-    /// One that went out at `began` was taken, or was not.
-    fn answered(&self, began: Instant, taken: bool) {
-        self.metrics.note(began, taken);
-        self.statistics.answered(self.target, taken.then(|| began.elapsed()));
+    fn record_response(&self, began: Instant, taken: bool) {
+        self.metrics.record(began, taken);
+        self.statistics.record_response(self.target, taken.then(|| began.elapsed()));
     }
 
-    /// Keeps in mind how far the member's log agrees with this leader's. Openraft takes for granted that it never says
-    /// less later: it would wait for the entries in between for ever, so such an answer does not reach it.
+    /// Records the member's match index, and turns a conflict at an acknowledged entry into an error. openraft assumes
+    /// that the match index never decreases and would stall on such a response.
     ///
     /// `was_acknowledged` says whether the member had acknowledged `prev` when the request was sent. Only then does a
-    /// conflict prove a loss: a pipelined request may have overtaken the one that carried `prev`.
-    fn judge(
+    /// conflict prove data loss: a pipelined request may have overtaken the one that carried `prev`.
+    fn check_response(
         &self,
         answer: AppendEntriesResponse<TypeConfig>,
         term: u64,
@@ -191,9 +190,11 @@ impl AppendStatistics {
             AppendEntriesResponse::Success => last,
             AppendEntriesResponse::PartialSuccess(upto) => upto.map(|id| id.index),
             AppendEntriesResponse::Conflict => {
-                if let Some(prev) = prev.filter(|prev| self.gate.has_acknowledged(self.target, term, *prev)) {
+                if let Some(prev) =
+                    prev.filter(|prev| self.registry.has_acknowledged(self.target, term, *prev))
+                {
                     if was_acknowledged {
-                        self.gate.mark_lost(self.target, prev);
+                        self.registry.mark_lost(self.target, prev);
                     }
                     return Err(unreachable(&io::Error::other(
                         "the member reports an acknowledged entry as missing",
@@ -204,42 +205,41 @@ impl AppendStatistics {
             AppendEntriesResponse::HigherVote(_) => None,
         };
         if let Some(has) = has {
-            self.gate.acknowledges(self.target, term, has);
+            self.registry.record_ack(self.target, term, has);
         }
         Ok(answer)
     }
 
-    /// One did not get onto its way.
-    fn unreached(&self) {
+    fn record_send_failure(&self) {
         self.metrics.failures.inc();
-        self.statistics.answered(self.target, None);
+        self.statistics.record_response(self.target, None);
     }
 }
 
-impl Peers {
-    fn link(&self, target: u64, node: &Peer, lane: Lane) -> Link {
+impl PeerNetwork {
+    fn client(&self, target: u64, node: &Peer, lane: TrafficClass) -> PeerClient {
         let statistics = self.0.statistics.clone();
         let metrics = statistics.metrics().peer(target);
-        let appends = AppendStatistics { target, statistics, metrics, gate: self.0.gate.clone() };
+        let appends = AppendStatistics { target, statistics, metrics, registry: self.0.registry.clone() };
         let (channel, control) =
-            (self.channel(target, node, lane), self.channel(target, node, Lane::Control));
-        Link { target, channel, control, lane, appends, peers: self.clone() }
+            (self.channel(target, node, lane), self.channel(target, node, TrafficClass::Control));
+        PeerClient { target, channel, control, class: lane, appends, peers: self.clone() }
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Peers {
-    type Network = Link;
+impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &Peer) -> Link {
-        self.link(target, node, Lane::Log)
+    async fn new_client(&mut self, target: u64, node: &Peer) -> PeerClient {
+        self.client(target, node, TrafficClass::Log)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> Link {
-        self.link(target, node, Lane::Control)
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> PeerClient {
+        self.client(target, node, TrafficClass::Control)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &Peer) -> Link {
-        self.link(target, node, Lane::Snapshot)
+    async fn new_snapshot_client(&mut self, target: u64, node: &Peer) -> PeerClient {
+        self.client(target, node, TrafficClass::Snapshot)
     }
 }
 
@@ -247,7 +247,7 @@ type RpcError = RPCError<TypeConfig>;
 
 fn unreachable(error: &io::Error) -> RpcError {
     match error.kind() {
-        // Worth another try at once, on a new connection.
+        // openraft retries `Network` errors immediately, here on a new connection.
         io::ErrorKind::ConnectionReset | io::ErrorKind::TimedOut => {
             RPCError::Network(NetworkError::new(error))
         }
@@ -255,15 +255,15 @@ fn unreachable(error: &io::Error) -> RpcError {
     }
 }
 
-/// The leader's term in an AppendEntries, and the indexes of the entry before the first and of the last entry.
-fn place(request: &PeerRequest) -> (u64, Option<u64>, Option<u64>) {
+/// Returns the term, previous log index and last log index of an AppendEntries.
+fn append_position(request: &PeerRequest) -> (u64, Option<u64>, Option<u64>) {
     let PeerRequest::Append { entries, .. } = request else { return (0, None, None) };
     let prev = entries.prev_log_id.map(|id| id.index);
     (entries.vote.leader_id.term, prev, entries.entries.last().map(|entry| entry.log_id.index).or(prev))
 }
 
-impl Link {
-    async fn vote_on(
+impl PeerClient {
+    async fn request_vote(
         &self,
         request: PeerRequest,
         limit: Duration,
@@ -275,26 +275,31 @@ impl Link {
         }
     }
 
-    async fn connection(&self) -> Result<Connection, RpcError> {
-        self.channel.connection().await.inspect_err(|_| self.appends.unreached()).map_err(|e| unreachable(&e))
+    async fn connection(&self) -> Result<PeerConnection, RpcError> {
+        self.channel
+            .connection()
+            .await
+            .inspect_err(|_| self.appends.record_send_failure())
+            .map_err(|e| unreachable(&e))
     }
 
     /// Sends an AppendEntries at once. Returns its size in bytes and the future reply, whose timeout starts at its first poll.
     fn append<'a>(
         &'a self,
-        connection: Connection,
+        connection: PeerConnection,
         entries: AppendEntriesRequest<TypeConfig>,
     ) -> (usize, impl Future<Output = Result<AppendEntriesResponse<TypeConfig>, RpcError>> + Send + use<'a>)
     {
-        let heartbeat = (self.lane == Lane::Control).then(|| entries.clone());
+        let heartbeat = (self.class == TrafficClass::Control).then(|| entries.clone());
         let request = self.with_clock(entries);
-        let (term, prev, last) = place(&request);
+        let (term, prev, last) = append_position(&request);
         let was_acknowledged =
-            prev.is_some_and(|prev| self.peers.gate().has_acknowledged(self.target, term, prev));
+            prev.is_some_and(|prev| self.peers.registry().has_acknowledged(self.target, term, prev));
         let (began, sent) = (Instant::now(), connection.send(&request));
         let bytes = sent.as_ref().map_or(0, |(bytes, _)| *bytes);
         let reply = async move {
-            let (_, reply) = sent.inspect_err(|_| self.appends.unreached()).map_err(|e| unreachable(&e))?;
+            let (_, reply) =
+                sent.inspect_err(|_| self.appends.record_send_failure()).map_err(|e| unreachable(&e))?;
             self.appends.statistics.sent(bytes);
             let interrupted = async {
                 match heartbeat {
@@ -310,12 +315,12 @@ impl Link {
             };
             let reply = match reply {
                 Ok(PeerResponse::Append(reply)) => {
-                    self.appends.judge(reply, term, prev, last, was_acknowledged)
+                    self.appends.check_response(reply, term, prev, last, was_acknowledged)
                 }
                 Ok(other) => Err(unreachable(&unexpected(other))),
                 Err(error) => Err(unreachable(&error)),
             };
-            self.appends.answered(began, reply.is_ok());
+            self.appends.record_response(began, reply.is_ok());
             reply
         };
         (bytes, reply)
@@ -329,7 +334,7 @@ impl Link {
     /// follower must hear its leader as often as a near one.
     async fn repeat_heartbeat(
         &self,
-        connection: &Connection,
+        connection: &PeerConnection,
         heartbeat: AppendEntriesRequest<TypeConfig>,
     ) -> io::Error {
         loop {
@@ -340,10 +345,10 @@ impl Link {
         }
     }
 
-    /// Waits until the disk needs the room of entry `index`. Openraft keeps entries while they are under way; the error
-    /// makes it release them and send a snapshot.
+    /// Waits until entry `index` must be purged to free disk space. openraft keeps entries that are in flight; the
+    /// returned error makes it release them and send a snapshot.
     async fn until_purged(&self, index: u64) -> io::Error {
-        if self.peers.0.given_up.clone().wait_for(|kept| *kept > index).await.is_err() {
+        if self.peers.0.announced_purge.clone().wait_for(|kept| *kept > index).await.is_err() {
             std::future::pending::<()>().await;
         }
         io::Error::other("it is so far behind that it needs a snapshot")
@@ -358,7 +363,7 @@ impl Link {
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
         // First, so that an unreachable member holds nothing.
         let connection = self.channel.connection().await?;
-        let sending = self.peers.0.state.folder().send(&file.0);
+        let sending = self.peers.0.state.snapshot_dir().begin_transfer(&file.0);
         let hold = self.peers.purge_holds().begin_transfer(self.target, index);
         let reply = tokio::select! {
             () = sending.stopped() => return Err(io::Error::other("its disk needs the room of the snapshot")),
@@ -369,7 +374,7 @@ impl Link {
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Link {
+impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
@@ -394,8 +399,11 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
             let link = &*self;
             let connection = link.connection().await?;
-            let input =
-                gathered(stream::iter([first]).chain(input), link.target, link.peers.readers().clone());
+            let input = coalesce_commits(
+                stream::iter([first]).chain(input),
+                link.target,
+                link.peers.follower_reads().clone(),
+            );
             let requests = input.map(move |request| {
                 let prev = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(prev);
@@ -412,7 +420,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.vote_on(PeerRequest::Vote(request), option.hard_ttl()).await
+        self.request_vote(PeerRequest::Vote(request), option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -420,7 +428,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.vote_on(PeerRequest::PreVote(request), option.hard_ttl()).await
+        self.request_vote(PeerRequest::PreVote(request), option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -460,20 +468,20 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
     use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
-    use super::super::card::Card;
-    use super::super::hello::{Hello, PREFACE, Welcome};
+    use super::super::handshake::{Hello, HelloResponse, PREFACE};
+    use super::super::identity::PeerIdentity;
     use super::super::wire;
     use super::*;
-    use crate::format::CURRENT;
-    use crate::keyspace::Memory;
-    use crate::raft::identity::IdentityStore;
-    use crate::raft::metrics::Metrics;
+    use crate::format::CURRENT_VERSION;
+    use crate::keyspace::HistoryLimits;
+    use crate::raft::metadata_store::MetadataStore;
+    use crate::raft::metrics::RaftLayerMetrics;
     use crate::raft::node_test::tuning;
-    use crate::raft::offline::folder::Nobody;
-    use crate::raft::state::snapshot::Folder;
+    use crate::raft::offline::data_dir::NoopObserver;
+    use crate::raft::state::snapshot::SnapshotDir;
     use crate::raft::types::{CommittedLeader, RaftLogId};
 
-    /// The other end of a link, which answers when it is told to.
+    /// A fake follower that responds only when the test says so.
     struct Follower(Framed<TcpStream, LengthDelimitedCodec>);
 
     impl Follower {
@@ -483,9 +491,9 @@ mod tests {
             let mut frames = Framed::new(stream, wire::codec());
             let hello = frames.next().await.unwrap().unwrap();
             let hello = wire::decode::<Hello>(hello).unwrap().1.unwrap();
-            let card = Card { member: hello.to, ..hello.card };
-            let welcome = Welcome::Agreed { version: CURRENT, card };
-            frames.send(wire::encode(0, &welcome, CURRENT).unwrap()).await.unwrap();
+            let card = PeerIdentity { member: hello.to, ..hello.card };
+            let welcome = HelloResponse::Agreed { version: CURRENT_VERSION, card };
+            frames.send(wire::encode(0, &welcome, CURRENT_VERSION).unwrap()).await.unwrap();
             Self(frames)
         }
 
@@ -494,7 +502,7 @@ mod tests {
             (number, request.unwrap())
         }
 
-        /// The number of the next AppendEntries.
+        /// Returns the request number of the next AppendEntries.
         async fn request(&mut self) -> u64 {
             loop {
                 if let (number, PeerRequest::Append { .. }) = self.next().await {
@@ -505,23 +513,29 @@ mod tests {
 
         async fn agree(&mut self, number: u64) {
             let answer = PeerResponse::Append(AppendEntriesResponse::Success);
-            self.0.send(wire::encode(number, &answer, CURRENT).unwrap()).await.unwrap();
+            self.0.send(wire::encode(number, &answer, CURRENT_VERSION).unwrap()).await.unwrap();
         }
     }
 
-    fn link(folder: &std::path::Path, listener: &TcpListener) -> Link {
-        let metrics = Metrics::new().unwrap();
-        let snapshots = Folder::open(folder.to_path_buf()).unwrap();
+    fn link(folder: &std::path::Path, listener: &TcpListener) -> PeerClient {
+        let metrics = RaftLayerMetrics::new().unwrap();
+        let snapshots = SnapshotDir::open(folder.to_path_buf()).unwrap();
         let state =
-            StateMachine::open(snapshots, Memory::from(10), Arc::new(Nobody), metrics.clone()).unwrap();
+            StateMachine::open(snapshots, HistoryLimits::from(10), Arc::new(NoopObserver), metrics.clone())
+                .unwrap();
         let (_, given_up) = watch::channel(0);
-        let store = IdentityStore::open(&folder.join("state")).unwrap();
-        let card = Card { cluster: 1, member: 1, incarnation: 1, folder: 1, run: 1, previous: 0 };
-        let gate = Gate::open(card, BTreeMap::from([(2, 1)]), state.clone(), store).unwrap();
-        let peers =
-            Peers::new(Arc::new(gate), Arc::new(Statistics::new(metrics)), state, given_up, &tuning());
+        let store = MetadataStore::open(&folder.join("state")).unwrap();
+        let card = PeerIdentity { cluster: 1, member: 1, incarnation: 1, folder: 1, run: 1, previous: 0 };
+        let gate = PeerRegistry::open(card, BTreeMap::from([(2, 1)]), state.clone(), store).unwrap();
+        let peers = PeerNetwork::new(
+            Arc::new(gate),
+            Arc::new(RaftStatistics::new(metrics)),
+            state,
+            given_up,
+            &tuning(),
+        );
         let url = format!("http://{}", listener.local_addr().unwrap());
-        peers.link(2, &Peer { name: String::new(), peer_urls: vec![url] }, Lane::Log)
+        peers.client(2, &Peer { name: String::new(), peer_urls: vec![url] }, TrafficClass::Log)
     }
 
     #[tokio::test]
@@ -543,7 +557,7 @@ mod tests {
         let (answers, mut follower) = tokio::join!(streaming, Follower::accept(&listener));
         let mut answers = answers.unwrap();
 
-        // Asked for as often as openraft may do it.
+        // openraft may poll the stream any number of times.
         assert!(answers.next().now_or_never().is_none());
         let first = tokio::select! {
             first = follower.request() => first,
@@ -601,12 +615,12 @@ mod tests {
         };
         for is_lost in [false, true] {
             let (_, reply) = link.append(connection.clone(), request.clone());
-            link.peers.gate().acknowledges(2, 1, 7);
+            link.peers.registry().record_ack(2, 1, 7);
             let conflict = PeerResponse::Append(AppendEntriesResponse::Conflict);
-            let frame = wire::encode(follower.request().await, &conflict, CURRENT).unwrap();
+            let frame = wire::encode(follower.request().await, &conflict, CURRENT_VERSION).unwrap();
             follower.0.send(frame).await.unwrap();
             reply.await.unwrap_err();
-            assert_eq!(link.peers.gate().has_lost(2), is_lost);
+            assert_eq!(link.peers.registry().has_lost_entries(2), is_lost);
         }
     }
 }

@@ -16,10 +16,10 @@ pub type PingResult = Result<Duration, ErrorKind>;
 
 /// Ping results by member. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct RoundTrips(Arc<Mutex<Table>>);
+pub struct RoundTrips(Arc<Mutex<PingTable>>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct PingTable {
     members: BTreeMap<u64, PingHistory>,
     voters: BTreeSet<u64>,
 }
@@ -68,7 +68,7 @@ impl RoundTrips {
         voters.map(|history| history.median).max().unwrap_or_default()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, PingTable> {
         self.0.lock().expect("round trips lock poisoned")
     }
 }

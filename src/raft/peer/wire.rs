@@ -1,9 +1,8 @@
-//! What members say to each other on the peer port, and how it is framed.
+//! Messages and framing of the peer protocol.
 //!
-//! A connection begins as [`super::hello`] says. Then frames go both ways: a 32-bit length, a 64-bit number that pairs
-//! an answer with its request, and the message: its kind and the fields of that kind (see [`crate::format`]), as the
-//! version has them that both sides have agreed on. Many requests may be open at a time; answers come in any order. New
-//! kinds go to the end, and so do new fields of a kind. Whoever is asked what it does not know says so and goes on.
+//! After the [`super::handshake`], each frame holds a 32-bit length, a 64-bit request number and a message, encoded for
+//! the negotiated version (see [`crate::format`]). Requests are multiplexed, and responses may arrive in any order. New
+//! variants and fields must be appended. An unknown request gets an error response and the connection stays open.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,206 +15,171 @@ use openraft::raft::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio_util::codec::LengthDelimitedCodec;
 
-use super::card::Dismissal;
-use crate::format::{Unreadable, Version, highest, written_as};
-use crate::raft::membership::founding::{Known, Word};
-use crate::raft::membership::progress::Progress;
-use crate::raft::types::{Peer, RaftVote, Ticket, TypeConfig};
+use super::identity::PeerRejection;
+use crate::format::{DecodeError, Version, max_supported_version, with_encoding_version};
+use crate::raft::membership::bootstrap_decision::{BootstrapState, DataDirStatus};
+use crate::raft::membership::progress::ReplicationProgress;
+use crate::raft::types::{BatchId, Peer, RaftVote, TypeConfig};
 
-/// No frame is longer; the largest honest one holds one entry with a value of some 10 MiB.
-pub const FRAME_LIMIT: usize = 64 << 20;
+/// The largest valid frame holds one entry with a value of about 10 MiB.
+pub const MAX_FRAME_BYTES: usize = 64 << 20;
 
-/// No frame is longer from a caller that is not known to be a member.
-pub const GREETING_LIMIT: usize = 64 << 10;
+/// Frame limit until the peer has identified as a member.
+pub const MAX_HANDSHAKE_FRAME_BYTES: usize = 64 << 10;
 
-/// Bytes of a snapshot that go in one request.
+/// Snapshot bytes per request.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
-/// A request from one member to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PeerRequest {
     /// Raft's AppendEntries. On one connection they take effect in the order in which they were sent.
     Append {
         /// The leader's reading of the cluster clock, in nanoseconds.
         clock: i64,
-        /// What openraft asks for.
         entries: AppendEntriesRequest<TypeConfig>,
     },
     /// Raft's RequestVote.
     Vote(VoteRequest<TypeConfig>),
-    /// A vote that binds nobody, to find out whether an election could be won.
+    /// Raft's Pre-Vote: asks whether the sender could win an election.
     PreVote(VoteRequest<TypeConfig>),
     /// The leader asks the receiver to take over.
     Transfer(TransferLeaderRequest<TypeConfig>),
-    /// A piece of a snapshot.
-    Chunk {
-        /// The number that names the transfer.
-        id: u64,
-        /// Where in the file, in bytes.
-        offset: u64,
-        /// The piece.
-        data: Bytes,
-    },
-    /// The snapshot is complete: take it over.
+    /// Carries the bytes at `offset` of snapshot transfer `id`.
+    Chunk { id: u64, offset: u64, data: Bytes },
+    /// Ends snapshot transfer `id` and installs the snapshot.
     Install {
-        /// The number that names the transfer.
         id: u64,
-        /// The vote of the leader that sends it.
+        /// Vote of the sending leader.
         vote: RaftVote,
-        /// How long the file is, in bytes.
+        /// Total file size in bytes.
         length: u64,
     },
-    /// To the leader: append this batch of commands.
-    Propose {
-        /// Names the batch.
-        ticket: Ticket,
-        /// The encoded commands.
-        commands: Bytes,
-    },
-    /// To the leader: how far must I have applied to read what was acknowledged before now?
+    /// Asks the leader to commit a batch of encoded commands.
+    Propose { ticket: BatchId, commands: Bytes },
+    /// Asks the leader for the index that a linearizable read must wait for.
     ReadIndex,
-    /// From somebody who has no id yet: who am I, and who else is there?
+    /// Asks for the member list and the caller's member id. Allowed anonymously.
     Introduce {
-        /// Where the caller will be reached by members.
+        /// The caller's advertised peer URLs.
         peer_urls: Vec<String>,
     },
-    /// Do I still belong to the cluster?
+    /// Checks that the receiver still accepts the caller as a member. Also used as a ping.
     Belong,
-    /// To the leader: where does every member stand?
+    /// Asks the leader for every member's replication progress.
     Progress,
-    /// To the leader: let another lead.
+    /// Asks the leader to transfer leadership.
     MoveLeader {
-        /// This one, or whoever is best prepared.
+        /// The new leader; `None` selects the most up-to-date voter.
         to: Option<u64>,
     },
-    /// From a stranger: what are you, and what do you know of me?
+    /// Bootstrap probe: asks for the receiver's [`BootstrapState`]. The fields describe the caller. Allowed anonymously.
     Inquire {
-        /// The cluster that the stranger takes for its own.
         cluster: u64,
-        /// The member that it takes itself for.
         member: u64,
-        /// The number of its data folder.
+        /// Data directory id.
         folder: u64,
-        /// Where it will be reached by members.
         peer_urls: Vec<String>,
     },
-    /// From a stranger: introduce me to the cluster.
+    /// Asks the receiver to bind the caller's member id to its data directory. Allowed anonymously.
     Enter {
-        /// The member that it is.
         member: u64,
-        /// The number of its data folder.
+        /// Data directory id.
         folder: u64,
-        /// Its run.
+        /// The caller's start epoch.
         run: u64,
-        /// Under which it is proposed.
-        ticket: Ticket,
+        /// Batch id under which the binding is proposed.
+        ticket: BatchId,
     },
 }
 
-/// The answer to a [`PeerRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PeerResponse {
-    /// To `Append`.
     Append(AppendEntriesResponse<TypeConfig>),
-    /// To `Vote` and `PreVote`.
+    /// Response to `Vote` and `PreVote`.
     Vote(VoteResponse<TypeConfig>),
-    /// To `Transfer`; the text says why the receiver will not take over.
+    /// The error says why the receiver will not take over leadership.
     Transfer(Result<(), String>),
-    /// To `Chunk`.
     Chunk,
-    /// To `Install`.
     Installed(SnapshotResponse<TypeConfig>),
-    /// To `Propose`: committed and applied.
+    /// The batch is committed, and applied on the leader.
     Proposed,
-    /// To `ReadIndex`: an index of the log.
     ReadIndex(u64),
-    /// The receiver is not the leader; perhaps this one is.
+    /// The receiver is not the leader. Holds the leader's id, if known.
     NotLeader(Option<u64>),
-    /// It failed, and the outcome may be unknown.
+    /// The request failed, but may still have taken effect.
     Failed(String),
-    /// To `Introduce`.
-    Introduced(Introduction),
-    /// To `Belong`: yes, as far as the receiver knows.
+    /// Response to `Introduce`.
+    Introduced(ClusterInfo),
+    /// Response to `Belong`: the receiver accepts the caller as a member.
     Belongs,
-    /// To anything: the receiver has nothing to do with the caller.
-    Dismissed(Dismissal),
-    /// To `Progress`.
-    Progress(Progress),
-    /// To `MoveLeader`: who leads now, or why it stays as it is.
+    /// Response to any request: the receiver rejects the caller.
+    Dismissed(PeerRejection),
+    Progress(ReplicationProgress),
+    /// Response to `MoveLeader`: the new leader, or why the transfer failed.
     Moved(Result<u64, String>),
-    /// To a request that the receiver does not know.
+    /// The receiver does not know the request's variant.
     Unknown {
-        /// The request's kind.
+        /// Variant index of the request.
         kind: u32,
-        /// The highest version that the receiver speaks.
+        /// Newest version that the receiver supports.
         version: Version,
     },
-    /// To `Inquire`.
+    /// Response to `Inquire`: the receiver's cluster id and bootstrap state.
     Word {
-        /// The receiver's cluster.
         cluster: u64,
-        /// What it says.
-        word: Word,
+        word: BootstrapState,
     },
-    /// To `Enter`: the cluster knows the caller with this folder.
-    Entered(Pass),
-    /// To `Enter`: what the cluster knows of the caller instead.
-    NotEntered(Known),
-    /// To `Propose`: the receiver leads without a quorum, and has not proposed it.
+    /// Response to `Enter`: the caller's data directory is bound.
+    Entered(BootstrapInfo),
+    /// Response to `Enter`: the binding was refused.
+    NotEntered(DataDirStatus),
+    /// Response to `Propose`: the leader has no quorum and did not append the batch.
     NoQuorum,
 }
 
-/// What somebody needs to take part in raft.
+/// Ids that a joining member needs to verify its peers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
-pub struct Pass {
-    /// The number of the cluster's founding.
+pub struct BootstrapInfo {
+    /// Bootstrap id of the cluster.
     pub incarnation: u64,
-    /// The data folder of every member that was introduced.
+    /// Data directory id of every bound member.
     pub folders: BTreeMap<u64, u64>,
 }
-crate::format::extendable!(Pass);
+crate::format::extendable!(BootstrapInfo);
 
-/// What a member tells somebody who wants to join.
+/// Description of the cluster for a node that wants to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
-    /// The cluster's id.
+pub struct ClusterInfo {
     pub cluster: u64,
-    /// Who the caller is by its peer URLs; `None` when no member has them.
+    /// Id of the member registered at the caller's peer URLs, if any.
     pub member: Option<u64>,
-    /// All members with their addresses.
     pub members: BTreeMap<u64, Peer>,
 }
 
-/// Frames of a length and bytes.
 pub fn codec() -> LengthDelimitedCodec {
-    LengthDelimitedCodec::builder().max_frame_length(FRAME_LIMIT).new_codec()
+    LengthDelimitedCodec::builder().max_frame_length(MAX_FRAME_BYTES).new_codec()
 }
 
-/// The same for what comes from somebody who may be no member.
-pub fn greeting_codec() -> LengthDelimitedCodec {
-    LengthDelimitedCodec::builder().max_frame_length(GREETING_LIMIT).new_codec()
+/// Returns a codec with the smaller frame limit for unidentified peers.
+pub fn handshake_codec() -> LengthDelimitedCodec {
+    LengthDelimitedCodec::builder().max_frame_length(MAX_HANDSHAKE_FRAME_BYTES).new_codec()
 }
 
-/// A message with its number, ready for the codec, as `version` has it.
-///
-/// # Errors
-/// The message cannot be encoded or is too large for a frame.
+/// Encodes a request number and message for `version`. Fails if the result exceeds [`MAX_FRAME_BYTES`].
 pub fn encode<T: Serialize>(number: u64, message: &T, version: Version) -> io::Result<Bytes> {
     let mut head = Vec::with_capacity(256);
     head.extend_from_slice(&number.to_be_bytes());
-    let bytes = written_as(version, || postcard::to_io(message, head)).map_err(io::Error::other)?;
-    if bytes.len() > FRAME_LIMIT {
+    let bytes =
+        with_encoding_version(version, || postcard::to_io(message, head)).map_err(io::Error::other)?;
+    if bytes.len() > MAX_FRAME_BYTES {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "message too large"));
     }
     Ok(bytes.into())
 }
 
-/// The number of a frame and its message, if this version knows that.
-///
-/// # Errors
-/// The frame is too short for a message.
-pub fn decode<T: DeserializeOwned>(mut frame: BytesMut) -> io::Result<(u64, Result<T, Unreadable>)> {
+/// Returns a frame's request number and the result of decoding its message. Fails if the number is truncated.
+pub fn decode<T: DeserializeOwned>(mut frame: BytesMut) -> io::Result<(u64, Result<T, DecodeError>)> {
     if frame.len() < 8 {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "short frame"));
     }
@@ -235,13 +199,14 @@ pub fn unexpected(response: PeerResponse) -> io::Error {
     }
 }
 
-/// The answer to a request that cannot be read.
-pub fn not_understood(error: &Unreadable) -> PeerResponse {
+pub fn decode_error_response(error: &DecodeError) -> PeerResponse {
     match error {
-        Unreadable::UnknownKind { kind } => PeerResponse::Unknown { kind: *kind, version: highest() },
-        Unreadable::UnknownFields { .. } | Unreadable::Malformed(_) => PeerResponse::Failed(format!(
+        DecodeError::UnknownKind { kind } => {
+            PeerResponse::Unknown { kind: *kind, version: max_supported_version() }
+        }
+        DecodeError::UnknownFields { .. } | DecodeError::Malformed(_) => PeerResponse::Failed(format!(
             "the request cannot be read by a member of version {}: {error}",
-            highest()
+            max_supported_version()
         )),
     }
 }
@@ -249,13 +214,13 @@ pub fn not_understood(error: &Unreadable) -> PeerResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::CURRENT;
+    use crate::format::CURRENT_VERSION;
 
     #[test]
     fn messages_survive_the_wire() {
-        let ticket = Ticket { node: 1, session: 2, seq: 3 };
+        let ticket = BatchId { node: 1, session: 2, seq: 3 };
         let request = PeerRequest::Propose { ticket, commands: Bytes::from_static(b"abc") };
-        let frame = encode(7, &request, CURRENT).unwrap();
+        let frame = encode(7, &request, CURRENT_VERSION).unwrap();
         let (number, back) = decode::<PeerRequest>(BytesMut::from(&frame[..])).unwrap();
         assert_eq!(number, 7);
         assert!(
@@ -269,11 +234,13 @@ mod tests {
         assert!(read(b"short").is_err());
         let (number, unknown) = read(b"\0\0\0\0\0\0\0\x09\xff\x01and more").unwrap();
         let unknown = unknown.unwrap_err();
-        assert_eq!((number, &unknown), (9, &Unreadable::UnknownKind { kind: 255 }));
-        let answer = not_understood(&unknown);
-        assert!(matches!(answer, PeerResponse::Unknown { kind: 255, version } if version == highest()));
+        assert_eq!((number, &unknown), (9, &DecodeError::UnknownKind { kind: 255 }));
+        let answer = decode_error_response(&unknown);
+        assert!(
+            matches!(answer, PeerResponse::Unknown { kind: 255, version } if version == max_supported_version())
+        );
         // Belong has no fields.
         let (_, unknown) = read(b"\0\0\0\0\0\0\0\x09\x09more").unwrap();
-        assert!(matches!(not_understood(&unknown.unwrap_err()), PeerResponse::Failed(_)));
+        assert!(matches!(decode_error_response(&unknown.unwrap_err()), PeerResponse::Failed(_)));
     }
 }

@@ -1,4 +1,4 @@
-//! Long work that nobody waits for: it gives way to everything else on the machine.
+//! Runs slow work on background threads, optionally at low priority.
 
 use std::any::Any;
 use std::io;
@@ -10,70 +10,66 @@ use rustix::process::setpriority_process;
 use rustix::thread::gettid;
 use tokio::sync::oneshot;
 
-/// The lowest priority (setpriority(2)).
-const NICE: i32 = 19;
+/// The lowest priority in setpriority(2).
+const LOW_PRIORITY_NICE: i32 = 19;
 
-/// Does `work` on a thread of its own.
-///
-/// # Errors
-/// What `work` says, or that it ended in a panic.
+/// Runs `work` on a new thread and returns its result. A panic becomes an error.
 pub async fn run<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let (tell, told) = oneshot::channel();
     let thread = move || {
-        // Nobody may wait any more.
+        // The caller may have been cancelled.
         let _ = tell.send(work());
     };
     std::thread::Builder::new().name(name.into()).spawn(thread)?;
     told.await.map_err(|_| io::Error::other(format!("the thread {name} has failed")))?
 }
 
-/// Lets the thread that calls this give way to all others with a lower `nice`, which goes from 0 to 19.
-pub fn give_way(nice: i32) {
-    // On Linux a thread has a priority of its own, and its id does for a process's.
+/// Sets the calling thread's nice value, from 0 to 19.
+pub fn lower_thread_priority(nice: i32) {
+    // On Linux, setpriority(2) accepts a thread id and affects only that thread.
     if let Err(error) = setpriority_process(Some(gettid()), nice) {
-        tracing::info!(%error, "long work is done at the usual priority");
+        tracing::info!(%error, "cannot lower the thread priority; background work may slow down requests");
     }
 }
 
-/// Does `work` on another thread that nobody waits for, where there is a runtime that has one.
-pub fn aside(work: impl FnOnce() + Send + 'static) {
+/// Runs `work` on tokio's blocking pool without waiting, or inline if there is no runtime.
+pub fn run_detached(work: impl FnOnce() + Send + 'static) {
     match tokio::runtime::Handle::try_current() {
         Ok(runtime) => drop(runtime.spawn_blocking(work)),
         Err(_) => work(),
     }
 }
 
-/// Drops `what` on a thread that is there for this alone. To be used for what may hold a great many parts, such as a
-/// state that was replaced: taking it apart would hold up raft's thread, or a client's.
-pub fn discard(what: impl Send + 'static) {
+/// Drops `what` on a dedicated thread. Use it for large structures whose deallocation would stall Raft or a request.
+pub fn drop_in_background(what: impl Send + 'static) {
     static QUEUE: OnceLock<Option<Sender<Box<dyn Any + Send>>>> = OnceLock::new();
     let start = || {
         let (queue, discarded) = channel::<Box<dyn Any + Send>>();
         let thread = std::thread::Builder::new().name("discard".into());
         let started = thread.spawn(move || discarded.into_iter().for_each(drop));
         if let Err(error) = &started {
-            tracing::warn!(%error, "memory is freed where it was used");
+            tracing::warn!(%error, "cannot start the drop thread; freeing large values may delay requests");
         }
         started.is_ok().then_some(queue)
     };
     if let Some(queue) = QUEUE.get_or_init(start) {
-        // Otherwise it is dropped here.
+        // If sending fails, the value is dropped here.
         let _ = queue.send(Box::new(what));
     }
 }
 
-/// Does the parts of some work one after the other until one says `false`: with the lowest priority, so that on a busy
-/// machine it gets what others leave and a little more, and with the usual one from the moment when there is a `hurry`.
-///
-/// # Errors
-/// What a part says, or that it ended in a panic.
-pub fn gently(hurry: &AtomicBool, part: &mut (dyn FnMut() -> io::Result<bool> + Send)) -> io::Result<()> {
+/// Calls `part` until it returns `false` or fails. Runs at the lowest priority until `hurry` is set, then continues on
+/// the calling thread.
+pub fn run_at_low_priority(
+    hurry: &AtomicBool,
+    part: &mut (dyn FnMut() -> io::Result<bool> + Send),
+) -> io::Result<()> {
     let patiently = || {
-        // It cannot be raised again without privileges, so this thread ends when there is a hurry.
-        give_way(NICE);
+        // Raising the priority again needs privileges, so this thread exits when the work becomes urgent.
+        lower_thread_priority(LOW_PRIORITY_NICE);
         while !hurry.load(Ordering::Acquire) {
             if !part()? {
                 return Ok(false);
@@ -113,11 +109,11 @@ mod tests {
             hurry.store(seen.len() >= 2, Ordering::Release);
             Ok(seen.len() < 4)
         };
-        gently(&hurry, &mut part).unwrap();
-        assert_eq!(seen, [NICE, NICE, before, before]);
+        run_at_low_priority(&hurry, &mut part).unwrap();
+        assert_eq!(seen, [LOW_PRIORITY_NICE, LOW_PRIORITY_NICE, before, before]);
         assert_eq!(priority(), before);
         let mut failing = || Err(io::Error::other("on purpose"));
-        assert_eq!(gently(&hurry, &mut failing).unwrap_err().to_string(), "on purpose");
+        assert_eq!(run_at_low_priority(&hurry, &mut failing).unwrap_err().to_string(), "on purpose");
     }
 
     #[test]
@@ -129,7 +125,7 @@ mod tests {
             }
         }
         let (tell, told) = mpsc::channel();
-        discard(Told(tell));
+        drop_in_background(Told(tell));
         assert_ne!(told.recv().unwrap(), current().id());
     }
 }

@@ -1,8 +1,8 @@
-//! The replicated state and what is kept of it on disk.
+//! The replicated state machine, batch deduplication and snapshot files.
 
 pub mod background;
+pub mod batch_dedup;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 pub mod machine;
-pub mod sessions;
 pub mod snapshot;

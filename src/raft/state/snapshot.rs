@@ -1,9 +1,8 @@
-//! Snapshots on disk: one file each, written beside and renamed when complete, so that there is always a whole one.
+//! Snapshot files. Each is written under a temporary name and renamed when complete.
 //!
-//! A file is a [`FirstLine`] with the cluster's version, then frames of `length, CRC-32, bytes`. The first frame is the
-//! [`Meta`]; the others hold records of the frozen keyspace one after another (see [`crate::format`]); an empty frame ends
-//! the file. A missing end, a wrong checksum or an unknown version is an error that names the file, never an empty or
-//! partial state.
+//! A file is a [`FileHeader`] with the cluster version, then frames of `length, CRC-32, bytes`. The first frame is the
+//! [`SnapshotHeader`], the others hold keyspace records (see [`crate::format`]), and an empty frame ends the file.
+//! Truncation, a wrong checksum or an unknown version is an error that names the file; partial state is never loaded.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
@@ -14,69 +13,60 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::background;
-use super::sessions::Sessions;
-use crate::format::{self, FirstLine, Unusable, Version, record, written_as};
-use crate::keyspace::backup::frame::{HEAD_BYTES, Head};
-use crate::keyspace::{Check, Frozen, Keyspace, Memory, Record};
+use super::batch_dedup::BatchDeduplicator;
+use crate::format::{self, FileFormatError, FileHeader, Version, record, with_encoding_version};
+use crate::keyspace::backup::frame::{FRAME_HEADER_BYTES, FrameHeader};
+use crate::keyspace::{BackupValidator, HistoryLimits, Keyspace, KeyspaceRecord, KeyspaceSnapshot};
 use crate::raft::data_version;
 use crate::raft::types::{RaftLogId, RaftMembership};
 
-/// What it is called in the first line.
-const WHAT: &str = "snapshot";
+const FILE_KIND: &str = "snapshot";
 
-/// The number of the form.
-const FORM: u16 = 2;
+const FORMAT_VERSION: u16 = 2;
 
-/// No first line is longer, in bytes.
-const LINE_LIMIT: u64 = 64;
+const MAX_HEADER_BYTES: u64 = 64;
 
-/// Frames are closed when they have reached this many bytes.
+/// Size at which the writer closes a frame.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// No frame is longer: a longer one is damage. A record is at most a value of some 10 MiB, twice.
-const FRAME_LIMIT: usize = 64 << 20;
+/// A longer frame is corrupt. The largest record holds two values of about 10 MiB.
+const MAX_FRAME_BYTES: usize = 64 << 20;
 
-/// What a snapshot covers. New fields go to the end.
+/// Raft state at the snapshot's last entry. New fields must be appended.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Meta {
-    /// The last entry that is in it.
+pub struct SnapshotHeader {
+    /// Last log entry included in the snapshot.
     pub last: Option<RaftLogId>,
-    /// The membership at that entry.
     pub membership: RaftMembership,
-    /// The batches applied by that entry.
-    pub sessions: Sessions,
+    pub sessions: BatchDeduplicator,
 }
 
-/// Writes a snapshot to `path`, complete and durable when this returns.
-///
-/// # Errors
-/// The disk fails; `path` is then as it was.
-pub fn write(path: &Path, meta: &Meta, frozen: &Frozen) -> io::Result<()> {
+/// Writes a snapshot to `path` atomically and durably.
+pub fn write(path: &Path, meta: &SnapshotHeader, frozen: &KeyspaceSnapshot) -> io::Result<()> {
     write_in_parts(path, meta, frozen, |part| {
         while part()? {}
         Ok(())
     })
 }
 
-/// Writes one part of a snapshot; `false` when there is nothing left.
-pub type Part<'a> = dyn FnMut() -> io::Result<bool> + Send + 'a;
+/// Writes the next frame of a snapshot. Returns `false` when none is left.
+pub type WriteStep<'a> = dyn FnMut() -> io::Result<bool> + Send + 'a;
 
-/// As [`write`]; `pace` does the parts one after the other until nothing is left, wherever it likes to.
-///
-/// # Errors
-/// The disk fails, or `pace` does; `path` is then as it was.
+/// Like [`write()`], but `pace` controls the writing. It must call the step, on any thread, until that returns `false`.
 pub fn write_in_parts(
     path: &Path,
-    meta: &Meta,
-    frozen: &Frozen,
-    pace: impl FnOnce(&mut Part) -> io::Result<()>,
+    meta: &SnapshotHeader,
+    frozen: &KeyspaceSnapshot,
+    pace: impl FnOnce(&mut WriteStep) -> io::Result<()>,
 ) -> io::Result<()> {
     let unfinished = path.with_extension("part");
     let mut out = BufWriter::new(File::create(&unfinished)?);
-    out.write_all(&FirstLine { what: WHAT, form: FORM, version: frozen.version() }.to_bytes())?;
-    // A member that cannot do more than the cluster's version may get it.
-    let head = written_as(frozen.version(), || format::encode(meta).map_err(io::Error::other))?;
-    frame(&mut out, &head)?;
+    out.write_all(
+        &FileHeader { kind: FILE_KIND, form: FORMAT_VERSION, version: frozen.version() }.to_bytes(),
+    )?;
+    // Encode for the cluster version, since an older member may receive this snapshot.
+    let head = with_encoding_version(frozen.version(), || format::encode(meta).map_err(io::Error::other))?;
+    write_frame(&mut out, &head)?;
     let mut records = frozen.records();
     let mut bytes = Vec::with_capacity(FRAME_BYTES * 2);
     let mut gather = move || -> io::Result<Vec<u8>> {
@@ -88,26 +78,23 @@ pub fn write_in_parts(
         Ok(std::mem::replace(&mut bytes, Vec::with_capacity(FRAME_BYTES * 2)))
     };
     let mut part = || {
-        // Here, because it holds for the thread that writes.
-        let bytes = written_as(frozen.version(), &mut gather)?;
+        // The encoding version is thread-local, so set it in each step.
+        let bytes = with_encoding_version(frozen.version(), &mut gather)?;
         if bytes.is_empty() {
             return Ok(false);
         }
-        frame(&mut out, &bytes)?;
-        // In parts, so that the log's flushes come in between.
+        write_frame(&mut out, &bytes)?;
+        // Sync each frame, so that log flushes do not queue behind one large sync.
         out.get_ref().sync_data()?;
         Ok(true)
     };
     pace(&mut part)?;
-    frame(&mut out, &[])?;
+    write_frame(&mut out, &[])?;
     out.into_inner()?.sync_all()?;
     publish(&unfinished, path)
 }
 
-/// Gives a complete file its final name, durably.
-///
-/// # Errors
-/// The disk fails.
+/// Durably renames the complete file `part` to `path`.
 pub fn publish(part: &Path, path: &Path) -> io::Result<()> {
     std::fs::rename(part, path)?;
     match path.parent() {
@@ -116,38 +103,28 @@ pub fn publish(part: &Path, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Reads a snapshot back whole.
-///
-/// # Errors
-/// The file cannot be read or is damaged; the error names it.
-pub fn load(path: &Path, history: impl Into<Memory>) -> io::Result<(Meta, Keyspace)> {
-    let named = |e| named(path, e);
+pub fn load(path: &Path, history: impl Into<HistoryLimits>) -> io::Result<(SnapshotHeader, Keyspace)> {
+    let named = |e| with_path(path, e);
     let mut input = BufReader::new(File::open(path).map_err(named)?);
     read_all(&mut input, history.into()).map_err(named)
 }
 
-/// Reads only what a snapshot covers.
-///
-/// # Errors
-/// The file cannot be read or its head is damaged; the error names it.
-pub fn read_meta(path: &Path) -> io::Result<Meta> {
-    let named = |e| named(path, e);
+/// Reads only the snapshot's header.
+pub fn read_meta(path: &Path) -> io::Result<SnapshotHeader> {
+    let named = |e| with_path(path, e);
     read_head(&mut BufReader::new(File::open(path).map_err(named)?)).map_err(named)
 }
 
-/// Compares all checksums, and tells what the snapshot covers.
-///
-/// # Errors
-/// The file cannot be read or is damaged; the error names it.
-pub fn check(path: &Path) -> io::Result<Meta> {
-    let named = |e| named(path, e);
+/// Verifies all checksums and returns the header.
+pub fn check(path: &Path) -> io::Result<SnapshotHeader> {
+    let named = |e| with_path(path, e);
     let mut input = BufReader::new(File::open(path).map_err(named)?);
     let meta = read_head(&mut input).map_err(named)?;
     while !next_frame(&mut input).map_err(named)?.is_empty() {}
     Ok(meta)
 }
 
-fn named(path: &Path, error: io::Error) -> io::Error {
+fn with_path(path: &Path, error: io::Error) -> io::Error {
     let file = path.display();
     let text = match error.kind() {
         io::ErrorKind::UnexpectedEof => format!("snapshot {file}: damaged: it ends too soon"),
@@ -156,24 +133,23 @@ fn named(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), text)
 }
 
-fn read_head(input: &mut impl BufRead) -> io::Result<Meta> {
+fn read_head(input: &mut impl BufRead) -> io::Result<SnapshotHeader> {
     let mut line = Vec::new();
-    input.take(LINE_LIMIT).read_until(b'\n', &mut line)?;
-    match FirstLine::parse(WHAT, FORM, &line) {
+    input.take(MAX_HEADER_BYTES).read_until(b'\n', &mut line)?;
+    match FileHeader::parse(FILE_KIND, FORMAT_VERSION, &line) {
         Ok(Some(_)) => format::decode(&next_frame(input)?).map_err(damaged),
         Ok(None) => Err(io::ErrorKind::UnexpectedEof.into()),
-        Err(foreign @ Unusable::Foreign { .. }) => Err(damaged(foreign)),
+        Err(foreign @ FileFormatError::WrongKind { .. }) => Err(damaged(foreign)),
         Err(other) => Err(io::Error::new(io::ErrorKind::InvalidData, other)),
     }
 }
 
-/// Reads all of a snapshot.
-///
-/// # Errors
-/// It is damaged.
-pub(super) fn read_all(input: &mut impl BufRead, history: Memory) -> io::Result<(Meta, Keyspace)> {
+pub(super) fn read_all(
+    input: &mut impl BufRead,
+    history: HistoryLimits,
+) -> io::Result<(SnapshotHeader, Keyspace)> {
     let meta = read_head(input)?;
-    let (mut keyspace, mut check) = (Keyspace::new(history), Check::default());
+    let (mut keyspace, mut check) = (Keyspace::new(history), BackupValidator::default());
     loop {
         let bytes = next_frame(input)?;
         if bytes.is_empty() {
@@ -184,8 +160,11 @@ pub(super) fn read_all(input: &mut impl BufRead, history: Memory) -> io::Result<
         while !rest.is_empty() {
             let (record, after) = record::split(rest).ok_or_else(|| damaged("a record is cut off"))?;
             let record = format::decode(record).map_err(damaged)?;
-            // What backups hold as well must be a keyspace here, too: it may come from another member.
-            if matches!(record, Record::Head { .. } | Record::Node(_) | Record::Auth(_)) {
+            // Validate these records as for a backup, since the snapshot may come from a peer.
+            if matches!(
+                record,
+                KeyspaceRecord::Head { .. } | KeyspaceRecord::Node(_) | KeyspaceRecord::Auth(_)
+            ) {
                 check.accept(&record).map_err(damaged)?;
             }
             keyspace.restore(record).map_err(damaged)?;
@@ -194,23 +173,23 @@ pub(super) fn read_all(input: &mut impl BufRead, history: Memory) -> io::Result<
     }
 }
 
-fn frame(out: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
-    let head = Head::of(bytes).filter(|_| bytes.len() <= FRAME_LIMIT);
+fn write_frame(out: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
+    let head = FrameHeader::encode(bytes).filter(|_| bytes.len() <= MAX_FRAME_BYTES);
     let head = head.ok_or_else(|| io::Error::other("a record is too large for a snapshot"))?;
     out.write_all(&head)?;
     out.write_all(bytes)
 }
 
 fn next_frame(input: &mut impl Read) -> io::Result<Vec<u8>> {
-    let mut head = [0; HEAD_BYTES];
+    let mut head = [0; FRAME_HEADER_BYTES];
     input.read_exact(&mut head)?;
-    let head = Head::parse(head);
-    if head.length > FRAME_LIMIT {
+    let head = FrameHeader::parse(head);
+    if head.length > MAX_FRAME_BYTES {
         return Err(damaged("a frame is too long"));
     }
     let mut bytes = vec![0; head.length];
     input.read_exact(&mut bytes)?;
-    if !head.fits(&bytes) {
+    if !head.matches(&bytes) {
         return Err(damaged("a checksum does not match"));
     }
     Ok(bytes)
@@ -220,49 +199,47 @@ fn damaged(why: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("damaged: {why}"))
 }
 
-/// The folder of snapshots: at most one whole one at rest. Clones share what is being sent.
+/// The snapshot directory, which holds at most one snapshot when idle. Clones share the list of outgoing transfers.
 #[derive(Clone, Debug)]
-pub struct Folder(PathBuf, Arc<Mutex<Vec<Sent>>>);
+pub struct SnapshotDir(PathBuf, Arc<Mutex<Vec<ActiveTransfer>>>);
 
-/// How much room snapshots take, in bytes.
+/// Disk usage of snapshots, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sizes {
-    /// All whole ones.
-    pub whole: u64,
-    /// All unfinished ones.
+pub struct SnapshotSizes {
+    pub complete: u64,
     pub unfinished: u64,
-    /// The newest whole one.
+    /// Size of the newest complete snapshot.
     pub newest: u64,
 }
 
 /// A snapshot that is being sent.
 #[derive(Debug)]
-struct Sent {
+struct ActiveTransfer {
     path: PathBuf,
     number: u64,
     stop: CancellationToken,
 }
 
-/// As long as this is kept, a snapshot is being sent and its file stays.
+/// Protects a snapshot file from deletion while it is being sent.
 #[derive(Debug)]
-pub struct Sending {
-    folder: Folder,
+pub struct TransferGuard {
+    folder: SnapshotDir,
     number: u64,
     stop: CancellationToken,
 }
 
-impl Sending {
-    /// Waits until it is no longer worth its room to go on.
+impl TransferGuard {
+    /// Waits until the transfer is cancelled to free disk space.
     pub async fn stopped(&self) {
         self.stop.cancelled().await;
     }
 }
 
-impl Drop for Sending {
+impl Drop for TransferGuard {
     fn drop(&mut self) {
-        self.folder.sent().retain(|sent| sent.number != self.number);
+        self.folder.transfers().retain(|sent| sent.number != self.number);
         let folder = self.folder.clone();
-        background::aside(move || {
+        background::run_detached(move || {
             if let Err(error) = folder.keep_newest() {
                 tracing::warn!(%error, "cannot remove an old snapshot");
             }
@@ -270,11 +247,8 @@ impl Drop for Sending {
     }
 }
 
-impl Folder {
-    /// Opens or makes the folder; removes what an interrupted run left half written.
-    ///
-    /// # Errors
-    /// The folder cannot be made or read.
+impl SnapshotDir {
+    /// Opens or creates the directory and deletes leftover partial files.
     pub fn open(path: PathBuf) -> io::Result<Self> {
         std::fs::create_dir_all(&path)?;
         let folder = Self::at(path);
@@ -289,42 +263,31 @@ impl Folder {
         Self(path, Arc::default())
     }
 
-    /// Takes note in the data folder that a snapshot of this version is about to come.
-    ///
-    /// # Errors
-    /// This process does not know the version, or the disk fails.
-    pub fn prepare(&self, version: Version) -> io::Result<()> {
+    /// Raises the data directory's version. Call this before storing a snapshot of `version`.
+    pub fn record_version(&self, version: Version) -> io::Result<()> {
         self.0.parent().map_or(Ok(()), |data_dir| data_version::raise(data_dir, version))
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// Where the snapshot that ends at `last` lies. Names sort by index.
-    pub fn place(&self, last: Option<RaftLogId>) -> PathBuf {
+    /// Returns the path of the snapshot that ends at `last`. File names sort by index.
+    pub fn path_for(&self, last: Option<RaftLogId>) -> PathBuf {
         let index = last.map_or(0, |id| id.index);
         self.0.join(format!("{index:020}.snap"))
     }
 
-    /// A fresh name for a snapshot that is being received.
-    pub fn incoming(&self, id: u64) -> PathBuf {
+    /// Returns a temporary path for a snapshot that is being received.
+    pub fn incoming_path(&self, id: u64) -> PathBuf {
         self.0.join(format!("incoming-{id:016x}.part"))
     }
 
-    /// The newest snapshot.
-    ///
-    /// # Errors
-    /// The folder cannot be read.
     pub fn newest(&self) -> io::Result<Option<PathBuf>> {
         Ok(self.files("snap")?.pop())
     }
 
-    /// Calls `read` on the newest snapshot. Tries again if a newer one has replaced the file since the folder was listed.
-    ///
-    /// # Errors
-    /// The folder cannot be read, or `read` fails for another reason.
+    /// Calls `read` on the newest snapshot. Retries if a newer snapshot replaces the file concurrently.
     pub fn read_newest<T>(&self, read: impl Fn(&Path) -> io::Result<T>) -> io::Result<Option<(PathBuf, T)>> {
         while let Some(path) = self.newest()? {
             match read(&path) {
@@ -336,64 +299,56 @@ impl Folder {
         Ok(None)
     }
 
-    fn sent(&self) -> MutexGuard<'_, Vec<Sent>> {
+    fn transfers(&self) -> MutexGuard<'_, Vec<ActiveTransfer>> {
         self.1.lock().expect("list of sent snapshots lock poisoned")
     }
 
-    /// A snapshot is about to be sent.
-    pub fn send(&self, path: &Path) -> Sending {
-        let mut sent = self.sent();
+    pub fn begin_transfer(&self, path: &Path) -> TransferGuard {
+        let mut sent = self.transfers();
         let number = sent.last().map_or(0, |last| last.number + 1);
         let stop = CancellationToken::new();
-        sent.push(Sent { path: path.to_path_buf(), number, stop: stop.clone() });
-        Sending { folder: self.clone(), number, stop }
+        sent.push(ActiveTransfer { path: path.to_path_buf(), number, stop: stop.clone() });
+        TransferGuard { folder: self.clone(), number, stop }
     }
 
-    /// Has the sending of all but the newest snapshot ended: they take room. Who gets one begins anew, with the newest.
+    /// Cancels transfers of all but the newest snapshot to free disk space. They restart with the newest one.
     pub fn stop_sending_older(&self) {
         let Ok(newest) = self.newest() else { return };
-        for sent in self.sent().iter().filter(|sent| Some(&sent.path) != newest.as_ref()) {
-            tracing::warn!(file = %sent.path.display(), "an old snapshot is not sent to its end: the disk needs its room");
+        for sent in self.transfers().iter().filter(|sent| Some(&sent.path) != newest.as_ref()) {
+            tracing::warn!(file = %sent.path.display(), "aborting the transfer of an old snapshot to free disk space");
             sent.stop.cancel();
         }
     }
 
-    /// How much room the snapshots take.
-    ///
-    /// # Errors
-    /// The disk fails.
-    pub fn sizes(&self) -> io::Result<Sizes> {
+    pub fn sizes(&self) -> io::Result<SnapshotSizes> {
         let newest = self.newest()?;
-        let mut sizes = Sizes::default();
+        let mut sizes = SnapshotSizes::default();
         for entry in std::fs::read_dir(&self.0)? {
             let entry = entry?;
-            // A file may go while it is looked at.
+            // The file may be deleted concurrently.
             let (path, length) = (entry.path(), entry.metadata().map_or(0, |meta| meta.len()));
             if newest.as_ref() == Some(&path) {
                 sizes.newest = length;
             }
             let whole = path.extension().is_some_and(|extension| extension == "snap");
-            *(if whole { &mut sizes.whole } else { &mut sizes.unfinished }) += length;
+            *(if whole { &mut sizes.complete } else { &mut sizes.unfinished }) += length;
         }
         Ok(sizes)
     }
 
-    /// Removes every snapshot but the newest and those that are being sent: one that was begun earlier may be finished
-    /// after a newer one came from the leader, and the log behind it is gone by then. Whoever is about to send one that
-    /// goes finds no file, and begins anew with the newest. Takes a while where they are large.
-    ///
-    /// # Errors
-    /// The disk fails.
+    /// Deletes all snapshots except the one with the highest index and those being sent. The index decides because a
+    /// local snapshot can finish after a newer one arrived from the leader. A transfer that finds its file deleted
+    /// restarts. Slow for large files.
     pub fn keep_newest(&self) -> io::Result<()> {
         let mut files = self.files("snap")?;
         files.pop();
         {
-            let sent = self.sent();
+            let sent = self.transfers();
             files.retain(|file| !sent.iter().any(|sent| sent.path == *file));
         }
         for file in files {
             match std::fs::remove_file(file) {
-                // Somebody else who has just finished one was faster.
+                // A concurrent call already deleted the file.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed?,
             }
@@ -416,19 +371,23 @@ impl Folder {
 mod tests {
     use super::*;
     use crate::clock::Stamp;
-    use crate::keyspace::{Command, Content, Key};
+    use crate::keyspace::{Command, Key, WriteContent};
     use crate::raft::types::Peer;
 
-    fn sample() -> (Meta, Keyspace) {
+    fn sample() -> (SnapshotHeader, Keyspace) {
         let mut keyspace = Keyspace::new(100);
         for n in 0..50 {
             let key = Key::parse(format!("/d/{n}").as_bytes()).unwrap();
-            let content = Content { value: vec![n; 100_000].into(), ..Content::default() };
+            let content = WriteContent { value: vec![n; 100_000].into(), ..WriteContent::default() };
             keyspace
                 .apply(&Command::Set { key, dir: false, content }, Stamp::default(), &mut Vec::new())
                 .unwrap();
         }
-        let meta = Meta { last: None, membership: RaftMembership::default(), sessions: Sessions::default() };
+        let meta = SnapshotHeader {
+            last: None,
+            membership: RaftMembership::default(),
+            sessions: BatchDeduplicator::default(),
+        };
         (meta, keyspace)
     }
 
@@ -437,11 +396,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("1.snap");
         let (meta, keyspace) = sample();
-        write(&path, &meta, &keyspace.freeze()).unwrap();
+        write(&path, &meta, &keyspace.snapshot()).unwrap();
         let (read, restored) = load(&path, 100).unwrap();
         assert_eq!(read, meta);
         assert_eq!(check(&path).unwrap(), meta);
-        assert!(restored.freeze().records().eq(keyspace.freeze().records()));
+        assert!(restored.snapshot().records().eq(keyspace.snapshot().records()));
     }
 
     #[test]
@@ -449,12 +408,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("1.snap");
         let (mut meta, keyspace) = sample();
-        write(&path, &meta, &keyspace.freeze()).unwrap();
-        let name = "x".repeat(FRAME_LIMIT);
+        write(&path, &meta, &keyspace.snapshot()).unwrap();
+        let name = "x".repeat(MAX_FRAME_BYTES);
         let nodes = std::collections::BTreeMap::from([(1, Peer { name, peer_urls: Vec::new() })]);
         let membership = openraft::Membership::new(vec![[1].into()], nodes).unwrap();
         meta.membership = RaftMembership::new(None, membership);
-        let error = write(&path, &meta, &keyspace.freeze()).unwrap_err().to_string();
+        let error = write(&path, &meta, &keyspace.snapshot()).unwrap_err().to_string();
         assert!(error.contains("too large"), "{error}");
         assert!(load(&path, 100).is_ok(), "what was there stays");
     }
@@ -464,7 +423,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("1.snap");
         let (meta, keyspace) = sample();
-        write(&path, &meta, &keyspace.freeze()).unwrap();
+        write(&path, &meta, &keyspace.snapshot()).unwrap();
         let whole = std::fs::read(&path).unwrap();
         for at in (0..whole.len()).step_by(whole.len() / 97) {
             let mut bytes = whole.clone();
@@ -482,7 +441,7 @@ mod tests {
     fn half_written_files_are_cleared_and_only_the_newest_is_kept() {
         let root = tempfile::tempdir().unwrap();
         std::fs::write(root.path().join("x.part"), "half").unwrap();
-        let folder = Folder::open(root.path().to_path_buf()).unwrap();
+        let folder = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         for name in ["00000000000000000009.snap", "00000000000000000010.snap"] {
             std::fs::write(root.path().join(name), "").unwrap();
         }
@@ -495,20 +454,20 @@ mod tests {
     #[test]
     fn whoever_has_sent_a_snapshot_does_not_wait_for_its_removal() {
         let root = tempfile::tempdir().unwrap();
-        let folder = Folder::open(root.path().to_path_buf()).unwrap();
+        let folder = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         let old = root.path().join("00000000000000000009.snap");
         for path in [&old, &root.path().join("00000000000000000010.snap")] {
             std::fs::write(path, "").unwrap();
         }
         let runtime = tokio::runtime::Builder::new_multi_thread().max_blocking_threads(1).build().unwrap();
-        // The thread that removes has something else to do first.
+        // Keep the deleting thread busy.
         let (done, busy) = std::sync::mpsc::channel::<()>();
         let busy = runtime.spawn_blocking(move || busy.recv());
-        let sending = folder.send(&old);
+        let sending = folder.begin_transfer(&old);
         folder.keep_newest().unwrap();
         assert!(old.exists(), "it is being sent");
         runtime.block_on(async { drop(sending) });
-        assert!(old.exists() && folder.sent().is_empty());
+        assert!(old.exists() && folder.transfers().is_empty());
         done.send(()).unwrap();
         runtime.block_on(busy).unwrap().unwrap();
         let until = std::time::Instant::now() + std::time::Duration::from_secs(30);
@@ -521,7 +480,7 @@ mod tests {
     #[test]
     fn a_snapshot_that_is_replaced_between_listing_and_opening_is_no_error() {
         let root = tempfile::tempdir().unwrap();
-        let folder = Folder::open(root.path().to_path_buf()).unwrap();
+        let folder = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         let [old, new] = [1, 2].map(|index| root.path().join(format!("{index:020}.snap")));
         std::fs::write(&old, "old").unwrap();
         let read_late = |path: &Path| {

@@ -1,111 +1,94 @@
-//! Why somebody gets no certificate, in words that say what to do.
+//! Errors of joining and certificate renewal. The messages tell the operator what to do.
 
 use std::io;
 use std::path::PathBuf;
 
 use crate::ids::MachineId;
-use crate::model::Moment;
-use crate::model::token::Spent;
+use crate::model::RecordTime;
+use crate::model::token::TokenRejection;
 use crate::store::{HashError, StoreError};
 use crate::trust::authority::AuthorityError;
 
-/// Why somebody gets no certificate.
+/// Reason why no certificate is issued.
 #[derive(Debug, thiserror::Error)]
 pub enum AdmissionError {
-    /// There is no token with this secret.
     #[error(
         "no such token is known here: it has ended, or is another cluster's; make another one on a machine that has joined \
          (muster token create)"
     )]
-    Unknown,
-    /// The token lets nobody in any more.
+    UnknownToken,
     #[error(transparent)]
-    Spent(#[from] Spent),
-    /// Certificates rest on clocks.
+    TokenUnusable(#[from] TokenRejection),
+    /// The clocks differ too much for certificate validity periods to work.
     #[error(
         "it is {theirs} by the clock of this machine and {ours} by the cluster's: set it (timedatectl set-ntp true)"
     )]
-    Clocks {
-        /// What the machine says.
-        theirs: Moment,
-        /// What this node says.
-        ours: Moment,
+    ClockSkew {
+        /// Time on the joining machine.
+        theirs: RecordTime,
+        /// Time on this node.
+        ours: RecordTime,
     },
-    /// Somebody else has this machine's id.
     #[error(
         "machine {id} is here already and alive: {hostname}. Two machines must not have one id; if this one was copied from \
          that one: rm /etc/machine-id && systemd-machine-id-setup, reboot, and join again"
     )]
-    Alive {
-        /// The id.
+    MachineIdInUse {
         id: MachineId,
-        /// The host name of the other one.
+        /// Host name of the machine that already uses the id.
         hostname: String,
     },
-    /// Somebody with this machine's id has a node of the store.
+    /// A machine with the same id already runs a store node.
     #[error(
         "a machine with the id {id} is a member of the store already, and was let in before with other keys. If that is this one, set up \
          anew: take the old one out on another machine (muster machine remove {id}), and join again"
     )]
-    Occupied {
-        /// The id.
-        id: MachineId,
-    },
+    StoreNodeExists { id: MachineId },
     /// The machine was removed.
     #[error(
         "this machine was removed from the cluster: run `muster leave --force` on it, and join with another token"
     )]
-    Barred,
-    /// The certificate is good for its renewal alone.
+    Revoked,
+    /// An expired certificate is accepted only for its own renewal.
     #[error("the certificate that was shown has expired: renew it first (muster cert renew)")]
-    Ended,
-    /// Somebody has removed the user that the certificate is for.
+    CertificateExpired,
+    /// The certificate's user was deleted.
     #[error("there is no user {name} any more")]
     NoUser {
-        /// The common name.
+        /// Common name of the certificate.
         name: String,
     },
-    /// The certificate is not one of the cluster's own authority.
     #[error(
         "the certificate that was shown was not signed by the cluster's own authority: who signed it renews it"
     )]
-    Foreign,
-    /// The authority's key was used elsewhere.
+    ForeignCa,
+    /// The CA key signed the certificate, but the cluster did not issue it or has replaced it.
     #[error(
         "the certificate that was shown was not given by this cluster, or was replaced: it is another's copy, or was made with a copy of the \
          authority's key. If this machine has no other: muster leave --force, and muster join with a new token"
     )]
-    Forged,
-    /// This node has no authority's key.
+    NotIssuedHere,
+    /// This node cannot read the CA certificate or key.
     #[error("this node of the store signs no certificates: {} cannot be read ({cause})", path.display())]
     NoAuthority {
-        /// Where the certificates or the key should be.
         path: PathBuf,
-        /// What the system says.
         #[source]
         cause: io::Error,
     },
-    /// What was sent is no signing request that can be signed.
+    /// The signing request is invalid.
     #[error("{0}")]
     Request(#[source] AuthorityError),
-    /// The authority cannot sign.
+    /// The CA failed to sign.
     #[error("{0}")]
     Authority(#[source] AuthorityError),
-    /// A record is not what it should be.
     #[error("the record {key} cannot be read: {cause}")]
-    Record {
-        /// Its key.
-        key: String,
-        /// What is wrong with it.
-        cause: serde_json::Error,
-    },
-    /// Too many others change the same record.
+    Record { key: String, cause: serde_json::Error },
+    /// Every compare-and-swap attempt lost to a concurrent write.
     #[error("too many machines join at once: try again")]
     Contended,
-    /// No password can be hashed for the user that the machine is.
+    /// Generating or hashing the password of the machine's user failed.
     #[error("the machine's user cannot be made: {0}")]
     User(String),
-    /// The store does not answer.
     #[error(transparent)]
     Store(#[from] StoreError),
 }

@@ -1,72 +1,60 @@
-//! The authority: its certificates as the keyspace has them, its keys as they lie on this node. Both are read whenever they are
-//! needed, which is seldom, so that new ones need no restart.
+//! Loads the CA: certificates from the keyspace, private keys from local files. Both are rarely needed and are read on
+//! each use, so a rotation needs no restart.
 
 use std::path::{Path, PathBuf};
 
 use super::AdmissionError;
-use crate::model::certificate::{AUTHORITY, Trusted};
+use crate::model::certificate::{AUTHORITY, AuthorityRecord};
 use crate::store::{Consistency, Store};
-use crate::trust::authority::{Authority, Key};
+use crate::trust::authority::{CertificateAuthority, PrivateKey};
 
-/// What the file is called in the folder that systemd makes for the node while it runs (systemd.exec(5), RuntimeDirectory=):
-/// there the key is put that lies sealed.
-const HANDED_OVER: &str = "authority.key";
+/// Name of the unsealed CA key in the service's runtime directory (systemd.exec(5), RuntimeDirectory=).
+const RUNTIME_KEY_FILE_NAME: &str = "authority.key";
 
-/// The authority that signs.
-pub(super) struct Signer {
-    /// Signs.
-    pub authority: Authority,
-    /// All certificates that are to be trusted, in PEM.
+pub(super) struct CertificateSigner {
+    pub authority: CertificateAuthority,
+    /// All trusted CA certificates, in PEM.
     pub trusted: String,
 }
 
 impl Store {
-    /// The authority.
-    ///
-    /// # Errors
-    /// This node has none, or its files cannot be used.
-    pub(super) async fn signer(&self) -> Result<Signer, AdmissionError> {
-        let trusted = self.known_certificates().await?;
-        let keys = Key::read_all(&self.authority_keys().await?).map_err(AdmissionError::Authority)?;
-        let authority = Authority::read(&trusted, &keys).map_err(AdmissionError::Authority)?;
-        Ok(Signer { authority, trusted })
+    /// Loads the CA for signing. Fails if this node has no usable CA files.
+    pub(super) async fn signer(&self) -> Result<CertificateSigner, AdmissionError> {
+        let trusted = self.local_ca_certificates().await?;
+        let keys = PrivateKey::read_all(&self.authority_keys().await?).map_err(AdmissionError::Authority)?;
+        let authority = CertificateAuthority::read(&trusted, &keys).map_err(AdmissionError::Authority)?;
+        Ok(CertificateSigner { authority, trusted })
     }
 
-    /// The authority's key in PEM, two of them while it changes: the secret that the whole cluster rests on.
-    ///
-    /// # Errors
-    /// As [`Store::trusted_certificates`].
+    /// Returns the CA's private key in PEM, or two keys during a rotation. The key gives full access to the cluster.
     pub async fn authority_keys(&self) -> Result<String, AdmissionError> {
-        text(key_file(&self.authority.key_file)).await
+        read_pem(key_file(&self.authority.key_file)).await
     }
 
-    /// The certificates that are trusted, in PEM; the first one signs.
-    ///
-    /// # Errors
-    /// This node has none, or does not know the latest.
+    /// Returns the trusted CA certificates in PEM, the signing CA first. The read is linearizable.
     pub async fn trusted_certificates(&self) -> Result<String, AdmissionError> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.known_certificates().await
+        self.local_ca_certificates().await
     }
 
-    /// As [`Store::trusted_certificates`], as they were applied here.
-    async fn known_certificates(&self) -> Result<String, AdmissionError> {
-        match self.record::<Trusted>(AUTHORITY)? {
+    /// Like [`Store::trusted_certificates`], but reads the local state.
+    async fn local_ca_certificates(&self) -> Result<String, AdmissionError> {
+        match self.record::<AuthorityRecord>(AUTHORITY)? {
             Some(record) => Ok(record.value.certificates),
-            // It is not written down yet, or is somebody else's.
-            None => text(self.authority.cert_file.clone()).await,
+            // The CA is not recorded yet, or is external.
+            None => read_pem(self.authority.cert_file.clone()).await,
         }
     }
 }
 
-/// The key that was handed over to this node, if there is one, before `given`.
+/// Returns the key file in the runtime directory if it exists, otherwise `given`.
 fn key_file(given: &Path) -> PathBuf {
     let handed_over =
-        std::env::var_os("RUNTIME_DIRECTORY").map(|folder| Path::new(&folder).join(HANDED_OVER));
+        std::env::var_os("RUNTIME_DIRECTORY").map(|folder| Path::new(&folder).join(RUNTIME_KEY_FILE_NAME));
     handed_over.filter(|path| path.exists()).unwrap_or_else(|| given.into())
 }
 
-async fn text(path: PathBuf) -> Result<String, AdmissionError> {
+async fn read_pem(path: PathBuf) -> Result<String, AdmissionError> {
     let read = tokio::fs::read_to_string(&path).await;
     read.map_err(|cause| AdmissionError::NoAuthority { path, cause })
 }

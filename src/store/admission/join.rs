@@ -1,71 +1,70 @@
-//! A machine that has a join token is let in: the token is counted, and certificates are signed for exactly what the
-//! machine is.
+//! Admits a machine that presents a join token: records the token use and issues the certificates for the machine's
+//! roles.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 
 use super::AdmissionError;
-use super::files::Signer;
-use super::records::{Record, TRIES};
+use super::files::CertificateSigner;
+use super::records::{MAX_CAS_ATTEMPTS, StoredRecord};
 use crate::clock::wall_time;
-use crate::ids::{Admission, MachineId};
+use crate::ids::{AdmissionId, MachineId};
 use crate::model::certificate::{
-    self, Admitted, Barred, Holding, JoinAnswer, JoinRequest, KEPT_SECONDS, Keys, Requests, StoreAnswer,
+    self, ADMISSION_TTL_SECONDS, AdmissionRecord, CertificateRequests, HeldAuthorities, IssuedKeys,
+    JoinRequest, JoinResponse, RevocationRecord, StoreCertificates,
 };
-use crate::model::claim::{Owner, owner};
+use crate::model::duplicate_id::{PresenceOwner, presence_owner};
 use crate::model::machine::MachineInfo;
-use crate::model::seat::{Occupied, SEATS, Seat, Seats};
-use crate::model::token::{self, JoinToken, KEPT_AFTER, Part, Use};
-use crate::model::{self, Moment};
+use crate::model::store_nodes::{STORE_NODES, StoreNodeEntry, StoreNodeExists, StoreNodes};
+use crate::model::token::{self, JoinRole, JoinToken, TOKEN_RETENTION_SECONDS, TokenUse};
+use crate::model::{self, RecordTime};
 use crate::store::{Consistency, Store};
-use crate::trust::authority::{LIFETIME, SigningRequest, Subject, draw_admission};
-use crate::trust::token::Secret;
+use crate::trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, SigningRequest, new_admission_id};
+use crate::trust::token::JoinSecret;
 
-/// How long an answer to a wrong secret takes: nobody but the one who guesses waits for it.
-const GUESS_PAUSE: Duration = Duration::from_secs(1);
+/// Delays the response to a wrong token, to slow down guessing. Other requests are not delayed.
+const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 
-/// How far a machine's clock may be off: half of what certificates begin early by.
-const CLOCK_SKEW: Duration = Duration::from_secs(150);
+/// Half of the time by which certificates are backdated.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(150);
 
-/// The boot id of nobody.
-const NO_BOOT: &str = "";
+/// Matches no real boot id.
+const NO_BOOT_ID: &str = "";
 
-/// What a machine wants signed.
-struct Wanted {
+struct JoinSigningRequests {
     machine: SigningRequest,
     store: SigningRequest,
     root: SigningRequest,
 }
 
 impl Store {
-    /// Lets a machine in that knows the secret of a join token. The same machine may ask again with the same keys when it
-    /// has not heard the answer.
+    /// Admits a machine that knows a join token's secret. A machine that lost the response may retry with the same keys.
     ///
     /// # Errors
-    /// See [`AdmissionError`]; a wrong secret is told after a second.
-    pub async fn join(&self, asked: &JoinRequest) -> Result<JoinAnswer, AdmissionError> {
+    /// See [`AdmissionError`]. A wrong secret fails after a delay of one second.
+    pub async fn join(&self, asked: &JoinRequest) -> Result<JoinResponse, AdmissionError> {
         self.wait_for(Consistency::Linearizable).await?;
-        let Some(key) = Secret::read(&asked.secret).map(|secret| token::key(&secret.hash())) else {
-            return self.unknown().await;
+        let Some(key) = JoinSecret::read(&asked.secret).map(|secret| token::key(&secret.hash())) else {
+            return self.reject_unknown_token().await;
         };
-        let Some(token) = self.record::<JoinToken>(&key)? else { return self.unknown().await };
+        let Some(token) = self.record::<JoinToken>(&key)? else { return self.reject_unknown_token().await };
         let signer = self.signer().await?;
         let now = wall_time();
-        let wanted = Wanted::read(&asked.requests).map_err(AdmissionError::Request)?;
+        let wanted = JoinSigningRequests::read(&asked.requests).map_err(AdmissionError::Request)?;
         check_clock(asked.time, now)?;
         let key_hash = wanted.machine.key_id();
-        if !token.value.knows(&asked.machine, &key_hash) {
-            self.check_alone(&asked.machine)?;
+        if !token.value.has_admitted(&asked.machine, &key_hash) {
+            self.require_unused_id(&asked.machine)?;
         }
-        let (admission, token) = self.count(&key, asked, key_hash, now).await?;
-        if self.record::<Barred>(&certificate::barred(&admission))?.is_some() {
-            return Err(AdmissionError::Barred);
+        let (admission, token) = self.use_token(&key, asked, key_hash, now).await?;
+        if self.record::<RevocationRecord>(&certificate::revocation_key(&admission))?.is_some() {
+            return Err(AdmissionError::Revoked);
         }
-        let members = self.seat(asked, &admission, token.part).await?;
+        let members = self.assign_store_node(asked, &admission, token.part).await?;
         let has_store = members.is_some();
         let answer = self.sign(&signer, asked, &wanted, &admission, members, now)?;
-        self.note(asked, &wanted, &admission, has_store, now).await?;
+        self.record_admission(asked, &wanted, &admission, has_store, now).await?;
         self.ensure_users(&asked.machine, has_store).await?;
         tracing::info!(
             machine = %asked.machine, hostname = asked.hostname, %admission, store = has_store,
@@ -74,33 +73,33 @@ impl Store {
         Ok(answer)
     }
 
-    async fn unknown(&self) -> Result<JoinAnswer, AdmissionError> {
-        tokio::time::sleep(GUESS_PAUSE).await;
-        Err(AdmissionError::Unknown)
+    async fn reject_unknown_token(&self) -> Result<JoinResponse, AdmissionError> {
+        tokio::time::sleep(WRONG_TOKEN_DELAY).await;
+        Err(AdmissionError::UnknownToken)
     }
 
-    /// Counts one use of a token. Whoever asks at the same time elsewhere is counted as well, or not let in.
-    async fn count(
+    /// Records one use of a token by compare-and-swap, so that concurrent joins cannot exceed its limit.
+    async fn use_token(
         &self,
         key: &str,
         asked: &JoinRequest,
         key_hash: String,
         now: Timestamp,
-    ) -> Result<(Admission, JoinToken), AdmissionError> {
-        let user = Use {
+    ) -> Result<(AdmissionId, JoinToken), AdmissionError> {
+        let user = TokenUse {
             machine: asked.machine.clone(),
             hostname: asked.hostname.clone(),
             key: key_hash,
-            admission: draw_admission().map_err(AdmissionError::Authority)?,
-            at: Moment::new(now),
+            admission: new_admission_id().map_err(AdmissionError::Authority)?,
+            at: RecordTime::new(now),
         };
-        for _ in 0..TRIES {
+        for _ in 0..MAX_CAS_ATTEMPTS {
             let Some(mut record) = self.record::<JoinToken>(key)? else {
-                return Err(AdmissionError::Unknown);
+                return Err(AdmissionError::UnknownToken);
             };
-            let has_ended = record.seconds_left().is_some_and(|left| left < KEPT_AFTER);
+            let has_ended = record.seconds_left().is_some_and(|left| left < TOKEN_RETENTION_SECONDS);
             let admission = record.value.admit(user.clone(), has_ended)?;
-            // What was just drawn is not known to anybody yet.
+            // An id other than the one just generated means that this is a retry, which needs no write.
             let known = admission != user.admission;
             if known || self.replace_record(key, &record).await? {
                 return Ok((admission, record.value));
@@ -110,37 +109,42 @@ impl Store {
         Err(AdmissionError::Contended)
     }
 
-    /// Refuses a machine whose id another one has that may be alive. Only its key proves that it is the same one: every machine
-    /// can read the boot ids of the others.
-    fn check_alone(&self, id: &MachineId) -> Result<(), AdmissionError> {
-        let info: Option<Record<MachineInfo>> = self.record(&model::machine_info(id))?;
-        // The description lives as long as its directory, which has the lifetime.
-        match owner(info.map(|record| record.value), true, NO_BOOT) {
-            Owner::Nobody | Owner::Us => Ok(()),
-            Owner::Other(other) => Err(AdmissionError::Alive { id: id.clone(), hostname: other.hostname }),
+    /// Fails if a machine that may be alive already has this id. A matching boot id proves nothing, because all machines
+    /// can read it; only the key identifies a machine.
+    fn require_unused_id(&self, id: &MachineId) -> Result<(), AdmissionError> {
+        let info: Option<StoredRecord<MachineInfo>> = self.record(&model::machine_info_key(id))?;
+        // The machine record expires with its directory, which holds the TTL.
+        match presence_owner(info.map(|record| record.value), true, NO_BOOT_ID) {
+            PresenceOwner::Unowned | PresenceOwner::ThisBoot => Ok(()),
+            PresenceOwner::OtherBoot(other) => {
+                Err(AdmissionError::MachineIdInUse { id: id.clone(), hostname: other.hostname })
+            }
         }
     }
 
-    /// Whether the machine is to have a node of the store, and how many others have one then. Whoever joins at the same time
-    /// elsewhere is counted as well.
-    async fn seat(
+    /// Decides whether the machine runs a store node. If so, returns the number of other store nodes. Safe against
+    /// concurrent joins.
+    async fn assign_store_node(
         &self,
         asked: &JoinRequest,
-        admission: &Admission,
-        part: Part,
+        admission: &AdmissionId,
+        part: JoinRole,
     ) -> Result<Option<usize>, AdmissionError> {
-        let seat = Seat { admission: admission.clone(), peer_url: asked.peer_url.clone() };
-        for _ in 0..TRIES {
-            let barred = self.records_below::<Barred>(certificate::BARRED);
-            let barred = barred.iter().filter_map(|(key, _)| certificate::admission_key(key)).collect();
-            let known = self.record::<Seats>(SEATS)?;
+        let seat = StoreNodeEntry { admission: admission.clone(), peer_url: asked.peer_url.clone() };
+        for _ in 0..MAX_CAS_ATTEMPTS {
+            let barred = self.records_below::<RevocationRecord>(certificate::REVOCATIONS);
+            let barred = barred.iter().filter_map(|(key, _)| certificate::parse_admission_key(key)).collect();
+            let known = self.record::<StoreNodes>(STORE_NODES)?;
             let mut seats = known.as_ref().map(|record| record.value.clone()).unwrap_or_default();
-            let others = seats.take(part, &asked.machine, seat.clone(), &barred);
-            let others = others.map_err(|Occupied| AdmissionError::Occupied { id: asked.machine.clone() })?;
+            let others = seats.assign_node(part, &asked.machine, seat.clone(), &barred);
+            let others = others
+                .map_err(|StoreNodeExists| AdmissionError::StoreNodeExists { id: asked.machine.clone() })?;
             let written = match known {
                 Some(record) if record.value == seats => true,
-                Some(record) => self.replace_record(SEATS, &Record { value: seats, ..record }).await?,
-                None => self.create_record(SEATS, &seats).await?,
+                Some(record) => {
+                    self.replace_record(STORE_NODES, &StoredRecord { value: seats, ..record }).await?
+                }
+                None => self.create_record(STORE_NODES, &seats).await?,
             };
             if written {
                 return Ok(others);
@@ -150,69 +154,73 @@ impl Store {
         Err(AdmissionError::Contended)
     }
 
-    /// Signs what the machine is given; `members` is how many the store has without it, if it is to be one.
+    /// Signs the machine's certificates. `members` is the number of other store nodes, or `None` if the machine runs no
+    /// store node.
     fn sign(
         &self,
-        signer: &Signer,
+        signer: &CertificateSigner,
         asked: &JoinRequest,
-        wanted: &Wanted,
-        admission: &Admission,
+        wanted: &JoinSigningRequests,
+        admission: &AdmissionId,
         members: Option<usize>,
         now: Timestamp,
-    ) -> Result<JoinAnswer, AdmissionError> {
-        let sign = |request: &SigningRequest, subject: &Subject| {
+    ) -> Result<JoinResponse, AdmissionError> {
+        let sign = |request: &SigningRequest, subject: &CertificateSubject| {
             signer.authority.sign(request, subject, admission, now).map_err(AdmissionError::Authority)
         };
-        let machine = sign(&wanted.machine, &Subject::Machine(asked.machine.clone()))?;
+        let machine = sign(&wanted.machine, &CertificateSubject::Machine(asked.machine.clone()))?;
         let store = match members {
             None => None,
             Some(members) => {
                 let (id, hostname) = (asked.machine.clone(), asked.hostname.clone());
-                let node = Subject::Store { id, hostname, addresses: wanted.store.addresses().to_vec() };
-                let (store, root) = (sign(&wanted.store, &node)?, sign(&wanted.root, &Subject::Root)?);
-                Some(StoreAnswer { store, root, members })
+                let node =
+                    CertificateSubject::Store { id, hostname, addresses: wanted.store.addresses().to_vec() };
+                let (store, root) =
+                    (sign(&wanted.store, &node)?, sign(&wanted.root, &CertificateSubject::Root)?);
+                Some(StoreCertificates { store, root, members })
             }
         };
         let endpoints = self.members().into_iter().flat_map(|member| member.client_urls).collect();
         let authority = signer.trusted.clone();
-        Ok(JoinAnswer { admission: admission.clone(), machine, store, authority, endpoints })
+        Ok(JoinResponse { admission: admission.clone(), machine, store, authority, endpoints })
     }
 
-    /// Writes down whom certificates were given.
-    async fn note(
+    /// Records the names and public keys of the issued certificates.
+    async fn record_admission(
         &self,
         asked: &JoinRequest,
-        wanted: &Wanted,
-        admission: &Admission,
+        wanted: &JoinSigningRequests,
+        admission: &AdmissionId,
         has_store: bool,
         now: Timestamp,
     ) -> Result<(), AdmissionError> {
         let id = &asked.machine;
-        let mut given = vec![(model::rights::machine_name(id), &wanted.machine)];
+        let mut given = vec![(model::builtin_roles::machine_user_name(id), &wanted.machine)];
         if has_store {
-            given.push((model::rights::store_name(id), &wanted.store));
-            given.push((model::rights::ROOT.into(), &wanted.root));
+            given.push((model::builtin_roles::store_user_name(id), &wanted.store));
+            given.push((model::builtin_roles::ROOT.into(), &wanted.root));
         }
-        let admitted = Admitted {
+        let admitted = AdmissionRecord {
             names: given.iter().map(|(name, _)| name.clone()).collect(),
-            keys: Some(Keys {
-                cluster: self.cluster(),
+            keys: Some(IssuedKeys {
+                cluster: self.cluster_id_hex(),
                 of: given.into_iter().map(|(name, request)| (name, vec![request.key_id()])).collect(),
             }),
             machine: Some(id.clone()),
             hostname: asked.hostname.clone(),
-            since: Moment::new(now),
-            until: Moment::new(now + LIFETIME),
-            // Its agent says that once it runs.
-            holds: Holding::default(),
+            since: RecordTime::new(now),
+            until: RecordTime::new(now + CERTIFICATE_LIFETIME),
+            // The machine's agent reports this once it runs.
+            holds: HeldAuthorities::default(),
         };
-        self.write_record(&certificate::admission(admission), &admitted, KEPT_SECONDS).await?;
+        self.write_record(&certificate::admission_record_key(admission), &admitted, ADMISSION_TTL_SECONDS)
+            .await?;
         Ok(())
     }
 }
 
-impl Wanted {
-    fn read(requests: &Requests) -> Result<Self, crate::trust::authority::AuthorityError> {
+impl JoinSigningRequests {
+    fn read(requests: &CertificateRequests) -> Result<Self, crate::trust::authority::AuthorityError> {
         Ok(Self {
             machine: SigningRequest::read(&requests.machine)?,
             store: SigningRequest::read(&requests.store)?,
@@ -221,8 +229,8 @@ impl Wanted {
     }
 }
 
-fn check_clock(theirs: Moment, now: Timestamp) -> Result<(), AdmissionError> {
-    let ours = Moment::new(now);
+fn check_clock(theirs: RecordTime, now: Timestamp) -> Result<(), AdmissionError> {
+    let ours = RecordTime::new(now);
     let skew = theirs.seconds_until(now).max(ours.seconds_until(theirs.into()));
-    if skew > CLOCK_SKEW.as_secs() { Err(AdmissionError::Clocks { theirs, ours }) } else { Ok(()) }
+    if skew > MAX_CLOCK_SKEW.as_secs() { Err(AdmissionError::ClockSkew { theirs, ours }) } else { Ok(()) }
 }

@@ -1,5 +1,5 @@
-//! Who is let into the cluster by its own authority: machines with a join token, and those whose certificate is to be
-//! renewed. What lasts of it are records in the keyspace, changed by compare-and-swap, so that any node may be asked.
+//! Issues certificates from the cluster's own CA, for joins and renewals. The state lives in keyspace records that are
+//! updated by compare-and-swap, so any node can serve a request.
 
 mod error;
 mod files;

@@ -1,39 +1,37 @@
-//! Records in JSON that the store itself reads and changes.
+//! Access to the JSON records that the store itself keeps in the keyspace.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::AdmissionError;
-use crate::clock::NANOS;
-use crate::keyspace::{Command, Compare, Content, Key, KeyError, Node, Refusal, Ttl};
+use crate::clock::NANOS_PER_SECOND;
+use crate::keyspace::{Command, CommandError, CompareCondition, Key, KeyError, TreeNode, Ttl, WriteContent};
 use crate::store::{Consistency, Store, StoreError};
 
-/// How often a record is changed anew because others change it at the same time.
-pub(super) const TRIES: usize = 32;
+pub(super) const MAX_CAS_ATTEMPTS: usize = 32;
 
-/// A record as it was at one moment.
-pub(super) struct Record<T> {
-    /// What it says.
+/// A decoded record with its index and TTL at the time of the read.
+pub(super) struct StoredRecord<T> {
     pub value: T,
-    /// The index of its last change.
+    /// Store index of the last modification.
     pub modified: u64,
-    /// How much of its lifetime is left; `None` when it does not end.
-    pub left: Option<Ttl>,
+    /// `None` if the record is permanent.
+    pub remaining_ttl: Option<Ttl>,
 }
 
-impl<T> Record<T> {
-    /// Whole seconds that are left.
+impl<T> StoredRecord<T> {
+    /// Returns the remaining TTL, rounded down.
     pub fn seconds_left(&self) -> Option<u64> {
-        self.left.map(|left| u64::try_from(left.nanos / NANOS).unwrap_or_default())
+        self.remaining_ttl.map(|left| u64::try_from(left.nanos / NANOS_PER_SECOND).unwrap_or_default())
     }
 }
 
 impl Store {
-    /// A record as it was applied here.
-    ///
-    /// # Errors
-    /// It is there and cannot be read.
-    pub(super) fn record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<Record<T>>, AdmissionError> {
+    /// Reads a record from the local state. Fails if it exists but cannot be parsed.
+    pub(super) fn record<T: DeserializeOwned>(
+        &self,
+        key: &str,
+    ) -> Result<Option<StoredRecord<T>>, AdmissionError> {
         let place = parse(key);
         let clock = self.node().read_clock();
         let found = {
@@ -42,24 +40,21 @@ impl Store {
         };
         let Ok(node) = found else { return Ok(None) };
         let left = node.deadline.as_ref().map(|deadline| Ttl { nanos: (deadline.clock - clock).max(0) });
-        read(&node).map(|value| Some(Record { value, modified: node.modified, left }))
+        read(&node).map(|value| Some(StoredRecord { value, modified: node.modified, remaining_ttl: left }))
     }
 
-    /// All records directly or indirectly below `directory`, each with its key; what cannot be read is left out.
+    /// Returns all records below `directory`, recursively, with their keys. Skips records that cannot be parsed.
     pub(super) fn records_below<T: DeserializeOwned>(&self, directory: &str) -> Vec<(String, T)> {
         let nodes: Vec<_> = {
             let replica = self.node().state().read();
             replica.keyspace.below(directory.as_bytes()).filter(|node| !node.is_dir()).cloned().collect()
         };
         let record =
-            |node: &Node| Some((String::from_utf8_lossy(node.key.as_bytes()).into(), read(node).ok()?));
+            |node: &TreeNode| Some((String::from_utf8_lossy(node.key.as_bytes()).into(), read(node).ok()?));
         nodes.iter().filter_map(|node| record(node)).collect()
     }
 
-    /// Writes a record, whatever was there.
-    ///
-    /// # Errors
-    /// As [`Store::propose`].
+    /// Writes a record unconditionally, with a TTL of `seconds`.
     pub(super) async fn write_record(
         &self,
         key: &str,
@@ -67,29 +62,26 @@ impl Store {
         seconds: u64,
     ) -> Result<(), StoreError> {
         let content =
-            Content { value: json(value).into(), ttl: Some(Ttl::from_secs(seconds)), refresh: false };
+            WriteContent { value: json(value).into(), ttl: Some(Ttl::from_secs(seconds)), refresh: false };
         self.propose(Command::Set { key: parse(key), dir: false, content }).await.map(drop)
     }
 
-    /// Changes a record by `change`, if it is there, and has it last `seconds` from now on if that is given. Nothing that
-    /// somebody else changes at the same time is lost.
-    ///
-    /// # Errors
-    /// The store does not take it.
-    pub(super) async fn amend<T: Serialize + DeserializeOwned + Clone + PartialEq>(
+    /// Applies `change` to a record by compare-and-swap, retrying on conflict. Resets the TTL to `seconds` if given.
+    /// Does nothing if the record is missing.
+    pub(super) async fn update_record<T: Serialize + DeserializeOwned + Clone + PartialEq>(
         &self,
         key: &str,
         seconds: Option<u64>,
         change: impl Fn(&mut T),
     ) -> Result<(), AdmissionError> {
-        for _ in 0..TRIES {
+        for _ in 0..MAX_CAS_ATTEMPTS {
             let Some(mut record) = self.record::<T>(key)? else { return Ok(()) };
             let before = record.value.clone();
             change(&mut record.value);
             if record.value == before && seconds.is_none() {
                 return Ok(());
             }
-            record.left = seconds.map(Ttl::from_secs).or(record.left);
+            record.remaining_ttl = seconds.map(Ttl::from_secs).or(record.remaining_ttl);
             if self.replace_record(key, &record).await? {
                 return Ok(());
             }
@@ -98,33 +90,28 @@ impl Store {
         Err(AdmissionError::Contended)
     }
 
-    /// Writes a record that lasts, where there is none. False: there is one.
-    ///
-    /// # Errors
-    /// As [`Store::propose`].
+    /// Creates a permanent record. Returns false if the key exists.
     pub(super) async fn create_record(&self, key: &str, value: &impl Serialize) -> Result<bool, StoreError> {
-        let content = Content { value: json(value).into(), ttl: None, refresh: false };
+        let content = WriteContent { value: json(value).into(), ttl: None, refresh: false };
         match self.propose(Command::Create { key: parse(key), dir: false, content }).await {
             Ok(_) => Ok(true),
-            Err(StoreError::Refused(Refusal { error: KeyError::Exists { .. }, .. })) => Ok(false),
+            Err(StoreError::Refused(CommandError { error: KeyError::Exists { .. }, .. })) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Writes a record in the place of `seen`, with what is left of its lifetime. False: it has changed since.
-    ///
-    /// # Errors
-    /// As [`Store::propose`].
+    /// Writes `seen` back with its remaining TTL. Returns false if the stored record has changed since it was read.
     pub(super) async fn replace_record<T: Serialize>(
         &self,
         key: &str,
-        seen: &Record<T>,
+        seen: &StoredRecord<T>,
     ) -> Result<bool, StoreError> {
-        let content = Content { value: json(&seen.value).into(), ttl: seen.left, refresh: false };
-        let compare = Compare { value: None, index: Some(seen.modified) };
+        let content =
+            WriteContent { value: json(&seen.value).into(), ttl: seen.remaining_ttl, refresh: false };
+        let compare = CompareCondition { value: None, index: Some(seen.modified) };
         match self.propose(Command::CompareAndSwap { key: parse(key), compare, content }).await {
             Ok(_) => Ok(true),
-            Err(StoreError::Refused(Refusal {
+            Err(StoreError::Refused(CommandError {
                 error: KeyError::CompareFailed(_) | KeyError::NotFound { .. },
                 ..
             })) => Ok(false),
@@ -133,17 +120,17 @@ impl Store {
     }
 }
 
-fn read<T: DeserializeOwned>(node: &Node) -> Result<T, AdmissionError> {
+fn read<T: DeserializeOwned>(node: &TreeNode) -> Result<T, AdmissionError> {
     let key = || String::from_utf8_lossy(node.key.as_bytes()).into();
     serde_json::from_slice(node.value()).map_err(|cause| AdmissionError::Record { key: key(), cause })
 }
 
 fn json(value: &impl Serialize) -> Vec<u8> {
-    // These are structures of texts and numbers, which always can be written.
+    // Serializing structs of strings and numbers cannot fail.
     serde_json::to_vec(value).unwrap_or_default()
 }
 
-/// The keys here are made of constants, hashes and ids, in which no component is `..`.
+/// Parses a record key. Cannot fail, because these keys consist of constants, hashes and ids.
 fn parse(key: &str) -> Key {
     Key::parse(key.as_bytes()).expect("a key of the model is a key")
 }

@@ -1,95 +1,103 @@
-//! Certificates are renewed for whoever shows one, under the name and the admission that stand in it; and given up.
+//! Renews and revokes certificates at their holder's request. The presented certificate determines the name and
+//! admission id.
 
 use super::AdmissionError;
 use crate::clock::wall_time;
-use crate::ids::Admission;
+use crate::ids::AdmissionId;
 use crate::model::certificate::{
-    self, AUTHORITY, Admitted, Barred, Holding, KEPT_SECONDS, RenewAnswer, RenewRequest, Trusted,
+    self, ADMISSION_TTL_SECONDS, AUTHORITY, AdmissionRecord, AuthorityRecord, HeldAuthorities, RenewRequest,
+    RenewResponse, RevocationRecord,
 };
-use crate::model::{Moment, rights};
+use crate::model::{RecordTime, builtin_roles};
 use crate::store::{Consistency, Store};
 use crate::trust::Certificate;
-use crate::trust::authority::{LIFETIME, Lineage, SigningRequest, Subject};
+use crate::trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, SigningRequest, TrustedAuthorities};
 
 impl Store {
-    /// A new certificate for whom `shown` is for. It may have ended, as long as the listener has let it in.
-    ///
-    /// # Errors
-    /// See [`AdmissionError`].
+    /// Issues a new certificate to the holder of `shown`, which may have expired if the listener accepted it.
     pub async fn renew(
         &self,
         shown: &Certificate,
         asked: &RenewRequest,
-    ) -> Result<RenewAnswer, AdmissionError> {
+    ) -> Result<RenewResponse, AdmissionError> {
         self.wait_for(Consistency::Linearizable).await?;
-        let (name, admission) = self.owner(shown)?;
-        if self.record::<Barred>(&certificate::barred(&admission))?.is_some() {
-            return Err(AdmissionError::Barred);
+        let (name, admission) = self.verify_issued(shown)?;
+        if self.record::<RevocationRecord>(&certificate::revocation_key(&admission))?.is_some() {
+            return Err(AdmissionError::Revoked);
         }
-        self.expect_user(name)?;
+        self.require_user(name)?;
         let signer = self.signer().await?;
         let request = SigningRequest::read(&asked.request).map_err(AdmissionError::Request)?;
         let (hostname, addresses) = (asked.hostname.clone(), request.addresses().to_vec());
-        let subject = Subject::named(name, hostname, addresses).map_err(AdmissionError::Request)?;
+        let subject = CertificateSubject::from_common_name(name, hostname, addresses)
+            .map_err(AdmissionError::Request)?;
         let now = wall_time();
-        // Before anybody has the certificate: it is good only for those who stand here.
-        let (signed_by, cluster) = (signer.authority.fingerprint().to_string(), self.cluster());
-        let renewed = |admitted: &mut Admitted| {
-            admitted.until = Moment::new(now + LIFETIME);
-            admitted.give(&cluster, name, &shown.key, &request.key_id());
-            // Machines have several, and say themselves which they have.
+        // Record the key before issuing the certificate, because only recorded keys are accepted.
+        let (signed_by, cluster) = (signer.authority.fingerprint().to_string(), self.cluster_id_hex());
+        let renewed = |admitted: &mut AdmissionRecord| {
+            admitted.until = RecordTime::new(now + CERTIFICATE_LIFETIME);
+            admitted.record_issued_key(&cluster, name, &shown.key_id, &request.key_id());
+            // Machines hold several certificates and report their issuers themselves.
             if admitted.machine.is_none() {
                 admitted.holds.signed_by = Some(vec![signed_by.clone()]);
             }
         };
-        self.ensure_noted(name, &admission, &asked.hostname).await?;
-        self.amend(&certificate::admission(&admission), Some(KEPT_SECONDS), renewed).await?;
+        self.ensure_recorded(name, &admission, &asked.hostname).await?;
+        self.update_record(
+            &certificate::admission_record_key(&admission),
+            Some(ADMISSION_TTL_SECONDS),
+            renewed,
+        )
+        .await?;
         let signed = signer.authority.sign(&request, &subject, &admission, now);
         let certificate = signed.map_err(AdmissionError::Authority)?;
         tracing::info!(name, %admission, "certificate renewed");
-        Ok(RenewAnswer { certificate, authority: signer.trusted })
+        Ok(RenewResponse { certificate, authority: signer.trusted })
     }
 
-    /// Writes down what the machine that `shown` is of has of the authorities that there are.
-    ///
-    /// # Errors
-    /// See [`AdmissionError`].
-    pub async fn note_holding(&self, shown: &Certificate, holds: &Holding) -> Result<(), AdmissionError> {
+    /// Records a machine's report of which CAs it trusts and which signed its certificates. `shown` identifies the
+    /// machine.
+    pub async fn record_ca_status(
+        &self,
+        shown: &Certificate,
+        holds: &HeldAuthorities,
+    ) -> Result<(), AdmissionError> {
         self.wait_for(Consistency::Linearizable).await?;
-        let (name, admission) = self.owner(shown)?;
-        expect_valid(shown)?;
-        self.expect_user(name)?;
-        self.ensure_noted(name, &admission, "").await?;
-        let cluster = self.cluster();
-        let noted = |admitted: &mut Admitted| {
-            admitted.holds.learn(holds);
-            admitted.hear(&cluster, name, &shown.key);
+        let (name, admission) = self.verify_issued(shown)?;
+        require_unexpired(shown)?;
+        self.require_user(name)?;
+        self.ensure_recorded(name, &admission, "").await?;
+        let cluster = self.cluster_id_hex();
+        let noted = |admitted: &mut AdmissionRecord| {
+            admitted.holds.merge(holds);
+            admitted.record_used_key(&cluster, name, &shown.key_id);
         };
-        self.amend(&certificate::admission(&admission), None, noted).await
+        self.update_record(&certificate::admission_record_key(&admission), None, noted).await
     }
 
-    /// Bars all certificates of the admission that `shown` is of: its machine leaves.
-    ///
-    /// # Errors
-    /// See [`AdmissionError`].
-    pub async fn give_up(&self, shown: &Certificate) -> Result<(), AdmissionError> {
+    /// Revokes all certificates that share the admission id of `shown`. Called when a machine leaves.
+    pub async fn revoke_own_certificates(&self, shown: &Certificate) -> Result<(), AdmissionError> {
         self.wait_for(Consistency::Linearizable).await?;
-        let (name, admission) = self.owner(shown)?;
-        expect_valid(shown)?;
-        let admitted = self.record::<Admitted>(&certificate::admission(&admission))?;
+        let (name, admission) = self.verify_issued(shown)?;
+        require_unexpired(shown)?;
+        let admitted = self.record::<AdmissionRecord>(&certificate::admission_record_key(&admission))?;
         let (names, hostname) = match admitted {
             Some(record) => (record.value.names, record.value.hostname),
             None => (vec![name.to_string()], String::new()),
         };
-        let barred =
-            Barred { names, hostname, reason: "it has left".into(), since: Moment::new(wall_time()) };
-        self.write_record(&certificate::barred(&admission), &barred, KEPT_SECONDS).await?;
-        tracing::info!(name, %admission, "certificates given up");
+        let barred = RevocationRecord {
+            names,
+            hostname,
+            reason: "it has left".into(),
+            since: RecordTime::new(wall_time()),
+        };
+        self.write_record(&certificate::revocation_key(&admission), &barred, ADMISSION_TTL_SECONDS).await?;
+        tracing::info!(name, %admission, "certificates revoked at their holder's request");
         Ok(())
     }
 
-    /// Whoever was removed from the users gets no more certificates.
-    fn expect_user(&self, name: &str) -> Result<(), AdmissionError> {
+    /// Fails if auth is enabled and the user does not exist, so that deleted users cannot renew.
+    fn require_user(&self, name: &str) -> Result<(), AdmissionError> {
         let auth = self.auth();
         let auth = auth.borrow();
         if auth.is_enabled() && auth.user(name.as_bytes()).is_none() {
@@ -98,64 +106,71 @@ impl Store {
         Ok(())
     }
 
-    /// Writes down an admission of which nothing is known, as after a time in which the whole cluster was off: nobody has a certificate whom no
-    /// list shows.
-    async fn ensure_noted(
+    /// Recreates a missing admission record, for example after a long cluster outage, so that every certificate holder
+    /// is listed.
+    async fn ensure_recorded(
         &self,
         name: &str,
-        admission: &Admission,
+        admission: &AdmissionId,
         hostname: &str,
     ) -> Result<(), AdmissionError> {
-        let key = certificate::admission(admission);
-        if self.record::<Admitted>(&key)?.is_some() {
+        let key = certificate::admission_record_key(admission);
+        if self.record::<AdmissionRecord>(&key)?.is_some() {
             return Ok(());
         }
         let now = wall_time();
-        let admitted = Admitted {
+        let admitted = AdmissionRecord {
             names: vec![name.into()],
             keys: None,
-            machine: rights::machine_behind(name),
+            machine: builtin_roles::parse_machine_or_store_user(name),
             hostname: hostname.into(),
-            since: Moment::new(now),
-            until: Moment::new(now + LIFETIME),
-            holds: Holding::default(),
+            since: RecordTime::new(now),
+            until: RecordTime::new(now + CERTIFICATE_LIFETIME),
+            holds: HeldAuthorities::default(),
         };
-        Ok(self.write_record(&key, &admitted, KEPT_SECONDS).await?)
+        Ok(self.write_record(&key, &admitted, ADMISSION_TTL_SECONDS).await?)
     }
 
-    /// The common name in a certificate that the cluster has given.
-    ///
-    /// # Errors
-    /// See [`AdmissionError`].
-    pub async fn expect_given<'a>(&self, shown: &'a Certificate) -> Result<&'a str, AdmissionError> {
+    /// Verifies that this cluster issued `shown` and returns its common name.
+    pub async fn issued_name<'a>(&self, shown: &'a Certificate) -> Result<&'a str, AdmissionError> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.owner(shown).map(|(name, _)| name)
+        self.verify_issued(shown).map(|(name, _)| name)
     }
 
-    /// By what records name this cluster.
-    pub(super) fn cluster(&self) -> String {
+    pub(super) fn cluster_id_hex(&self) -> String {
         format!("{:x}", self.node().identity().cluster)
     }
 
-    /// The name and the admission in a certificate that the cluster has given.
+    /// Verifies that this cluster issued `shown` and returns its common name and admission id.
+    ///
+    /// If no keys are recorded for the holder, the certificate is accepted, except during a CA rotation, when the old CA
+    /// key may have leaked.
     ///
     /// # Errors
-    /// It is of another authority; or it was not given here, but made by somebody with a copy of the authority's key. Where nothing is known of
-    /// a key, it is believed as long as the authority is not being changed, for that is done because of such people.
-    fn owner<'a>(&self, shown: &'a Certificate) -> Result<(&'a str, Admission), AdmissionError> {
-        let trusted = self.record::<Trusted>(AUTHORITY)?.map(|record| record.value);
-        let lineage = trusted.as_ref().map(|trusted| Lineage::of(&trusted.certificates)).unwrap_or_default();
-        let admission = shown.unit.as_ref().and_then(|unit| unit.parse().ok());
+    /// `ForeignCa` if another CA signed it; `NotIssuedHere` if its key is not on record.
+    fn verify_issued<'a>(&self, shown: &'a Certificate) -> Result<(&'a str, AdmissionId), AdmissionError> {
+        let trusted = self.record::<AuthorityRecord>(AUTHORITY)?.map(|record| record.value);
+        let lineage = trusted
+            .as_ref()
+            .map(|trusted| TrustedAuthorities::from_pem(&trusted.certificates))
+            .unwrap_or_default();
+        let admission = shown.organizational_unit.as_ref().and_then(|unit| unit.parse().ok());
         let owner = shown.common_name.as_deref().zip(admission);
-        let (name, admission) = owner.filter(|_| lineage.is_of_it(shown)).ok_or(AdmissionError::Foreign)?;
-        let admitted = self.record::<Admitted>(&certificate::admission(&admission))?;
-        let is_given = admitted.and_then(|record| record.value.has_given(&self.cluster(), name, &shown.key));
+        let (name, admission) =
+            owner.filter(|_| lineage.may_have_issued(shown)).ok_or(AdmissionError::ForeignCa)?;
+        let admitted = self.record::<AdmissionRecord>(&certificate::admission_record_key(&admission))?;
+        let is_given =
+            admitted.and_then(|record| record.value.has_issued(&self.cluster_id_hex(), name, &shown.key_id));
         let is_changing = trusted.is_some_and(|trusted| trusted.change.is_some());
-        if is_given.unwrap_or(!is_changing) { Ok((name, admission)) } else { Err(AdmissionError::Forged) }
+        if is_given.unwrap_or(!is_changing) {
+            Ok((name, admission))
+        } else {
+            Err(AdmissionError::NotIssuedHere)
+        }
     }
 }
 
-/// Refuses a certificate that is good for its renewal alone.
-fn expect_valid(shown: &Certificate) -> Result<(), AdmissionError> {
-    if shown.has_ended(wall_time().as_second()) { Err(AdmissionError::Ended) } else { Ok(()) }
+/// Rejects an expired certificate, which the listener accepts only for renewal.
+fn require_unexpired(shown: &Certificate) -> Result<(), AdmissionError> {
+    if shown.is_expired(wall_time().as_second()) { Err(AdmissionError::CertificateExpired) } else { Ok(()) }
 }

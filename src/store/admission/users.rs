@@ -1,28 +1,27 @@
-//! The users that machines are in the store's access control, by the names in their certificates.
+//! Creates the store users and roles of machines, named after their certificates.
 
 use super::AdmissionError;
 use crate::ids::MachineId;
 use crate::keyspace::Command;
-use crate::keyspace::auth::{AuthCommand, AuthError, Permissions, Role};
-use crate::model::rights;
+use crate::keyspace::auth::{AuthCommand, AuthError, Permissions, StoredRole};
+use crate::model::builtin_roles;
 use crate::store::{Store, StoreError};
 
-/// Random bytes of a password that nobody ever knows.
+/// Length of a machine user's random password, which is discarded after hashing.
 const PASSWORD_BYTES: usize = 32;
 
 impl Store {
-    /// Makes sure that a machine's helpers may do what is theirs, and its node of the store everything, if it has one.
-    ///
-    /// # Errors
-    /// The store does not take the users.
+    /// Creates the machine's role and user if they are missing. If `has_store`, also creates a user with the root role
+    /// for its store node.
     pub(super) async fn ensure_users(&self, id: &MachineId, has_store: bool) -> Result<(), AdmissionError> {
-        let rights::Role { name, rights } = rights::machine(id);
+        let builtin_roles::BuiltinRole { name, permissions: rights } = builtin_roles::machine_role(id);
         let permissions = Permissions { read: Some(rights.read), write: Some(rights.write) };
-        let role = Role { permissions, grant: None, revoke: None };
-        self.change(AuthCommand::CreateRole { name, role }).await?;
-        self.ensure_user(rights::machine_name(id), rights::roles_of_machine(id).into()).await?;
+        let role = StoredRole { permissions, grant: None, revoke: None };
+        self.propose_auth(AuthCommand::CreateRole { name, role }).await?;
+        self.ensure_user(builtin_roles::machine_user_name(id), builtin_roles::roles_of_machine(id).into())
+            .await?;
         if has_store {
-            self.ensure_user(rights::store_name(id), vec![rights::ROOT.into()]).await?;
+            self.ensure_user(builtin_roles::store_user_name(id), vec![builtin_roles::ROOT.into()]).await?;
         }
         Ok(())
     }
@@ -35,16 +34,16 @@ impl Store {
         getrandom::fill(&mut bytes).map_err(|error| AdmissionError::User(error.to_string()))?;
         let password = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let hash = Some(self.passwords().hash(password).await?);
-        self.change(AuthCommand::CreateUser { name, hash, roles }).await
+        self.propose_auth(AuthCommand::CreateUser { name, hash, roles }).await
     }
 
-    /// Carries out a change of users or roles; what is there already is good.
-    async fn change(&self, command: AuthCommand) -> Result<(), AdmissionError> {
+    /// Proposes an auth command and treats "already exists" as success.
+    async fn propose_auth(&self, command: AuthCommand) -> Result<(), AdmissionError> {
         let done = self.propose(Command::Auth(Box::new(command))).await?;
         match done.auth.map(|result| *result) {
             None | Some(Ok(_)) => Ok(()),
             Some(Err(AuthError::RoleExists { .. } | AuthError::UserExists { .. })) => Ok(()),
-            Some(Err(error)) => Err(StoreError::Unwilling(error.to_string()).into()),
+            Some(Err(error)) => Err(StoreError::FailedPrecondition(error.to_string()).into()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Copies of the whole keyspace for backups, and restores from them.
+//! Backup and restore on a running node.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,121 +9,111 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::clock::wall_nanos;
 use crate::format::Version;
-use crate::keyspace::backup::{BackupError, Info, Writer};
-use crate::keyspace::{Command, Frozen, Restore};
-use crate::raft::discard;
-use crate::store::pace::{LEAST_SPEED, Pace};
-use crate::store::{Consistency, Done, Store, StoreError};
+use crate::keyspace::backup::{BackupEncoder, BackupError, BackupInfo};
+use crate::keyspace::{Command, KeyspaceSnapshot, RestoreStep};
+use crate::raft::drop_in_background;
+use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
+use crate::store::{Consistency, ProposalResult, Store, StoreError};
 
-/// Copies that one node hands out at a time; each keeps what has changed since it was taken in memory.
-const COPIES_AT_A_TIME: usize = 4;
+/// Limit per node, because each backup pins the data overwritten since it began.
+const MAX_CONCURRENT_BACKUPS: usize = 4;
 
-/// How long the reader of a copy may take nothing, or be slower than the least speed, before it is given up.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Time that a reader may stall, or lag behind the minimum rate, before the backup is aborted.
+const READER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Pieces of about a MiB that may wait to be read.
-const PIECES_AHEAD: usize = 2;
+/// Each chunk is about 1 MiB.
+const MAX_QUEUED_CHUNKS: usize = 2;
 
-/// The keyspace as it was at one moment; it is written as a backup while writes go on.
-pub struct Copy {
-    info: Info,
+/// A keyspace snapshot that is streamed as a backup while writes continue.
+pub struct LiveBackup {
+    info: BackupInfo,
     index: u64,
-    /// How its records are written.
+    /// Version for which the records are encoded.
     version: Version,
-    /// There until this is dropped.
-    frozen: Option<Frozen>,
-    /// What the cluster clock read at that moment.
+    /// `Some` until the backup is dropped.
+    snapshot: Option<KeyspaceSnapshot>,
+    /// Cluster clock at the time of the snapshot.
     clock: i64,
-    /// Where it is written.
-    threads: Handle,
+    /// Runtime that encodes the backup.
+    runtime: Handle,
     _slot: OwnedSemaphorePermit,
 }
 
-/// The pieces of a backup that is written.
-pub struct Pieces {
-    pieces: mpsc::Receiver<Piece>,
+pub struct BackupStream {
+    chunks: mpsc::Receiver<BackupChunk>,
     ended: bool,
 }
 
-/// Some of its bytes, and whether they are the last.
-type Piece = (Bytes, bool);
+/// Bytes of the backup, and whether they are the last.
+type BackupChunk = (Bytes, bool);
 
-/// The backup is not whole, and will not be.
 #[derive(Debug, thiserror::Error)]
 #[error("the backup was given up before its end")]
-pub struct BrokenOff;
+pub struct BackupAborted;
 
-impl Pieces {
-    /// The next one; `None` after the last.
-    ///
-    /// # Errors
-    /// There are no more, although it was not the last.
-    pub async fn next(&mut self) -> Option<Result<Bytes, BrokenOff>> {
+impl BackupStream {
+    /// Returns the next chunk, `None` after the last one, or an error if the backup ended early.
+    pub async fn next(&mut self) -> Option<Result<Bytes, BackupAborted>> {
         if self.ended {
             return None;
         }
-        let next = self.pieces.recv().await;
+        let next = self.chunks.recv().await;
         self.ended = next.as_ref().is_none_or(|(_, last)| *last);
-        Some(next.map(|(piece, _)| piece).ok_or(BrokenOff))
+        Some(next.map(|(piece, _)| piece).ok_or(BackupAborted))
     }
 }
 
-/// Why a copy is not written to its end.
 #[derive(Debug, thiserror::Error)]
-enum Stop {
+enum BackupAbortReason {
     #[error("its reader has gone")]
-    Gone,
-    #[error("its reader takes less than {} KiB/s", LEAST_SPEED >> 10)]
+    Disconnected,
+    #[error("its reader takes less than {} KiB/s", MIN_BYTES_PER_SECOND >> 10)]
     Slow,
     #[error(transparent)]
     Failed(#[from] BackupError),
 }
 
-impl Drop for Copy {
+impl Drop for LiveBackup {
     fn drop(&mut self) {
-        // It may be the last that has what was removed meanwhile.
-        discard(self.frozen.take());
+        // Drop in the background, because this may be the last reference to many removed nodes.
+        drop_in_background(self.snapshot.take());
     }
 }
 
-/// Why there is no copy.
 #[derive(Debug, thiserror::Error)]
-pub enum CopyError {
-    /// Others are being read.
-    #[error("{COPIES_AT_A_TIME} backups are being taken from this node already: ask another, or wait")]
+pub enum LiveBackupError {
+    #[error("{MAX_CONCURRENT_BACKUPS} backups are being taken from this node already: ask another, or wait")]
     Busy,
-    /// The node cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Slots for copies.
-pub(in crate::store) fn slots() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(COPIES_AT_A_TIME))
+pub(in crate::store) fn backup_permits() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS))
 }
 
-impl Copy {
-    /// The store's index.
+impl LiveBackup {
+    /// Returns the store index of the snapshot.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Writes the backup, piece by piece, as they are taken.
-    pub fn write(self) -> Pieces {
-        let (to, pieces) = mpsc::channel(PIECES_AHEAD);
-        self.threads.clone().spawn(async move {
+    /// Starts encoding in the background, at the rate at which the stream is read.
+    pub fn write(self) -> BackupStream {
+        let (to, pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        self.runtime.clone().spawn(async move {
             if let Err(error) = self.write_to(&to).await {
-                tracing::warn!(%error, "backup given up");
+                tracing::warn!(%error, "backup aborted; the client's copy is incomplete");
             }
         });
-        Pieces { pieces, ended: false }
+        BackupStream { chunks: pieces, ended: false }
     }
 
-    async fn write_to(self, to: &mpsc::Sender<Piece>) -> Result<(), Stop> {
-        let mut pace = Pace::new(PATIENCE);
-        let (mut writer, first) = Writer::begin(&self.info, self.version)?;
+    async fn write_to(self, to: &mpsc::Sender<BackupChunk>) -> Result<(), BackupAbortReason> {
+        let mut pace = StallTimeout::new(READER_STALL_TIMEOUT);
+        let (mut writer, first) = BackupEncoder::begin(&self.info, self.version)?;
         send(to, (first, false), &mut pace).await?;
-        for record in self.frozen.iter().flat_map(|frozen| frozen.backup(self.clock)) {
+        for record in self.snapshot.iter().flat_map(|frozen| frozen.backup(self.clock)) {
             if let Some(piece) = writer.push(&record)? {
                 send(to, (piece, false), &mut pace).await?;
             }
@@ -132,58 +122,59 @@ impl Copy {
     }
 }
 
-/// Hands a piece on when it is wanted.
-async fn send(to: &mpsc::Sender<Piece>, piece: Piece, pace: &mut Pace) -> Result<(), Stop> {
+/// Queues a chunk. Fails if the reader is too slow or has disconnected.
+async fn send(
+    to: &mpsc::Sender<BackupChunk>,
+    piece: BackupChunk,
+    pace: &mut StallTimeout,
+) -> Result<(), BackupAbortReason> {
     let (began, bytes) = (Instant::now(), piece.0.len());
-    let place = tokio::time::timeout(pace.left(), to.reserve()).await.map_err(|_| Stop::Slow)?;
-    place.map_err(|_| Stop::Gone)?.send(piece);
-    pace.waited(began.elapsed());
-    pace.took(bytes);
+    let place = tokio::time::timeout(pace.left(), to.reserve()).await.map_err(|_| BackupAbortReason::Slow)?;
+    place.map_err(|_| BackupAbortReason::Disconnected)?.send(piece);
+    pace.record_wait(began.elapsed());
+    pace.record_bytes(bytes);
     Ok(())
 }
 
 impl Store {
-    /// A copy of everything that was acknowledged anywhere before the call.
-    ///
-    /// # Errors
-    /// See [`CopyError`].
-    pub async fn copy(&self) -> Result<Copy, CopyError> {
-        let slot = self.copies.clone().try_acquire_owned().map_err(|_| CopyError::Busy)?;
+    /// Takes a snapshot that includes every write acknowledged before the call.
+    pub async fn start_backup(&self) -> Result<LiveBackup, LiveBackupError> {
+        let slot = self.backup_permits.clone().try_acquire_owned().map_err(|_| LiveBackupError::Busy)?;
         self.wait_for(Consistency::Linearizable).await?;
         let identity = self.node.identity();
         let (frozen, clock) = {
             let replica = self.node.state().read();
-            (replica.keyspace.freeze_keys(), self.node.read_clock())
+            (replica.keyspace.snapshot_keys(), self.node.read_clock())
         };
-        let info = Info {
+        let info = BackupInfo {
             cluster: identity.cluster,
             member: identity.member,
             wall: wall_nanos(),
             version: env!("CARGO_PKG_VERSION").into(),
         };
         let (index, version) = (frozen.index(), frozen.version());
-        Ok(Copy {
+        Ok(LiveBackup {
             info,
             index,
             version,
-            frozen: Some(frozen),
+            snapshot: Some(frozen),
             clock,
-            threads: self.threads.answers.clone(),
+            runtime: self.threads.responses.clone(),
             _slot: slot,
         })
     }
 
-    /// Has one step of a restore done on all nodes; it may be repeated. Returns the store's index: after a commit, the
-    /// one that the restore took.
+    /// Replicates one idempotent restore step and returns the store index. For a commit, returns the index at which the
+    /// restore took effect.
     ///
     /// # Errors
-    /// `Refused`: nothing has changed. `TimedOut`: repeat it.
-    pub async fn restore(&self, step: Restore) -> Result<u64, StoreError> {
+    /// `Refused` if the step was rejected. After `TimedOut`, retry the step.
+    pub async fn restore(&self, step: RestoreStep) -> Result<u64, StoreError> {
         let committed = match step {
-            Restore::Commit { id, .. } => Some(id),
-            Restore::Begin { .. } | Restore::Chunk { .. } | Restore::Abort { .. } => None,
+            RestoreStep::Commit { id, .. } => Some(id),
+            RestoreStep::Begin { .. } | RestoreStep::Chunk { .. } | RestoreStep::Abort { .. } => None,
         };
-        let Done { index, .. } = self.propose(Command::Restore(step)).await?;
+        let ProposalResult { index, .. } = self.propose(Command::Restore(step)).await?;
         let restored = self.node.state().read().keyspace.restored();
         Ok(restored
             .filter(|restored| Some(restored.id) == committed)

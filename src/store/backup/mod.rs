@@ -1,4 +1,4 @@
-//! Copies of the whole keyspace: of a node that runs, and of one that does not.
+//! Backups of running and stopped nodes.
 
-pub mod copy;
+pub mod etcdctl_backup;
 pub mod live;

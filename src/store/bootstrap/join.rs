@@ -1,4 +1,4 @@
-//! Who a node is: known from its data, one of the first members, or a newcomer that asks the cluster.
+//! Determines the identity of a new node, either as an initial member or by asking an existing cluster.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,115 +7,113 @@ use std::time::{Duration, Instant};
 use url::Url;
 
 use crate::client::{Client, ClientError};
-use crate::config::{Bootstrap, ClientFragment, ClientSettings, StoreSettings};
-use crate::raft::{Candidate, Dialer, Identity, Introduction, Peer};
+use crate::config::{BootstrapMethod, ClientFragment, ClientSettings, StoreSettings};
+use crate::raft::{BootstrapConfig, ClusterInfo, Dialer, MemberIdentity, Peer};
 use crate::store::members::list::{cluster_id, member_id};
 
-/// Between two tries to find the cluster.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long the members may be silent, or not know the newcomer, before it gives up. A member that lags behind takes a
-/// moment to hear of one that was just added.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Time to wait for a member that responds and knows the new node. A lagging member learns of an addition late.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why a newcomer could not join.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The cluster does not know this node.
     #[error(
         "no member of the cluster has the peer URL {mine}: add this node first (muster member add, or etcdctl member \
          add), start it with --join, or found a new cluster with --initial-cluster-state new"
     )]
-    Unknown {
+    NotAMember {
         /// This node's peer URLs.
         mine: String,
     },
-    /// No member answers.
     #[error("no member of the cluster answers at {asked}: {problem}")]
-    Silent {
-        /// The peer URLs that were asked.
+    NoResponse {
+        /// The peer URLs that were tried.
         asked: String,
-        /// The last problem.
+        /// The last error.
         problem: String,
     },
-    /// Access is restricted, and this node may not change the members.
+    /// Auth is enabled, and this node may not add members.
     #[error(
         "the cluster does not take this node: {0}. Give --join the name and password of a user who may change members, \
          in the URL or as MUSTER_USERNAME and MUSTER_PASSWORD, or add this node first (muster member add)"
     )]
     Denied(String),
-    /// The cluster has reached a version that this node does not know.
     #[error("this Muster is too old for the cluster: {0}")]
     TooOld(String),
-    /// The cluster will not have this node.
     #[error("the cluster does not take this node: {0}")]
     Refused(String),
 }
 
-/// One of the first members, all of which are told the same.
-pub fn found(settings: &StoreSettings, dialer: &Dialer) -> Candidate {
+/// Returns the configuration of an initial member. Ids derive from settings that all initial members share.
+pub fn initial_member_config(settings: &StoreSettings, dialer: &Dialer) -> BootstrapConfig {
     let mut members = BTreeMap::new();
     for (name, peer_urls) in &settings.initial_cluster {
-        // A name that was made up for an SRV record is this node's alone, and all must found the same cluster.
-        let name = if matches!(settings.bootstrap, Bootstrap::Srv(_)) { String::new() } else { name.clone() };
+        // Names generated for SRV records differ between nodes, but all nodes must bootstrap the same cluster.
+        let name =
+            if matches!(settings.bootstrap, BootstrapMethod::Srv(_)) { String::new() } else { name.clone() };
         let peer = Peer { name, peer_urls: peer_urls.clone() };
-        members.insert(member_id(peer_urls, &settings.token), peer);
+        members.insert(member_id(peer_urls, &settings.cluster_token), peer);
     }
-    let member = member_id(&settings.advertise_peer, &settings.token);
-    let identity = Identity { member, cluster: cluster_id(members.keys()) };
-    candidate(settings, dialer, identity, members, true)
+    let member = member_id(&settings.advertise_peer, &settings.cluster_token);
+    let identity = MemberIdentity { member, cluster: cluster_id(members.keys()) };
+    member_config(settings, dialer, identity, members, true)
 }
 
-/// A newcomer: adds itself when it is told to join, and asks the members who it is.
-///
-/// # Errors
-/// See [`JoinError`].
-pub async fn newcomer(settings: &StoreSettings, dialer: &Dialer) -> Result<Candidate, JoinError> {
+/// Asks an existing cluster for this node's identity. With `--join`, first adds the node as a member.
+pub async fn joining_member_config(
+    settings: &StoreSettings,
+    dialer: &Dialer,
+) -> Result<BootstrapConfig, JoinError> {
     let mine = &settings.advertise_peer;
     let others: Vec<Vec<String>> = match &settings.join {
-        Some(urls) => enrol(settings, urls).await?,
+        Some(urls) => ensure_member(settings, urls).await?,
         None => settings.initial_cluster.values().filter(|urls| *urls != mine).cloned().collect(),
     };
-    let Introduction { cluster, member, members } = ask(dialer, &others, mine).await?;
-    let Some(member) = member else { return Err(JoinError::Unknown { mine: mine.join(",") }) };
+    let ClusterInfo { cluster, member, members } = request_identity(dialer, &others, mine).await?;
+    let Some(member) = member else { return Err(JoinError::NotAMember { mine: mine.join(",") }) };
     tracing::info!(
         member = format!("{member:x}"),
         cluster = format!("{cluster:x}"),
         members = members.len(),
         "joining the cluster"
     );
-    let identity = Identity { member, cluster };
-    Ok(candidate(settings, dialer, identity, members, false))
+    let identity = MemberIdentity { member, cluster };
+    Ok(member_config(settings, dialer, identity, members, false))
 }
 
-/// A node that asks `members`, and is one of the first of them if it `founds` a cluster.
-pub fn candidate(
+/// Builds the configuration for entering a cluster of `members`. `founds` selects bootstrapping instead of joining.
+pub fn member_config(
     settings: &StoreSettings,
     dialer: &Dialer,
-    identity: Identity,
+    identity: MemberIdentity,
     members: BTreeMap<u64, Peer>,
     founds: bool,
-) -> Candidate {
-    Candidate {
+) -> BootstrapConfig {
+    BootstrapConfig {
         identity,
         peer_urls: settings.advertise_peer.clone(),
         members,
-        founds,
-        with_all: founds && settings.found_with_all,
-        heartbeat: settings.heartbeat,
-        election: settings.election,
+        may_bootstrap: founds,
+        requires_all: founds && settings.wait_for_all_members,
+        heartbeat: settings.heartbeat_interval,
+        election: settings.election_timeout,
         dialer: dialer.clone(),
     }
 }
 
-/// Asks one member after the other until one knows this node, for [`PATIENCE`].
-async fn ask(dialer: &Dialer, others: &[Vec<String>], mine: &[String]) -> Result<Introduction, JoinError> {
-    let until = Instant::now() + PATIENCE;
+/// Polls the members in turn until one knows this node, for up to [`JOIN_TIMEOUT`].
+async fn request_identity(
+    dialer: &Dialer,
+    others: &[Vec<String>],
+    mine: &[String],
+) -> Result<ClusterInfo, JoinError> {
+    let until = Instant::now() + JOIN_TIMEOUT;
     let mut stranger = None;
     let mut problem = "there is no other member in initial_cluster".to_string();
     loop {
         for urls in others {
-            match crate::raft::introduce(dialer, urls, mine).await {
+            match crate::raft::fetch_cluster_info(dialer, urls, mine).await {
                 Ok(introduction) if introduction.member.is_some() => return Ok(introduction),
                 Ok(introduction) => stranger = Some(introduction),
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
@@ -126,28 +124,28 @@ async fn ask(dialer: &Dialer, others: &[Vec<String>], mine: &[String]) -> Result
         }
         if others.is_empty() || Instant::now() >= until {
             let asked = others.concat().join(", ");
-            return stranger.ok_or(JoinError::Silent { asked, problem });
+            return stranger.ok_or(JoinError::NoResponse { asked, problem });
         }
         match &stranger {
-            Some(_) => tracing::info!("the members of the cluster do not know this node yet, asking again"),
-            None => tracing::info!(problem, "no member of the cluster answers yet, asking again"),
+            Some(_) => tracing::info!("this node is not in the member list yet; retrying"),
+            None => tracing::info!(problem, "no cluster member is reachable yet; retrying"),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Sees to it that the cluster behind the client URLs has this node as a member; waits for the cluster as long as it
-/// takes. Returns the peer URLs of the others.
-async fn enrol(settings: &StoreSettings, at: &[Url]) -> Result<Vec<Vec<String>>, JoinError> {
+/// Adds this node to the cluster at the client URLs `at`, unless it is a member already. Retries indefinitely while the
+/// cluster is unavailable. Returns the other members' peer URLs.
+async fn ensure_member(settings: &StoreSettings, at: &[Url]) -> Result<Vec<Vec<String>>, JoinError> {
     let refused = |error: &dyn std::fmt::Display| JoinError::Refused(error.to_string());
     let defaults = ClientSettings::try_from(ClientFragment::default()).map_err(|e| refused(&e))?;
-    let credentials = settings.join_as.clone();
+    let credentials = settings.join_credentials.clone();
     let tls = settings.join_tls.clone();
     let asked = ClientSettings { endpoints: at.to_vec(), credentials, tls, ..defaults };
     let client = Client::new(&asked).map_err(|e| refused(&e))?;
     let mine = &settings.advertise_peer;
     loop {
-        let problem = match enrol_once(&client, settings).await {
+        let problem = match try_ensure_member(&client, settings).await {
             Ok(Some(others)) => return Ok(others),
             Ok(None) => continue,
             Err(error @ (ClientError::Unavailable { .. } | ClientError::UnknownOutcome { .. })) => {
@@ -156,21 +154,21 @@ async fn enrol(settings: &StoreSettings, at: &[Url]) -> Result<Vec<Vec<String>>,
             Err(error) if error.is_denied() => return Err(JoinError::Denied(error.to_string())),
             Err(error) => return Err(refused(&error)),
         };
-        tracing::info!(problem, peer_urls = mine.join(","), "cannot join the cluster yet, trying again");
-        tokio::time::sleep(PAUSE).await;
+        tracing::info!(problem, peer_urls = mine.join(","), "cannot join the cluster yet; retrying");
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// One try: the others' peer URLs when this node is a member, `None` when it was just added or may have been.
-async fn enrol_once(
+/// Returns the other members' peer URLs if this node is a member. Otherwise adds it and returns `None`.
+async fn try_ensure_member(
     client: &Client,
     settings: &StoreSettings,
 ) -> Result<Option<Vec<Vec<String>>>, ClientError> {
     let mine = &settings.advertise_peer;
     let Some(member_statuses) = client.member_statuses().await? else {
-        // Before anything is added there: an etcd would count the newcomer for its majority.
+        // Stop before adding the node, because etcd would count it towards its quorum.
         let message = "what answers there is not Muster".into();
-        return Err(ClientError::Declined { status: 404, message });
+        return Err(ClientError::Http { status: 404, message });
     };
     let members = member_statuses.members.into_iter().map(|status| status.member);
     let (own, others): (Vec<_>, Vec<_>) =
@@ -183,8 +181,8 @@ async fn enrol_once(
             tracing::info!(member = member.id, replica = settings.read_replica, "added to the cluster");
             Ok(None)
         }
-        // Added meanwhile, by somebody else or by a try whose answer was lost.
-        Err(ClientError::Declined { status: 409, .. }) => Ok(None),
+        // Another client added the node, or an earlier attempt whose response was lost.
+        Err(ClientError::Http { status: 409, .. }) => Ok(None),
         Err(error) => Err(error),
     }
 }

@@ -1,5 +1,5 @@
-//! How a node comes by its cluster: what its data says, discovery, joining, founding.
+//! Ways for a new node to get a cluster: discovery, bootstrap, join, and restore from a backup.
 
 pub mod discovery;
-pub mod found;
 pub mod join;
+pub mod offline_backup;

@@ -1,81 +1,87 @@
-//! Which requests are written down, and what of them: never a value.
+//! Creates audit entries for HTTP requests. Values are never logged.
 
 use tokio::sync::OwnedSemaphorePermit;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
-use super::answer::{ApiError, message};
-use super::head::Head;
-use super::{Api, guard};
-use crate::keyspace::{Command, Compare, Content};
-use crate::store::audit::{Audit, Entry, Outcome, is_person};
-use crate::store::{Done, Store, StoreError};
+use super::head::RequestHead;
+use super::response::{KeysApiError, message};
+use super::{HandlerContext, authorization};
+use crate::keyspace::{Command, CompareCondition, WriteContent};
+use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
+use crate::store::{ProposalResult, Store, StoreError};
 
-/// What is said to a person whose change could not be written down.
-const STUCK: &str = "the log takes no line of who changes what: nothing was changed";
+/// Error for a human user whose change cannot be audited.
+const QUEUE_FULL_MESSAGE: &str = "the log takes no line of who changes what: nothing was changed";
 
-/// A request that is under way. However it ends, it is written down.
-pub struct Trail<'a> {
-    audit: &'a Audit,
-    line: Option<Box<(Entry, OwnedSemaphorePermit)>>,
+/// Audit entry of a request in progress. It is logged on drop, so cancelled requests are logged too.
+pub struct PendingAuditEntry<'a> {
+    audit: &'a AuditLog,
+    line: Option<Box<(AuditEntry, OwnedSemaphorePermit)>>,
 }
 
-impl<'a> Trail<'a> {
-    /// `is_persons`: whether the request waits for a place, and is refused if there is none.
+impl<'a> PendingAuditEntry<'a> {
+    /// Reserves queue space for the entry. If `is_persons` (a human user), waits for space and fails on timeout.
     async fn begin(
-        api: &'a Api,
-        head: Head<'_>,
+        api: &'a HandlerContext,
+        head: RequestHead<'_>,
         (user, is_persons): (Option<String>, bool),
         action: &'static str,
         condition: &'static str,
-    ) -> Result<Option<Self>, ApiError> {
+    ) -> Result<Option<Self>, KeysApiError> {
         let audit = api.store.audit();
-        let place = audit.place(is_persons).await;
-        let Some(place) = place.map_err(|_| ApiError::request(300, STUCK))? else { return Ok(None) };
-        let entry = Entry {
+        let place = audit.reserve_line(is_persons).await;
+        let Some(place) = place.map_err(|_| KeysApiError::request(300, QUEUE_FULL_MESSAGE))? else {
+            return Ok(None);
+        };
+        let entry = AuditEntry {
             user,
             from: head.origin.address,
             method: head.method.to_string(),
             action,
             key: String::from_utf8_lossy(head.path).into_owned(),
             condition,
-            outcome: Outcome::Unknown,
+            outcome: AuditOutcome::Unknown,
             index: 0,
         };
         Ok(Some(Self { audit, line: Some(Box::new((entry, place))) }))
     }
 
-    /// A change of a key that is about to be made; `None` if it is not to be written down.
+    /// Starts the entry for a key write; `None` if it will not be logged.
     ///
     /// # Errors
-    /// 300: a person's change can not be written down.
-    pub async fn of_key(api: &'a Api, head: Head<'_>, command: &Command) -> Result<Option<Self>, ApiError> {
-        let (action, condition, refresh) = particulars(command);
-        if api.store.audit().wants(refresh) {
-            Self::begin(api, head, claimed(head), action, condition).await
+    /// etcd error 300 if a human user's write cannot be logged.
+    pub async fn for_key_write(
+        api: &'a HandlerContext,
+        head: RequestHead<'_>,
+        command: &Command,
+    ) -> Result<Option<Self>, KeysApiError> {
+        let (action, condition, refresh) = describe_command(command);
+        if api.store.audit().should_log(refresh) {
+            Self::begin(api, head, claimed_user(head), action, condition).await
         } else {
             Ok(None)
         }
     }
 
-    /// Says what has become of the change of a key.
-    pub fn end(mut self, done: &Result<Done, StoreError>) {
+    /// Logs the entry with the result of the write.
+    pub fn end(mut self, done: &Result<ProposalResult, StoreError>) {
         match done {
-            Ok(done) => self.note(Outcome::Done, done.index),
-            Err(StoreError::Refused(refusal)) => self.note(Outcome::Refused, refusal.index),
-            Err(StoreError::TimedOut) => self.note(Outcome::Unknown, 0),
-            Err(_) => self.note(Outcome::Refused, 0),
+            Ok(done) => self.set_outcome(AuditOutcome::Done, done.index),
+            Err(StoreError::Refused(refusal)) => self.set_outcome(AuditOutcome::Refused, refusal.index),
+            Err(StoreError::TimedOut) => self.set_outcome(AuditOutcome::Unknown, 0),
+            Err(_) => self.set_outcome(AuditOutcome::Refused, 0),
         }
     }
 
-    fn note(&mut self, outcome: Outcome, index: u64) {
+    fn set_outcome(&mut self, outcome: AuditOutcome, index: u64) {
         if let Some(line) = &mut self.line {
             (line.0.outcome, line.0.index) = (outcome, index);
         }
     }
 }
 
-impl Drop for Trail<'_> {
+impl Drop for PendingAuditEntry<'_> {
     fn drop(&mut self) {
         if let Some(line) = self.line.take() {
             self.audit.write(line.0, line.1);
@@ -83,22 +89,22 @@ impl Drop for Trail<'_> {
     }
 }
 
-/// Whom a request says that it comes from, and whether that is a person. Only for what looks at that itself before it waits for the rest of the
-/// request.
-fn claimed(head: Head<'_>) -> (Option<String>, bool) {
-    let user = guard::name(head);
-    let is_persons = is_person(user.as_deref());
+/// Returns the unverified user name and whether it names a human user. Use only for handlers that verify the credentials
+/// before they wait for the body.
+fn claimed_user(head: RequestHead<'_>) -> (Option<String>, bool) {
+    let user = authorization::claimed_name(head);
+    let is_persons = is_human_user(user.as_deref());
     (user, is_persons)
 }
 
-/// What a change of a key is called, on what condition it is made, and whether it only keeps a key alive.
-fn particulars(command: &Command) -> (&'static str, &'static str, bool) {
-    let compared = |compare: &Compare| match (&compare.value, compare.index) {
+/// Returns a key command's action name, its precondition, and whether it is a TTL refresh.
+fn describe_command(command: &Command) -> (&'static str, &'static str, bool) {
+    let compared = |compare: &CompareCondition| match (&compare.value, compare.index) {
         (Some(_), Some(_)) => "prevValue,prevIndex",
         (Some(_), None) => "prevValue",
         _ => "prevIndex",
     };
-    let refreshes = |content: &Content| content.refresh;
+    let refreshes = |content: &WriteContent| content.refresh;
     match command {
         Command::Set { content, .. } => ("set", "", refreshes(content)),
         Command::Create { content, .. } => ("create", "prevExist=false", refreshes(content)),
@@ -113,74 +119,84 @@ fn particulars(command: &Command) -> (&'static str, &'static str, bool) {
     }
 }
 
-/// Writes down that somebody may not do what they asked for.
-pub async fn denied(api: &Api, head: Head<'_>) {
-    if !api.store.audit().wants(false) || matches!(*head.method, Method::GET | Method::HEAD) {
+/// Logs a write that was denied.
+pub async fn log_denied(api: &HandlerContext, head: RequestHead<'_>) {
+    if !api.store.audit().should_log(false) || matches!(*head.method, Method::GET | Method::HEAD) {
         return;
     }
-    // Whoever it was may only have said to be a person, and nothing was changed.
-    let user = guard::name(head);
-    if let Ok(Some(mut trail)) = Trail::begin(api, head, (user, false), "write", "").await {
-        trail.note(Outcome::Denied, 0);
+    // Do not wait for queue space: the user is unverified, and nothing changed.
+    let user = authorization::claimed_name(head);
+    if let Ok(Some(mut trail)) = PendingAuditEntry::begin(api, head, (user, false), "write", "").await {
+        trail.set_outcome(AuditOutcome::Denied, 0);
     }
 }
 
-/// The answer of a page that is no key's; written down if it is to change something.
-pub async fn page(api: &Api, head: Head<'_>, page: impl Future<Output = Response>) -> Response {
-    page_of(api, head, claimed(head), page).await
+/// Runs a handler outside `/v2/keys` and audits the request if it changes state or reads secrets.
+pub async fn audited(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
+    page: impl Future<Output = Response>,
+) -> Response {
+    audited_as(api, head, claimed_user(head), page).await
 }
 
-/// As [`page`], for those that go by the certificate or a token, whatever else a request says of whom it comes from. Anybody may ask for them, so
-/// they take no place from people.
-pub async fn open_page(api: &Api, head: Head<'_>, page: impl Future<Output = Response>) -> Response {
+/// Like [`audited`], for handlers that authenticate only by certificate or token. Any client can call them, so they do
+/// not use the queue space of human users.
+pub async fn audited_public(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
+    page: impl Future<Output = Response>,
+) -> Response {
     let shown = head.origin.certificate.as_ref().and_then(|shown| shown.common_name.clone());
-    page_of(api, head, (shown, false), page).await
+    audited_as(api, head, (shown, false), page).await
 }
 
-async fn page_of(
-    api: &Api,
-    head: Head<'_>,
+async fn audited_as(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
     who: (Option<String>, bool),
     page: impl Future<Output = Response>,
 ) -> Response {
-    let action = subject(head.path);
+    let action = action_name(head.path);
     let reads = matches!(*head.method, Method::GET | Method::HEAD | Method::OPTIONS);
-    // Every machine says again and again what it has.
+    // Every machine reports its certificates periodically.
     let is_routine = head.path == b"/muster/v1/certificates";
-    // Whoever has a backup has everything, and whoever has the authority's key can be anybody.
+    // Audit these reads too: a backup holds all data, and the CA key allows any impersonation.
     let is_telling = matches!(action, "backup" | "authority's key");
-    if reads && !is_telling || !api.store.audit().wants(is_routine) {
+    if reads && !is_telling || !api.store.audit().should_log(is_routine) {
         return page.await;
     }
-    let was_checked = is_checked(&api.store);
-    let mut trail = match Trail::begin(api, head, who, action, "").await {
+    let was_checked = is_auth_enabled(&api.store);
+    let mut trail = match PendingAuditEntry::begin(api, head, who, action, "").await {
         Ok(trail) => trail,
-        Err(_) if was_checked => return message(StatusCode::SERVICE_UNAVAILABLE, STUCK.as_bytes()),
+        Err(_) if was_checked => {
+            return message(StatusCode::SERVICE_UNAVAILABLE, QUEUE_FULL_MESSAGE.as_bytes());
+        }
         Err(_) => None,
     };
     let response = page.await;
     let outcome = match response.status() {
-        StatusCode::UNAUTHORIZED => Outcome::Denied,
-        status if status.is_success() => Outcome::Done,
-        status if status.is_server_error() => Outcome::Unknown,
-        _ => Outcome::Refused,
+        StatusCode::UNAUTHORIZED => AuditOutcome::Denied,
+        status if status.is_success() => AuditOutcome::Done,
+        status if status.is_server_error() => AuditOutcome::Unknown,
+        _ => AuditOutcome::Refused,
     };
     if let Some(trail) = &mut trail {
         let index = api.store.node().state().read().keyspace.index();
-        trail.note(outcome, if outcome == Outcome::Done { index } else { 0 });
-        if !was_checked && !is_checked(&api.store) {
+        trail.set_outcome(outcome, if outcome == AuditOutcome::Done { index } else { 0 });
+        if !was_checked && !is_auth_enabled(&api.store) {
             trail.line = None;
         }
     }
     response
 }
 
-fn is_checked(store: &Store) -> bool {
+fn is_auth_enabled(store: &Store) -> bool {
     store.auth().borrow().is_enabled()
 }
 
-/// What a page is about, in a word.
-fn subject(path: &[u8]) -> &'static str {
+/// Returns the audit action for a URL path.
+fn action_name(path: &[u8]) -> &'static str {
     let subjects: [(&[u8], &str); 10] = [
         (b"/muster/v1/authority/key", "authority's key"),
         (b"/v2/auth/users", "user"),
@@ -204,9 +220,9 @@ mod tests {
     #[test]
     fn changes_are_called_as_in_events_and_conditions_by_their_names_alone() {
         let key = || Key::parse(b"/a").unwrap();
-        let content = |refresh| Content { value: b"secret".to_vec().into(), ttl: None, refresh };
-        let compare = Compare { value: Some(b"secret".to_vec().into()), index: None };
-        let told = |command: &Command| particulars(command);
+        let content = |refresh| WriteContent { value: b"secret".to_vec().into(), ttl: None, refresh };
+        let compare = CompareCondition { value: Some(b"secret".to_vec().into()), index: None };
+        let told = |command: &Command| describe_command(command);
         assert_eq!(
             told(&Command::Set { key: key(), dir: false, content: content(false) }),
             ("set", "", false)
@@ -219,10 +235,10 @@ mod tests {
 
     #[test]
     fn pages_are_told_apart() {
-        assert_eq!(subject(b"/v2/auth/users/ann"), "user");
-        assert_eq!(subject(b"/muster/v1/restore/7/commit"), "restore");
-        assert_eq!(subject(b"/muster/v1/join"), "page");
-        assert_eq!(subject(b"/muster/v1/authority/key"), "authority's key");
-        assert_eq!(subject(b"/muster/v1/authority"), "page");
+        assert_eq!(action_name(b"/v2/auth/users/ann"), "user");
+        assert_eq!(action_name(b"/muster/v1/restore/7/commit"), "restore");
+        assert_eq!(action_name(b"/muster/v1/join"), "page");
+        assert_eq!(action_name(b"/muster/v1/authority/key"), "authority's key");
+        assert_eq!(action_name(b"/muster/v1/authority"), "page");
     }
 }

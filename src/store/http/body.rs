@@ -1,4 +1,4 @@
-//! Reading a request's body up to its limit, and what becomes of a body that nobody wanted.
+//! Reads request bodies within size, memory and time limits, and drains unread ones.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -16,31 +16,29 @@ use warp::http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue};
 use warp::http::{HeaderMap, StatusCode};
 use warp::reply::Response;
 
-use super::answer::ApiError;
-use crate::store::limits::{Limits, Room, SMALL_BODY_BYTES};
-use crate::store::pace::Pace;
+use super::response::KeysApiError;
+use crate::store::limits::{ClientLimits, ResourcePermit, SMALL_BODY_BYTES};
+use crate::store::stall_timeout::StallTimeout;
 
-/// Go's limit for forms: this many bytes pass, one more does not.
-pub const LIMIT_BYTES: usize = 10 << 20;
+/// Go's inclusive size limit for forms.
+pub const MAX_BODY_BYTES: usize = 10 << 20;
 
-/// Up to so many unread bytes are read and forgotten so that the connection can go on, as in Go's server.
-const FORGET_BYTES: usize = 256 << 10;
+/// Limit on the unread body bytes that are discarded to keep the connection alive, as in Go's server.
+const MAX_DRAINED_BYTES: usize = 256 << 10;
 
-/// How long a client that sends a body may be waited for before it counts that it is slower than the least speed.
-const BODY_PATIENCE: Duration = Duration::from_secs(30);
+/// Time that a client may stall, or lag behind the minimum rate, while it sends a body.
+const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The room that a large body takes at first. It takes more as it comes, about twice of what has come.
-const FIRST_ROOM_BYTES: usize = 64 << 10;
+/// Memory first reserved for a large body. The reservation doubles as data arrives.
+const INITIAL_PERMIT_BYTES: usize = 64 << 10;
 
-/// A request's body, piece by piece.
-pub trait Pieces: Stream<Item = Result<Self::Piece, Self::Fault>> + Send {
-    /// Some of its bytes.
+/// A request body as a stream of chunks.
+pub trait BodyStream: Stream<Item = Result<Self::Piece, Self::Fault>> + Send {
     type Piece: Buf + Send;
-    /// Why there are no more.
     type Fault: Error + Send + 'static;
 }
 
-impl<S, B: Buf + Send, E: Error + Send + 'static> Pieces for S
+impl<S, B: Buf + Send, E: Error + Send + 'static> BodyStream for S
 where
     S: Stream<Item = Result<B, E>> + Send,
 {
@@ -48,8 +46,8 @@ where
     type Fault = E;
 }
 
-/// The pieces of a body as hyper has it.
-pub fn pieces<B>(mut body: B) -> impl Pieces + Unpin
+/// Adapts a hyper body to a stream of its data chunks.
+pub fn data_stream<B>(mut body: B) -> impl BodyStream + Unpin
 where
     B: Body<Data = Bytes> + Send + Unpin,
     B::Error: Error + Send + 'static,
@@ -57,7 +55,7 @@ where
     stream::poll_fn(move |context| {
         loop {
             let frame = ready!(Pin::new(&mut body).poll_frame(context));
-            // What is no data are trailers, which mean nothing here.
+            // Frames without data are trailers, which are ignored.
             match frame.map(|frame| frame.map(|frame| frame.into_data())) {
                 None => return Poll::Ready(None),
                 Some(Err(fault)) => return Poll::Ready(Some(Err(fault))),
@@ -68,133 +66,125 @@ where
     })
 }
 
-/// A body and the room that it takes; keep both until the body is no longer needed.
+/// A complete body with its memory permit. Keep the whole struct for as long as the bytes are in use.
 #[derive(Debug, Default)]
-pub struct Whole {
-    /// The body.
+pub struct BufferedBody {
     pub bytes: Vec<u8>,
-    room: Option<Room>,
+    permit: Option<ResourcePermit>,
 }
 
-/// Why a body was not read whole.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Broken {
-    /// It has more bytes than it may have.
+pub enum BodyError {
     TooLarge,
-    /// It broke off.
-    Cut,
-    /// It took too long.
-    Late,
-    /// Too much is under way.
+    Truncated,
+    TimedOut,
+    /// The memory budget for bodies is exhausted.
     Busy,
 }
 
-impl Broken {
-    /// The status that says so, where etcd has no other, and the words for what is not the fault of the request.
+impl BodyError {
+    /// Returns the HTTP status to use if etcd defines none, and a message for timeouts and overload.
     pub fn status(&self) -> (StatusCode, Option<&'static str>) {
         match self {
-            Self::TooLarge | Self::Cut => (StatusCode::BAD_REQUEST, None),
-            Self::Late => (StatusCode::REQUEST_TIMEOUT, Some("the body of the request took too long")),
+            Self::TooLarge | Self::Truncated => (StatusCode::BAD_REQUEST, None),
+            Self::TimedOut => (StatusCode::REQUEST_TIMEOUT, Some("the body of the request took too long")),
             Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, Some("too many large requests are under way")),
         }
     }
 }
 
-/// Why a body was not read whole, or is not wanted.
-enum Stop<D> {
-    Broken(Broken),
-    /// Who sends it may not.
+enum BodyOrAccessError<D> {
+    Body(BodyError),
     Denied(D),
 }
 
-impl<D> From<Broken> for Stop<D> {
-    fn from(broken: Broken) -> Self {
-        Self::Broken(broken)
+impl<D> From<BodyError> for BodyOrAccessError<D> {
+    fn from(broken: BodyError) -> Self {
+        Self::Body(broken)
     }
 }
 
-/// Says whether a body is wanted. Most bodies are small and never asked about, so the room for it is taken only then.
-type Admission<'a, D> = BoxFuture<'a, Result<(), D>>;
+/// Authorization check that runs before a large body is buffered. Boxed, because most bodies are small and skip it.
+type AccessCheck<'a, D> = BoxFuture<'a, Result<(), D>>;
 
-/// The whole body, of up to [`LIMIT_BYTES`].
-///
-/// # Errors
-/// See [`Broken`].
-pub async fn read(body: impl Pieces, headers: &HeaderMap, limits: &Limits) -> Result<Whole, Broken> {
-    up_to(body, LIMIT_BYTES, headers, limits).await
+/// Reads a body of up to [`MAX_BODY_BYTES`].
+pub async fn read(
+    body: impl BodyStream,
+    headers: &HeaderMap,
+    limits: &ClientLimits,
+) -> Result<BufferedBody, BodyError> {
+    read_limited(body, MAX_BODY_BYTES, headers, limits).await
 }
 
-/// The whole body, of up to [`LIMIT_BYTES`]. Before room is taken for a large one, `admit` says whether it is
-/// wanted; of a small one that is never asked.
+/// Reads a body of up to [`MAX_BODY_BYTES`]. Calls `admit` only for a large body, before reserving memory for it.
 ///
 /// # Errors
-/// 210 when it is too large, breaks off or takes too long, 300 when too many large ones are under way, and what `admit`
-/// says.
-pub async fn read_if<'a>(
-    body: impl Pieces,
+/// etcd error 210 if the body is too large, truncated or too slow; 300 on overload; or the error of `admit`.
+pub async fn read_authorized<'a>(
+    body: impl BodyStream,
     headers: &HeaderMap,
-    limits: &Limits,
-    admit: impl FnOnce() -> Admission<'a, ApiError> + Send,
-) -> Result<Whole, ApiError> {
-    let room = Some((announced(headers, LIMIT_BYTES), limits));
-    take(body, LIMIT_BYTES, room, Some(admit)).await.map_err(|stop| match stop {
-        Stop::Broken(Broken::TooLarge) => ApiError::request(210, "http: POST too large"),
-        Stop::Broken(Broken::Cut | Broken::Late) => ApiError::request(210, "unexpected EOF"),
-        Stop::Broken(Broken::Busy) => ApiError::busy(),
-        Stop::Denied(why) => why,
+    limits: &ClientLimits,
+    admit: impl FnOnce() -> AccessCheck<'a, KeysApiError> + Send,
+) -> Result<BufferedBody, KeysApiError> {
+    let room = Some((expected_length(headers, MAX_BODY_BYTES), limits));
+    read_or_drain(body, MAX_BODY_BYTES, room, Some(admit)).await.map_err(|stop| match stop {
+        BodyOrAccessError::Body(BodyError::TooLarge) => KeysApiError::request(210, "http: POST too large"),
+        BodyOrAccessError::Body(BodyError::Truncated | BodyError::TimedOut) => {
+            KeysApiError::request(210, "unexpected EOF")
+        }
+        BodyOrAccessError::Body(BodyError::Busy) => KeysApiError::busy(),
+        BodyOrAccessError::Denied(why) => why,
     })
 }
 
-/// The whole body, of `limit` bytes at most.
-///
-/// # Errors
-/// See [`Broken`].
-pub async fn up_to(
-    body: impl Pieces,
+/// Reads a body of up to `limit` bytes.
+pub async fn read_limited(
+    body: impl BodyStream,
     limit: usize,
     headers: &HeaderMap,
-    limits: &Limits,
-) -> Result<Whole, Broken> {
-    checked(take(body, limit, Some((announced(headers, limit), limits)), CHECKED).await)
+    limits: &ClientLimits,
+) -> Result<BufferedBody, BodyError> {
+    into_body_result(
+        read_or_drain(body, limit, Some((expected_length(headers, limit), limits)), NO_ACCESS_CHECK).await,
+    )
 }
 
-/// How many bytes a body will have at most, as far as its head says.
-fn announced(headers: &HeaderMap, limit: usize) -> usize {
+/// Returns `Content-Length` capped at `limit`, or `limit` if the header is missing.
+fn expected_length(headers: &HeaderMap, limit: usize) -> usize {
     let length = headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
     length.unwrap_or(limit).min(limit)
 }
 
-/// Whoever sends the body may: that has been checked.
-const CHECKED: Option<fn() -> Admission<'static, Infallible>> = None;
+/// For callers that do their own authorization.
+const NO_ACCESS_CHECK: Option<fn() -> AccessCheck<'static, Infallible>> = None;
 
-fn checked(result: Result<Whole, Stop<Infallible>>) -> Result<Whole, Broken> {
+fn into_body_result(
+    result: Result<BufferedBody, BodyOrAccessError<Infallible>>,
+) -> Result<BufferedBody, BodyError> {
     result.map_err(|stop| match stop {
-        Stop::Broken(broken) => broken,
-        Stop::Denied(never) => match never {},
+        BodyOrAccessError::Body(broken) => broken,
+        BodyOrAccessError::Denied(never) => match never {},
     })
 }
 
-/// The whole body of a request that is always small.
-///
-/// # Errors
-/// It has more than `limit` bytes, breaks off, or takes too long.
-pub async fn read_up_to(body: impl Pieces, limit: usize) -> Result<Vec<u8>, Broken> {
-    checked(take(body, limit, None, CHECKED).await).map(|whole| whole.bytes)
+/// Reads a body of up to `limit` bytes without reserving memory, so `limit` must be small.
+pub async fn read_small(body: impl BodyStream, limit: usize) -> Result<Vec<u8>, BodyError> {
+    into_body_result(read_or_drain(body, limit, None, NO_ACCESS_CHECK).await).map(|whole| whole.bytes)
 }
 
-/// Reads the body. What is not taken is passed over up to [`LIMIT_BYTES`], because a client that is still sending does
-/// not look for an answer.
-async fn take<'a, D>(
-    body: impl Pieces,
+/// Reads a body. If it is rejected, discards up to [`MAX_BODY_BYTES`] more, because a client does not read the response
+/// while it is still sending.
+async fn read_or_drain<'a, D>(
+    body: impl BodyStream,
     limit: usize,
-    room: Option<(usize, &Limits)>,
-    admit: Option<impl FnOnce() -> Admission<'a, D> + Send>,
-) -> Result<Whole, Stop<D>> {
+    room: Option<(usize, &ClientLimits)>,
+    admit: Option<impl FnOnce() -> AccessCheck<'a, D> + Send>,
+) -> Result<BufferedBody, BodyOrAccessError<D>> {
     let mut body = std::pin::pin!(body);
-    let result = gather(&mut body, limit, room, admit).await;
-    if !matches!(result, Ok(_) | Err(Stop::Broken(Broken::Cut | Broken::Late))) {
+    let result = read_to_buffer(&mut body, limit, room, admit).await;
+    if !matches!(result, Ok(_) | Err(BodyOrAccessError::Body(BodyError::Truncated | BodyError::TimedOut))) {
         let mut passed = 0;
-        while passed < LIMIT_BYTES
+        while passed < MAX_BODY_BYTES
             && let Some(Ok(piece)) = body.next().await
         {
             passed += piece.remaining();
@@ -203,34 +193,36 @@ async fn take<'a, D>(
     result
 }
 
-/// Room is taken as the body comes: one that is announced and does not come keeps none from others. It is waited for at
-/// first, by who has none; who has some is told that there is no more, because it could wait for ever for another that
-/// waits as well.
-async fn gather<'a, D>(
-    body: &mut (impl Pieces + Unpin),
+/// Buffers a body. Reserves memory as data arrives, so an announced but unsent body blocks no other request.
+///
+/// Only the first reservation waits. Later ones fail at once, because two requests that wait while holding memory could
+/// deadlock.
+async fn read_to_buffer<'a, D>(
+    body: &mut (impl BodyStream + Unpin),
     limit: usize,
-    room: Option<(usize, &Limits)>,
-    admit: Option<impl FnOnce() -> Admission<'a, D> + Send>,
-) -> Result<Whole, Stop<D>> {
-    let mut whole = Whole::default();
+    room: Option<(usize, &ClientLimits)>,
+    admit: Option<impl FnOnce() -> AccessCheck<'a, D> + Send>,
+) -> Result<BufferedBody, BodyOrAccessError<D>> {
+    let mut whole = BufferedBody::default();
     let (mut admit, mut held) = (admit, 0);
     while let Some(piece) = body.next().await {
-        let mut piece = piece.map_err(|fault| if is_late(&fault) { Broken::Late } else { Broken::Cut })?;
+        let mut piece = piece
+            .map_err(|fault| if is_timeout(&fault) { BodyError::TimedOut } else { BodyError::Truncated })?;
         let size = whole.bytes.len() + piece.remaining();
         if size > limit {
-            return Err(Broken::TooLarge.into());
+            return Err(BodyError::TooLarge.into());
         }
         if let Some((length, limits)) = room
             && size > SMALL_BODY_BYTES.max(held)
         {
-            let wanted = FIRST_ROOM_BYTES.max(2 * held).min(length).max(size);
-            match &mut whole.room {
-                Some(room) => room.add(limits.more_of_body(wanted - held).ok_or(Broken::Busy)?),
+            let wanted = INITIAL_PERMIT_BYTES.max(2 * held).min(length).max(size);
+            match &mut whole.permit {
+                Some(room) => room.merge(limits.try_acquire_body(wanted - held).ok_or(BodyError::Busy)?),
                 None => {
                     if let Some(admit) = admit.take() {
-                        admit().await.map_err(Stop::Denied)?;
+                        admit().await.map_err(BodyOrAccessError::Denied)?;
                     }
-                    whole.room = Some(limits.body(wanted).await.ok_or(Broken::Busy)?);
+                    whole.permit = Some(limits.acquire_body(wanted).await.ok_or(BodyError::Busy)?);
                 }
             }
             held = wanted;
@@ -246,73 +238,67 @@ async fn gather<'a, D>(
     Ok(whole)
 }
 
-/// A request's body that knows how far it has been read, and ends when it takes too long.
-pub struct Unread<'a, S> {
+/// A request body that tracks its read state and fails if the client is too slow.
+pub struct TimedBody<'a, S> {
     stream: Pin<&'a mut S>,
     begun: bool,
     ended: bool,
-    watch: Stopwatch,
+    watch: StallTimer,
 }
 
-/// How fast a body comes.
-struct Stopwatch {
-    pace: Pace,
-    /// Runs while the client is waited for, and since when: most bodies have come already, and need none.
+/// Enforces the minimum transfer rate of a body.
+struct StallTimer {
+    pace: StallTimeout,
+    /// Start and timer of the current wait. Created on demand, because most bodies need no wait.
     timer: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
-impl Stopwatch {
+impl StallTimer {
     fn new() -> Self {
-        Self { pace: Pace::new(BODY_PATIENCE), timer: None }
+        Self { pace: StallTimeout::new(BODY_STALL_TIMEOUT), timer: None }
     }
 
-    /// So many bytes have come.
-    fn note(&mut self, bytes: usize) {
+    fn record_bytes(&mut self, bytes: usize) {
         if let Some((since, _)) = self.timer.take() {
-            self.pace.waited(since.elapsed());
+            self.pace.record_wait(since.elapsed());
         }
-        self.pace.took(bytes);
+        self.pace.record_bytes(bytes);
     }
 
-    /// Nothing is there: ready when it was waited for too long.
-    fn poll_late(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    /// Resolves when the client has stalled for too long. Call it while no data is available.
+    fn poll_timeout(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let begin = || (Instant::now(), Box::pin(tokio::time::sleep(self.pace.left())));
         let (_, timer) = self.timer.get_or_insert_with(begin);
         timer.as_mut().poll(context)
     }
 }
 
-/// Why a body has no more pieces.
 #[derive(Debug, thiserror::Error)]
-pub enum Fault<E> {
-    /// It broke off.
+pub enum BodyStreamError<E> {
     #[error("the body of a request broke off")]
-    Broken(#[source] E),
-    /// It took too long.
+    Truncated(#[source] E),
     #[error("the body of a request did not come")]
-    Late(#[source] Late),
+    TimedOut(#[source] BodyTimeout),
 }
 
-/// A body took too long.
 #[derive(Debug, thiserror::Error)]
 #[error("the body of a request took too long")]
-pub struct Late;
+pub struct BodyTimeout;
 
-/// Whether that is why, however often it was wrapped on the way.
-fn is_late(fault: &(dyn Error + 'static)) -> bool {
+/// Whether any error in the source chain is a [`BodyTimeout`].
+fn is_timeout(fault: &(dyn Error + 'static)) -> bool {
     std::iter::successors(Some(fault), |fault: &&(dyn Error + 'static)| (*fault).source())
-        .any(|fault| fault.is::<Late>())
+        .any(|fault| fault.is::<BodyTimeout>())
 }
 
-impl<'a, S> Unread<'a, S> {
-    /// A body that nobody has read from yet.
+impl<'a, S> TimedBody<'a, S> {
     pub fn new(stream: Pin<&'a mut S>) -> Self {
-        Self { stream, begun: false, ended: false, watch: Stopwatch::new() }
+        Self { stream, begun: false, ended: false, watch: StallTimer::new() }
     }
 }
 
-impl<S: Pieces> Stream for Unread<'_, S> {
-    type Item = Result<S::Piece, Fault<S::Fault>>;
+impl<S: BodyStream> Stream for TimedBody<'_, S> {
+    type Item = Result<S::Piece, BodyStreamError<S::Fault>>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if self.ended {
@@ -322,82 +308,86 @@ impl<S: Pieces> Stream for Unread<'_, S> {
         if let Poll::Ready(next) = self.stream.as_mut().poll_next(context) {
             self.ended = matches!(next, None | Some(Err(_)));
             let came = next.as_ref().and_then(|piece| piece.as_ref().ok()).map_or(0, Buf::remaining);
-            self.watch.note(came);
-            return Poll::Ready(next.map(|piece| piece.map_err(Fault::Broken)));
+            self.watch.record_bytes(came);
+            return Poll::Ready(next.map(|piece| piece.map_err(BodyStreamError::Truncated)));
         }
-        ready!(self.watch.poll_late(context));
-        Poll::Ready(Some(Err(Fault::Late(Late))))
+        ready!(self.watch.poll_timeout(context));
+        Poll::Ready(Some(Err(BodyStreamError::TimedOut(BodyTimeout))))
     }
 }
 
-/// Whether the connection can be used again.
+/// Whether the connection can serve another request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rest {
-    /// Nothing of the request is left.
-    Gone,
-    /// The connection ends with the answer.
-    Left,
+pub enum ConnectionReuse {
+    /// The request body was fully consumed.
+    KeepAlive,
+    /// Part of the request body is unread.
+    Close,
 }
 
-impl Rest {
-    /// Has an answer say so.
+impl ConnectionReuse {
+    /// Adds `Connection: close` if the connection cannot be reused.
     pub fn mark(self, response: &mut Response) {
-        if self == Self::Left {
+        if self == Self::Close {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
     }
 }
 
-impl<S: Pieces> Unread<'_, S> {
-    /// Reads what is left unread. It is left when that is too much or takes too long, or when the client still waits to
-    /// be asked for it.
-    pub async fn forget(&mut self, headers: &HeaderMap) -> Rest {
+impl<S: BodyStream> TimedBody<'_, S> {
+    /// Discards the rest of the body. Returns `Close` if the rest is too large or too slow, or if the client still waits
+    /// for `100 Continue`.
+    pub async fn drain(&mut self, headers: &HeaderMap) -> ConnectionReuse {
         let empty = headers.get(CONTENT_LENGTH).is_some_and(|length| length == "0");
         let waits = !self.begun && !empty && headers.contains_key(EXPECT);
-        let mut left = FORGET_BYTES;
+        let mut left = MAX_DRAINED_BYTES;
         while !waits && left > 0 {
             match self.next().await {
-                None => return Rest::Gone,
+                None => return ConnectionReuse::KeepAlive,
                 Some(Ok(piece)) => left = left.saturating_sub(piece.remaining()),
                 Some(Err(_)) => break,
             }
         }
-        Rest::Left
+        ConnectionReuse::Close
     }
 }
 
-/// A body that is lent to a page which must own it; what the page leaves of it is still here afterwards.
+/// A cloneable body. A warp handler owns one clone, and the router drains the unread rest through another.
 #[derive(Clone)]
-pub struct Lent(Arc<Mutex<LentBody>>);
+pub struct SharedBody(Arc<Mutex<SharedBodyState>>);
 
-struct LentBody {
+struct SharedBodyState {
     body: Incoming,
     begun: bool,
     ended: bool,
-    watch: Stopwatch,
+    watch: StallTimer,
 }
 
-impl Lent {
-    /// Lends `body` to whoever gets a clone.
+impl SharedBody {
     pub fn new(body: Incoming) -> Self {
-        Self(Arc::new(Mutex::new(LentBody { body, begun: false, ended: false, watch: Stopwatch::new() })))
+        Self(Arc::new(Mutex::new(SharedBodyState {
+            body,
+            begun: false,
+            ended: false,
+            watch: StallTimer::new(),
+        })))
     }
 
-    /// As [`Unread::forget`], after the page has answered.
-    pub async fn forget(self, headers: &HeaderMap, response: &mut Response) {
+    /// Drains the body after the handler has run, and adds `Connection: close` if that fails.
+    pub async fn drain(self, headers: &HeaderMap, response: &mut Response) {
         let (begun, ended) = {
             let lent = self.0.lock().expect("lent body lock poisoned");
             (lent.begun, lent.ended)
         };
-        let mut rest = pin!(pieces(self));
-        let mut rest = Unread { stream: rest.as_mut(), begun, ended, watch: Stopwatch::new() };
-        rest.forget(headers).await.mark(response);
+        let mut rest = pin!(data_stream(self));
+        let mut rest = TimedBody { stream: rest.as_mut(), begun, ended, watch: StallTimer::new() };
+        rest.drain(headers).await.mark(response);
     }
 }
 
-impl Body for Lent {
+impl Body for SharedBody {
     type Data = Bytes;
-    type Error = Fault<hyper::Error>;
+    type Error = BodyStreamError<hyper::Error>;
 
     fn poll_frame(
         self: Pin<&mut Self>,
@@ -412,11 +402,11 @@ impl Body for Lent {
             lent.ended = matches!(next, None | Some(Err(_)));
             let data = next.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
             let came = data.map_or(0, Bytes::len);
-            lent.watch.note(came);
-            return Poll::Ready(next.map(|frame| frame.map_err(Fault::Broken)));
+            lent.watch.record_bytes(came);
+            return Poll::Ready(next.map(|frame| frame.map_err(BodyStreamError::Truncated)));
         }
-        ready!(lent.watch.poll_late(context));
-        Poll::Ready(Some(Err(Fault::Late(Late))))
+        ready!(lent.watch.poll_timeout(context));
+        Poll::Ready(Some(Err(BodyStreamError::TimedOut(BodyTimeout))))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Requests of clients, see [`crate::fuzzing`].
+//! Fuzz target for client requests; see [`crate::fuzzing`].
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, LazyLock};
@@ -7,29 +7,29 @@ use serde::de::IgnoredAny;
 use warp::http::header::{HeaderName, HeaderValue, LOCATION};
 use warp::http::{HeaderMap, Method, Uri};
 
-use super::answer::ApiError;
-use super::go::form::{Form, has_form_body};
-use super::go::{json, path};
-use super::guard;
-use super::head::Head;
-use super::origin::Origin;
-use super::pages::auth::input::{self, RoleInput, UserInput};
-use super::pages::params::Params;
-use super::pages::{keys, members};
-use super::router::plain;
-use super::server::target::Targets;
-use crate::format::CURRENT;
+use super::authorization;
+use super::go_compat::form::{RequestForm, has_form_body};
+use super::go_compat::{json, path};
+use super::handlers::auth::input::{self, RoleInput, UserInput};
+use super::handlers::params::KeyRequestParams;
+use super::handlers::{keys, members};
+use super::head::RequestHead;
+use super::origin::ClientOrigin;
+use super::response::KeysApiError;
+use super::router::canonical_uri;
+use super::server::target::TargetRewriter;
+use crate::format::CURRENT_VERSION;
 use crate::keyspace::{Key, batch};
 
-static ORIGIN: LazyLock<Arc<Origin>> = LazyLock::new(|| {
-    Arc::new(Origin {
+static ORIGIN: LazyLock<Arc<ClientOrigin>> = LazyLock::new(|| {
+    Arc::new(ClientOrigin {
         address: SocketAddr::from((Ipv4Addr::LOCALHOST, 2379)),
         certificate: None,
-        secure: false,
+        uses_tls: false,
     })
 });
 
-/// A request as it comes over the network; hyper's part in reading it is played here.
+/// Fuzzes the parsing of a raw HTTP request, with a stand-in for hyper's parser.
 pub fn request(input: &[u8]) {
     assert_eq!(
         sifted(input, 3),
@@ -49,49 +49,49 @@ pub fn request(input: &[u8]) {
             return;
         }
     };
-    let head = Head { method: &method, path: &path, query, headers: &headers, origin: &ORIGIN };
-    guard::name(head);
-    if let Some(below) = head.below(b"/v2/keys") {
+    let head = RequestHead { method: &method, path: &path, query, headers: &headers, origin: &ORIGIN };
+    authorization::claimed_name(head);
+    if let Some(below) = head.strip_prefix(b"/v2/keys") {
         if let Err(error) = of_key(below, body) {
-            let whole = error.outline().0.into_whole();
+            let whole = error.lazy_json().0.into_bytes();
             let is_json = serde_json::from_slice::<IgnoredAny>(&whole).is_ok();
             assert!(is_json, "{}", String::from_utf8_lossy(&whole));
         }
-    } else if let Some(below) = head.below(b"/v2/members") {
+    } else if let Some(below) = head.strip_prefix(b"/v2/members") {
         let rest = below.path.strip_prefix(b"/").unwrap_or_default();
-        let _ = (members::member_id(rest).is_ok(), members::check_type(&headers).is_ok());
-        let _ = members::read_wish(body);
+        let _ = (members::member_id(rest).is_ok(), members::check_content_type(&headers).is_ok());
+        let _ = members::parse_input(body);
         let is_json = serde_json::from_slice::<IgnoredAny>(body).is_ok();
         assert_eq!(json::parse(body).is_ok(), is_json, "{}", String::from_utf8_lossy(body));
-    } else if head.below(b"/v2/auth").is_some() {
+    } else if head.strip_prefix(b"/v2/auth").is_some() {
         let _ = (input::parse::<UserInput>(body).is_ok(), input::parse::<RoleInput>(body).is_ok());
-    } else if let Some(uri) = plain(&uri, &path) {
+    } else if let Some(uri) = canonical_uri(&uri, &path) {
         assert_eq!(path::percent_decode(uri.path().as_bytes()).as_ref(), Some(&path));
     }
 }
 
-/// As `keys::answer` reads it; what is to be done is written to the log.
-fn of_key(head: Head<'_>, body: &[u8]) -> Result<(), ApiError> {
+/// Parses a request as the keys handler does and encodes its command for the log.
+fn of_key(head: RequestHead<'_>, body: &[u8]) -> Result<(), KeysApiError> {
     let (form, checked) = has_form_body(head.method, head.headers);
     checked?;
-    let form = Form::parse(form.then_some(body), head.query)?;
-    let params = Params::parse(&form, head.method)?;
+    let form = RequestForm::parse(form.then_some(body), head.query)?;
+    let params = KeyRequestParams::parse(&form, head.method)?;
     let key = Key::parse(head.path).expect("a clean path is a key");
     keys::check_size(&key, *head.method == Method::POST)?;
     if matches!(*head.method, Method::PUT | Method::POST | Method::DELETE) {
         let commands = [keys::command(head.method, key, params)];
-        let written = batch::encode(&commands, CURRENT).expect("a command can be written");
+        let written = batch::encode(&commands, CURRENT_VERSION).expect("a command can be written");
         assert_eq!(batch::decode(&written).expect("and read"), commands);
     }
     Ok(())
 }
 
-/// What hyper is handed when so many bytes come at a time. No request has a body here.
+/// Returns the bytes that hyper receives if the input arrives `step` bytes at a time. Assumes empty bodies.
 fn sifted(input: &[u8], step: usize) -> Vec<u8> {
-    let (mut targets, mut out) = (Targets::default(), Vec::new());
+    let (mut targets, mut out) = (TargetRewriter::default(), Vec::new());
     for mut part in input.chunks(step) {
         while !part.is_empty() {
-            let taken = targets.take(part, || Some(Some(0)));
+            let taken = targets.rewrite(part, || Some(Some(0)));
             let (now, later) = part.split_at(taken.length);
             out.extend(taken.changed.as_deref().unwrap_or(now));
             part = later;
@@ -100,7 +100,7 @@ fn sifted(input: &[u8], step: usize) -> Vec<u8> {
     out
 }
 
-/// What hyper makes of it, or something like that.
+/// Approximates hyper's request parser.
 fn read(input: &[u8]) -> Option<(Method, Uri, HeaderMap, &[u8])> {
     let end = input.windows(2).position(|pair| pair == b"\n\n")?;
     let (head, body) = input.split_at(end + 2);

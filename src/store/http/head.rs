@@ -1,29 +1,26 @@
-//! What a request says before its body.
+//! The parts of a request that handlers need besides the body.
 
 use std::sync::Arc;
 
 use warp::http::{HeaderMap, Method};
 
-use super::origin::Origin;
+use super::origin::ClientOrigin;
 
 /// A request without its body.
 #[derive(Clone, Copy)]
-pub struct Head<'a> {
-    /// What is to be done.
+pub struct RequestHead<'a> {
     pub method: &'a Method,
-    /// With what; decoded, clean, and without the prefix of the pages that it was handed on to.
+    /// Decoded canonical path, without the prefix that routing has consumed.
     pub path: &'a [u8],
-    /// What follows the question mark, encoded.
+    /// Query string, still percent-encoded.
     pub query: &'a str,
-    /// Its headers.
     pub headers: &'a HeaderMap,
-    /// Where it comes from.
-    pub origin: &'a Arc<Origin>,
+    pub origin: &'a Arc<ClientOrigin>,
 }
 
-impl Head<'_> {
-    /// The same with what follows `prefix`, when its path is that or below it.
-    pub fn below(self, prefix: &[u8]) -> Option<Self> {
+impl RequestHead<'_> {
+    /// Removes `prefix` from the path; `None` unless it matches whole components.
+    pub fn strip_prefix(self, prefix: &[u8]) -> Option<Self> {
         let path = self.path.strip_prefix(prefix)?;
         (path.is_empty() || path.starts_with(b"/")).then_some(Self { path, ..self })
     }
@@ -36,10 +33,14 @@ mod tests {
     #[test]
     fn prefixes_end_at_a_slash() {
         let headers = HeaderMap::new();
-        let origin =
-            Arc::new(Origin { address: ([127, 0, 0, 1], 1).into(), secure: false, certificate: None });
-        let head = |path| Head { method: &Method::GET, path, query: "", headers: &headers, origin: &origin };
-        let below = |path| head(path).below(b"/v2/keys").map(|head| head.path);
+        let origin = Arc::new(ClientOrigin {
+            address: ([127, 0, 0, 1], 1).into(),
+            uses_tls: false,
+            certificate: None,
+        });
+        let head =
+            |path| RequestHead { method: &Method::GET, path, query: "", headers: &headers, origin: &origin };
+        let below = |path| head(path).strip_prefix(b"/v2/keys").map(|head| head.path);
         assert_eq!(below(b"/v2/keys"), Some(&b""[..]));
         assert_eq!(below(b"/v2/keys/a"), Some(&b"/a"[..]));
         assert_eq!(below(b"/v2/keysX"), None);

@@ -1,4 +1,4 @@
-//! What is counted of HTTP: a fixed set of labels, each counter resolved once.
+//! HTTP metrics. The label set is fixed, and each counter is looked up only once.
 
 use std::array;
 use std::sync::OnceLock;
@@ -9,10 +9,10 @@ use warp::http::{Method, StatusCode};
 
 use crate::raft::metrics::{counter, duration, observe, registered};
 
-/// What a request is for.
+/// Value of the `route` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
-    /// `/v2/keys`, but for watches.
+pub enum RouteLabel {
+    /// `/v2/keys`, except watches.
     Keys,
     /// An accepted watch.
     Watch,
@@ -24,9 +24,8 @@ pub enum Route {
     Auth,
     /// `/health`.
     Health,
-    /// Metrics, settings at run time, version.
+    /// Metrics, debug variables, runtime settings and version.
     Admin,
-    /// Anything else.
     Other,
 }
 
@@ -34,11 +33,11 @@ const ROUTES: [&str; 8] = ["keys", "watch", "members", "stats", "auth", "health"
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "other"];
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
-/// Statuses by method.
-type Grid = [[OnceLock<IntCounter>; CLASSES.len()]; METHODS.len()];
+/// Request counters by method and status class.
+type CounterGrid = [[OnceLock<IntCounter>; CLASSES.len()]; METHODS.len()];
 
-impl Route {
-    /// By the path as it was sent.
+impl RouteLabel {
+    /// Classifies a raw request path.
     pub fn of(path: &str) -> Self {
         let rest = path.strip_prefix("/v2/").unwrap_or_default();
         match rest.split('/').next().unwrap_or_default() {
@@ -55,31 +54,26 @@ impl Route {
     }
 }
 
-/// The counters.
 #[derive(Debug)]
 pub struct HttpMetrics {
     requests: IntCounterVec,
-    grid: [Grid; ROUTES.len()],
+    grid: [CounterGrid; ROUTES.len()],
     durations: [Histogram; ROUTES.len()],
     /// Connections that were refused because there were too many.
     pub refused: IntCounter,
-    /// Connections that came to no good end before the first request: TLS.
+    /// Connections that failed the TLS handshake or used the wrong scheme.
     pub handshakes_failed: IntCounter,
-    /// Seconds for which the certificates are good, by listener.
+    /// Remaining certificate validity, by listener.
     pub certificate_seconds: IntGaugeVec,
     /// Connections closed because the head of a request took too long.
     pub head_timeouts: IntCounter,
-    /// Connections closed because the reader of a large answer was too slow for it to be kept.
+    /// Connections closed because the client read a large response too slowly.
     pub slow_readers: IntCounter,
-    /// Requests that were refused because too much was under way.
+    /// Requests rejected because of overload.
     pub busy: IntCounter,
 }
 
 impl HttpMetrics {
-    /// Registered and at zero.
-    ///
-    /// # Errors
-    /// Another figure has one of the names.
     pub fn new(r: &Registry) -> prometheus::Result<Self> {
         let opts = Opts::new("muster_http_requests_total", "Requests answered; watches when accepted.");
         let requests = registered(r, IntCounterVec::new(opts, &["route", "method", "status"])?)?;
@@ -131,13 +125,12 @@ impl HttpMetrics {
         })
     }
 
-    /// Counts an answer.
-    pub fn answered(&self, route: Route, method: &Method, status: StatusCode, took: Duration) {
+    pub fn record_response(&self, route: RouteLabel, method: &Method, status: StatusCode, took: Duration) {
         let at = METHODS.iter().position(|m| *m == method.as_str()).unwrap_or(METHODS.len() - 1);
         let class = usize::from(status.as_u16() / 100).clamp(1, CLASSES.len()) - 1;
         let labels = || [ROUTES[route as usize], METHODS[at], CLASSES[class]];
         self.grid[route as usize][at][class].get_or_init(|| self.requests.with_label_values(&labels())).inc();
-        if route != Route::Watch {
+        if route != RouteLabel::Watch {
             observe(&self.durations[route as usize], took);
         }
     }
@@ -150,17 +143,17 @@ mod tests {
     #[test]
     fn paths_belong_to_few_routes() {
         for (path, route) in [
-            ("/v2/keys", Route::Keys),
-            ("/v2/keys/a/b", Route::Keys),
-            ("/v2/keysX", Route::Other),
-            ("/v2/machines", Route::Members),
-            ("/v2/stats/self", Route::Stats),
-            ("/health", Route::Health),
-            ("/metrics", Route::Admin),
-            ("/debug/vars", Route::Admin),
-            ("/", Route::Other),
+            ("/v2/keys", RouteLabel::Keys),
+            ("/v2/keys/a/b", RouteLabel::Keys),
+            ("/v2/keysX", RouteLabel::Other),
+            ("/v2/machines", RouteLabel::Members),
+            ("/v2/stats/self", RouteLabel::Stats),
+            ("/health", RouteLabel::Health),
+            ("/metrics", RouteLabel::Admin),
+            ("/debug/vars", RouteLabel::Admin),
+            ("/", RouteLabel::Other),
         ] {
-            assert_eq!(Route::of(path), route, "{path}");
+            assert_eq!(RouteLabel::of(path), route, "{path}");
         }
     }
 
@@ -168,12 +161,22 @@ mod tests {
     fn answers_are_counted_by_route_method_and_class() {
         let registry = Registry::new();
         let figures = HttpMetrics::new(&registry).unwrap();
-        figures.answered(Route::Keys, &Method::PUT, StatusCode::CREATED, Duration::from_millis(2));
-        figures.answered(Route::Keys, &Method::PUT, StatusCode::OK, Duration::from_millis(2));
-        figures.answered(Route::Watch, &Method::from_bytes(b"FOO").unwrap(), StatusCode::OK, Duration::ZERO);
+        figures.record_response(
+            RouteLabel::Keys,
+            &Method::PUT,
+            StatusCode::CREATED,
+            Duration::from_millis(2),
+        );
+        figures.record_response(RouteLabel::Keys, &Method::PUT, StatusCode::OK, Duration::from_millis(2));
+        figures.record_response(
+            RouteLabel::Watch,
+            &Method::from_bytes(b"FOO").unwrap(),
+            StatusCode::OK,
+            Duration::ZERO,
+        );
         let counted = |labels: &[&str]| figures.requests.with_label_values(labels).get();
         assert_eq!(counted(&["keys", "PUT", "2xx"]), 2);
         assert_eq!(counted(&["watch", "other", "2xx"]), 1);
-        assert_eq!(figures.durations[Route::Keys as usize].get_sample_count(), 2);
+        assert_eq!(figures.durations[RouteLabel::Keys as usize].get_sample_count(), 2);
     }
 }

@@ -1,17 +1,22 @@
-//! The store's HTTP API: etcd's v2, over hyper and warp.
+//! The store's HTTP API: etcd's v2 API and Muster's endpoints below `/muster/v1`.
+//!
+//! - `server` drives connections with hyper, and streams watches and large responses.
+//! - `router` dispatches keys, auth and members directly; `routes` has warp filters for the rest.
+//! - `handlers` implement the endpoints, using `authorization`, `audit`, `body` and `response`.
+//! - `go_compat` parses requests exactly as etcd's Go libraries do.
 
-mod answer;
 mod audit;
+mod authorization;
 mod body;
+mod deferred_body;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
-mod go;
-mod guard;
-mod handed_over;
+mod go_compat;
+mod handlers;
 mod head;
 mod metrics;
 mod origin;
-mod pages;
+mod response;
 mod router;
 mod routes;
 mod server;
@@ -26,48 +31,46 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use handlers::info::{ETCD_CAPABILITIES, ETCD_SERVER as ETCD_VERSION};
 pub use metrics::HttpMetrics;
-pub use pages::info::{ETCD_CAPABILITIES, ETCD_SERVER as ETCD_VERSION};
 
 use super::Store;
-use super::limits::{Place, Room};
-use crate::repeats::Repeats;
+use super::limits::{ClientConnectionPermit, ResourcePermit};
+use crate::repeats::LogThrottle;
 use crate::trust;
 use router::Router;
-use server::connection::converse;
-use server::farewell;
+use server::connection::serve_connection;
 use server::open::open;
+use server::refusals;
 
-/// What every page works with.
-struct Api {
+struct HandlerContext {
     store: Arc<Store>,
-    /// Ends what would otherwise last long: copies of everything.
+    /// Cancels backup downloads at shutdown.
     stop: CancellationToken,
 }
 
-/// How long data may stay unacknowledged by a client's machine, or not be taken by the client (tcp(7),
-/// TCP_USER_TIMEOUT).
-const UNACKNOWLEDGED_LIMIT: Duration = Duration::from_secs(30);
+/// Time that sent data may stay unacknowledged or unread before the kernel closes the connection (tcp(7)).
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// After so long a silence the system asks whether the client's machine is still there.
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
+/// Idle time before the first keepalive probe, and between probes.
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long the handshake may take of whoever is only told that there is no room.
-const FAREWELL_HANDSHAKE_LIMIT: Duration = Duration::from_secs(2);
+/// TLS handshake timeout for a client that will only receive a "too many connections" response.
+const REFUSAL_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why no connections can be accepted, by the system's number; said once a minute.
-static UNACCEPTED: Repeats<Option<i32>> = Repeats::new();
+/// Logs each accept error once a minute, keyed by errno.
+static ACCEPT_ERROR_THROTTLE: LogThrottle<Option<i32>> = LogThrottle::new();
 
-/// Serves `listener` until `stop`, with TLS if there is one for it; connections are tracked in `connections`, and finish the
-/// request at hand.
+/// Accepts clients on `listener` until `stop`. Connection tasks are tracked in `connections` and finish their current
+/// request after `stop`.
 pub async fn serve(
     store: Arc<Store>,
     listener: TcpListener,
-    tls: Option<trust::Server>,
+    tls: Option<trust::TlsServer>,
     stop: CancellationToken,
     connections: TaskTracker,
 ) {
-    let _guard = store.node().state().alarm().guard("the client listener");
+    let _guard = store.node().state().panic_signal().guard("the client listener");
     let pages = Arc::new(Router::new(store.clone(), stop.clone()));
     loop {
         let accepted = tokio::select! {
@@ -76,14 +79,14 @@ pub async fn serve(
         };
         match accepted {
             Ok((stream, peer)) => {
-                if let Err(error) = tune(&stream) {
-                    tracing::debug!(%error, "client connection lost early");
+                if let Err(error) = set_socket_options(&stream) {
+                    tracing::debug!(%error, "cannot set socket options; closing the client connection");
                     continue;
                 }
-                // Whoever comes next waits meanwhile where it need not be closed: in the system's queue.
-                match stop.run_until_cancelled(store.limits().place()).await {
-                    Some(Place::Client(room)) => {
-                        connections.spawn(converse(
+                // While this waits, further clients queue in the listen backlog instead of being closed.
+                match stop.run_until_cancelled(store.limits().acquire_connection()).await {
+                    Some(ClientConnectionPermit::Client(room)) => {
+                        connections.spawn(serve_connection(
                             stream,
                             peer,
                             room,
@@ -92,16 +95,16 @@ pub async fn serve(
                             stop.clone(),
                         ));
                     }
-                    Some(Place::Refusal(room)) => {
+                    Some(ClientConnectionPermit::Refusal(room)) => {
                         store.metrics().http.refused.inc();
-                        connections.spawn(turn_away(stream, peer, room, tls.clone(), store.clone()));
+                        connections.spawn(refuse_connection(stream, peer, room, tls.clone(), store.clone()));
                     }
                     None => return,
                 }
             }
             Err(error) => {
-                // Out of file descriptors, most likely: existing connections go on, new ones wait a little.
-                if let Some(before) = UNACCEPTED.say(&error.raw_os_error()) {
+                // Most likely out of file descriptors. Back off; existing connections are unaffected.
+                if let Some(before) = ACCEPT_ERROR_THROTTLE.should_log(&error.raw_os_error()) {
                     tracing::warn!(%error, before, "cannot accept a client connection");
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -110,32 +113,31 @@ pub async fn serve(
     }
 }
 
-/// Says that there are too many, in the words that the client understands. `_room` is for that.
-async fn turn_away(
+/// Sends the "too many connections" response, over TLS if configured, while holding a refusal permit.
+async fn refuse_connection(
     stream: TcpStream,
     peer: SocketAddr,
-    _room: Room,
-    tls: Option<trust::Server>,
+    _room: ResourcePermit,
+    tls: Option<trust::TlsServer>,
     store: Arc<Store>,
 ) {
     if tls.is_none() {
-        return trust::part(stream, farewell::TOO_MANY).await;
+        return trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS).await;
     }
-    let opened = tokio::time::timeout(FAREWELL_HANDSHAKE_LIMIT, open(stream, peer, tls.as_ref(), &store));
+    let opened = tokio::time::timeout(REFUSAL_HANDSHAKE_TIMEOUT, open(stream, peer, tls.as_ref(), &store));
     if let Ok(Some((stream, _))) = opened.await {
-        trust::part(stream, farewell::TOO_MANY).await;
+        trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS).await;
     }
 }
 
-/// Settles how the system treats a client's connection: small answers go at once, one whose other end is gone is
-/// noticed, and one that takes nothing of an answer is ended.
-fn tune(stream: &TcpStream) -> std::io::Result<()> {
+/// Disables Nagle's algorithm and makes the kernel close connections to dead or stalled clients.
+fn set_socket_options(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
-    let millis = u32::try_from(UNACKNOWLEDGED_LIMIT.as_millis()).unwrap_or(u32::MAX);
+    let millis = u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     setsockopt(stream, sockopt::KeepAlive, &true)?;
-    setsockopt(stream, sockopt::TcpKeepIdle, &seconds(KEEP_ALIVE))?;
-    setsockopt(stream, sockopt::TcpKeepInterval, &seconds(KEEP_ALIVE))?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &seconds(TCP_KEEPALIVE_INTERVAL))?;
+    setsockopt(stream, sockopt::TcpKeepInterval, &seconds(TCP_KEEPALIVE_INTERVAL))?;
     setsockopt(stream, sockopt::TcpUserTimeout, &millis)?;
     Ok(())
 }

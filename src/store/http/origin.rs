@@ -1,25 +1,22 @@
-//! Where a request comes from.
+//! Address and TLS identity of a client connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::trust::Certificate;
 
-/// Where the requests of one connection come from.
 #[derive(Debug)]
-pub struct Origin {
-    /// The address of the other end.
+pub struct ClientOrigin {
     pub address: SocketAddr,
-    /// It speaks TLS.
-    pub secure: bool,
-    /// What it has shown, where certificates name users.
+    pub uses_tls: bool,
+    /// Client certificate, if the listener maps certificates to users.
     pub certificate: Option<Arc<Certificate>>,
 }
 
-impl Origin {
-    /// Whether nobody on a network can have read what came from there.
+impl ClientOrigin {
+    /// Whether the connection is safe from eavesdropping: it uses TLS or loopback.
     pub fn is_private(&self) -> bool {
-        self.secure || self.address.ip().to_canonical().is_loopback()
+        self.uses_tls || self.address.ip().to_canonical().is_loopback()
     }
 }
 
@@ -29,8 +26,11 @@ mod tests {
 
     #[test]
     fn without_tls_only_this_machine_speaks_in_private() {
-        let origin =
-            |address: &str, secure| Origin { address: address.parse().unwrap(), secure, certificate: None };
+        let origin = |address: &str, secure| ClientOrigin {
+            address: address.parse().unwrap(),
+            uses_tls: secure,
+            certificate: None,
+        };
         for (address, secure, private) in [
             ("127.0.0.1:1", false, true),
             ("[::1]:1", false, true),

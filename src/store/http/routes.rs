@@ -1,5 +1,4 @@
-//! The pages that stand for themselves, as warp's filters: all but those of keys, of users and roles, and of members.
-//! They are given paths that are clean and without needless escapes.
+//! Warp filters for all endpoints except keys, auth and members. They receive canonical paths with minimal escapes.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -11,46 +10,47 @@ use warp::path::FullPath;
 use warp::reply::Response;
 use warp::{Filter, Rejection};
 
-use super::answer::{method_not_allowed, not_found};
-use super::body::Pieces;
-use super::go::path::percent_decode;
-use super::head::Head;
-use super::origin::Origin;
-use super::pages::{admin, admission, backup, discovery, info, members, rights, statistics, writes};
-use super::{Api, audit, guard};
+use super::body::BodyStream;
+use super::go_compat::path::percent_decode;
+use super::handlers::{admin, admission, backup, bulk_writes, discovery, info, members, rights, statistics};
+use super::head::RequestHead;
+use super::origin::ClientOrigin;
+use super::response::{method_not_allowed, not_found};
+use super::{HandlerContext, audit, authorization};
 
-/// A page or several of them; whatever is none of them is rejected.
-type Pages = BoxedFilter<(Response,)>;
+/// A filter for one or more routes, which rejects all other requests.
+type RouteFilter = BoxedFilter<(Response,)>;
 
-/// All of them; what is none of them is not found.
+/// Combines all routes, with a 404 fallback.
 pub fn routes(
-    api: &Arc<Api>,
+    api: &Arc<HandlerContext>,
 ) -> impl Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static {
     let alone = machines(api)
         .or(stats(api))
         .unify()
-        .or(condition(api))
+        .or(monitoring(api))
         .unify()
         .or(log_level(api))
         .unify()
         .or(new_registry(api))
         .unify()
-        .or(many_writes(api))
+        .or(bulk_write_route(api))
         .unify();
-    let known = no_slash_at_the_end().and(alone).or(own(api)).unify();
+    let known = no_trailing_slash().and(alone).or(muster_routes(api)).unify();
     known.or(warp::any().map(not_found)).unify()
 }
 
-fn machines(api: &Arc<Api>) -> Pages {
-    let page = with(api).then(|api: Arc<Api>| async move { info::machines(&api.store).await });
+fn machines(api: &Arc<HandlerContext>) -> RouteFilter {
+    let page =
+        with_context(api).then(|api: Arc<HandlerContext>| async move { info::machines(&api.store).await });
     let read = warp::get().or(warp::head()).unify().and(page);
-    warp::path!("v2" / "machines").and(read.or(refused("GET,HEAD")).unify()).boxed()
+    warp::path!("v2" / "machines").and(read.or(reject_method("GET,HEAD")).unify()).boxed()
 }
 
-fn stats(api: &Arc<Api>) -> Pages {
-    let node = with(api).map(|api: Arc<Api>| info::stats(&api.store));
-    let store = with(api).map(|api: Arc<Api>| statistics::of_store(&api.store));
-    let leader = with(api).map(|api: Arc<Api>| info::leader_stats(&api.store));
+fn stats(api: &Arc<HandlerContext>) -> RouteFilter {
+    let node = with_context(api).map(|api: Arc<HandlerContext>| info::stats(&api.store));
+    let store = with_context(api).map(|api: Arc<HandlerContext>| statistics::store_stats(&api.store));
+    let leader = with_context(api).map(|api: Arc<HandlerContext>| info::leader_stats(&api.store));
     let below = warp::path!("self")
         .and(get(node))
         .or(warp::path!("store").and(get(store)))
@@ -60,13 +60,13 @@ fn stats(api: &Arc<Api>) -> Pages {
     warp::path("v2").and(warp::path("stats")).and(below).boxed()
 }
 
-/// How the node is, in etcd's words and for those who watch over it.
-fn condition(api: &Arc<Api>) -> Pages {
+/// Routes `/version`, `/health`, `/debug/vars` and `/metrics`.
+fn monitoring(api: &Arc<HandlerContext>) -> RouteFilter {
     let version = warp::path!("version").and(get(warp::any().map(info::version)));
-    let health = with(api).then(async |api: Arc<Api>| info::health(&api.store).await);
-    let variables = with(api).map(|api: Arc<Api>| admin::variables(&api.store));
-    // Go's handler for Prometheus minds no method.
-    let metrics = with(api).then(async |api: Arc<Api>| admin::metrics(&api.store).await);
+    let health = with_context(api).then(async |api: Arc<HandlerContext>| info::health(&api.store).await);
+    let variables = with_context(api).map(|api: Arc<HandlerContext>| admin::variables(&api.store));
+    // Go's Prometheus handler accepts any method.
+    let metrics = with_context(api).then(async |api: Arc<HandlerContext>| admin::metrics(&api.store).await);
     version
         .or(warp::path!("health").and(get(health)))
         .unify()
@@ -77,119 +77,119 @@ fn condition(api: &Arc<Api>) -> Pages {
         .boxed()
 }
 
-fn log_level(api: &Arc<Api>) -> Pages {
-    let set = async |asked: Asked, body| {
+fn log_level(api: &Arc<HandlerContext>) -> RouteFilter {
+    let set = async |asked: RoutedRequest, body| {
         let page = async {
-            match guard::require_operator(&asked.api, asked.head()).await {
+            match authorization::require_operator(&asked.api, asked.head()).await {
                 Ok(()) => admin::set_level(body).await,
                 Err(denied) => denied,
             }
         };
-        audit::page(&asked.api, asked.head(), page).await
+        audit::audited(&asked.api, asked.head(), page).await
     };
-    let page = warp::put().and(asked(api)).and(warp::body::stream()).then(set);
-    warp::path!("config" / "local" / "log").and(page.or(refused("PUT")).unify()).boxed()
+    let page = warp::put().and(routed_request(api)).and(warp::body::stream()).then(set);
+    warp::path!("config" / "local" / "log").and(page.or(reject_method("PUT")).unify()).boxed()
 }
 
-fn new_registry(api: &Arc<Api>) -> Pages {
-    let page = async |asked: Asked| discovery::new_registry(&asked.api, asked.head()).await;
-    warp::path!("new").and(asked(api)).then(page).boxed()
+fn new_registry(api: &Arc<HandlerContext>) -> RouteFilter {
+    let page = async |asked: RoutedRequest| discovery::new_registry(&asked.api, asked.head()).await;
+    warp::path!("new").and(routed_request(api)).then(page).boxed()
 }
 
-/// Writes that are each checked and written down by themselves, unlike the other pages of our own.
-fn many_writes(api: &Arc<Api>) -> Pages {
-    let page = async |asked: Asked, body| writes::answer(&asked.api, asked.head(), body).await;
-    let page = warp::post().and(asked(api)).and(warp::body::stream()).then(page);
-    warp::path!("muster" / "v1" / "writes").and(page.or(refused("POST")).unify()).boxed()
+/// Routes bulk writes separately from the rest of `/muster/v1`, because each write is authorized and audited on its own.
+fn bulk_write_route(api: &Arc<HandlerContext>) -> RouteFilter {
+    let page = async |asked: RoutedRequest, body| bulk_writes::handle(&asked.api, asked.head(), body).await;
+    let page = warp::post().and(routed_request(api)).and(warp::body::stream()).then(page);
+    warp::path!("muster" / "v1" / "writes").and(page.or(reject_method("POST")).unify()).boxed()
 }
 
-/// What etcd does not have: below `/muster/v1`.
-fn own(api: &Arc<Api>) -> Pages {
-    let page = warp::path("muster").and(warp::path("v1")).and(asked(api)).and(warp::body::stream());
-    let page = page.then(async |asked: Asked, body| {
+/// Routes the endpoints below `/muster/v1`, which etcd does not have.
+fn muster_routes(api: &Arc<HandlerContext>) -> RouteFilter {
+    let page = warp::path("muster").and(warp::path("v1")).and(routed_request(api)).and(warp::body::stream());
+    let page = page.then(async |asked: RoutedRequest, body| {
         let (api, head) = (&asked.api, asked.head());
-        let page = own_page(&asked, body);
-        match head.below(b"/muster/v1").is_some_and(|head| admission::is_open(head.path)) {
-            true => audit::open_page(api, head, page).await,
-            false => audit::page(api, head, page).await,
+        let page = handle_muster(&asked, body);
+        match head.strip_prefix(b"/muster/v1").is_some_and(|head| admission::is_public(head.path)) {
+            true => audit::audited_public(api, head, page).await,
+            false => audit::audited(api, head, page).await,
         }
     });
     page.boxed()
 }
 
-async fn own_page(asked: &Asked, body: impl Pieces) -> Response {
+async fn handle_muster(asked: &RoutedRequest, body: impl BodyStream) -> Response {
     let (api, head) = (&asked.api, asked.head());
-    let Some(head) = head.below(b"/muster/v1") else { return not_found() };
-    if admission::has(head.path) {
-        return admission::answer(api, head, body).await;
+    let Some(head) = head.strip_prefix(b"/muster/v1") else { return not_found() };
+    if admission::handles(head.path) {
+        return admission::handle(api, head, body).await;
     }
     if head.path == b"/rights" {
-        return rights::answer(api, head).await;
+        return rights::handle(api, head).await;
     }
     if *head.method != Method::GET
-        && let Err(denied) = guard::require_operator(api, head).await
+        && let Err(denied) = authorization::require_operator(api, head).await
     {
         return denied;
     }
     if matches!(head.path, b"/leader" | b"/version") || head.path.starts_with(b"/members") {
-        members::answer_own(&api.store, head).await
+        members::handle_muster(&api.store, head).await
     } else {
-        backup::answer(api, head, body).await
+        backup::handle(api, head, body).await
     }
 }
 
-/// A request for a page that looks at more of it than its path and its method.
-struct Asked {
-    api: Arc<Api>,
+/// Owned request data, for handlers that need more than the path and method.
+struct RoutedRequest {
+    api: Arc<HandlerContext>,
     method: Method,
     path: Vec<u8>,
     query: String,
     headers: HeaderMap,
-    origin: Arc<Origin>,
+    origin: Arc<ClientOrigin>,
 }
 
-impl Asked {
-    fn head(&self) -> Head<'_> {
+impl RoutedRequest {
+    fn head(&self) -> RequestHead<'_> {
         let Self { method, path, query, headers, origin, .. } = self;
-        Head { method, path, query, headers, origin }
+        RequestHead { method, path, query, headers, origin }
     }
 }
 
-fn asked(
-    api: &Arc<Api>,
-) -> impl Filter<Extract = (Asked,), Error = Rejection> + Clone + Send + Sync + 'static {
+fn routed_request(
+    api: &Arc<HandlerContext>,
+) -> impl Filter<Extract = (RoutedRequest,), Error = Rejection> + Clone + Send + Sync + 'static {
     let query = warp::query::raw().or(warp::any().map(String::new)).unify();
-    let parts = with(api).and(warp::method()).and(warp::path::full()).and(query);
+    let parts = with_context(api).and(warp::method()).and(warp::path::full()).and(query);
     let parts = parts.and(warp::header::headers_cloned()).and(warp::ext::get());
     parts.and_then(|api, method, path: FullPath, query, headers, origin| {
         let path = percent_decode(path.as_str().as_bytes()).ok_or_else(warp::reject);
-        ready(path.map(|path| Asked { api, method, path, query, headers, origin }))
+        ready(path.map(|path| RoutedRequest { api, method, path, query, headers, origin }))
     })
 }
 
-fn with(
-    api: &Arc<Api>,
-) -> impl Filter<Extract = (Arc<Api>,), Error = Infallible> + Clone + Send + Sync + 'static {
+fn with_context(
+    api: &Arc<HandlerContext>,
+) -> impl Filter<Extract = (Arc<HandlerContext>,), Error = Infallible> + Clone + Send + Sync + 'static {
     let api = api.clone();
     warp::any().map(move || api.clone())
 }
 
-/// `page` for those who read; others are told that they cannot do anything else.
-fn get<P>(page: P) -> Pages
+/// Serves GET with `page` and other methods with 405.
+fn get<P>(page: P) -> RouteFilter
 where
     P: Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static,
 {
-    warp::get().and(page).or(refused("GET")).unify().boxed()
+    warp::get().and(page).or(reject_method("GET")).unify().boxed()
 }
 
-fn refused(
+fn reject_method(
     allowed: &'static str,
 ) -> impl Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static {
     warp::any().map(move || method_not_allowed(allowed))
 }
 
-/// warp does not mind a slash behind the last part of a path; Go's multiplexer does.
-fn no_slash_at_the_end() -> impl Filter<Extract = (), Error = Rejection> + Clone + Send + Sync + 'static {
+/// Rejects a trailing slash, which warp ignores but Go's `ServeMux` does not.
+fn no_trailing_slash() -> impl Filter<Extract = (), Error = Rejection> + Clone + Send + Sync + 'static {
     let check =
         |path: FullPath| ready(if path.as_str().ends_with('/') { Err(warp::reject()) } else { Ok(()) });
     warp::path::full().and_then(check).untuple_one()
@@ -225,7 +225,7 @@ mod tests {
 
     async fn answer(method: &str, path: &str) -> (StatusCode, Option<String>) {
         let page = warp::any().map(|| Response::new("page".into()));
-        let known = no_slash_at_the_end().and(warp::path!("a" / "b").and(get(page)));
+        let known = no_trailing_slash().and(warp::path!("a" / "b").and(get(page)));
         let pages = known.or(warp::any().map(not_found)).unify();
         let request = Request::builder().method(method).uri(path).body(NoBody).unwrap();
         let response = TowerToHyperService::new(warp::service(pages)).call(request).await.unwrap();

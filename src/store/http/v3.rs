@@ -12,8 +12,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use warp::http::StatusCode;
 use warp::reply::Response;
 
-use super::answer::typed;
-use crate::repeats::Repeats;
+use super::response::with_content_type;
+use crate::repeats::LogThrottle;
 use crate::trust;
 
 const NOT_SERVED: &str =
@@ -42,10 +42,10 @@ const HTTP_1_1_REQUIRED: u32 = 13;
 /// The content type of gRPC in both encodings of HPACK: plain, and Huffman code (RFC 7541, appendix B).
 const GRPC_CONTENT_TYPES: [&[u8]; 2] = [b"application/grpc", b"\x1d\x75\xd0\x62\x0d\x26\x3d\x4c\x4d\x65\x64"];
 
-static LOGGED_CLIENTS: Repeats<(IpAddr, &str)> = Repeats::new();
+static LOGGED_CLIENTS: LogThrottle<(IpAddr, &str)> = LogThrottle::new();
 
 fn log(peer: SocketAddr, protocol: &'static str) {
-    if let Some(suppressed) = LOGGED_CLIENTS.say(&(peer.ip(), protocol)) {
+    if let Some(suppressed) = LOGGED_CLIENTS.should_log(&(peer.ip(), protocol)) {
         tracing::warn!(%peer, protocol, suppressed, "the etcd v3 API is not served; configure the client for the v2 API");
     }
 }
@@ -59,7 +59,7 @@ pub fn is_gateway_path(path: &[u8]) -> bool {
 pub fn reject_gateway_request(peer: SocketAddr) -> Response {
     log(peer, "JSON gateway");
     let body = Bytes::from(format!("404 page not found\n{NOT_SERVED}\n"));
-    typed(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", body)
+    with_content_type(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", body)
 }
 
 /// Fails all calls on an HTTP/2 connection. `received` holds the bytes already read, starting with the preface.
@@ -69,7 +69,7 @@ pub async fn reject_grpc(mut stream: impl AsyncRead + AsyncWrite + Unpin, receiv
     match tokio::time::timeout(CONNECTION_TIMEOUT, fail_calls(received.chain(input), output)).await {
         Ok(Ok(code)) => {
             let payload = [0, code].map(u32::to_be_bytes).concat();
-            trust::part(stream, &frame(GOAWAY, 0, 0, &payload)).await;
+            trust::send_and_close(stream, &frame(GOAWAY, 0, 0, &payload)).await;
         }
         Ok(Err(error)) => tracing::debug!(%peer, %error, "HTTP/2 connection ended"),
         Err(_) => tracing::debug!(%peer, "HTTP/2 connection timed out"),

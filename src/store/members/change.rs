@@ -1,101 +1,103 @@
-//! Changes of the cluster's members. The log decides who belongs to it; raft's membership follows by itself.
+//! Membership changes and member status. Changes go to the replicated member list, and the Raft configuration follows
+//! it.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
-use super::list::added_id;
-use crate::client::{Member, MemberStatus, MemberStatuses, Reachability, Role};
+use super::list::added_member_id;
+use crate::client::{MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole};
 use crate::clock::wall_nanos;
 use crate::keyspace::{Command, KeyError, MemberError};
 use crate::raft::{MemberProgress, NodeError, has_quorum};
-use crate::store::propose::WRITE_TIMEOUT;
+use crate::store::batcher::WRITE_TIMEOUT;
 use crate::store::{Consistency, Store, StoreError};
 
-/// How often a change is decided anew because others changed the members meanwhile.
-const TRIES: usize = 8;
+/// Attempts of a membership change that conflicts with other changes.
+const MAX_ATTEMPTS: usize = 8;
 
-/// How long the leader may take to tell how far the members have come.
-const PROGRESS_LIMIT: Duration = Duration::from_secs(3);
+/// Time to wait for the leader's report of replication progress.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a member may take to say that it is there.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl From<NodeError> for StoreError {
     fn from(error: NodeError) -> Self {
         match error {
             NodeError::TimedOut | NodeError::NoLeader | NodeError::Unreached(_) => Self::TimedOut,
             NodeError::Stopped(_) => Self::Stopping,
-            NodeError::Unwilling(why) => Self::Unwilling(why),
+            NodeError::FailedPrecondition(why) => Self::FailedPrecondition(why),
         }
     }
 }
 
 impl From<MemberError> for StoreError {
     fn from(error: MemberError) -> Self {
-        // The index is that of no answer: members have none.
-        Self::Refused(crate::keyspace::Refusal { error: KeyError::Member(error), index: 0 })
+        // The members API does not report a store index.
+        Self::Refused(crate::keyspace::CommandError { error: KeyError::Member(error), index: 0 })
     }
 }
 
 impl Store {
-    /// Adds a member that will be reached at `peer_urls`. It gets every change once it is started, and votes once it
-    /// has caught up, unless it shall be a read replica.
+    /// Adds a member. It starts as a learner and becomes a voter once it has caught up, unless it is a read replica.
     ///
     /// # Errors
-    /// `Refused`: another member has one of the URLs. `TimedOut`, `Stopping`.
-    pub async fn add_member(&self, peer_urls: Vec<String>, replica: bool) -> Result<Member, StoreError> {
-        for _ in 0..TRIES {
-            let id = added_id(&peer_urls, wall_nanos());
+    /// `Refused` if another member has one of the URLs.
+    pub async fn add_member(&self, peer_urls: Vec<String>, replica: bool) -> Result<MemberInfo, StoreError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let id = added_member_id(&peer_urls, wall_nanos());
             match self.propose(Command::AddMember { id, peer_urls: peer_urls.clone(), replica }).await {
-                // An id that somebody has or had: the next one comes from another time.
-                Err(error) if is(&error, &[MemberError::IdExists, MemberError::Removed]) => continue,
+                // The id is or was in use. The next attempt hashes a later time.
+                Err(error) if is_member_error(&error, &[MemberError::IdExists, MemberError::Removed]) => {
+                    continue;
+                }
                 Err(error) => return Err(error),
                 Ok(_) => {
                     let (id, name, client_urls) = (format!("{id:x}"), String::new(), Vec::new());
-                    return Ok(Member { id, name, peer_urls, client_urls, is_learner: replica });
+                    return Ok(MemberInfo { id, name, peer_urls, client_urls, is_learner: replica });
                 }
             }
         }
         Err(MemberError::IdExists.into())
     }
 
-    /// Gives a member other peer URLs.
+    /// Changes a member's peer URLs.
     ///
     /// # Errors
-    /// `Refused`: there is no such member, or another one has one of the URLs. `TimedOut`, `Stopping`.
+    /// `Refused` if the member does not exist or another member has one of the URLs.
     pub async fn update_member(&self, id: u64, peer_urls: Vec<String>) -> Result<(), StoreError> {
         self.propose(Command::UpdateMember { id, peer_urls }).await.map(drop)
     }
 
-    /// Lets a read replica vote, once it has caught up.
+    /// Makes a read replica a voter once it has caught up.
     ///
     /// # Errors
-    /// `Refused`: there is no such member, or it is no replica. `TimedOut`, `Stopping`.
+    /// `Refused` if the member does not exist or is not a read replica.
     pub async fn promote_member(&self, id: u64) -> Result<(), StoreError> {
         self.propose(Command::PromoteMember { id }).await.map(drop)
     }
 
-    /// Removes a member for good, and waits until the others do without it. With `force` even if that loses the
-    /// quorum; its vote then counts until the others can do without it.
+    /// Removes a member permanently and waits until it has left the Raft configuration.
+    ///
+    /// `force` allows a removal that would lose the quorum. The call then does not wait, and the member keeps its vote
+    /// until the others have a quorum without it.
     ///
     /// # Errors
-    /// `Refused`: there is no such member any more, or it is the last one. `Unwilling`: the quorum would be lost.
-    /// `TimedOut`, `Stopping`.
+    /// `Refused` if the member does not exist or is the last voter. `FailedPrecondition` if the quorum would be lost.
     pub async fn remove_member(&self, id: u64, force: bool) -> Result<(), StoreError> {
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             self.wait_for(Consistency::Linearizable).await?;
-            let seen = self.node.state().read().keyspace.roster().version();
-            let harm = self.harm_without(id).await?;
+            let seen = self.node.state().read().keyspace.member_list().version();
+            let harm = self.quorum_loss_without(id).await?;
             if let Some(why) = harm.clone().filter(|_| !force) {
-                return Err(StoreError::Unwilling(why));
+                return Err(StoreError::FailedPrecondition(why));
             }
             match self.propose(Command::RemoveMember { id, seen: Some(seen) }).await {
-                Err(error) if is(&error, &[MemberError::Stale]) => continue,
+                Err(error) if is_member_error(&error, &[MemberError::ListChanged]) => continue,
                 Err(error) => return Err(error),
                 Ok(_) if harm.is_some() => return Ok(()),
                 Ok(_) => {
-                    let dropped = self.node.wait_dropped(id, WRITE_TIMEOUT).await;
+                    let dropped = self.node.wait_until_removed(id, WRITE_TIMEOUT).await;
                     return if dropped { Ok(()) } else { Err(StoreError::TimedOut) };
                 }
             }
@@ -103,29 +105,30 @@ impl Store {
         Err(StoreError::TimedOut)
     }
 
-    /// Why the members that run would no longer be a majority without `id`; `None` when they would.
-    async fn harm_without(&self, id: u64) -> Result<Option<String>, StoreError> {
+    /// Returns an explanation if the running voters would lack a quorum without `id`. Fails if no running voter would
+    /// remain.
+    async fn quorum_loss_without(&self, id: u64) -> Result<Option<String>, StoreError> {
         let progress =
-            self.node.member_progress(Instant::now() + self.node.timeouts().extend(PROGRESS_LIMIT)).await?;
+            self.node.member_progress(Instant::now() + self.node.timeouts().extend(PROGRESS_TIMEOUT)).await?;
         let mut voters = progress.voters();
         {
             let replica = self.node.state().read();
-            let roster = replica.keyspace.roster();
-            // Whoever was removed before and votes still will be gone as well.
+            let roster = replica.keyspace.member_list();
+            // Exclude voters whose removal is still in progress.
             voters.retain(|voter| roster.get(*voter).is_some());
         }
         if !voters.remove(&id) {
             return Ok(None);
         }
-        let lately: BTreeSet<u64> = voters.intersection(&progress.running()).copied().collect();
-        // A change that begins without them would keep everybody from writing until it is given up.
-        let alive = self.node.answering(&lately, self.node.timeouts().extend(ANSWER_LIMIT)).await;
+        let lately: BTreeSet<u64> = voters.intersection(&progress.responding()).copied().collect();
+        // Ping the voters, because a configuration change without a quorum blocks all writes until it is aborted.
+        let alive = self.node.responding_members(&lately, self.node.timeouts().extend(PING_TIMEOUT)).await;
         if has_quorum(&voters, &alive) {
             return Ok(None);
         }
         if alive.is_empty() {
             let why = "no member would be left that votes and runs: start or promote another one first";
-            return Err(StoreError::Unwilling(why.into()));
+            return Err(StoreError::FailedPrecondition(why.into()));
         }
         let (alive, all, needed) = (alive.len(), voters.len(), voters.len() / 2 + 1);
         let why = format!(
@@ -135,12 +138,12 @@ impl Store {
         Ok(Some(why))
     }
 
-    /// Has another member lead: `to`, or whoever is best prepared. Tells who leads then.
+    /// Transfers leadership to `to`, or to the most up-to-date voter if `None`. Returns the new leader.
     ///
     /// # Errors
-    /// `Refused`: there is no such member. `Unwilling`: it cannot lead. `TimedOut`, `Stopping`.
-    pub async fn move_leader(&self, to: Option<u64>) -> Result<Member, StoreError> {
-        let known = |id: u64| self.node.state().read().keyspace.roster().get(id).is_some();
+    /// `Refused` if the member does not exist. `FailedPrecondition` if it cannot lead.
+    pub async fn move_leader(&self, to: Option<u64>) -> Result<MemberInfo, StoreError> {
+        let known = |id: u64| self.node.state().read().keyspace.member_list().get(id).is_some();
         if to.is_some_and(|id| !known(id)) {
             return Err(MemberError::NoSuchMember.into());
         }
@@ -148,14 +151,15 @@ impl Store {
         self.members().into_iter().find(|member| member.id == leader).ok_or(StoreError::TimedOut)
     }
 
-    /// Every member with how far it has come, and the cluster's version. Without a leader that answers in time, roles are those that this node knows.
+    /// Returns the status of every member and the cluster version. If no leader responds in time, roles come from the
+    /// local state.
     pub async fn member_statuses(&self) -> MemberStatuses {
-        let deadline = Instant::now() + self.node.timeouts().extend(PROGRESS_LIMIT);
-        // Members are counted as of now where a quorum says what that is: whoever joins goes by them.
+        let deadline = Instant::now() + self.node.timeouts().extend(PROGRESS_TIMEOUT);
+        // Read the list linearizably if there is a quorum, because joining nodes rely on it.
         let (asked, _) = tokio::join!(self.node.member_progress(deadline), self.node.read_barrier(deadline));
         let asked = asked.ok();
         if let Some(progress) = &asked {
-            self.node.retry_failed_pings(&progress.running()).await;
+            self.node.retry_failed_pings(&progress.responding()).await;
         }
         let leader = asked.as_ref().map(|progress| format!("{:x}", progress.leader));
         let progress_of = |id: &str| {
@@ -167,14 +171,14 @@ impl Store {
             let replica = self.node.state().read();
             replica.keyspace.members().get(id).map(|attributes| attributes.version.to_string())
         };
-        let status = |member: Member| {
+        let status = |member: MemberInfo| {
             let known: Option<MemberProgress> = progress_of(&member.id);
             let id = u64::from_str_radix(&member.id, 16).unwrap_or_default();
             let votes = known.as_ref().map_or_else(|| replica_voters.contains(&id), |known| known.voter);
             let role = match (member.is_learner, votes) {
-                (_, true) => Role::Voter,
-                (true, false) => Role::Replica,
-                (false, false) => Role::Learner,
+                (_, true) => ReportedMemberRole::Voter,
+                (true, false) => ReportedMemberRole::Replica,
+                (false, false) => ReportedMemberRole::Learner,
             };
             let lag = asked
                 .as_ref()
@@ -192,7 +196,7 @@ impl Store {
             MemberStatus { leader, member, role, running, lag, version, reachability, round_trip_ms }
         };
         let members = self.members().into_iter().map(status).collect();
-        let version = Some(self.node.state().versions().reached().to_string());
+        let version = Some(self.node.state().cluster_version().current().to_string());
         MemberStatuses { members, version, election_timeout_ms: Some(millis(self.node.timeouts().election)) }
     }
 }
@@ -201,7 +205,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn is(error: &StoreError, expected: &[MemberError]) -> bool {
+fn is_member_error(error: &StoreError, expected: &[MemberError]) -> bool {
     let StoreError::Refused(refusal) = error else { return false };
     matches!(&refusal.error, KeyError::Member(error) if expected.contains(error))
 }

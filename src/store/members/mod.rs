@@ -1,4 +1,4 @@
-//! The members of the cluster as clients are shown them, and changes of them.
+//! Member listing, membership changes and the cluster version.
 
 pub mod change;
 pub mod list;

@@ -1,36 +1,35 @@
-//! The cluster's version: the leader proposes to raise it once every member has said that it can do more.
+//! Leader task that raises the cluster version once all members support a higher one.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::format::highest;
+use crate::format::max_supported_version;
 use crate::keyspace::Command;
 use crate::store::Store;
 
-/// How often the leader looks.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs until `stop`.
 pub async fn run(store: Arc<Store>, stop: CancellationToken) {
-    while stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
+    while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
         #[cfg(debug_assertions)]
         remark(&store).await;
         if !store.node().is_leader() {
             continue;
         }
         let next = store.node().state().read().keyspace.next_version();
-        // A newer leader will do what this one cannot.
-        let Some(version) = next.filter(|version| *version <= highest()) else { continue };
-        tracing::info!(%version, "all members can do more: the cluster's version is raised");
+        // Leave versions that this process does not support to a newer leader.
+        let Some(version) = next.filter(|version| *version <= max_supported_version()) else { continue };
+        tracing::info!(%version, "all members are upgraded; raising the cluster version");
         if let Err(error) = store.propose(Command::RaiseVersion { version }).await {
-            tracing::info!(%error, "the cluster's version was not raised, trying again");
+            tracing::info!(%error, "cannot raise the cluster version; retrying");
         }
     }
 }
 
-/// In the next version a member says something that this one has no words for, once the cluster understands it.
+/// Proposes the simulated next version's command once the cluster has reached that version. For upgrade tests.
 #[cfg(debug_assertions)]
 async fn remark(store: &Store) {
     let id = store.node().identity().member;
@@ -40,9 +39,9 @@ async fn remark(store: &Store) {
     };
     if let Some(text) = crate::format::remark("said")
         && !said
-        && store.node().state().versions().reached() >= crate::format::NEXT
+        && store.node().state().cluster_version().current() >= crate::format::NEXT
         && let Err(error) = store.propose(Command::Remark { id, text }).await
     {
-        tracing::info!(%error, "the remark was not taken, trying again");
+        tracing::info!(%error, "cannot propose the upgrade test command; retrying");
     }
 }

@@ -1,102 +1,93 @@
-//! What the store tells to Prometheus about keys, watches and proposals. The names are etcd's where the meaning is.
+//! Prometheus counters for keys, watches and proposals. Metrics that etcd also has use etcd's names.
 
 use std::sync::Arc;
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
-use super::gauges::Gauges;
-use crate::keyspace::{Action, Change, Command};
+use super::gauges::StoreGauges;
+use crate::keyspace::{AppliedChange, Command, EventAction};
 use crate::raft::metrics::{counter, gauge, registered};
 use crate::store::http::HttpMetrics;
 
-/// What happens in the store. Recording costs a few atomic additions.
+/// The store's metrics. Recording costs a few atomic additions.
 #[derive(Debug)]
-pub struct Metrics {
-    /// What is counted of HTTP.
+pub struct StoreMetrics {
     pub http: HttpMetrics,
-    /// How things stand, when Prometheus asks.
-    pub gauges: Gauges,
+    /// Gauges that are updated at scrape time.
+    pub gauges: StoreGauges,
     /// Checks of this node's health.
-    pub health: Outcomes,
+    pub health: OutcomeCounters,
     /// Writes that wait for their result.
     pub pending: IntGauge,
-    /// Writes without a result: no leader, no quorum, too many.
+    /// Writes that failed for lack of a leader or quorum, or because of overload.
     pub failed: IntCounter,
-    /// Linearizable reads that were not possible.
+    /// Linearizable reads that failed.
     pub reads_failed: IntCounter,
-    /// Reads of a file or one level.
-    pub gets: Outcomes,
-    /// Reads with everything below.
-    pub deep_gets: Outcomes,
-    /// Keys that ran out.
+    /// Non-recursive reads.
+    pub gets: OutcomeCounters,
+    pub recursive_gets: OutcomeCounters,
+    /// Expired keys.
     pub expires: IntCounter,
-    /// Watches asked for.
     pub watch_requests: IntCounter,
     /// Watches that were not accepted because there were too many.
     pub watches_refused: IntCounter,
-    /// Times that a watcher was told of an event live.
-    pub told: IntCounter,
-    /// Times that too much waited to be told and the rest was left to the history.
+    /// Events delivered to watchers directly, not from the history.
+    pub events_sent: IntCounter,
+    /// Overflows of the fan-out queue, after which watchers continued from the history.
     pub skipped: IntCounter,
-    /// Watches closed because their reader took no bytes.
+    /// Watches closed because the client stopped reading.
     pub stalled: IntCounter,
-    /// Watches closed because what they had not heard was forgotten.
+    /// Watches closed because their next events had left the history.
     pub cleared: IntCounter,
-    writes: [Outcomes; KINDS.len()],
+    writes: [OutcomeCounters; WRITE_ACTIONS.len()],
 }
 
-/// How often something went well and how often it was refused.
 #[derive(Debug)]
-pub struct Outcomes {
-    good: IntCounter,
-    bad: IntCounter,
+pub struct OutcomeCounters {
+    success: IntCounter,
+    failure: IntCounter,
 }
 
-impl Outcomes {
-    /// Counts one.
+impl OutcomeCounters {
     pub fn count(&self, good: bool) {
-        if good { self.good.inc() } else { self.bad.inc() }
+        if good { self.success.inc() } else { self.failure.inc() }
     }
 }
 
-/// The kinds of writes, named as etcd names them.
-const KINDS: [&str; 6] = ["set", "create", "update", "compareAndSwap", "delete", "compareAndDelete"];
+/// Values of the `action` label for writes, as in etcd.
+const WRITE_ACTIONS: [&str; 6] = ["set", "create", "update", "compareAndSwap", "delete", "compareAndDelete"];
 
 fn kind(command: &Command) -> Option<usize> {
     let name = match command {
-        Command::Set { .. } => Action::Set,
-        Command::Create { .. } | Command::CreateInOrder { .. } => Action::Create,
-        Command::Update { .. } => Action::Update,
-        Command::CompareAndSwap { .. } => Action::CompareAndSwap,
-        Command::Delete { .. } => Action::Delete,
-        Command::CompareAndDelete { .. } => Action::CompareAndDelete,
-        // What the cluster does for itself.
+        Command::Set { .. } => EventAction::Set,
+        Command::Create { .. } | Command::CreateInOrder { .. } => EventAction::Create,
+        Command::Update { .. } => EventAction::Update,
+        Command::CompareAndSwap { .. } => EventAction::CompareAndSwap,
+        Command::Delete { .. } => EventAction::Delete,
+        Command::CompareAndDelete { .. } => EventAction::CompareAndDelete,
+        // Commands that write no key are not counted.
         _ => return None,
     };
-    KINDS.iter().position(|kind| *kind == name.as_str())
+    WRITE_ACTIONS.iter().position(|kind| *kind == name.as_str())
 }
 
-impl Metrics {
-    /// The figures of the store, registered and at zero.
-    ///
-    /// # Errors
-    /// Another figure has one of the names.
+impl StoreMetrics {
     pub fn new(r: &Registry) -> prometheus::Result<Arc<Self>> {
         let slow = labelled(r, "muster_watch_closed_total", "Watches closed by this node.", "reason")?;
         let reads =
             pair(r, "etcd_debugging_store_reads", "Reads of keys from this node, by kind.", "reads of keys")?;
         let writes =
             pair(r, "etcd_debugging_store_writes", "Writes applied by this node, by kind.", "writes")?;
-        let of = |pair: &[IntCounterVec; 2], kind: &str| Outcomes {
-            good: pair[0].with_label_values(&[kind]),
-            bad: pair[1].with_label_values(&[kind]),
+        let of = |pair: &[IntCounterVec; 2], kind: &str| OutcomeCounters {
+            success: pair[0].with_label_values(&[kind]),
+            failure: pair[1].with_label_values(&[kind]),
         };
         Ok(Arc::new(Self {
             http: HttpMetrics::new(r)?,
-            gauges: Gauges::new(r)?,
-            health: Outcomes {
-                good: counter(r, "etcd_server_health_success", "Checks that found this node healthy.")?,
-                bad: counter(r, "etcd_server_health_failures", "Checks that found it not healthy.")?,
+            gauges: StoreGauges::new(r)?,
+            health: OutcomeCounters {
+                success: counter(r, "etcd_server_health_success", "Checks that found this node healthy.")?,
+                failure: counter(r, "etcd_server_health_failures", "Checks that found it not healthy.")?,
             },
             pending: gauge(r, "etcd_server_proposals_pending", "Writes that wait for their result.")?,
             failed: counter(r, "etcd_server_proposals_failed_total", "Writes that got no result in time.")?,
@@ -106,7 +97,7 @@ impl Metrics {
                 "Linearizable reads that were not possible in time.",
             )?,
             gets: of(&reads, "get"),
-            deep_gets: of(&reads, "getRecursive"),
+            recursive_gets: of(&reads, "getRecursive"),
             expires: counter(r, "etcd_debugging_store_expires_total", "Keys that ran out.")?,
             watch_requests: counter(r, "etcd_debugging_store_watch_requests_total", "Watches asked for.")?,
             watches_refused: counter(
@@ -114,7 +105,11 @@ impl Metrics {
                 "muster_watch_refused_total",
                 "Watches not accepted because there were too many.",
             )?,
-            told: counter(r, "muster_watch_events_total", "Times that a watcher was told of an event live.")?,
+            events_sent: counter(
+                r,
+                "muster_watch_events_total",
+                "Times that a watcher was told of an event live.",
+            )?,
             skipped: counter(
                 r,
                 "muster_watch_skipped_total",
@@ -122,18 +117,18 @@ impl Metrics {
             )?,
             stalled: slow.with_label_values(&["stalled"]),
             cleared: slow.with_label_values(&["cleared"]),
-            writes: KINDS.map(|kind| of(&writes, kind)),
+            writes: WRITE_ACTIONS.map(|kind| of(&writes, kind)),
         }))
     }
 
-    /// Counts what was applied.
-    pub fn applied<'a>(&self, results: impl Iterator<Item = (&'a Command, bool)>, changes: &[Change]) {
+    /// Counts the writes and expiries of an applied batch.
+    pub fn applied<'a>(&self, results: impl Iterator<Item = (&'a Command, bool)>, changes: &[AppliedChange]) {
         for (command, good) in results {
             if let Some(kind) = kind(command) {
                 self.writes[kind].count(good);
             }
         }
-        let expired = changes.iter().filter(|change| change.event.action == Action::Expire).count();
+        let expired = changes.iter().filter(|change| change.event.action == EventAction::Expire).count();
         self.expires.inc_by(expired as u64);
     }
 }
@@ -142,7 +137,7 @@ fn labelled(registry: &Registry, name: &str, help: &str, label: &str) -> prometh
     registered(registry, IntCounterVec::new(Opts::new(name, help), &[label])?)
 }
 
-/// What went well and what was refused, by `action`.
+/// Registers a success and a failure counter, both labelled by `action`.
 fn pair(registry: &Registry, name: &str, help: &str, what: &str) -> prometheus::Result<[IntCounterVec; 2]> {
     let good = labelled(registry, &format!("{name}_total"), help, "action")?;
     let bad =

@@ -1,15 +1,14 @@
-//! What Prometheus is told of how things stand: looked up when it asks, so that it costs nothing until then.
+//! Prometheus gauges. They are updated only at scrape time.
 
 use prometheus::{Encoder, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
-use super::process::Process;
+use super::process::ProcessMetrics;
 use crate::raft::metrics::{gauge, registered};
 use crate::store::Store;
 
-/// The gauges.
 #[derive(Debug)]
-pub struct Gauges {
-    process: Process,
+pub struct StoreGauges {
+    process: ProcessMetrics,
     has_leader: IntGauge,
     is_leader: IntGauge,
     is_learner: IntGauge,
@@ -27,26 +26,23 @@ pub struct Gauges {
     history_oldest: IntGauge,
     files: IntGauge,
     directories: IntGauge,
-    mortal: IntGauge,
+    keys_with_ttl: IntGauge,
     bytes: IntGauge,
     index: IntGauge,
     connections: IntGauge,
     connections_limit: IntGauge,
     large_bodies: IntGauge,
-    large_answers: IntGauge,
+    large_responses: IntGauge,
 }
 
-impl Gauges {
-    /// Registered and at zero; those of the process come along.
-    ///
-    /// # Errors
-    /// Another figure has one of the names.
+impl StoreGauges {
+    /// Registers the store's gauges and the process metrics.
     pub fn new(r: &Registry) -> prometheus::Result<Self> {
         let info = IntGaugeVec::new(Opts::new("muster_build_info", "1, with the version."), &["version"])?;
         registered(r, info)?.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
         let matched = Opts::new("muster_raft_matched_index", "On the leader: how far a member's log agrees.");
         Ok(Self {
-            process: Process::new(r)?,
+            process: ProcessMetrics::new(r)?,
             has_leader: gauge(r, "etcd_server_has_leader", "1 if a leader is known.")?,
             is_leader: gauge(r, "etcd_server_is_leader", "1 if this member leads.")?,
             is_learner: gauge(r, "etcd_server_is_learner", "1 if this member has no vote.")?,
@@ -64,36 +60,33 @@ impl Gauges {
             history_oldest: gauge(r, "muster_history_oldest_index", "The oldest index to watch from.")?,
             files: gauge(r, "muster_keyspace_files", "Files.")?,
             directories: gauge(r, "muster_keyspace_directories", "Directories without the root.")?,
-            mortal: gauge(r, "muster_keyspace_ttl_keys", "Files and directories with a TTL.")?,
+            keys_with_ttl: gauge(r, "muster_keyspace_ttl_keys", "Files and directories with a TTL.")?,
             bytes: gauge(r, "muster_keyspace_bytes", "Bytes of all keys and values.")?,
             index: gauge(r, "muster_keyspace_index", "The store's index.")?,
             connections: gauge(r, "muster_http_connections", "Client connections.")?,
             connections_limit: gauge(r, "muster_http_connections_limit", "How many there may be.")?,
             large_bodies: gauge(r, "muster_http_large_bodies_bytes", "Room that large requests take.")?,
-            large_answers: gauge(r, "muster_http_large_answers", "Large answers that are being sent.")?,
+            large_responses: gauge(r, "muster_http_large_answers", "Large answers that are being sent.")?,
         })
     }
 
-    /// Looks at `store` and gives everything that its registry has, in Prometheus's text format. Reads the disk.
-    ///
-    /// # Errors
-    /// The disk fails, or a figure cannot be written.
-    pub fn text(&self, store: &Store) -> Result<Vec<u8>, String> {
-        self.look_at_raft(store).map_err(|error| error.to_string())?;
-        self.look_at_keys(store);
-        self.process.look().map_err(|error| error.to_string())?;
+    /// Updates the gauges and returns all metrics in Prometheus's text format. Blocks on disk I/O.
+    pub fn scrape(&self, store: &Store) -> Result<Vec<u8>, String> {
+        self.update_raft(store).map_err(|error| error.to_string())?;
+        self.update_keyspace(store);
+        self.process.update().map_err(|error| error.to_string())?;
         let (open, most) = store.limits().connections();
         set(&self.connections, open as u64);
         set(&self.connections_limit, most as u64);
         set(&self.large_bodies, store.limits().bodies_bytes() as u64);
-        set(&self.large_answers, store.limits().large_answers() as u64);
+        set(&self.large_responses, store.limits().large_responses() as u64);
         let mut text = Vec::new();
         let families = store.node().metrics().registry().gather();
         TextEncoder::new().encode(&families, &mut text).map_err(|error| error.to_string())?;
         Ok(text)
     }
 
-    fn look_at_raft(&self, store: &Store) -> std::io::Result<()> {
+    fn update_raft(&self, store: &Store) -> std::io::Result<()> {
         let status = store.node().status();
         set(&self.has_leader, u64::from(store.node().acting_leader().is_some()));
         set(&self.is_leader, u64::from(status.is_leader));
@@ -112,17 +105,17 @@ impl Gauges {
         Ok(())
     }
 
-    fn look_at_keys(&self, store: &Store) {
+    fn update_keyspace(&self, store: &Store) {
         set(&self.watchers, store.watchers());
         let replica = store.node().state().read();
         let keyspace = &replica.keyspace;
-        let (history, extent) = (keyspace.history(), keyspace.extent());
+        let (history, extent) = (keyspace.history(), keyspace.size());
         set(&self.history_events, history.len() as u64);
         set(&self.history_bytes, history.bytes());
         set(&self.history_oldest, history.oldest(keyspace.index()));
         set(&self.files, (keyspace.len() - extent.directories) as u64);
         set(&self.directories, extent.directories as u64);
-        set(&self.mortal, keyspace.mortal() as u64);
+        set(&self.keys_with_ttl, keyspace.keys_with_ttl() as u64);
         set(&self.bytes, extent.bytes);
         set(&self.index, keyspace.index());
     }

@@ -1,4 +1,4 @@
-//! What the store tells to Prometheus.
+//! The store's Prometheus metrics.
 
 pub mod counters;
 pub mod gauges;

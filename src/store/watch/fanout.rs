@@ -1,47 +1,46 @@
-//! Tells watchers of what was applied, on a thread of its own: ten thousand watchers of one key hold up no write. When too
-//! much waits to be told, the rest is not told at all, and watchers go on from the history.
+//! Delivers events to watchers on a dedicated thread, so that many watchers do not delay writes. If the queue overflows,
+//! events are skipped and watchers continue from the history.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use super::hub::Hub;
-use crate::keyspace::Change;
-use crate::store::metrics::counters::Metrics;
+use super::hub::WatcherHub;
+use crate::keyspace::AppliedChange;
+use crate::store::metrics::counters::StoreMetrics;
 
-/// About how many bytes of changes may wait to be told. One batch is always taken, however large.
-const QUEUE_BYTES: u64 = 64 << 20;
+/// Approximate limit on queued events. An empty queue accepts a batch of any size.
+const MAX_QUEUED_BYTES: u64 = 64 << 20;
 
-/// Changes that nobody waits for are dropped at once when they take no more bytes than this, and else on the thread that
-/// tells: to free them takes time as well.
-const LIGHT_BYTES: u64 = 64 << 10;
+/// If there are no watchers, batches up to this size are dropped immediately. Larger ones are freed on the fan-out
+/// thread.
+const MAX_INLINE_DROP_BYTES: u64 = 64 << 10;
 
-/// Where changes are handed over, in the order in which they were applied. That never waits for those who are told.
+/// Handle to the fan-out thread. Accepts events in apply order and never waits for watchers.
 #[derive(Debug)]
 pub struct Fanout {
-    hub: Arc<Hub>,
-    queue: Arc<Queue>,
+    hub: Arc<WatcherHub>,
+    queue: Arc<FanoutQueue>,
 }
 
-/// What was applied at once.
+/// The events of one applied log entry.
 #[derive(Debug)]
-pub struct Batch {
-    /// The changes.
-    pub changes: Vec<Change>,
-    /// How many of them came before everything was replaced; `None` when nothing was.
+pub struct EventBatch {
+    pub changes: Vec<AppliedChange>,
+    /// Number of events that precede a restore in this batch; `None` if it has no restore.
     pub replaced_after: Option<usize>,
 }
 
-impl Batch {
+impl EventBatch {
     fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.replaced_after.is_none()
     }
 
-    fn weight(&self) -> u64 {
-        self.changes.iter().map(Change::weight).sum()
+    fn approx_bytes(&self) -> u64 {
+        self.changes.iter().map(AppliedChange::approx_bytes).sum()
     }
 
-    /// Tells everyone concerned, in order. Gives how many times somebody was told.
-    fn publish(&self, hub: &Hub) -> u64 {
+    /// Delivers the events in order and returns the number of deliveries.
+    fn publish(&self, hub: &WatcherHub) -> u64 {
         let Some(replaced_after) = self.replaced_after else { return hub.publish(&self.changes) };
         let (before, after) = self.changes.split_at(replaced_after);
         let heard = hub.publish(before);
@@ -50,59 +49,58 @@ impl Batch {
     }
 }
 
-/// What is to be told.
 #[derive(Debug)]
-enum Item {
-    /// Changes, and about how many bytes they take.
-    Batch(Batch, u64),
-    /// The state was replaced by one at this index.
+enum FanoutItem {
+    /// Events and their approximate size in bytes.
+    Batch(EventBatch, u64),
+    /// A snapshot with this store index was installed.
     Replaced(u64),
-    /// Changes that did not fit were left out here; in them everything was replaced.
+    /// Events were skipped because the queue was full. `replaced` is set if they included a restore.
     Gap { replaced: bool },
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    state: Mutex<State>,
+struct FanoutQueue {
+    state: Mutex<FanoutState>,
     filled: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    items: VecDeque<Item>,
+struct FanoutState {
+    items: VecDeque<FanoutItem>,
     bytes: u64,
     ended: bool,
-    /// The thread that tells has panicked.
+    /// The fan-out thread has panicked.
     failed: bool,
 }
 
-impl State {
-    /// Takes a batch up, or leaves it out.
-    fn add(&mut self, batch: Batch, weight: u64) {
-        // Watchers that are never told take what they have for what is: the node must stop.
+impl FanoutState {
+    /// Queues a batch, or records a gap if the queue is full.
+    fn add(&mut self, batch: EventBatch, weight: u64) {
+        // Stop the node, or watchers would silently keep stale data.
         assert!(!self.failed, "the thread that tells watchers has panicked");
-        if let Some(Item::Gap { replaced }) = self.items.back_mut() {
+        if let Some(FanoutItem::Gap { replaced }) = self.items.back_mut() {
             *replaced |= batch.replaced_after.is_some();
-        } else if self.bytes > 0 && self.bytes + weight > QUEUE_BYTES {
-            self.items.push_back(Item::Gap { replaced: batch.replaced_after.is_some() });
+        } else if self.bytes > 0 && self.bytes + weight > MAX_QUEUED_BYTES {
+            self.items.push_back(FanoutItem::Gap { replaced: batch.replaced_after.is_some() });
         } else {
             self.bytes += weight;
-            self.items.push_back(Item::Batch(batch, weight));
+            self.items.push_back(FanoutItem::Batch(batch, weight));
         }
     }
 }
 
-impl Queue {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl FanoutQueue {
+    fn state(&self) -> MutexGuard<'_, FanoutState> {
         self.state.lock().expect("fan-out lock poisoned")
     }
 
-    /// The next item, as soon as there is one; `None` when there will be none.
-    fn next(&self) -> Option<Item> {
+    /// Blocks until an item is available. Returns `None` once the queue is closed and empty.
+    fn next(&self) -> Option<FanoutItem> {
         let mut state = self.state();
         loop {
             if let Some(item) = state.items.pop_front() {
-                if let Item::Batch(_, weight) = &item {
+                if let FanoutItem::Batch(_, weight) = &item {
                     state.bytes -= weight;
                 }
                 return Some(item);
@@ -116,27 +114,24 @@ impl Queue {
 }
 
 impl Fanout {
-    /// Starts the thread; it ends with this handle.
-    ///
-    /// # Errors
-    /// The system has no thread left.
-    pub fn start(hub: Arc<Hub>, metrics: Arc<Metrics>) -> std::io::Result<Self> {
-        let queue = Arc::new(Queue::default());
+    /// Starts the thread, which exits when the handle is dropped.
+    pub fn start(hub: Arc<WatcherHub>, metrics: Arc<StoreMetrics>) -> std::io::Result<Self> {
+        let queue = Arc::new(FanoutQueue::default());
         let (told, waiting) = (hub.clone(), queue.clone());
         std::thread::Builder::new().name("watch-fanout".into()).spawn(move || {
-            let _alive = Alive(&waiting);
+            let _alive = FanoutPanicGuard(&waiting);
             run(&told, &metrics, &waiting);
         })?;
         Ok(Self { hub, queue })
     }
 
-    /// Hands changes over.
-    pub fn tell(&self, batch: Batch) {
+    /// Queues events for delivery.
+    pub fn send(&self, batch: EventBatch) {
         if batch.is_empty() {
             return;
         }
-        let weight = batch.weight();
-        if self.hub.watchers() == 0 && weight <= LIGHT_BYTES && batch.replaced_after.is_none() {
+        let weight = batch.approx_bytes();
+        if self.hub.watchers() == 0 && weight <= MAX_INLINE_DROP_BYTES && batch.replaced_after.is_none() {
             batch.publish(&self.hub);
             return;
         }
@@ -144,19 +139,19 @@ impl Fanout {
         self.queue.filled.notify_one();
     }
 
-    /// The state was replaced by one at `index`: watchers look for what they have not heard in its history.
+    /// Reports an installed snapshot at store index `index`. Watchers continue from its history.
     pub fn replaced(&self, index: u64) {
-        self.queue.state().items.push_back(Item::Replaced(index));
+        self.queue.state().items.push_back(FanoutItem::Replaced(index));
         self.queue.filled.notify_one();
     }
 }
 
-/// Notes when the thread that has it panics.
-struct Alive<'a>(&'a Queue);
+/// Marks the queue as failed if the fan-out thread panics.
+struct FanoutPanicGuard<'a>(&'a FanoutQueue);
 
-impl Drop for Alive<'_> {
+impl Drop for FanoutPanicGuard<'_> {
     fn drop(&mut self) {
-        // A lock that is poisoned says the same.
+        // A poisoned lock signals the failure too.
         if std::thread::panicking()
             && let Ok(mut state) = self.0.state.lock()
         {
@@ -167,7 +162,7 @@ impl Drop for Alive<'_> {
 
 impl Drop for Fanout {
     fn drop(&mut self) {
-        // After a panic under the lock the node stops, and a panic here could come on top of another.
+        // If the lock is poisoned the node is stopping; avoid a double panic.
         let Ok(mut state) = self.queue.state.lock() else { return };
         state.ended = true;
         drop(state);
@@ -175,14 +170,14 @@ impl Drop for Fanout {
     }
 }
 
-fn run(hub: &Hub, metrics: &Metrics, queue: &Queue) {
+fn run(hub: &WatcherHub, metrics: &StoreMetrics, queue: &FanoutQueue) {
     while let Some(item) = queue.next() {
         match item {
-            Item::Batch(batch, _) => metrics.told.inc_by(batch.publish(hub)),
-            Item::Replaced(index) => hub.replaced(index),
-            Item::Gap { replaced } => {
+            FanoutItem::Batch(batch, _) => metrics.events_sent.inc_by(batch.publish(hub)),
+            FanoutItem::Replaced(index) => hub.replaced(index),
+            FanoutItem::Gap { replaced } => {
                 metrics.skipped.inc();
-                tracing::info!("too much waited to be told to watchers: they go on from the history");
+                tracing::info!("watch event queue overflowed; watchers continue from the history");
                 if replaced { hub.close_all() } else { hub.skipped() }
             }
         }
@@ -197,41 +192,41 @@ mod tests {
 
     use super::*;
     use crate::clock::Stamp;
-    use crate::keyspace::{Command, Content, Key, Keyspace};
-    use crate::store::{End, Extent, Interest, Subscription};
+    use crate::keyspace::{Command, Key, Keyspace, WriteContent};
+    use crate::store::{Subscription, WatchEndReason, WatchMode, WatchRequest};
 
     struct Fixture {
         keyspace: Keyspace,
-        hub: Arc<Hub>,
-        queue: Queue,
-        metrics: Arc<Metrics>,
+        hub: Arc<WatcherHub>,
+        queue: FanoutQueue,
+        metrics: Arc<StoreMetrics>,
     }
 
     impl Fixture {
         fn new() -> Self {
-            let metrics = Metrics::new(&Registry::new()).unwrap();
-            let hub = Arc::new(Hub::new(10));
-            Self { keyspace: Keyspace::new(1000), hub, queue: Queue::default(), metrics }
+            let metrics = StoreMetrics::new(&Registry::new()).unwrap();
+            let hub = Arc::new(WatcherHub::new(10));
+            Self { keyspace: Keyspace::new(1000), hub, queue: FanoutQueue::default(), metrics }
         }
 
         fn watch(&self) -> Subscription {
             let interest =
-                Interest { path: b"/d".into(), recursive: true, extent: Extent::Stream, since: None };
+                WatchRequest { path: b"/d".into(), recursive: true, mode: WatchMode::Stream, since: None };
             let subscribed = self.hub.subscribe(interest, || &self.keyspace, |k| (k.history(), k.index()));
             subscribed.unwrap()
         }
 
-        fn write(&mut self, value: Vec<u8>) -> (Batch, u64) {
-            let content = Content { value: value.into(), ..Content::default() };
+        fn write(&mut self, value: Vec<u8>) -> (EventBatch, u64) {
+            let content = WriteContent { value: value.into(), ..WriteContent::default() };
             let command = Command::Set { key: Key::parse(b"/d/x").unwrap(), dir: false, content };
             let mut changes = Vec::new();
             self.keyspace.apply(&command, Stamp::default(), &mut changes).unwrap();
-            let batch = Batch { changes, replaced_after: None };
-            let weight = batch.weight();
+            let batch = EventBatch { changes, replaced_after: None };
+            let weight = batch.approx_bytes();
             (batch, weight)
         }
 
-        /// Tells everything that waits, as the thread does.
+        /// Delivers all queued items on the current thread.
         fn drain(&self) {
             self.queue.state().ended = true;
             run(&self.hub, &self.metrics, &self.queue);
@@ -246,11 +241,11 @@ mod tests {
         for n in 0..40 {
             let (batch, weight) = f.write(vec![b'x'; 2 << 20]);
             f.queue.state().add(batch, weight);
-            assert!(f.queue.state().bytes <= QUEUE_BYTES, "{n}");
+            assert!(f.queue.state().bytes <= MAX_QUEUED_BYTES, "{n}");
         }
-        // A value is in the event that brings it and in the one that replaces it; one gap holds the rest.
+        // Each value counts in two events, as new and as previous value. One gap stands for the remaining batches.
         assert_eq!(f.queue.state().items.len(), 17);
-        // One that comes in the middle of the gap has its beginning in it, and nothing twice.
+        // A watcher that starts within the gap gets each later event exactly once.
         let mut late = f.watch();
         let (batch, weight) = f.write(b"last".to_vec());
         f.queue.state().add(batch, weight);
@@ -267,7 +262,7 @@ mod tests {
                 }
                 match watch.next().await {
                     Ok(told) => heard.push(told.index),
-                    Err(end) => assert!(matches!(end, End::Moved(_)), "{end:?}"),
+                    Err(end) => assert!(matches!(end, WatchEndReason::ContinueFromHistory(_)), "{end:?}"),
                 }
             }
             assert_eq!(heard, (from..=42).collect::<Vec<_>>());
@@ -280,11 +275,11 @@ mod tests {
         let mut watch = f.watch();
         for replaced_after in [None, None, Some(1)] {
             let (batch, weight) = f.write(vec![b'x'; 40 << 20]);
-            f.queue.state().add(Batch { replaced_after, ..batch }, weight);
+            f.queue.state().add(EventBatch { replaced_after, ..batch }, weight);
         }
         f.drain();
         assert!(watch.next().await.is_ok());
-        assert_eq!(watch.next().await, Err(End::Closed));
+        assert_eq!(watch.next().await, Err(WatchEndReason::Closed));
     }
 
     #[test]
@@ -292,15 +287,15 @@ mod tests {
         let mut f = Fixture::new();
         let fanout = Fanout::start(f.hub.clone(), f.metrics.clone()).unwrap();
         let _watch = f.watch();
-        // Somebody holds up the thread that tells.
+        // Block the fan-out thread.
         let hub = f.hub.clone();
         let _held = hub.hold();
         let began = Instant::now();
         for _ in 0..3000 {
-            fanout.tell(f.write(vec![b'x'; 64 << 10]).0);
+            fanout.send(f.write(vec![b'x'; 64 << 10]).0);
         }
         fanout.replaced(5000);
         assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
-        assert!(fanout.queue.state().bytes <= QUEUE_BYTES);
+        assert!(fanout.queue.state().bytes <= MAX_QUEUED_BYTES);
     }
 }

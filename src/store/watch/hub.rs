@@ -1,52 +1,47 @@
-//! Who waits for changes, and telling them. Every node tells its own watchers from its own applied state.
+//! Registers watchers and matches events to them. Each node serves its watchers from its own applied state.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 
-use super::mailbox::{End, Line, Mailbox, QUEUE_EVENTS, Told};
-use crate::keyspace::{Change, Event, History, Refusal};
+use super::event_queue::{EventQueue, EventText, MAX_QUEUED_EVENTS, QueuedEvent, WatchEndReason};
+use crate::keyspace::{AppliedChange, CommandError, History, KeyspaceEvent};
 
-/// Bytes of values of past events that a watcher is given at a time; one event is always taken. What it has not taken yet
-/// is in memory once more for each, so this is as little as costs no time, and one with more is written while it is sent.
-const PAST_BYTES: usize = 64 << 10;
+/// Value bytes that a watcher reads from the history at a time. Small, because each watcher holds its own encoded copy.
+/// A larger event is queued alone and encoded while it is sent.
+const MAX_HISTORY_CHUNK_BYTES: usize = 64 << 10;
 
-/// How many events a watcher is told before it is over.
+/// Determines when a watch ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Extent {
-    /// One.
+pub enum WatchMode {
+    /// Ends after one event.
     One,
-    /// One, and those that are there already when it is told of that.
+    /// Ends after the first event and any that are already queued.
     Burst,
-    /// All that ever come.
+    /// Stays open indefinitely.
     Stream,
 }
 
-/// What a watcher asks for.
 #[derive(Clone, Debug)]
-pub struct Interest {
-    /// The key or directory, as bytes.
+pub struct WatchRequest {
     pub path: Vec<u8>,
-    /// Everything below it as well.
     pub recursive: bool,
-    /// How many events.
-    pub extent: Extent,
-    /// The first index that is of interest; `None` for whatever comes next.
+    pub mode: WatchMode,
+    /// First index to watch; `None` or 0 means the next change.
     pub since: Option<u64>,
 }
 
-/// Why a watch is not accepted.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Refused {
-    /// The events asked for are no longer kept.
-    Cleared(Refusal),
-    /// So many watches there are already, and no more may be.
+pub enum SubscribeError {
+    /// The requested events have left the history.
+    Cleared(CommandError),
+    /// The watch limit is reached. Holds the current number of watches.
     Full(u64),
 }
 
-impl From<Refusal> for Refused {
-    fn from(refusal: Refusal) -> Self {
+impl From<CommandError> for SubscribeError {
+    fn from(refusal: CommandError) -> Self {
         Self::Cleared(refusal)
     }
 }
@@ -56,70 +51,69 @@ impl From<Refusal> for Refused {
 pub struct Subscription {
     /// The store's index when the watch was accepted.
     pub index: u64,
-    mailbox: Arc<Mailbox>,
-    hub: Arc<Hub>,
+    queue: Arc<EventQueue>,
+    hub: Arc<WatcherHub>,
     path: Arc<[u8]>,
     recursive: bool,
-    extent: Extent,
-    /// The first index that it has not heard of.
+    mode: WatchMode,
+    /// Lowest index not yet delivered.
     next: u64,
-    stage: Stage,
-    /// It is one of those that are limited: all but those that the past answers at once.
-    has_place: bool,
+    stage: SubscriptionStage,
+    /// False only for a watch that the history satisfied immediately.
+    counts_toward_limit: bool,
 }
 
-/// Where a watch gets its next event from.
+/// Source of a watch's next event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    /// From the history.
+enum SubscriptionStage {
+    /// Reads from the history.
     Behind,
-    /// From what happens: it is registered under this number.
+    /// Receives new events, registered under this watcher id.
     Live(u64),
-    /// It has what it asked for.
+    /// Needs no more events.
     Done,
 }
 
 impl Subscription {
-    /// The next event, as soon as there is one. To be asked only when it is not [behind](Self::is_behind).
+    /// Waits for the next event. Must not be called while [`Self::is_behind`].
     ///
     /// # Errors
-    /// Why there will be none. After `Moved` it is behind and can go on.
-    pub async fn next(&mut self) -> Result<Told, End> {
-        let told = self.mailbox.next().await;
+    /// The reason why the queue ended. After `ContinueFromHistory` the watch is behind and can continue.
+    pub async fn next(&mut self) -> Result<QueuedEvent, WatchEndReason> {
+        let told = self.queue.next().await;
         match &told {
             Ok(told) => self.next = self.next.max(told.index + 1),
-            Err(End::Moved(told)) => {
+            Err(WatchEndReason::ContinueFromHistory(told)) => {
                 self.next = self.next.max(told + 1);
-                self.mailbox = Arc::default();
-                self.stage = Stage::Behind;
+                self.queue = Arc::default();
+                self.stage = SubscriptionStage::Behind;
             }
-            Err(End::Done | End::Closed) => {}
+            Err(WatchEndReason::Done | WatchEndReason::Closed) => {}
         }
         told
     }
 
-    /// Whether there may be more in the history, which the hub has to be asked for: [`Hub::advance`].
+    /// Whether the caller must fetch more events with [`WatcherHub::advance`].
     pub fn is_behind(&self) -> bool {
-        self.stage == Stage::Behind && self.mailbox.is_empty()
+        self.stage == SubscriptionStage::Behind && self.queue.is_empty()
     }
 
-    /// Whether what it has not heard happened while this node was away, so that nobody here could have been told.
-    pub fn missed_while_away(&self) -> bool {
+    /// Whether the watch's next index lies in the range that this node skipped by installing a snapshot.
+    pub fn skipped_by_snapshot(&self) -> bool {
         let [after, until] =
-            [&self.hub.away_after, &self.hub.away_until].map(|at| at.load(Ordering::Relaxed));
+            [&self.hub.snapshot_gap_start, &self.hub.snapshot_gap_end].map(|at| at.load(Ordering::Relaxed));
         self.next > after && self.next <= until
     }
 
-    /// Whether it has what it asked for with the event that was taken last.
+    /// Whether the event just taken completes the watch.
     pub fn is_satisfied(&self) -> bool {
-        match self.extent {
-            Extent::One => true,
-            Extent::Burst => self.mailbox.is_empty(),
-            Extent::Stream => false,
+        match self.mode {
+            WatchMode::One => true,
+            WatchMode::Burst => self.queue.is_empty(),
+            WatchMode::Stream => false,
         }
     }
 
-    /// The key or directory that is watched.
     pub fn path(&self) -> &[u8] {
         &self.path
     }
@@ -127,14 +121,14 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        if self.has_place {
+        if self.counts_toward_limit {
             self.hub.watches.fetch_sub(1, Ordering::Relaxed);
         }
-        let Stage::Live(id) = self.stage else { return };
-        // After a panic under the lock the node stops, and a panic here could come on top of another.
+        let SubscriptionStage::Live(id) = self.stage else { return };
+        // If the lock is poisoned the node is stopping; avoid a double panic.
         let Ok(mut state) = self.hub.state.lock() else { return };
         let Some(here) = state.watchers.get_mut(&self.path) else { return };
-        // It may have been told its last event and taken out already.
+        // The hub may have removed the watcher after its last event.
         if let Ok(at) = here.binary_search_by_key(&id, |watcher| watcher.id) {
             here.remove(at);
             self.hub.count.fetch_sub(1, Ordering::Relaxed);
@@ -147,27 +141,27 @@ impl Drop for Subscription {
 
 /// All watchers of this node.
 ///
-/// Its lock comes before the replica's: registering a watcher takes them in this order, and whoever publishes holds
-/// no replica's lock (see [`Observer`](crate::raft::Observer)).
+/// Lock order: the hub's lock before the state machine's. Registration takes both in this order; publishers must not
+/// hold the state machine's lock.
 #[derive(Debug)]
-pub struct Hub {
-    state: Mutex<State>,
-    /// How many watchers there are, changed under the lock.
+pub struct WatcherHub {
+    state: Mutex<HubState>,
+    /// Number of registered watchers; modified only under the lock.
     count: AtomicU64,
-    /// How many watches there are: those that wait, and streams that are told of the past.
+    /// Number of open watches, including those still reading the history.
     watches: AtomicU64,
-    /// How many there may be.
+    /// Maximum number of open watches.
     limit: u64,
-    /// The last index that was told.
-    told: AtomicU64,
-    /// What happened after the one index and until the other was told to nobody here: the node got it as a snapshot.
-    away_after: AtomicU64,
-    away_until: AtomicU64,
+    /// Store index of the last published event.
+    published_index: AtomicU64,
+    /// Exclusive start of the index range that the last installed snapshot skipped. The end is inclusive.
+    snapshot_gap_start: AtomicU64,
+    snapshot_gap_end: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// By path; those at one path in the order of their ids.
+struct HubState {
+    /// Watchers by path, each list sorted by id.
     watchers: HashMap<Arc<[u8]>, Vec<Watcher>>,
     next: u64,
 }
@@ -178,72 +172,72 @@ struct Watcher {
     recursive: bool,
     stream: bool,
     since: u64,
-    mailbox: Arc<Mailbox>,
+    queue: Arc<EventQueue>,
 }
 
-/// An event on its way: encoded when the first watcher is found, once for all.
-struct Post<'a> {
-    event: &'a Event,
-    told: Option<Told>,
-    /// The tasks to wake when the lock is free again.
+/// Delivery of one event. It is encoded once, when the first matching watcher is found.
+struct EventDelivery<'a> {
+    event: &'a KeyspaceEvent,
+    encoded: Option<QueuedEvent>,
+    /// Tasks to wake after the lock is released.
     wake: &'a mut Vec<Waker>,
-    /// How many were told.
-    heard: u64,
-    /// How many watchers were taken out.
-    gone: u64,
+    /// Number of watchers notified.
+    notified: u64,
+    /// Number of watchers unregistered.
+    removed: u64,
 }
 
-impl<'a> Post<'a> {
-    fn new(event: &'a Event, wake: &'a mut Vec<Waker>) -> Self {
-        Self { event, told: None, wake, heard: 0, gone: 0 }
+impl<'a> EventDelivery<'a> {
+    fn new(event: &'a KeyspaceEvent, wake: &'a mut Vec<Waker>) -> Self {
+        Self { event, encoded: None, wake, notified: 0, removed: 0 }
     }
 }
 
-fn told(event: &Event) -> Told {
-    Told { index: event.index, line: Line::Written(event.encoded().into()) }
+fn encode_event(event: &KeyspaceEvent) -> QueuedEvent {
+    QueuedEvent { index: event.index, line: EventText::Encoded(event.encoded().into()) }
 }
 
-impl State {
-    /// Tells the watchers at `path` that `wanted` accepts; those that are done or too slow are taken out.
-    fn tell(&mut self, path: &[u8], post: &mut Post<'_>, wanted: impl Fn(&Watcher) -> bool) {
+impl HubState {
+    /// Notifies the watchers at `path` that satisfy `wanted`. Unregisters those that are finished or too slow.
+    fn notify(&mut self, path: &[u8], post: &mut EventDelivery<'_>, wanted: impl Fn(&Watcher) -> bool) {
         let Some(here) = self.watchers.get_mut(path) else { return };
         let before = here.len();
         here.retain(|watcher| {
             if post.event.index < watcher.since || !wanted(watcher) {
                 return true;
             }
-            let told = post.told.get_or_insert_with(|| told(post.event));
-            let (waker, more) = watcher.mailbox.put(told, !watcher.stream);
+            let told = post.encoded.get_or_insert_with(|| encode_event(post.event));
+            let (waker, more) = watcher.queue.push(told, !watcher.stream);
             post.wake.extend(waker);
-            post.heard += 1;
+            post.notified += 1;
             more
         });
-        post.gone += (before - here.len()) as u64;
+        post.removed += (before - here.len()) as u64;
         if here.is_empty() {
             self.watchers.remove(path);
         }
     }
 
-    fn publish(&mut self, change: &Change, post: &mut Post<'_>) {
+    fn publish(&mut self, change: &AppliedChange, post: &mut EventDelivery<'_>) {
         let key = change.event.key();
         let path = key.as_bytes();
-        self.tell(path, post, |_| true);
+        self.notify(path, post, |_| true);
         if !key.is_root() {
-            // Looked for once, because a key may have thousands of components.
+            // Search only once, because a key can have thousands of components.
             let hidden = path.windows(2).rposition(|pair| pair == b"/_");
             for above in std::iter::once(&b""[..]).chain(key.ancestors()) {
                 if hidden.is_none_or(|at| at < above.len()) {
-                    self.tell(above, post, |watcher| watcher.recursive);
+                    self.notify(above, post, |watcher| watcher.recursive);
                 }
             }
         }
         for gone in &change.removed {
-            self.tell(gone.as_bytes(), post, |_| true);
+            self.notify(gone.as_bytes(), post, |_| true);
         }
     }
 }
 
-impl Hub {
+impl WatcherHub {
     /// A hub for at most `limit` watches.
     pub fn new(limit: u64) -> Self {
         Self {
@@ -251,104 +245,101 @@ impl Hub {
             count: AtomicU64::new(0),
             watches: AtomicU64::new(0),
             limit,
-            told: AtomicU64::new(0),
-            away_after: AtomicU64::new(0),
-            away_until: AtomicU64::new(0),
+            published_index: AtomicU64::new(0),
+            snapshot_gap_start: AtomicU64::new(0),
+            snapshot_gap_end: AtomicU64::new(0),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, HubState> {
         self.state.lock().expect("hub lock poisoned")
     }
 
-    /// How many watchers wait.
+    /// Returns the number of registered watchers.
     pub fn watchers(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Accepts a watch, which has its place until it is dropped, unless the past answers it at once. `read` gives the history and the store's index for as
-    /// long as what it returns lives.
+    /// Starts a watch. It counts toward the limit until dropped, unless the history satisfies it immediately.
     ///
-    /// # Errors
-    /// `Cleared` when the events asked for are no longer kept, `Full` when there are too many.
+    /// `read` locks the state machine; `view` gets the history and store index from the guard.
     pub fn subscribe<R>(
         self: &Arc<Self>,
-        interest: Interest,
+        interest: WatchRequest,
         read: impl Fn() -> R,
         view: impl Fn(&R) -> (&History, u64),
-    ) -> Result<Subscription, Refused> {
-        let Interest { path, recursive, extent, since } = interest;
+    ) -> Result<Subscription, SubscribeError> {
+        let WatchRequest { path, recursive, mode: extent, since } = interest;
         let index = view(&read()).1;
         let mut subscription = Subscription {
             index,
-            mailbox: Arc::default(),
+            queue: Arc::default(),
             hub: self.clone(),
             path: path.into(),
             recursive,
-            extent,
+            mode: extent,
             next: since.filter(|since| *since > 0).unwrap_or(index + 1),
-            stage: Stage::Behind,
-            has_place: false,
+            stage: SubscriptionStage::Behind,
+            counts_toward_limit: false,
         };
         self.advance(&mut subscription, read, view)?;
-        if subscription.stage != Stage::Done {
+        if subscription.stage != SubscriptionStage::Done {
             let more = |count| Some(count + 1).filter(|count| *count <= self.limit);
-            self.watches.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).map_err(Refused::Full)?;
-            subscription.has_place = true;
+            self.watches
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+                .map_err(SubscribeError::Full)?;
+            subscription.counts_toward_limit = true;
         }
         Ok(subscription)
     }
 
-    /// Gives a subscription that is behind what the history has for it next, or registers it for what is to come.
-    ///
-    /// # Errors
-    /// What it has not heard is no longer kept.
+    /// Queues a lagging subscription's next events from the history, or registers it for new events once it has caught
+    /// up. Fails if its events have left the history.
     pub fn advance<R>(
         &self,
         subscription: &mut Subscription,
         read: impl Fn() -> R,
         view: impl Fn(&R) -> (&History, u64),
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CommandError> {
         let (mut state, _replica) = loop {
-            self.look_back(subscription, &read, &view)?;
+            self.read_history(subscription, &read, &view)?;
             if !subscription.is_behind() {
                 return Ok(());
             }
             let state = self.state();
-            // Under the lock, so that nothing falls between what the history has and what is told from now on. What is
-            // applied waits until this is dropped.
+            // Hold both locks until the watcher is registered, so that no event falls between the history and live
+            // delivery.
             let replica = read();
             let (history, index) = view(&replica);
             let Subscription { path, recursive, next, .. } = &*subscription;
             if *next > index {
                 break (state, replica);
             }
-            // Only what has come since: what is found is told outside of the locks.
-            let found = history.scan(path, *recursive, *next, index);
-            if found.map_err(|error| Refusal { error, index })?.is_none() {
+            // Scan only the events applied since the last pass. The next pass queues any match outside the locks.
+            let found = history.next_event(path, *recursive, *next, index);
+            if found.map_err(|error| CommandError { error, index })?.is_none() {
                 subscription.next = index + 1;
                 break (state, replica);
             }
         };
         state.next += 1;
         let id = state.next;
-        let Subscription { recursive, extent, next: since, .. } = *subscription;
-        let stream = extent != Extent::One;
-        let watcher = Watcher { id, recursive, stream, since, mailbox: subscription.mailbox.clone() };
+        let Subscription { recursive, mode: extent, next: since, .. } = *subscription;
+        let stream = extent != WatchMode::One;
+        let watcher = Watcher { id, recursive, stream, since, queue: subscription.queue.clone() };
         state.watchers.entry(subscription.path.clone()).or_default().push(watcher);
         self.count.fetch_add(1, Ordering::Relaxed);
-        subscription.stage = Stage::Live(id);
+        subscription.stage = SubscriptionStage::Live(id);
         Ok(())
     }
 
-    /// Takes what the history has for a subscription, as much as it may hold at a time. The history is looked through, and
-    /// events are encoded, when what `read` returns is gone.
-    fn look_back<R>(
+    /// Fills a subscription's queue from the history. Scans and encodes events after releasing the state machine's lock.
+    fn read_history<R>(
         &self,
         subscription: &mut Subscription,
         read: impl Fn() -> R,
         view: impl Fn(&R) -> (&History, u64),
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CommandError> {
         let (history, index) = {
             let replica = read();
             let (history, index) = view(&replica);
@@ -358,39 +349,39 @@ impl Hub {
             (history.since(subscription.next), index)
         };
         let (mut events, mut bytes) = (0, 0);
-        while subscription.stage == Stage::Behind && subscription.next <= index {
+        while subscription.stage == SubscriptionStage::Behind && subscription.next <= index {
             let Subscription { path, recursive, next, .. } = &*subscription;
-            let found = history.scan(path, *recursive, *next, index);
-            let Some(event) = found.map_err(|error| Refusal { error, index })? else {
+            let found = history.next_event(path, *recursive, *next, index);
+            let Some(event) = found.map_err(|error| CommandError { error, index })? else {
                 subscription.next = index + 1;
                 return Ok(());
             };
             events += 1;
             bytes += event.value_bytes();
-            if events > QUEUE_EVENTS || events > 1 && bytes > PAST_BYTES {
+            if events > MAX_QUEUED_EVENTS || events > 1 && bytes > MAX_HISTORY_CHUNK_BYTES {
                 return Ok(());
             }
-            let told = match event.value_bytes() > PAST_BYTES {
-                true => Told { index: event.index, line: Line::Unwritten(event.clone()) },
-                false => told(&event),
+            let told = match event.value_bytes() > MAX_HISTORY_CHUNK_BYTES {
+                true => QueuedEvent { index: event.index, line: EventText::Lazy(event.clone()) },
+                false => encode_event(&event),
             };
-            let is_last = subscription.extent == Extent::One;
-            let (_, more) = subscription.mailbox.put(&told, is_last);
+            let is_last = subscription.mode == WatchMode::One;
+            let (_, more) = subscription.queue.push(&told, is_last);
             assert_ne!(more, is_last, "a mailbox took less than a pass may put into it");
             subscription.next = event.index + 1;
             if is_last {
-                subscription.stage = Stage::Done;
+                subscription.stage = SubscriptionStage::Done;
             }
         }
         Ok(())
     }
 
-    /// Tells everyone concerned of changes that have been applied, in order. Gives how many times somebody was told.
-    pub fn publish(&self, changes: &[Change]) -> u64 {
+    /// Delivers applied events to the matching watchers in order. Returns the number of deliveries.
+    pub fn publish(&self, changes: &[AppliedChange]) -> u64 {
         let Some(last) = changes.last() else { return 0 };
-        // A watcher that comes now has seen these changes: what is applied waits while it is registered.
+        // A watcher that registers now has seen these events in the history, because registration blocks applying.
         if self.watchers() == 0 {
-            self.told.fetch_max(last.event.index, Ordering::Relaxed);
+            self.published_index.fetch_max(last.event.index, Ordering::Relaxed);
             return 0;
         }
         let mut wake = Vec::new();
@@ -398,46 +389,48 @@ impl Hub {
         let mut state = self.state();
         for change in changes {
             let event = &*change.event;
-            self.told.fetch_max(event.index, Ordering::Relaxed);
+            self.published_index.fetch_max(event.index, Ordering::Relaxed);
             if event.silent {
                 continue;
             }
-            let mut post = Post::new(event, &mut wake);
+            let mut post = EventDelivery::new(event, &mut wake);
             state.publish(change, &mut post);
-            heard += post.heard;
-            self.count.fetch_sub(post.gone, Ordering::Relaxed);
+            heard += post.notified;
+            self.count.fetch_sub(post.removed, Ordering::Relaxed);
         }
         drop(state);
         wake.into_iter().for_each(Waker::wake);
         heard
     }
 
-    /// Everything was replaced and there is no telling what changed: all watchers end, so that they ask again and are
-    /// told to read anew.
+    /// Ends all watches after a restore. Clients that resume get a "history cleared" error and must read again.
     pub fn close_all(&self) {
-        self.end_all(End::Closed, self.state());
+        self.end_all(WatchEndReason::Closed, self.state());
     }
 
-    /// Some changes were not told: all watchers are to look for what they have not heard in the history.
+    /// Makes all watchers continue from the history after events were skipped.
     pub fn skipped(&self) {
         let state = self.state();
-        self.end_all(End::Moved(self.told.load(Ordering::Relaxed)), state);
+        self.end_all(
+            WatchEndReason::ContinueFromHistory(self.published_index.load(Ordering::Relaxed)),
+            state,
+        );
     }
 
-    /// The state was replaced by one at `index`: all watchers are to look for what they have not heard in its history.
+    /// Makes all watchers continue from the history of a snapshot installed at `index`.
     pub fn replaced(&self, index: u64) {
         let state = self.state();
-        let told = self.told.fetch_max(index, Ordering::Relaxed);
-        self.away_after.store(told, Ordering::Relaxed);
-        self.away_until.store(index, Ordering::Relaxed);
-        self.end_all(End::Moved(told), state);
+        let told = self.published_index.fetch_max(index, Ordering::Relaxed);
+        self.snapshot_gap_start.store(told, Ordering::Relaxed);
+        self.snapshot_gap_end.store(index, Ordering::Relaxed);
+        self.end_all(WatchEndReason::ContinueFromHistory(told), state);
     }
 
-    /// Takes out all watchers and tells them why.
-    fn end_all(&self, end: End, mut state: MutexGuard<'_, State>) {
+    /// Unregisters all watchers and ends their queues with `end`.
+    fn end_all(&self, end: WatchEndReason, mut state: MutexGuard<'_, HubState>) {
         let mut wake = Vec::new();
         for watcher in state.watchers.drain().flat_map(|(_, here)| here) {
-            wake.extend(watcher.mailbox.end(end));
+            wake.extend(watcher.queue.end(end));
         }
         self.count.store(0, Ordering::Relaxed);
         drop(state);
@@ -446,8 +439,8 @@ impl Hub {
 }
 
 #[cfg(test)]
-impl Hub {
-    /// Holds everybody up who tells or comes, until what this gives is dropped.
+impl WatcherHub {
+    /// Blocks publishing and registration until the guard is dropped.
     pub(super) fn hold(&self) -> impl Drop + '_ {
         self.state()
     }
@@ -459,16 +452,16 @@ mod tests {
 
     use super::*;
     use crate::clock::Stamp;
-    use crate::keyspace::{Command, Content, Key, Keyspace};
+    use crate::keyspace::{Command, Key, Keyspace, WriteContent};
 
     struct Fixture {
-        hub: Arc<Hub>,
+        hub: Arc<WatcherHub>,
         keyspace: Keyspace,
     }
 
     impl Fixture {
         fn new() -> Self {
-            Self { hub: Arc::new(Hub::new(100)), keyspace: Keyspace::new(1000) }
+            Self { hub: Arc::new(WatcherHub::new(100)), keyspace: Keyspace::new(1000) }
         }
 
         fn apply(&mut self, command: Command) {
@@ -479,12 +472,12 @@ mod tests {
 
         fn set(&mut self, path: &str) {
             let key = Key::parse(path.as_bytes()).unwrap();
-            self.apply(Command::Set { key, dir: false, content: Content::default() });
+            self.apply(Command::Set { key, dir: false, content: WriteContent::default() });
         }
 
         fn watch(&self, path: &str, recursive: bool, stream: bool, since: Option<u64>) -> Subscription {
-            let extent = if stream { Extent::Stream } else { Extent::One };
-            let interest = Interest { path: path.into(), recursive, extent, since };
+            let extent = if stream { WatchMode::Stream } else { WatchMode::One };
+            let interest = WatchRequest { path: path.into(), recursive, mode: extent, since };
             let keyspace = &self.keyspace;
             self.hub.subscribe(interest, || keyspace, |k| (k.history(), k.index())).unwrap()
         }
@@ -498,7 +491,7 @@ mod tests {
         }
     }
 
-    fn take(subscription: &mut Subscription) -> Option<Result<u64, End>> {
+    fn take(subscription: &mut Subscription) -> Option<Result<u64, WatchEndReason>> {
         subscription.next().now_or_never().map(|told| told.map(|told| told.index))
     }
 
@@ -565,25 +558,25 @@ mod tests {
         let mut slow = f.watch("/a", false, true, None);
         let other = f.watch("/a", false, true, None);
         drop(other);
-        for _ in 0..QUEUE_EVENTS + 5 {
+        for _ in 0..MAX_QUEUED_EVENTS + 5 {
             f.set("/a");
         }
         assert_eq!(f.hub.watchers(), 0);
         let mut heard = Vec::new();
-        while heard.len() < QUEUE_EVENTS + 5 {
+        while heard.len() < MAX_QUEUED_EVENTS + 5 {
             heard.extend(indexes(&mut slow));
             f.advance(&mut slow);
         }
         assert_eq!(heard, (1..=heard.len() as u64).collect::<Vec<u64>>());
         f.advance(&mut slow);
         f.set("/a");
-        assert_eq!(indexes(&mut slow), [QUEUE_EVENTS as u64 + 6]);
+        assert_eq!(indexes(&mut slow), [MAX_QUEUED_EVENTS as u64 + 6]);
     }
 
     #[test]
     fn a_long_past_is_told_in_pieces_without_a_gap() {
         let mut f = Fixture::new();
-        for _ in 0..QUEUE_EVENTS * 5 / 2 {
+        for _ in 0..MAX_QUEUED_EVENTS * 5 / 2 {
             f.set("/a");
         }
         let mut stream = f.watch("/a", false, true, Some(1));
@@ -602,11 +595,11 @@ mod tests {
     fn a_past_of_large_values_is_told_one_by_one_and_small_ones_behind_them_are_not_lost() {
         let mut f = Fixture::new();
         let mut put = |bytes: usize| {
-            let content = Content { value: vec![b'x'; bytes].into(), ..Content::default() };
+            let content = WriteContent { value: vec![b'x'; bytes].into(), ..WriteContent::default() };
             let key = Key::parse(b"/a").unwrap();
             f.apply(Command::Set { key, dir: false, content });
         };
-        for bytes in [9 << 20, 9 << 20, 1, 1, PAST_BYTES, 1, 9 << 20] {
+        for bytes in [9 << 20, 9 << 20, 1, 1, MAX_HISTORY_CHUNK_BYTES, 1, 9 << 20] {
             put(bytes);
         }
         let mut stream = f.watch("/a", false, true, Some(1));
@@ -620,13 +613,16 @@ mod tests {
                 heard.push(told.index);
                 bytes += told.line.size();
                 events += 1;
-                let is_small = told.line.size() < PAST_BYTES + 1000;
-                assert!(is_small || matches!(told.line, Line::Unwritten(_)), "it is in memory once");
+                let is_small = told.line.size() < MAX_HISTORY_CHUNK_BYTES + 1000;
+                assert!(is_small || matches!(told.line, EventText::Lazy(_)), "it is in memory once");
             }
             if events == 0 {
                 break;
             }
-            assert!(events == 1 || bytes < 2 * PAST_BYTES, "{events} with {bytes} bytes at a time");
+            assert!(
+                events == 1 || bytes < 2 * MAX_HISTORY_CHUNK_BYTES,
+                "{events} with {bytes} bytes at a time"
+            );
         }
         assert_eq!(heard, [1, 2, 3, 4, 5, 6, 7]);
         f.set("/a");
@@ -636,16 +632,16 @@ mod tests {
     #[test]
     fn a_watch_has_its_place_while_it_is_told_of_the_past_and_until_it_is_dropped() {
         let mut f = Fixture::new();
-        f.hub = Arc::new(Hub::new(2));
+        f.hub = Arc::new(WatcherHub::new(2));
         f.set("/a");
         let behind = f.watch("/a", false, true, Some(1));
         let mut once = f.watch("/a", false, false, None);
         f.set("/a");
         let interest =
-            Interest { path: b"/a".to_vec(), recursive: false, extent: Extent::Stream, since: Some(1) };
+            WatchRequest { path: b"/a".to_vec(), recursive: false, mode: WatchMode::Stream, since: Some(1) };
         let again = || f.hub.subscribe(interest.clone(), || &f.keyspace, |k| (k.history(), k.index()));
         assert_eq!(f.hub.watchers(), 0, "nobody waits");
-        assert_eq!(again().unwrap_err(), Refused::Full(2));
+        assert_eq!(again().unwrap_err(), SubscribeError::Full(2));
         assert_eq!(
             indexes(&mut f.watch("/a", false, false, Some(1))),
             [1],
@@ -654,11 +650,11 @@ mod tests {
         assert_eq!(indexes(&mut once), [2]);
         drop(once);
         assert!(again().is_ok());
-        let cleared = Interest { since: Some(1), ..interest.clone() };
+        let cleared = WatchRequest { since: Some(1), ..interest.clone() };
         let empty = History::new(5_u64.into());
         assert!(matches!(
             f.hub.subscribe(cleared, || &empty, |empty| (empty, 900)),
-            Err(Refused::Cleared(_))
+            Err(SubscribeError::Cleared(_))
         ));
         assert!(again().is_ok(), "one that was refused has no place");
         drop(behind);
@@ -669,9 +665,10 @@ mod tests {
     fn so_many_watchers_and_no_more() {
         let f = Fixture::new();
         let watches: Vec<Subscription> = (0..100).map(|_| f.watch("/a", false, false, None)).collect();
-        let interest = Interest { path: b"/a".to_vec(), recursive: false, extent: Extent::One, since: None };
+        let interest =
+            WatchRequest { path: b"/a".to_vec(), recursive: false, mode: WatchMode::One, since: None };
         let again = || f.hub.subscribe(interest.clone(), || &f.keyspace, |k| (k.history(), k.index()));
-        assert_eq!(again().unwrap_err(), Refused::Full(100));
+        assert_eq!(again().unwrap_err(), SubscribeError::Full(100));
         drop(watches);
         assert!(again().is_ok());
     }
@@ -686,8 +683,8 @@ mod tests {
         f.set("/a");
         f.set("/b");
         assert_eq!(take(&mut stream), Some(Ok(1)));
-        assert_eq!(take(&mut stream), Some(Err(End::Closed)));
-        assert_eq!(take(&mut idle), Some(Err(End::Closed)));
+        assert_eq!(take(&mut stream), Some(Err(WatchEndReason::Closed)));
+        assert_eq!(take(&mut idle), Some(Err(WatchEndReason::Closed)));
         assert_eq!(f.hub.watchers(), 0);
     }
 
@@ -702,15 +699,15 @@ mod tests {
             f.set("/a");
         }
         assert_eq!(indexes(&mut stream), (2..=9).collect::<Vec<u64>>());
-        // Applied elsewhere, and come here with a snapshot; what was still to be told is told afterwards.
+        // The write arrives in a snapshot, and its event is published only afterwards.
         let key = Key::parse(b"/a").unwrap();
-        let set = Command::Set { key, dir: false, content: Content::default() };
+        let set = Command::Set { key, dir: false, content: WriteContent::default() };
         let mut late = Vec::new();
         f.keyspace.apply(&set, Stamp::default(), &mut late).unwrap();
         f.hub.replaced(f.keyspace.index());
         f.hub.publish(&late);
-        assert_eq!(take(&mut stream), Some(Err(End::Moved(9))));
-        assert_eq!(take(&mut idle), Some(Err(End::Moved(9))));
+        assert_eq!(take(&mut stream), Some(Err(WatchEndReason::ContinueFromHistory(9))));
+        assert_eq!(take(&mut idle), Some(Err(WatchEndReason::ContinueFromHistory(9))));
         f.advance(&mut stream);
         f.advance(&mut idle);
         assert_eq!(indexes(&mut stream), [10]);
@@ -731,17 +728,17 @@ mod tests {
             f.set("/a");
         }
         assert_eq!(indexes(&mut good), [2, 3, 4]);
-        assert!(!slow.missed_while_away() && !good.missed_while_away());
-        // More than is remembered happens elsewhere.
+        assert!(!slow.skipped_by_snapshot() && !good.skipped_by_snapshot());
+        // The node misses more events than the history holds.
         let key = Key::parse(b"/a").unwrap();
-        let set = Command::Set { key, dir: false, content: Content::default() };
+        let set = Command::Set { key, dir: false, content: WriteContent::default() };
         for _ in 0..9 {
             f.keyspace.apply(&set, Stamp::default(), &mut Vec::new()).unwrap();
         }
         f.hub.replaced(f.keyspace.index());
-        assert_eq!(take(&mut good), Some(Err(End::Moved(4))));
-        assert!(good.missed_while_away());
+        assert_eq!(take(&mut good), Some(Err(WatchEndReason::ContinueFromHistory(4))));
+        assert!(good.skipped_by_snapshot());
         assert_eq!(take(&mut slow), Some(Ok(2)));
-        assert!(!slow.missed_while_away(), "it had not even heard what it could");
+        assert!(!slow.skipped_by_snapshot(), "it had not even heard what it could");
     }
 }

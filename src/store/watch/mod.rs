@@ -1,5 +1,5 @@
-//! Watching keys: who waits, telling them, what waits for each.
+//! Watches: `fanout` passes applied events to the `hub`, which fills each matching watcher's `event_queue`.
 
+pub mod event_queue;
 pub mod fanout;
 pub mod hub;
-pub mod mailbox;

@@ -1,8 +1,8 @@
-//! The machine's journal, read by journalctl(1): its files change their form with systemd's versions, its options do not.
+//! Reads the journal through journalctl(1), whose options are stable across systemd versions, unlike the file format.
 
-mod bell;
-mod last;
 mod query;
+mod tail;
+mod wakeup;
 
-pub use last::{last_lines, last_output};
-pub use query::{Entries, How, JournalError, Query};
+pub use query::{JournalEntries, JournalError, JournalQuery, JournalReadMode};
+pub use tail::{last_lines, last_output};

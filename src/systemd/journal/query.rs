@@ -1,4 +1,4 @@
-//! Questions to the journal, and the entries that answer them.
+//! Journal queries and their result streams.
 
 use std::io;
 use std::process::Stdio;
@@ -8,99 +8,91 @@ use serde::Deserialize;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
-use super::bell::{self, Bell};
+use super::wakeup::{self, JournalWaker};
 use crate::ids::UnitName;
 use crate::systemd::boot_id;
 
-/// Bytes that one entry may have; a longer one is left out. What services print has lines of 48 KiB at most (`LineMax=` in
-/// journald.conf(5)).
-const LONGEST: u64 = 1 << 20;
+/// Longer entries are skipped. Lines of service output have at most 48 KiB (`LineMax=` in journald.conf(5)).
+const MAX_ENTRY_BYTES: u64 = 1 << 20;
 
-/// What an entry is told with.
+/// Fields included in JSON entries.
 const FIELDS: &str =
     "MESSAGE,PRIORITY,SYSLOG_IDENTIFIER,SYSLOG_PID,_PID,_SYSTEMD_UNIT,UNIT,OBJECT_SYSTEMD_UNIT,_BOOT_ID";
 
-/// What is asked for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Query {
-    /// The units whose entries they are, and what systemd says of them.
+pub struct JournalQuery {
+    /// Selects the output of these units and systemd's messages about them.
     pub units: Vec<UnitName>,
-    /// How many of the last ones; all if nothing is said.
+    /// Limits the result to this many of the newest entries.
     pub lines: Option<u32>,
-    /// Not those before this moment, in microseconds since 1970.
+    /// Earliest timestamp, in Unix microseconds.
     pub since: Option<i64>,
-    /// Not those after this one.
+    /// Latest timestamp, in Unix microseconds.
     pub until: Option<i64>,
-    /// Only those whose message matches this regular expression (PCRE2).
+    /// PCRE2 pattern that the message must match.
     pub grep: Option<String>,
-    /// Only those after the entry with this cursor.
+    /// Cursor after which to start.
     pub after: Option<String>,
-    /// Only those of this boot.
+    /// Limits the result to the current boot.
     pub this_boot: bool,
 }
 
-/// How entries are read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum How {
-    /// Those that there are, one JSON object in a line.
+pub enum JournalReadMode {
+    /// Existing entries, one JSON object per line.
     Once,
-    /// Those that are to come as well.
+    /// Existing and new entries, as JSON.
     Follow,
-    /// In a form of journalctl's own (its option `--output=`); those to come as well if that is said.
-    As(String, bool),
+    /// A format for journalctl's `--output=`, and whether to follow.
+    Formatted(String, bool),
 }
 
-/// Why entries cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// There is no journalctl, or no more processes.
+    /// journalctl cannot be started or its output cannot be read.
     #[error("journalctl cannot be run: {0}")]
     Run(#[from] io::Error),
-    /// journalctl does not take the question, such as for a bad pattern. In its own words.
+    /// journalctl rejected the query, such as an invalid pattern. Holds its stderr.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Entries, the oldest first.
+/// Entries streamed from a journalctl process.
 #[derive(Debug)]
-pub struct Entries {
+pub struct JournalEntries {
     journalctl: Child,
     lines: BufReader<ChildStdout>,
-    /// What has come of the next entry.
-    begun: Vec<u8>,
+    /// The bytes of the next entry read so far.
+    partial_entry: Vec<u8>,
     /// The cursor of the last entry that was read.
-    last: Option<String>,
+    last_cursor: Option<String>,
     /// Cursor of the entry that the reader has already.
     skip: Option<String>,
-    _bell: Option<Arc<Bell>>,
+    _waker: Option<Arc<JournalWaker>>,
 }
 
-/// What of an entry tells where it stands.
 #[derive(Deserialize)]
-struct Place {
+struct EntryCursor {
     #[serde(rename = "__CURSOR")]
     cursor: String,
 }
 
-impl Query {
-    /// Begins to read.
-    ///
-    /// # Errors
-    /// `Run`.
-    pub fn read(&self, how: &How) -> Result<Entries, JournalError> {
+impl JournalQuery {
+    /// Starts journalctl for this query.
+    pub fn read(&self, how: &JournalReadMode) -> Result<JournalEntries, JournalError> {
         let mut command = Command::new("journalctl");
         command.args(["--no-pager", "--quiet"]).args(self.options());
-        if *how == How::Once && self.is_backwards() {
+        if *how == JournalReadMode::Once && self.is_reversed() {
             command.arg("--reverse");
         }
         let (form, follows) = match how {
-            How::Once => ("json", false),
-            How::Follow => ("json", true),
-            How::As(form, follows) => (form.as_str(), *follows),
+            JournalReadMode::Once => ("json", false),
+            JournalReadMode::Follow => ("json", true),
+            JournalReadMode::Formatted(form, follows) => (form.as_str(), *follows),
         };
         command.arg(format!("--output={form}"));
         if form == "json" {
-            // Without the first, long texts are left out; elsewhere it lets through what steers terminals.
+            // Without `--all`, JSON omits long messages. In other formats it would pass terminal control sequences.
             command.args(["--all".to_string(), format!("--output-fields={FIELDS}")]);
         }
         // Before systemd 254, --after-cursor skips the first matching entry even if the cursor is another unit's.
@@ -114,19 +106,28 @@ impl Query {
                 command.arg("--no-tail");
             }
             let machine_id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
-            match bell::ring(machine_id.trim()) {
+            match wakeup::prepare_follow(machine_id.trim()) {
                 Ok((folder, bell)) => {
                     command.arg(format!("--directory={}", folder.display()));
                     woken = Some(bell);
                 }
-                Err(error) => tracing::debug!(%error, "followers of the journal are not woken"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot set up journal wakeups; new entries arrive later")
+                }
             }
         }
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut journalctl = command.spawn()?;
         let output = journalctl.stdout.take().ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
         let lines = BufReader::with_capacity(64 << 10, output);
-        Ok(Entries { journalctl, lines, begun: Vec::new(), last: None, skip, _bell: woken })
+        Ok(JournalEntries {
+            journalctl,
+            lines,
+            partial_entry: Vec::new(),
+            last_cursor: None,
+            skip,
+            _waker: woken,
+        })
     }
 
     fn options(&self) -> Vec<String> {
@@ -138,77 +139,71 @@ impl Query {
         options.extend(self.until.map(|until| format!("--until={}", seconds(until))));
         options.extend(self.grep.as_ref().map(|pattern| format!("--grep={pattern}")));
         if self.this_boot {
-            // In a container, the kernel tells a locked up service another boot than systemd.
+            // Pass the boot id explicitly: in a container, a sandboxed service sees a different one than systemd.
             options.push(format!("--boot={}", boot_id().unwrap_or_default().replace('-', "")));
         }
         options
     }
 
-    /// Whether the newest entries come first when they are read once: journalctl counts the last ones that match only from the end, and would
-    /// give the first ones since a moment, and none until one.
-    pub fn is_backwards(&self) -> bool {
+    /// Returns whether a one-time read yields the newest entries first. With a pattern or time range, `--lines` selects
+    /// the last matches only under `--reverse`.
+    pub fn is_reversed(&self) -> bool {
         self.lines.is_some() && (self.grep.is_some() || self.since.is_some() || self.until.is_some())
     }
 
-    /// Where the journal ends now, whatever is asked for; `None` if it is empty.
-    ///
-    /// # Errors
-    /// See [`JournalError`].
-    pub async fn end() -> Result<Option<String>, JournalError> {
-        let mut last = Self { lines: Some(1), ..Self::default() }.read(&How::Once)?;
+    /// Returns the cursor of the journal's newest entry, or `None` if the journal is empty.
+    pub async fn end_cursor() -> Result<Option<String>, JournalError> {
+        let mut last = Self { lines: Some(1), ..Self::default() }.read(&JournalReadMode::Once)?;
         while last.next().await?.is_some() {}
-        Ok(last.last)
+        Ok(last.last_cursor)
     }
 }
 
-impl Entries {
-    /// The next entry, or line, with its end; `None` after the last one. An entry that is too long is passed over. May be dropped and
-    /// called again at any time.
-    ///
-    /// # Errors
-    /// See [`JournalError`].
+impl JournalEntries {
+    /// Returns the next entry or line with its newline, or `None` at the end. Skips oversized entries. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, JournalError> {
         loop {
-            let room = LONGEST - self.begun.len() as u64;
-            (&mut self.lines).take(room).read_until(b'\n', &mut self.begun).await?;
-            if self.begun.is_empty() {
-                return self.ended().await;
+            let room = MAX_ENTRY_BYTES - self.partial_entry.len() as u64;
+            (&mut self.lines).take(room).read_until(b'\n', &mut self.partial_entry).await?;
+            if self.partial_entry.is_empty() {
+                return self.wait_for_exit().await;
             }
-            if self.begun.last() != Some(&b'\n') && self.begun.len() as u64 == LONGEST {
-                tracing::debug!("an entry of the journal of more than {LONGEST} bytes is left out");
+            if self.partial_entry.last() != Some(&b'\n') && self.partial_entry.len() as u64 == MAX_ENTRY_BYTES
+            {
+                tracing::debug!(max_bytes = MAX_ENTRY_BYTES, "skipping an oversized journal entry");
                 skip_line(&mut self.lines).await?;
-                self.begun.clear();
+                self.partial_entry.clear();
                 continue;
             }
-            let line = std::mem::take(&mut self.begun);
-            if let Ok(Place { cursor }) = serde_json::from_slice(&line) {
+            let line = std::mem::take(&mut self.partial_entry);
+            if let Ok(EntryCursor { cursor }) = serde_json::from_slice(&line) {
                 if self.skip.as_ref() == Some(&cursor) {
                     continue;
                 }
-                self.last = Some(cursor);
+                self.last_cursor = Some(cursor);
             }
             return Ok(Some(line));
         }
     }
 
-    /// Whether the next entry is here already.
+    /// Returns whether another complete entry is buffered.
     pub fn has_more(&self) -> bool {
         self.lines.buffer().contains(&b'\n')
     }
 
     /// The cursor of the last entry that was read.
-    pub fn last(&self) -> Option<&String> {
-        self.last.as_ref()
+    pub fn last_cursor(&self) -> Option<&String> {
+        self.last_cursor.as_ref()
     }
 
-    /// How journalctl has ended.
-    async fn ended(&mut self) -> Result<Option<Vec<u8>>, JournalError> {
+    /// Waits for journalctl to exit, and returns its stderr as an error if it failed.
+    async fn wait_for_exit(&mut self) -> Result<Option<Vec<u8>>, JournalError> {
         let mut words = String::new();
         if let Some(errors) = self.journalctl.stderr.take() {
-            errors.take(LONGEST).read_to_string(&mut words).await?;
+            errors.take(MAX_ENTRY_BYTES).read_to_string(&mut words).await?;
         }
         let status = self.journalctl.wait().await?;
-        // Since systemd 254 it ends so, too, when nothing matches a pattern.
+        // Since systemd 254, journalctl fails without a message if a pattern matches nothing.
         if status.success() || words.trim().is_empty() {
             return Ok(None);
         }
@@ -235,12 +230,12 @@ mod tests {
 
     #[test]
     fn a_question_becomes_options_of_journalctl() {
-        let query = Query {
+        let query = JournalQuery {
             units: vec!["a.service".parse().unwrap(), "b@1.service".parse().unwrap()],
             lines: Some(5),
             since: Some(1_700_000_000_000_001),
             grep: Some("a b".into()),
-            ..Query::default()
+            ..JournalQuery::default()
         };
         let options = [
             "--unit=a.service",
@@ -250,7 +245,7 @@ mod tests {
             "--grep=a b",
         ];
         assert_eq!(query.options(), options);
-        assert!(Query::default().options().is_empty());
+        assert!(JournalQuery::default().options().is_empty());
     }
 
     #[tokio::test]

@@ -1,18 +1,18 @@
-//! The cluster's own authority: makes itself, signs what machines and people ask for, and decides alone which names a
-//! certificate has. Everything here is a value in memory; files, pages and the store are others' concern.
+//! The cluster's certificate authority. It signs requests from machines and users, and chooses the names in their
+//! certificates. Works only in memory; callers handle files, HTTP and the store.
 
 mod error;
 mod issuer;
 mod key;
-mod lineage;
 mod request;
 mod subject;
 #[cfg(test)]
 mod tests;
+mod trusted_authorities;
 
 pub use error::AuthorityError;
-pub use issuer::{Authority, LIFETIME, draw_admission};
-pub use key::Key;
-pub use lineage::{Lineage, is_own, keys_of, signer};
+pub use issuer::{CERTIFICATE_LIFETIME, CertificateAuthority, new_admission_id};
+pub use key::PrivateKey;
 pub use request::SigningRequest;
-pub use subject::{MOST_ADDRESSES, STORE_NAME, Subject, machine_host};
+pub use subject::{CertificateSubject, MAX_CERTIFICATE_ADDRESSES, STORE_DNS_NAME, machine_dns_name};
+pub use trusted_authorities::{TrustedAuthorities, is_cluster_ca, issuer_fingerprint, match_keys};

@@ -1,4 +1,4 @@
-//! Signing requests, as they come from outside.
+//! Parses untrusted certificate signing requests.
 
 use std::net::IpAddr;
 
@@ -9,10 +9,10 @@ use super::AuthorityError;
 use crate::trust::Certificate;
 use crate::trust::certificate::key_id;
 
-/// Longest signing request that is looked at, in bytes of PEM; ours take about 500, and 20 more for each address.
-const MOST_BYTES: usize = 8 << 10;
+/// Limit on the PEM text. Muster's own requests take about 500 bytes, plus 20 per address.
+const MAX_REQUEST_BYTES: usize = 8 << 10;
 
-/// A request for a certificate whose signature is right: whoever made it has the private key.
+/// A signing request with a verified signature, which proves possession of the private key.
 #[derive(Clone, Debug)]
 pub struct SigningRequest {
     pub(super) key: PublicKey,
@@ -20,17 +20,17 @@ pub struct SigningRequest {
 }
 
 impl SigningRequest {
-    /// Reads one in PEM. Of what it asks for only the addresses are kept.
+    /// Parses a PEM request, keeping only its public key and IP addresses.
     ///
     /// # Errors
-    /// It is none, is longer than 8 KiB, or is for another kind of key.
+    /// The request is invalid, exceeds 8 KiB, or is not for an ECDSA P-256 key.
     pub fn read(pem: &str) -> Result<Self, AuthorityError> {
-        if pem.len() > MOST_BYTES {
+        if pem.len() > MAX_REQUEST_BYTES {
             return Err(AuthorityError::Request(rcgen::Error::CouldNotParseCertificationRequest));
         }
         let request = CertificateSigningRequestParams::from_pem(pem).map_err(AuthorityError::Request)?;
         if *request.public_key.algorithm() != PKCS_ECDSA_P256_SHA256 {
-            return Err(AuthorityError::Kind);
+            return Err(AuthorityError::KeyType);
         }
         let address = |name: &SanType| match name {
             SanType::IpAddress(address) => Some(*address),
@@ -40,12 +40,11 @@ impl SigningRequest {
         Ok(Self { key: request.public_key, addresses })
     }
 
-    /// The addresses that it asks for.
     pub fn addresses(&self) -> &[IpAddr] {
         &self.addresses
     }
 
-    /// Which key it is for, as [`Certificate::key`] says it.
+    /// Returns the id of the public key, comparable with [`Certificate::key_id`].
     pub fn key_id(&self) -> String {
         key_id(self.key.der_bytes())
     }

@@ -6,7 +6,7 @@ use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::*;
-use crate::ids::{Admission, MachineId};
+use crate::ids::{AdmissionId, MachineId};
 use crate::trust::Certificate;
 
 const NOON: &str = "2026-12-17T12:00:00Z";
@@ -19,12 +19,12 @@ fn machine() -> MachineId {
     "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap()
 }
 
-fn store(hostname: &str, addresses: &[&str]) -> Subject {
+fn store(hostname: &str, addresses: &[&str]) -> CertificateSubject {
     let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-    Subject::Store { id: machine(), hostname: hostname.into(), addresses }
+    CertificateSubject::Store { id: machine(), hostname: hostname.into(), addresses }
 }
 
-/// Common name, admission, alternative names, first and last second.
+/// Returns the common name, admission id, alternative names, `notBefore` and `notAfter`.
 fn facts(pem: &str) -> (String, String, Vec<String>, i64, i64) {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     let (_, certificate) = X509Certificate::from_der(&der).unwrap();
@@ -45,17 +45,18 @@ fn facts(pem: &str) -> (String, String, Vec<String>, i64, i64) {
     (name, unit.unwrap_or_default(), names, validity.not_before.timestamp(), validity.not_after.timestamp())
 }
 
-fn signed(authority: &Authority, subject: &Subject, asked: &[IpAddr]) -> String {
-    let request = SigningRequest::read(&Key::generate().unwrap().request(asked).unwrap()).unwrap();
-    authority.sign(&request, subject, &Admission::new(0xabc), at(NOON)).unwrap()
+fn signed(authority: &CertificateAuthority, subject: &CertificateSubject, asked: &[IpAddr]) -> String {
+    let request =
+        SigningRequest::read(&PrivateKey::generate().unwrap().signing_request(asked).unwrap()).unwrap();
+    authority.sign(&request, subject, &AdmissionId::new(0xabc), at(NOON)).unwrap()
 }
 
 #[test]
 fn a_certificate_has_the_names_that_the_signer_decides() {
-    let authority = Authority::create(at(NOON)).unwrap();
+    let authority = CertificateAuthority::create(at(NOON)).unwrap();
     let asked = ["10.0.0.9".parse().unwrap()];
     let (name, admission, names, from, until) =
-        facts(&signed(&authority, &Subject::Machine(machine()), &asked));
+        facts(&signed(&authority, &CertificateSubject::Machine(machine()), &asked));
     assert_eq!(name, format!("machine:{}", machine()));
     assert_eq!(admission, "0000000000000abc");
     assert_eq!(names, [format!("{}.machine.muster.internal", machine())]);
@@ -65,80 +66,84 @@ fn a_certificate_has_the_names_that_the_signer_decides() {
     let subject = store("m1", &["10.0.0.1", "fd00::1", "127.0.0.1", "::"]);
     let (name, _, names, ..) = facts(&signed(&authority, &subject, &asked));
     assert_eq!(name, format!("store:{}", machine()));
-    assert_eq!(names, [STORE_NAME, "localhost", "m1", "127.0.0.1", "::1", "10.0.0.1", "fd00::1"]);
+    assert_eq!(names, [STORE_DNS_NAME, "localhost", "m1", "127.0.0.1", "::1", "10.0.0.1", "fd00::1"]);
 
-    assert_eq!(facts(&signed(&authority, &Subject::Root, &asked)).2, [""; 0]);
-    assert_eq!(facts(&signed(&authority, &Subject::person("ada").unwrap(), &asked)).0, "ada");
+    assert_eq!(facts(&signed(&authority, &CertificateSubject::Root, &asked)).2, [""; 0]);
+    assert_eq!(facts(&signed(&authority, &CertificateSubject::user("ada").unwrap(), &asked)).0, "ada");
 }
 
 #[test]
 fn a_host_name_that_no_certificate_may_have_is_left_out() {
-    let authority = Authority::create(at(NOON)).unwrap();
+    let authority = CertificateAuthority::create(at(NOON)).unwrap();
     for hostname in ["", "a b", "-a", "a..b", "1.2.3.4", "ä", &"a".repeat(64), "localhost"] {
         let (_, _, names, ..) = facts(&signed(&authority, &store(hostname, &[]), &[]));
-        assert_eq!(names, [STORE_NAME, "localhost", "127.0.0.1", "::1"], "{hostname}");
+        assert_eq!(names, [STORE_DNS_NAME, "localhost", "127.0.0.1", "::1"], "{hostname}");
     }
 }
 
 #[test]
 fn the_first_authority_signs_and_its_key_is_found_among_several() {
-    let (old, new) = (Authority::create(at(NOON)).unwrap(), Authority::create(at(NOON)).unwrap());
-    let keys = Key::read_all(&format!("{}{}", old.key_pem(), new.key_pem())).unwrap();
+    let (old, new) =
+        (CertificateAuthority::create(at(NOON)).unwrap(), CertificateAuthority::create(at(NOON)).unwrap());
+    let keys = PrivateKey::read_all(&format!("{}{}", old.key_pem(), new.key_pem())).unwrap();
     assert_eq!(keys.len(), 2);
     for (first, second) in [(&old, &new), (&new, &old)] {
         let both = format!("{}{}", first.pem(), second.pem());
-        let read = Authority::read(&both, &keys).unwrap();
+        let read = CertificateAuthority::read(&both, &keys).unwrap();
         assert_eq!((read.fingerprint(), read.pem()), (first.fingerprint(), first.pem()));
-        let known = keys_of(&both, &keys[..1]).unwrap();
+        let known = match_keys(&both, &keys[..1]).unwrap();
         assert_eq!(known.iter().filter(|(_, key)| key.is_some()).count(), 1);
-        let leaf = signed(first, &Subject::Root, &[]);
-        assert_eq!(signer(&leaf, &both), Some(first.fingerprint()));
-        assert_eq!(signer(&leaf, second.pem()), None);
+        let leaf = signed(first, &CertificateSubject::Root, &[]);
+        assert_eq!(issuer_fingerprint(&leaf, &both), Some(first.fingerprint()));
+        assert_eq!(issuer_fingerprint(&leaf, second.pem()), None);
     }
-    assert!(matches!(Authority::read(new.pem(), &keys[..1]), Err(AuthorityError::NoKey(_))));
-    assert!(matches!(Authority::read("", &keys), Err(AuthorityError::Certificate)));
-    assert!(Key::read_all("").unwrap().is_empty());
+    assert!(matches!(CertificateAuthority::read(new.pem(), &keys[..1]), Err(AuthorityError::NoKey(_))));
+    assert!(matches!(CertificateAuthority::read("", &keys), Err(AuthorityError::Certificate)));
+    assert!(PrivateKey::read_all("").unwrap().is_empty());
 }
 
 #[test]
 fn certificates_are_known_by_the_authorities_that_were_replaced() {
-    let (old, new) = (Authority::create(at(NOON)).unwrap(), Authority::create(at(NOON)).unwrap());
-    let lineage = |authorities: &[&Authority]| {
-        Lineage::of(&authorities.iter().map(|authority| authority.pem()).collect::<String>())
+    let (old, new) =
+        (CertificateAuthority::create(at(NOON)).unwrap(), CertificateAuthority::create(at(NOON)).unwrap());
+    let lineage = |authorities: &[&CertificateAuthority]| {
+        TrustedAuthorities::from_pem(&authorities.iter().map(|authority| authority.pem()).collect::<String>())
     };
-    let shown = Certificate::read_pem(&signed(&old, &Subject::Root, &[])).unwrap();
+    let shown = Certificate::read_pem(&signed(&old, &CertificateSubject::Root, &[])).unwrap();
     for (lineage, replaced, forgotten) in [
         (lineage(&[&old, &new]), false, false),
         (lineage(&[&new, &old]), true, false),
         (lineage(&[&new]), true, true),
         (lineage(&[]), false, false),
     ] {
-        let found = (lineage.has_replaced(&shown), lineage.has_forgotten(&shown));
+        let found = (lineage.is_from_previous_ca(&shown), lineage.is_from_removed_ca(&shown));
         assert_eq!(found, (replaced, forgotten), "{lineage:?}");
     }
     let foreign = Certificate { issuer: Some("somebody".into()), ..shown };
-    assert!(!lineage(&[&new]).has_forgotten(&foreign), "an operator may trust others as well");
+    assert!(!lineage(&[&new]).is_from_removed_ca(&foreign), "an operator may trust others as well");
 }
 
 #[test]
 fn nothing_outlives_the_authority_or_is_signed_when_it_is_not_valid() {
-    let authority = Authority::create(at(NOON)).unwrap();
-    let request = SigningRequest::read(&Key::generate().unwrap().request(&[]).unwrap()).unwrap();
-    let sign = |now| authority.sign(&request, &Subject::Root, &Admission::new(1), now);
-    let late = authority.ends() - 24.hours();
-    assert_eq!(facts(&sign(late).unwrap()).4, authority.ends().as_second());
-    assert!(matches!(sign(authority.ends()), Err(AuthorityError::Invalid { .. })));
+    let authority = CertificateAuthority::create(at(NOON)).unwrap();
+    let request =
+        SigningRequest::read(&PrivateKey::generate().unwrap().signing_request(&[]).unwrap()).unwrap();
+    let sign = |now| authority.sign(&request, &CertificateSubject::Root, &AdmissionId::new(1), now);
+    let late = authority.not_after() - 24.hours();
+    assert_eq!(facts(&sign(late).unwrap()).4, authority.not_after().as_second());
+    assert!(matches!(sign(authority.not_after()), Err(AuthorityError::Invalid { .. })));
     assert!(matches!(sign(at("2026-01-01T00:00:00Z")), Err(AuthorityError::Invalid { .. })));
 }
 
 #[test]
 fn a_renewal_has_the_same_key_and_another_number() {
-    let authority = Authority::create(at(NOON)).unwrap();
-    let key = Key::read(&Key::generate().unwrap().pem()).unwrap();
+    let authority = CertificateAuthority::create(at(NOON)).unwrap();
+    let key = PrivateKey::read(&PrivateKey::generate().unwrap().pem()).unwrap();
     let numbers: Vec<Vec<u8>> = (0..2)
         .map(|_| {
-            let request = SigningRequest::read(&key.request(&[]).unwrap()).unwrap();
-            let pem = authority.sign(&request, &Subject::Root, &Admission::new(1), at(NOON)).unwrap();
+            let request = SigningRequest::read(&key.signing_request(&[]).unwrap()).unwrap();
+            let pem =
+                authority.sign(&request, &CertificateSubject::Root, &AdmissionId::new(1), at(NOON)).unwrap();
             let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
             let (_, certificate) = X509Certificate::from_der(&der).unwrap();
             assert_eq!(*certificate.public_key().subject_public_key.data, *key.0.public_key_raw());
@@ -152,36 +157,40 @@ fn a_renewal_has_the_same_key_and_another_number() {
 fn names_that_would_be_somebody_elses_are_refused() {
     let long = "a".repeat(65);
     for name in ["", "root", "machine:x", "store:x", "a b", "a/b", "a\n", &long] {
-        assert!(matches!(Subject::person(name), Err(AuthorityError::Name { .. })), "{name}");
+        assert!(matches!(CertificateSubject::user(name), Err(AuthorityError::Name { .. })), "{name}");
     }
     let other: MachineId = "m1".parse().unwrap();
     assert!(
-        Subject::Machine(other).common_name().is_err(),
+        CertificateSubject::Machine(other).common_name().is_err(),
         "a name that an operator made up is no machine's id"
     );
 }
 
 #[test]
 fn a_name_in_a_certificate_leads_back_to_whom_it_is_for() {
-    for subject in
-        [Subject::Machine(machine()), store("m1", &["10.0.0.1"]), Subject::Root, Subject::Person("a".into())]
-    {
+    for subject in [
+        CertificateSubject::Machine(machine()),
+        store("m1", &["10.0.0.1"]),
+        CertificateSubject::Root,
+        CertificateSubject::User("a".into()),
+    ] {
         let name = subject.common_name().unwrap();
-        let read = Subject::named(&name, "m1".into(), vec!["10.0.0.1".parse().unwrap()]);
+        let read =
+            CertificateSubject::from_common_name(&name, "m1".into(), vec!["10.0.0.1".parse().unwrap()]);
         assert_eq!(read.unwrap(), subject, "{name}");
     }
-    assert!(Subject::named("machine:a/b", String::new(), vec![]).is_err());
-    assert!(Subject::named("other:a", String::new(), vec![]).is_err());
+    assert!(CertificateSubject::from_common_name("machine:a/b", String::new(), vec![]).is_err());
+    assert!(CertificateSubject::from_common_name("other:a", String::new(), vec![]).is_err());
 }
 
 #[test]
 fn requests_that_are_none_are_refused() {
-    let good = Key::generate().unwrap().request(&[]).unwrap();
+    let good = PrivateKey::generate().unwrap().signing_request(&[]).unwrap();
     let changed = good.replacen("MI", "MJ", 1);
     for text in ["", "x", &changed, &format!("{good}{}", " ".repeat(9000))] {
         assert!(matches!(SigningRequest::read(text), Err(AuthorityError::Request(_))), "{text}");
     }
     let foreign = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let foreign = rcgen::CertificateParams::default().serialize_request(&foreign).unwrap().pem().unwrap();
-    assert!(matches!(SigningRequest::read(&foreign), Err(AuthorityError::Kind)));
+    assert!(matches!(SigningRequest::read(&foreign), Err(AuthorityError::KeyType)));
 }

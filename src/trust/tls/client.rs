@@ -1,5 +1,5 @@
-//! The calling side of TLS. What is shown and who is believed lies in files, which are checked for changes before each
-//! handshake, on a thread that may block.
+//! The TLS client. Its certificate, key, CA and CRL files are checked for changes before each handshake, on a blocking
+//! thread.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,57 +14,54 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, TlsStream};
 
-use super::files::{self, Stamps};
-use super::material::{Material, Places};
-use super::verify::{self, Called};
-use super::{Stream, provider};
+use super::files::{self, FileStamps};
+use super::material::{TlsMaterial, TlsPaths};
+use super::verify::{self, ServerVerifier};
+use super::{MaybeTlsStream, provider};
 use crate::clock;
 use crate::config::ClientTls;
 use crate::trust::{Certificate, TrustError};
 
-/// Handshakes with those who are called. Clones share it.
+/// Performs client handshakes. Clones share the loaded certificates.
 #[derive(Clone, Debug)]
-pub struct Client {
+pub struct TlsClient {
     config: Arc<ClientConfig>,
-    files: Arc<Files>,
+    files: Arc<ClientCertificates>,
 }
 
-/// What lies in the files, read when it is needed first and again when they change.
+/// The client's TLS files, loaded on first use and reloaded when they change.
 #[derive(Debug)]
-struct Files {
+struct ClientCertificates {
     tls: ClientTls,
     provider: Arc<CryptoProvider>,
-    current: Mutex<Option<Current>>,
+    current: Mutex<Option<LoadedClientFiles>>,
     /// Held while the files are read; handshakes take only `current`.
     reloading: Mutex<()>,
 }
 
 #[derive(Clone, Debug)]
-struct Current {
-    called: Arc<Called>,
-    material: Material,
-    /// When the first authority ends, in seconds since 1970.
+struct LoadedClientFiles {
+    verifier: Arc<ServerVerifier>,
+    material: TlsMaterial,
+    /// Earliest expiry of a trusted CA, in Unix seconds.
     until: Option<i64>,
-    stamps: Stamps,
+    stamps: FileStamps,
 }
 
-impl Client {
-    /// Reads the files that are named. The system's authorities are looked for when somebody is called who needs them.
-    ///
-    /// # Errors
-    /// They cannot be used.
+impl TlsClient {
+    /// Loads the configured files. System CAs are loaded only when a connection needs them.
     pub fn new(tls: &ClientTls) -> Result<Self, TrustError> {
         let provider = provider::with_suites(&tls.cipher_suites)?;
-        let files = Arc::new(Files {
+        let files = Arc::new(ClientCertificates {
             tls: tls.clone(),
             provider: provider.clone(),
             current: Mutex::new(None),
             reloading: Mutex::new(()),
         });
         if tls.trusted_ca_file.is_some() || tls.skip_verification {
-            files.fresh()?;
+            files.reload_if_changed()?;
         } else if let Some(identity) = &tls.identity {
-            files::identity(identity)?;
+            files::load_key_pair(identity)?;
         }
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(provider::versions(tls.min_version))?
@@ -72,8 +69,8 @@ impl Client {
             .with_custom_certificate_verifier(files.clone())
             .with_client_cert_resolver(files.clone());
         if tls.identity.is_some() {
-            // Whoever takes up a session is known by the certificate that was shown when it began. That may have been replaced, and
-            // not be good any more. Connections are kept here, so that little is saved by it.
+            // A resumed session keeps its original client certificate, which may have been replaced since. Connections
+            // are long-lived, so resumption would save little.
             config.resumption = Resumption::disabled();
         }
         Ok(Self { config: Arc::new(config), files })
@@ -82,50 +79,48 @@ impl Client {
     /// Reads the files again if they have changed.
     pub async fn reload(&self) {
         let files = self.files.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files.fresh()).await {
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files.reload_if_changed()).await {
             tracing::warn!(%error, "cannot load the TLS client files");
         }
     }
 
-    /// For a library that makes its own connections; it must call [`Client::reload`] before each.
+    /// Returns the configuration for libraries that open their own connections. Call [`TlsClient::reload`] before each
+    /// one.
     pub fn config(&self) -> ClientConfig {
         (*self.config).clone()
     }
 
-    /// The certificate that is shown, as of the last reload. Its common name is whom the other end takes this one for.
-    pub fn shown(&self) -> Option<Certificate> {
+    /// Returns the client certificate as of the last reload. Servers identify the client by its common name.
+    pub fn client_certificate(&self) -> Option<Certificate> {
         let shown = self.config.client_auth_cert_resolver.resolve(&[], &[])?;
         Certificate::read(shown.cert.first()?).ok()
     }
 
-    /// Makes the handshake on a connection to `host`, a name or an address.
-    ///
-    /// # Errors
-    /// The other end speaks no TLS, is not believed or does not let this one in; [`super::explain`] has words for it.
-    pub async fn connect(&self, stream: TcpStream, host: &str) -> io::Result<Stream> {
+    /// Performs the handshake with `host`, a DNS name or IP address. [`super::explain()`] describes the errors.
+    pub async fn connect(&self, stream: TcpStream, host: &str) -> io::Result<MaybeTlsStream> {
         let host = host.trim_matches(['[', ']']).to_string();
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
         self.reload().await;
         let io = TlsConnector::from(self.config.clone()).connect(name, stream).await?;
         let shown = io.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let certificate = shown.map(|leaf| Certificate::read(leaf)).transpose().map_err(io::Error::other)?;
-        Ok(Stream::secured(TlsStream::Client(io), certificate))
+        Ok(MaybeTlsStream::from_tls(TlsStream::Client(io), certificate))
     }
 }
 
-impl Files {
-    fn cached(&self) -> Option<Current> {
+impl ClientCertificates {
+    fn cached(&self) -> Option<LoadedClientFiles> {
         self.current.lock().expect("certificates lock poisoned").clone()
     }
 
     /// The result of the last reload. Reads the files only if none has succeeded, so that the handshake names the cause.
-    fn loaded(&self) -> Result<Current, TrustError> {
-        self.cached().map_or_else(|| self.fresh(), Ok)
+    fn loaded(&self) -> Result<LoadedClientFiles, TrustError> {
+        self.cached().map_or_else(|| self.reload_if_changed(), Ok)
     }
 
-    fn fresh(&self) -> Result<Current, TrustError> {
+    fn reload_if_changed(&self) -> Result<LoadedClientFiles, TrustError> {
         let _reloading = self.reloading.lock().expect("certificate reload lock poisoned");
-        let stamps = Stamps::of(self.watched());
+        let stamps = FileStamps::of(self.watched());
         let now = clock::wall_time().as_second();
         let current = self.cached();
         if let Some(known) = &current
@@ -137,30 +132,30 @@ impl Files {
         let before = current.as_ref().map(|known| &known.material);
         let (loaded, faults) = self.load(stamps, now, before)?;
         for error in &faults {
-            tracing::warn!(%error, "new certificates are not used; the old ones are kept");
+            tracing::warn!(%error, "cannot reload a TLS client file; keeping its previous contents");
         }
         *self.current.lock().expect("certificates lock poisoned") = Some(loaded.clone());
         Ok(loaded)
     }
 
-    /// Reads the files; of what cannot be used, what was `before`, and why.
+    /// Loads the files. An unusable file keeps its contents from `before`, and its error is returned in the list.
     fn load(
         &self,
-        stamps: Stamps,
+        stamps: FileStamps,
         now: i64,
-        before: Option<&Material>,
-    ) -> Result<(Current, Vec<TrustError>), TrustError> {
-        let places = Places {
+        before: Option<&TlsMaterial>,
+    ) -> Result<(LoadedClientFiles, Vec<TrustError>), TrustError> {
+        let places = TlsPaths {
             identity: self.tls.identity.as_ref(),
             verifies: !self.tls.skip_verification,
             trusted_ca_file: self.tls.trusted_ca_file.as_deref(),
             crl_file: self.tls.crl_file.as_deref(),
         };
-        let (material, faults) = Material::read(places, now, before)?;
-        let called = Arc::new(verify::called(&self.tls, &self.provider, &material)?);
-        // Not again at each handshake.
+        let (material, faults) = TlsMaterial::read(places, now, before)?;
+        let called = Arc::new(verify::server_verifier(&self.tls, &self.provider, &material)?);
+        // Ignore a past expiry, which would trigger a reload on every handshake.
         let until = material.trusted.as_ref().and_then(|trusted| trusted.until).filter(|until| *until >= now);
-        Ok((Current { called, material, until, stamps }, faults))
+        Ok((LoadedClientFiles { verifier: called, material, until, stamps }, faults))
     }
 
     fn watched(&self) -> impl Iterator<Item = &PathBuf> {
@@ -169,11 +164,11 @@ impl Files {
     }
 }
 
-fn unusable(error: TrustError) -> Error {
+fn to_rustls_error(error: TrustError) -> Error {
     Error::General(error.to_string())
 }
 
-impl ServerCertVerifier for Files {
+impl ServerCertVerifier for ClientCertificates {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -182,7 +177,7 @@ impl ServerCertVerifier for Files {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.loaded().map_err(unusable)?.called.verify(leaf, between, host, ocsp, now)
+        self.loaded().map_err(to_rustls_error)?.verifier.verify(leaf, between, host, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -210,12 +205,12 @@ impl ServerCertVerifier for Files {
     }
 }
 
-impl ResolvesClientCert for Files {
+impl ResolvesClientCert for ClientCertificates {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         match self.loaded() {
             Ok(current) => current.material.identity,
             Err(error) => {
-                tracing::warn!(%error, "no certificate is shown");
+                tracing::warn!(%error, "cannot load the client certificate; connecting without one");
                 None
             }
         }

@@ -1,18 +1,18 @@
-//! Why a handshake failed, in words that say what to do.
+//! Turns TLS handshake errors into messages for operators.
 
 use std::error::Error;
 use std::io;
 
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
-/// The reason that stands in a chain of errors, if it is one of TLS.
+/// Describes the TLS error in the source chain of `error`; `None` if there is none.
 pub fn explain(error: &(dyn Error + 'static)) -> Option<String> {
-    find(error).map(words)
+    find(error).map(error_text)
 }
 
-/// Whether the other end has not let this one in for want of a good certificate. With TLS 1.3 it says so when a request may be on its way already,
-/// which it has not read then.
-pub fn is_shut_out(error: &(dyn Error + 'static)) -> bool {
+/// Whether the server refused a missing or invalid client certificate. With TLS 1.3 the alert can arrive after a request
+/// was sent, but the server has not read that request.
+pub fn is_client_certificate_rejected(error: &(dyn Error + 'static)) -> bool {
     use AlertDescription::*;
     matches!(
         find(error),
@@ -35,17 +35,17 @@ fn find<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
         if let Some(error) = error.downcast_ref::<rustls::Error>() {
             return Some(error);
         }
-        // An io::Error leaves out the one that it was made of when it is asked for its source.
+        // `io::Error::source` skips the wrapped error.
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         next = inner.map(|inner| inner as &(dyn Error + 'static)).or_else(|| error.source());
     }
     None
 }
 
-fn words(error: &rustls::Error) -> String {
+fn error_text(error: &rustls::Error) -> String {
     match error {
-        rustls::Error::AlertReceived(alert) => told(*alert).into(),
-        rustls::Error::InvalidCertificate(error) => certificate(error),
+        rustls::Error::AlertReceived(alert) => alert_text(*alert).into(),
+        rustls::Error::InvalidCertificate(error) => certificate_error_text(error),
         rustls::Error::NoCertificatesPresented => "no certificate was shown, and one is needed here".into(),
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the other end does not speak TLS".into()
@@ -55,8 +55,7 @@ fn words(error: &rustls::Error) -> String {
     }
 }
 
-/// What the other end has against this one.
-fn told(alert: AlertDescription) -> &'static str {
+fn alert_text(alert: AlertDescription) -> &'static str {
     match alert {
         AlertDescription::CertificateRequired => "the other end asks for a certificate, and none was shown",
         AlertDescription::CertificateExpired => {
@@ -81,7 +80,7 @@ fn told(alert: AlertDescription) -> &'static str {
     }
 }
 
-fn certificate(error: &CertificateError) -> String {
+fn certificate_error_text(error: &CertificateError) -> String {
     let why = match error {
         CertificateError::UnknownIssuer => "is not of an authority that is trusted here",
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired",

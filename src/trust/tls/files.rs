@@ -1,4 +1,4 @@
-//! Certificates, keys and revocation lists in files, and whether they have changed.
+//! Loads certificate, key and CRL files, and detects changes to them.
 
 use std::fs;
 use std::io;
@@ -16,15 +16,14 @@ use super::provider::provider;
 use crate::config::KeyPairFiles;
 use crate::trust::{Certificate, TrustError};
 
-/// The largest file that is read, in bytes: a revocation list may have many entries.
-const FILE_BYTES: u64 = 64 << 20;
+/// Large enough for a CRL with many entries.
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// By what a change of files is noticed.
+/// Inode, size and modification time of each watched file; `None` for a missing file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stamps(Vec<Option<(u64, u64, i64, i64)>>);
+pub struct FileStamps(Vec<Option<(u64, u64, i64, i64)>>);
 
-impl Stamps {
-    /// Of these files as they are now; a missing one counts as well.
+impl FileStamps {
     pub fn of<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Self {
         let stamp = |path: &PathBuf| {
             let data = fs::metadata(path).ok()?;
@@ -36,41 +35,36 @@ impl Stamps {
 
 fn read(path: &Path) -> Result<Vec<u8>, TrustError> {
     let length = fs::metadata(path).map_err(TrustError::read(path))?.len();
-    if length > FILE_BYTES {
-        return Err(TrustError::content(path, format!("has more than {} MiB", FILE_BYTES >> 20)));
+    if length > MAX_FILE_BYTES {
+        return Err(TrustError::invalid_file(path, format!("has more than {} MiB", MAX_FILE_BYTES >> 20)));
     }
     fs::read(path).map_err(TrustError::read(path))
 }
 
-/// The certificates in a file, PEM; at least one.
-///
-/// # Errors
-/// It cannot be read, or holds none.
-pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TrustError> {
+/// Loads a PEM file, which must hold at least one certificate.
+pub fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TrustError> {
     let text = read(path)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match all {
-        Ok(all) if all.is_empty() => Err(TrustError::content(path, "holds no certificate (PEM)")),
+        Ok(all) if all.is_empty() => Err(TrustError::invalid_file(path, "holds no certificate (PEM)")),
         Ok(all) => Ok(all),
-        Err(error) => Err(TrustError::content(path, format!("holds no certificate (PEM): {error}"))),
+        Err(error) => Err(TrustError::invalid_file(path, format!("holds no certificate (PEM): {error}"))),
     }
 }
 
-/// A certificate with its chain and its key, which belong together.
-///
-/// # Errors
-/// They cannot be read, or do not belong together.
-pub fn identity(files: &KeyPairFiles) -> Result<Arc<CertifiedKey>, TrustError> {
-    let chain = certificates(&files.cert)?;
-    let unusable =
-        |error: &dyn std::fmt::Display| TrustError::content(&files.cert, format!("cannot be used: {error}"));
-    // Not by rustls, which would refuse those of version 1 here.
+/// Loads a certificate chain and its private key. Fails if no key in the key file matches.
+pub fn load_key_pair(files: &KeyPairFiles) -> Result<Arc<CertifiedKey>, TrustError> {
+    let chain = load_certificates(&files.cert)?;
+    let unusable = |error: &dyn std::fmt::Display| {
+        TrustError::invalid_file(&files.cert, format!("cannot be used: {error}"))
+    };
+    // Parse without rustls, which rejects X.509 v1 certificates.
     let leaf = chain.first().map(|leaf| X509Certificate::from_der(leaf)).transpose();
     let leaf = leaf.map_err(|error| unusable(&error))?.map(|(_, leaf)| leaf.public_key().raw.to_vec());
-    // While a certificate is renewed, the key of the next one lies beside its own.
+    // During a renewal the file holds both the current and the next key.
     let mut has_key = false;
     for key in PrivateKeyDer::pem_slice_iter(&read(&files.key)?) {
-        // The parser's own words may quote what it found.
+        // Discard the parser's message, which could quote the key.
         let key = key.map_err(|_| no_key(&files.key))?;
         let key = provider().key_provider.load_private_key(key).map_err(|error| unusable(&error))?;
         if key.public_key().is_none_or(|public| leaf.as_ref().is_none_or(|leaf| *leaf == *public)) {
@@ -81,44 +75,39 @@ pub fn identity(files: &KeyPairFiles) -> Result<Arc<CertifiedKey>, TrustError> {
     if !has_key {
         return Err(no_key(&files.key));
     }
-    Err(TrustError::content(&files.key, format!("is not the key of {}", files.cert.display())))
+    Err(TrustError::invalid_file(&files.key, format!("is not the key of {}", files.cert.display())))
 }
 
 fn no_key(path: &Path) -> TrustError {
-    TrustError::content(path, "holds no key (PEM, not encrypted)")
+    TrustError::invalid_file(path, "holds no key (PEM, not encrypted)")
 }
 
-/// The revocation lists in a file: PEM, or one as DER, as etcd takes them.
-///
-/// # Errors
-/// It cannot be read, or holds none.
-pub fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TrustError> {
+/// Loads CRLs in the formats that etcd accepts: PEM, or a single list in DER. Fails if there is none.
+pub fn load_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TrustError> {
     let bytes = read(path)?;
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
     match lists {
         Ok(lists) if !lists.is_empty() => Ok(lists),
         _ if bytes.first() == Some(&0x30) => Ok(vec![bytes.into()]),
-        _ => Err(TrustError::content(path, "holds no revocation list (PEM or DER)")),
+        _ => Err(TrustError::invalid_file(path, "holds no revocation list (PEM or DER)")),
     }
 }
 
-/// Authorities that are trusted, and the same as they stand in their file.
 #[derive(Clone, Debug)]
-pub struct Authorities {
-    /// For the verification of chains.
+pub struct TrustedRoots {
     pub roots: Arc<RootCertStore>,
-    /// Certificates that are taken as they are.
+    /// The unexpired certificates of the CA file; empty with system CAs.
     pub certificates: Vec<CertificateDer<'static>>,
-    /// When the first of them ends, in seconds since 1970.
+    /// Earliest expiry among `certificates`, in Unix seconds.
     pub until: Option<i64>,
 }
 
-/// The authorities in a file that have not ended `now` (seconds since 1970), or those of the system. webpki would go on with
-/// one that has ended; Go, and so etcd, does not.
+/// Loads the CAs in `path`, or the system CAs if `None`. Skips file entries expired at `now` (Unix seconds), which
+/// webpki would accept but etcd does not.
 ///
 /// # Errors
-/// The file cannot be read or holds none that is good, or the system has none.
-pub fn authorities(path: Option<&Path>, now: i64) -> Result<Authorities, TrustError> {
+/// The file is unreadable or invalid, or no CA remains.
+pub fn load_roots(path: Option<&Path>, now: i64) -> Result<TrustedRoots, TrustError> {
     let mut roots = RootCertStore::empty();
     let Some(path) = path else {
         let found = rustls_native_certs::load_native_certs();
@@ -129,13 +118,13 @@ pub fn authorities(path: Option<&Path>, now: i64) -> Result<Authorities, TrustEr
                 format!("this system trusts no authority{why}: install ca-certificates, or name one");
             return Err(TrustError::Setup(message));
         }
-        return Ok(Authorities { roots: Arc::new(roots), certificates: Vec::new(), until: None });
+        return Ok(TrustedRoots { roots: Arc::new(roots), certificates: Vec::new(), until: None });
     };
     let unusable = |error: &dyn std::fmt::Display| {
-        TrustError::content(path, format!("holds a certificate that cannot be used: {error}"))
+        TrustError::invalid_file(path, format!("holds a certificate that cannot be used: {error}"))
     };
     let (mut good, mut until) = (Vec::new(), None::<i64>);
-    for certificate in certificates(path)? {
+    for certificate in load_certificates(path)? {
         let ends = Certificate::read(&certificate).map_err(|error| unusable(&error))?.not_after;
         if ends < now {
             continue;
@@ -145,20 +134,17 @@ pub fn authorities(path: Option<&Path>, now: i64) -> Result<Authorities, TrustEr
         good.push(certificate);
     }
     if good.is_empty() {
-        return Err(TrustError::content(path, "holds only authorities that have expired"));
+        return Err(TrustError::invalid_file(path, "holds only authorities that have expired"));
     }
-    Ok(Authorities { roots: Arc::new(roots), certificates: good, until })
+    Ok(TrustedRoots { roots: Arc::new(roots), certificates: good, until })
 }
 
-/// Writes a file of its own that nobody else can read, whole or not at all.
-///
-/// # Errors
-/// The disk's.
+/// Atomically writes a file with mode 0600.
 pub fn write_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;
     let unfinished = path.with_extension("new");
-    // Its mode counts only for a file that is made now.
+    // Remove any leftover, because the mode applies only to a newly created file.
     match fs::remove_file(&unfinished) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

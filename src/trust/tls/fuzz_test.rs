@@ -1,4 +1,4 @@
-//! Certificates of callers and lists of revoked ones, see [`crate::fuzzing`].
+//! Fuzz targets for client certificates and CRLs; see [`crate::fuzzing`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,27 +8,27 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
-use super::material::{Material, Places};
+use super::material::{TlsMaterial, TlsPaths};
 use super::provider::provider;
-use super::revocation::Revocations;
-use super::verify::callers;
-use crate::config::{CertAuth, Identity, KeyPairFiles, ListenerTls, MinVersion};
-use crate::trust::authority::Subject;
+use super::revocation::RevocationLists;
+use super::verify::client_verifier;
+use crate::config::{CertificateSource, ClientCertAuth, KeyPairFiles, ListenerTls, MinTlsVersion};
+use crate::trust::authority::CertificateSubject;
 use crate::trust::fuzz_test::{AUTHORITY, NOW, Signer, sealed};
 use crate::trust::{Certificate, pem};
 
-/// No signature, but something that looks like one.
+/// A well-formed but invalid signature.
 const UNSIGNED: &[u8] = &[0x30, 6, 2, 1, 1, 2, 1, 1];
 
-/// What is in a certificate (DER); it is signed by the authority that is trusted.
+/// Signs `input`, a DER certificate body, with the trusted CA and verifies it as a client certificate.
 pub fn certificate(input: &[u8]) {
     thread_local! {
         static LISTENER: (Signer, Arc<dyn ClientCertVerifier>) = (Signer::of_authority(), listener());
     }
     let Ok(read) = Certificate::read(&sealed(input, UNSIGNED)) else { return };
-    let _ = (read.is_for_host("m1.example.org"), read.has_ended(NOW));
+    let _ = (read.is_for_host("m1.example.org"), read.is_expired(NOW));
     if let Some(name) = &read.common_name
-        && let Ok(subject) = Subject::named(name, "m1".into(), read.addresses.clone())
+        && let Ok(subject) = CertificateSubject::from_common_name(name, "m1".into(), read.addresses.clone())
         && let Ok(renewed) = subject.common_name()
     {
         assert_eq!(&renewed, name, "a renewal would make somebody else of its owner");
@@ -46,26 +46,26 @@ fn listener() -> Arc<dyn ClientCertVerifier> {
     let file = std::env::temp_dir().join(format!("muster-fuzz-{}.pem", std::process::id()));
     std::fs::write(&file, AUTHORITY).expect("a file");
     let tls = ListenerTls {
-        identity: Identity::Files(KeyPairFiles { cert: file.clone(), key: file.clone() }),
+        identity: CertificateSource::Files(KeyPairFiles { cert: file.clone(), key: file.clone() }),
         trusted_ca_file: Some(file.clone()),
-        auth: CertAuth::Required,
-        names_users: true,
+        auth: ClientCertAuth::Required,
+        common_name_is_user: true,
         crl_file: None,
         allowed: None,
         skip_address_check: true,
         cipher_suites: Vec::new(),
-        min_version: MinVersion::Tls12,
+        min_version: MinTlsVersion::Tls12,
         server_name: None,
         renewal_grace: Duration::ZERO,
     };
-    let places = Places { identity: None, verifies: true, trusted_ca_file: Some(&file), crl_file: None };
-    let (material, _) = Material::read(places, NOW, None).expect("a certificate");
-    let listener = callers(&tls, &provider(), &material).expect("it is set up well");
+    let places = TlsPaths { identity: None, verifies: true, trusted_ca_file: Some(&file), crl_file: None };
+    let (material, _) = TlsMaterial::read(places, NOW, None).expect("a certificate");
+    let listener = client_verifier(&tls, &provider(), &material).expect("it is set up well");
     std::fs::remove_file(&file).expect("it was there");
     listener
 }
 
-/// What is in a revocation list (DER); it is signed by the authority, whose own certificate is looked for in it.
+/// Signs `input`, a DER CRL body, with the CA and checks the CA's own certificate against it.
 pub fn revocation_list(input: &[u8]) {
     thread_local! {
         static SIGNER: (Signer, Vec<CertificateDer<'static>>) =
@@ -74,7 +74,9 @@ pub fn revocation_list(input: &[u8]) {
     let unsigned = sealed(input, UNSIGNED);
     let Ok((_, list)) = CertificateRevocationList::from_der(&unsigned) else { return };
     SIGNER.with(|(signer, authorities)| {
-        let Ok(revocations) = Revocations::of(&[signer.sign(input).into()], authorities) else { return };
+        let Ok(revocations) = RevocationLists::from_der(&[signer.sign(input).into()], authorities) else {
+            return;
+        };
         let (_, authority) = X509Certificate::from_der(&authorities[0]).expect("a certificate");
         if list.issuer().as_raw() != authority.subject().as_raw() {
             return;
@@ -83,7 +85,7 @@ pub fn revocation_list(input: &[u8]) {
             list.iter_revoked_certificates().any(|revoked| revoked.raw_serial() == authority.raw_serial());
         let expected = if listed { Err(CertificateError::Revoked) } else { Ok(()) };
         assert_eq!(revocations.check(&authorities[0], &[]), expected);
-        let forged = Revocations::of(&[unsigned.clone().into()], authorities);
+        let forged = RevocationLists::from_der(&[unsigned.clone().into()], authorities);
         assert!(forged.is_err(), "nobody has signed it");
     });
 }

@@ -1,44 +1,42 @@
-//! How many handshakes are under way: each costs processor time that others need, and memory for somebody who has shown
-//! nothing yet.
+//! Limits concurrent TLS handshakes, which cost CPU and memory before the client is authenticated.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-/// Handshakes that may be under way on one listener.
-const MOST: usize = 1024;
+/// Maximum concurrent handshakes per listener.
+const MAX_HANDSHAKES: usize = 1024;
 
-/// Those of one address, so that it cannot keep out all others.
-const MOST_OF_ADDRESS: usize = 256;
+/// Keeps one IP address from using all permits.
+const MAX_HANDSHAKES_PER_ADDRESS: usize = 256;
 
-/// Counts handshakes. Clones count together.
+/// Counts running handshakes by IP address. Clones share the counts.
 #[derive(Clone, Debug, Default)]
-pub struct Handshakes(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
+pub struct HandshakeLimiter(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
 
-/// One that is under way.
 #[derive(Debug)]
-pub struct Handshake {
-    all: Handshakes,
+pub struct HandshakePermit {
+    limiter: HandshakeLimiter,
     from: IpAddr,
 }
 
-impl Handshakes {
-    /// One more begins; `None` when there are too many.
-    pub fn begin(&self, from: IpAddr) -> Option<Handshake> {
+impl HandshakeLimiter {
+    /// Returns `None` if a limit is reached.
+    pub fn try_acquire(&self, from: IpAddr) -> Option<HandshakePermit> {
         let mut open = self.0.lock().expect("handshakes lock poisoned");
         let of_address = open.get(&from).copied().unwrap_or_default();
-        if of_address >= MOST_OF_ADDRESS || open.values().sum::<usize>() >= MOST {
+        if of_address >= MAX_HANDSHAKES_PER_ADDRESS || open.values().sum::<usize>() >= MAX_HANDSHAKES {
             return None;
         }
         open.insert(from, of_address + 1);
-        Some(Handshake { all: self.clone(), from })
+        Some(HandshakePermit { limiter: self.clone(), from })
     }
 }
 
-impl Drop for Handshake {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        // After a panic under the lock nobody is counted any more.
-        let Ok(mut open) = self.all.0.lock() else { return };
+        // Skip a poisoned lock: panicking during an unwind would abort the process.
+        let Ok(mut open) = self.limiter.0.lock() else { return };
         if let Some(count) = open.get_mut(&self.from) {
             *count -= 1;
             if *count == 0 {
@@ -54,15 +52,16 @@ mod tests {
 
     #[test]
     fn one_address_leaves_room_for_others_and_what_has_ended_does_not_count() {
-        let (all, address) = (Handshakes::default(), |last| IpAddr::from([10, 0, 0, last]));
-        let mut open: Vec<Handshake> = (0..MOST_OF_ADDRESS).map(|_| all.begin(address(1)).unwrap()).collect();
-        assert!(all.begin(address(1)).is_none());
-        while open.len() < MOST {
-            open.push(all.begin(address(u8::try_from(2 + open.len() % 100).unwrap())).unwrap());
+        let (all, address) = (HandshakeLimiter::default(), |last| IpAddr::from([10, 0, 0, last]));
+        let mut open: Vec<HandshakePermit> =
+            (0..MAX_HANDSHAKES_PER_ADDRESS).map(|_| all.try_acquire(address(1)).unwrap()).collect();
+        assert!(all.try_acquire(address(1)).is_none());
+        while open.len() < MAX_HANDSHAKES {
+            open.push(all.try_acquire(address(u8::try_from(2 + open.len() % 100).unwrap())).unwrap());
         }
-        assert!(all.begin(address(200)).is_none());
+        assert!(all.try_acquire(address(200)).is_none());
         open.pop();
-        assert!(all.begin(address(200)).is_some());
+        assert!(all.try_acquire(address(200)).is_some());
         drop(open);
         assert!(all.0.lock().unwrap().is_empty());
     }

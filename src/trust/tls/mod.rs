@@ -1,10 +1,11 @@
-//! TLS: both sides of a handshake, who is let in and who is believed, and the connection that comes of it.
+//! TLS clients and servers, certificate verification, and the resulting streams.
 //!
-//! Files are looked at with each handshake and read again when they have changed, so that a new certificate needs no
-//! restart. What replaces a good one and cannot be used is refused and logged, and the old one is kept.
+//! Files are checked on each handshake and reloaded if changed, so new certificates need no restart. If a changed file
+//! is unusable, the error is logged and the previous contents stay in use.
 
 mod chain;
 mod client;
+mod close;
 mod explain;
 mod files;
 #[cfg(any(test, fuzzing))]
@@ -12,7 +13,6 @@ pub mod fuzz_test;
 mod handshakes;
 mod material;
 mod origin;
-mod parting;
 mod provider;
 mod revocation;
 mod self_signed;
@@ -22,8 +22,8 @@ mod stream;
 mod tests;
 mod verify;
 
-pub use client::Client;
-pub use explain::{explain, is_shut_out};
-pub use parting::part;
-pub use server::{Lifetime, Server, TLS_BEGINS};
-pub use stream::{ReadHalf, Stream, WriteHalf};
+pub use client::TlsClient;
+pub use close::send_and_close;
+pub use explain::{explain, is_client_certificate_rejected};
+pub use server::{TLS_HANDSHAKE_RECORD, TlsServer, ValidityPeriod};
+pub use stream::{MaybeTlsStream, ReadHalf, WriteHalf};

@@ -1,13 +1,12 @@
-//! Whether a caller comes from where its certificate says: etcd's rule for members (`client/pkg/transport/listener_tls.go`
-//! there).
+//! Checks a peer's source address against its certificate, as etcd does (`client/pkg/transport/listener_tls.go`).
 
 use std::net::{IpAddr, ToSocketAddrs};
 
 use crate::trust::Certificate;
 
-/// Whether `from` is one of the addresses that a certificate is for, or one of its host names leads there or from there.
-/// One that is for no host at all is good from everywhere. Asks the system's resolver, which may take long.
-pub fn matches(certificate: &Certificate, from: IpAddr) -> bool {
+/// Whether `from` is an IP address in the certificate, or matches one of its DNS names by forward or reverse lookup. A
+/// certificate with neither matches any address. Blocks on the system resolver.
+pub fn matches_address(certificate: &Certificate, from: IpAddr) -> bool {
     let Certificate { dns_names, addresses, .. } = certificate;
     if dns_names.is_empty() && addresses.is_empty() || addresses.contains(&from.to_canonical()) {
         return true;
@@ -32,16 +31,16 @@ mod tests {
         let is = |names: &[&str], addresses: &[&str]| {
             let certificate = Certificate {
                 common_name: None,
-                unit: None,
+                organizational_unit: None,
                 issuer: None,
-                key: String::new(),
+                key_id: String::new(),
                 serial: "01".into(),
                 dns_names: names.iter().map(|name| name.to_string()).collect(),
                 addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
                 not_before: 0,
                 not_after: 0,
             };
-            matches(&certificate, IpAddr::from([127, 0, 0, 1]))
+            matches_address(&certificate, IpAddr::from([127, 0, 0, 1]))
         };
         assert!(is(&[], &[]));
         assert!(is(&[], &["10.0.0.1", "127.0.0.1"]));

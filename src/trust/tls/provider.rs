@@ -1,19 +1,19 @@
-//! The ciphers and versions that are spoken.
+//! Supported cipher suites and TLS versions.
 
 use std::sync::{Arc, OnceLock};
 
 use rustls::crypto::CryptoProvider;
-/// What does the mathematics.
+/// The cryptography backend.
 #[cfg(feature = "aws-lc")]
 pub use rustls::crypto::aws_lc_rs as library;
 #[cfg(not(feature = "aws-lc"))]
 pub use rustls::crypto::ring as library;
 use rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
 
-use crate::config::MinVersion;
+use crate::config::MinTlsVersion;
 use crate::trust::TrustError;
 
-/// It, with every good suite. Those that take the least time come first, as in Go.
+/// Returns the provider with all supported cipher suites, fastest first as in Go.
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     let quickest_first = || {
@@ -25,11 +25,11 @@ pub fn provider() -> Arc<CryptoProvider> {
     PROVIDER.get_or_init(quickest_first).clone()
 }
 
-/// The same with the suites of these names alone; with all when there are none. As in Go, which etcd is written in, names of
-/// suites of TLS 1.2 leave those of TLS 1.3 as they are.
+/// Returns a provider limited to the suites in `names`, or with all suites if it is empty. As in etcd, naming only TLS
+/// 1.2 suites leaves the TLS 1.3 suites enabled.
 ///
 /// # Errors
-/// A name that is not known: a suite without forward secrecy or with a CBC cipher, or none at all.
+/// A name is unknown. CBC suites and suites without forward secrecy are not supported.
 pub fn with_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> {
     let all = provider();
     if names.is_empty() {
@@ -49,14 +49,14 @@ pub fn with_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> 
 fn find(name: &str) -> Result<SupportedCipherSuite, TrustError> {
     let all = &provider().cipher_suites;
     let known = SUITES.iter().find(|(known, ..)| *known == name);
-    // Go has two older names for the same suites, without the hash at the end.
+    // Go also accepts the ChaCha20 names without the hash suffix.
     let known = known.or_else(|| {
         let chacha = name.strip_suffix("_CHACHA20_POLY1305")?;
         SUITES.iter().find(|(known, ..)| known.strip_suffix("_CHACHA20_POLY1305_SHA256") == Some(chacha))
     });
     let suite = known.and_then(|(_, id)| all.iter().find(|suite| suite.suite() == *id));
     let known = || SUITES.iter().map(|(name, _)| *name).collect();
-    suite.copied().ok_or_else(|| TrustError::Suite { name: name.into(), known: known() })
+    suite.copied().ok_or_else(|| TrustError::UnknownCipherSuite { name: name.into(), known: known() })
 }
 
 /// Suites by their IANA names, in the order in which they are offered.
@@ -75,12 +75,12 @@ const SUITES: [(&str, rustls::CipherSuite); 9] = {
     ]
 };
 
-/// The versions from a lowest one on.
-pub fn versions(lowest: MinVersion) -> &'static [&'static SupportedProtocolVersion] {
+/// Returns the supported TLS versions that are at least `lowest`.
+pub fn versions(lowest: MinTlsVersion) -> &'static [&'static SupportedProtocolVersion] {
     static ALL: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
     match lowest {
-        MinVersion::Tls12 => &ALL,
-        MinVersion::Tls13 => &ALL[..1],
+        MinTlsVersion::Tls12 => &ALL,
+        MinTlsVersion::Tls13 => &ALL[..1],
     }
 }
 

@@ -1,5 +1,5 @@
-//! Revocation lists. Those of the first version are read as well, which OpenSSL makes unless it is told otherwise and
-//! which rustls does not take.
+//! Certificate revocation lists (CRLs). Also accepts version 1 lists, which OpenSSL creates by default and rustls
+//! rejects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -11,22 +11,20 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use super::files;
 use crate::trust::TrustError;
 
-/// Numbers of revoked certificates, by who issued them (the distinguished name, DER).
+/// Revoked serial numbers by the issuer's DER-encoded distinguished name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Revocations(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
+pub struct RevocationLists(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
 
-impl Revocations {
-    /// The lists in a file. The signature of one is checked when its issuer is among `authorities`; an intermediate
-    /// authority's is taken as it lies there, as in etcd.
-    ///
-    /// # Errors
-    /// The file cannot be read, or a list in it is none or is signed by somebody else.
+impl RevocationLists {
+    /// Loads the CRLs in `path`. A CRL's signature is verified only if its issuer is in `authorities`; an intermediate
+    /// CA's list is accepted unverified, as in etcd.
     pub fn read(path: &Path, authorities: &[CertificateDer<'_>]) -> Result<Self, TrustError> {
-        Self::of(&files::revocations(path)?, authorities).map_err(|why| TrustError::content(path, why))
+        Self::from_der(&files::load_crls(path)?, authorities)
+            .map_err(|why| TrustError::invalid_file(path, why))
     }
 
-    /// These lists; else what there is instead.
-    pub(super) fn of(
+    /// Parses and verifies `lists`. The error text is meant to follow a file name.
+    pub(super) fn from_der(
         lists: &[CertificateRevocationListDer<'_>],
         authorities: &[CertificateDer<'_>],
     ) -> Result<Self, String> {
@@ -49,10 +47,10 @@ impl Revocations {
         Ok(Self(all))
     }
 
-    /// Whether a certificate, or one of those between it and its authority, was revoked.
+    /// Checks that neither `leaf` nor an intermediate in `between` is revoked.
     ///
     /// # Errors
-    /// `Revoked`. `UnknownRevocationStatus`: there are lists, and none is of who issued the first.
+    /// `Revoked`, or `UnknownRevocationStatus` if CRLs are loaded but none is from the leaf's issuer.
     pub fn check(
         &self,
         leaf: &CertificateDer<'_>,

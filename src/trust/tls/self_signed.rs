@@ -1,4 +1,4 @@
-//! A certificate of one's own making, as etcd's `--auto-tls` has it: it keeps others from listening, and proves nothing.
+//! Self-signed certificates, as with etcd's `--auto-tls`. They provide encryption but no authentication.
 
 use std::io;
 use std::path::Path;
@@ -15,21 +15,18 @@ use crate::trust::{Certificate, TrustError};
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
-/// The certificate in `folder` for `hosts`, made now if there is none, or none that is valid.
-///
-/// # Errors
-/// The folder cannot be read or written.
+/// Returns the key pair in `folder`. Generates one for `hosts` if it is missing, unusable or expired.
 pub fn ensure(folder: &Path, hosts: &[String], years: u32) -> Result<KeyPairFiles, TrustError> {
     let pair = KeyPairFiles { cert: folder.join("cert.pem"), key: folder.join("key.pem") };
     let now = clock::wall_time().as_second();
-    let is_good = files::identity(&pair).is_ok_and(|identity| {
+    let is_good = files::load_key_pair(&pair).is_ok_and(|identity| {
         let leaf = identity.cert.first().and_then(|leaf| Certificate::read(leaf).ok());
-        leaf.is_some_and(|leaf| !leaf.has_ended(now))
+        leaf.is_some_and(|leaf| !leaf.is_expired(now))
     });
     if is_good {
         return Ok(pair);
     }
-    let (cert, key) = make(hosts, years, now).map_err(|error| TrustError::Setup(error.to_string()))?;
+    let (cert, key) = generate(hosts, years, now).map_err(|error| TrustError::Setup(error.to_string()))?;
     let written = |path: &Path, text: &str| write_secret(path, text.as_bytes());
     let write = || -> io::Result<()> {
         std::fs::create_dir_all(folder)?;
@@ -40,7 +37,7 @@ pub fn ensure(folder: &Path, hosts: &[String], years: u32) -> Result<KeyPairFile
     Ok(pair)
 }
 
-fn make(hosts: &[String], years: u32, now: i64) -> Result<(String, String), rcgen::Error> {
+fn generate(hosts: &[String], years: u32, now: i64) -> Result<(String, String), rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::OrganizationName, "muster");
     let since_1970 = Duration::from_secs(u64::try_from(now).unwrap_or_default());
@@ -66,7 +63,7 @@ mod tests {
         let first = std::fs::read(&pair.cert).unwrap();
         assert_eq!(ensure(&inside, &hosts, 1).unwrap(), pair);
         assert_eq!(std::fs::read(&pair.cert).unwrap(), first);
-        let (ended, key) = make(&hosts, 1, 0).unwrap();
+        let (ended, key) = generate(&hosts, 1, 0).unwrap();
         std::fs::write(&pair.cert, &ended).unwrap();
         std::fs::write(&pair.key, key).unwrap();
         ensure(&inside, &hosts, 1).unwrap();

@@ -1,4 +1,4 @@
-//! The called side of TLS: handshakes of one listener, with the certificates that lie in its files at that moment.
+//! The TLS server of one listener. Reloads its certificate files when they change.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,146 +11,150 @@ use rustls::sign::SingleCertAndKey;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsStream};
 
-use super::files::Stamps;
-use super::handshakes::Handshakes;
-use super::material::{Material, Places};
-use super::parting::part;
+use super::close::send_and_close;
+use super::files::FileStamps;
+use super::handshakes::HandshakeLimiter;
+use super::material::{TlsMaterial, TlsPaths};
 use super::provider::library::Ticketer;
-use super::{Stream, origin, provider, self_signed, verify};
+use super::{MaybeTlsStream, origin, provider, self_signed, verify};
 use crate::clock;
-use crate::config::{CertAuth, Identity, Listener, ListenerTls};
+use crate::config::{CertificateSource, ClientCertAuth, ListenerKind, ListenerTls};
 use crate::trust::{Certificate, TrustError};
 
-/// The first byte of what speaks TLS (RFC 8446, section 5.1: a record with a handshake).
-pub const TLS_BEGINS: u8 = 0x16;
+/// First byte of a TLS connection: the handshake content type (RFC 8446, section 5.1).
+pub const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
-/// How long a handshake may take, from the connection on.
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a listener for clients speaks, in the names of RFC 7301.
-/// `h2` is last, so only clients that offer nothing else get it: gRPC clients, which are then told that v3 is not served.
-const HTTP: [&[u8]; 3] = [b"http/1.1", b"http/1.0", b"h2"];
+/// ALPN protocols (RFC 7301) of client listeners. `h2` is last, so only gRPC clients, which offer nothing else, get it.
+/// They are then told that the v3 API is not served.
+const ALPN_PROTOCOLS: [&[u8]; 3] = [b"http/1.1", b"http/1.0", b"h2"];
 
-/// Handshakes of one listener. Clones share it.
+/// Performs the server handshakes of one listener. Clones share the state.
 #[derive(Clone, Debug)]
-pub struct Server(Arc<Inner>);
+pub struct TlsServer(Arc<TlsServerState>);
 
 #[derive(Debug)]
-struct Inner {
+struct TlsServerState {
     tls: ListenerTls,
-    listener: Listener,
-    /// Whom a certificate of its own making is for.
+    listener: ListenerKind,
+    /// Host names for a self-signed certificate.
     hosts: Vec<String>,
-    current: Mutex<Current>,
-    handshakes: Handshakes,
+    current: Mutex<LoadedServerFiles>,
+    handshakes: HandshakeLimiter,
 }
 
 #[derive(Debug)]
-struct Current {
-    loaded: Loaded,
-    /// The files as they were when they were looked at last, whether they could be used or not.
-    stamps: Stamps,
+struct LoadedServerFiles {
+    loaded: ServerTlsConfig,
+    /// File stamps at the last load attempt, even if it failed.
+    stamps: FileStamps,
 }
 
 #[derive(Clone, Debug)]
-struct Loaded {
+struct ServerTlsConfig {
     config: Arc<ServerConfig>,
-    material: Material,
-    lifetime: Lifetime,
-    /// When something in it ends that others rest on, in seconds since 1970.
+    material: TlsMaterial,
+    lifetime: ValidityPeriod,
+    /// Earliest expiry of a trusted CA or the self-signed certificate, in Unix seconds. Triggers a reload.
     until: Option<i64>,
 }
 
-/// From when until when a certificate is valid, in seconds since 1970.
+/// Validity period of a certificate, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lifetime {
-    /// Its begin.
-    pub begins: i64,
-    /// Its end.
-    pub ends: i64,
+pub struct ValidityPeriod {
+    pub not_before: i64,
+    pub not_after: i64,
 }
 
-impl Lifetime {
-    /// Seconds that are left at `now`; none when it has ended.
-    pub fn left(self, now: i64) -> i64 {
-        (self.ends - now).max(0)
+impl ValidityPeriod {
+    /// Returns 0 after expiry.
+    pub fn remaining_seconds(self, now: i64) -> i64 {
+        (self.not_after - now).max(0)
     }
 
-    /// Whether less than a fifth is left.
-    pub fn is_short(self, now: i64) -> bool {
-        self.left(now) < (self.ends - self.begins) / 5
+    /// Whether less than a fifth of the period remains.
+    pub fn is_expiring(self, now: i64) -> bool {
+        self.remaining_seconds(now) < (self.not_after - self.not_before) / 5
     }
 }
 
-impl Server {
-    /// Reads the files. A certificate of its own making is for `hosts`.
-    ///
-    /// # Errors
-    /// They cannot be used.
-    pub fn new(tls: ListenerTls, listener: Listener, hosts: Vec<String>) -> Result<Self, TrustError> {
-        let stamps = Stamps::of(watched(&tls));
+impl TlsServer {
+    /// Loads the TLS files. `hosts` is used only for a self-signed certificate.
+    pub fn new(tls: ListenerTls, listener: ListenerKind, hosts: Vec<String>) -> Result<Self, TrustError> {
+        let stamps = FileStamps::of(watched_files(&tls));
         let (loaded, _) = load(&tls, listener, &hosts, None)?;
-        let current = Mutex::new(Current { loaded, stamps });
-        Ok(Self(Arc::new(Inner { tls, listener, hosts, current, handshakes: Handshakes::default() })))
+        let current = Mutex::new(LoadedServerFiles { loaded, stamps });
+        Ok(Self(Arc::new(TlsServerState {
+            tls,
+            listener,
+            hosts,
+            current,
+            handshakes: HandshakeLimiter::default(),
+        })))
     }
 
-    /// How long the certificate is valid that is shown now.
-    pub fn lifetime(&self) -> Lifetime {
+    /// Returns the validity period of the current server certificate.
+    pub fn lifetime(&self) -> ValidityPeriod {
         self.0.current.lock().expect("certificates lock poisoned").loaded.lifetime
     }
 
-    /// Whether a caller's certificate says as which user it comes.
+    /// Whether a client certificate's common name authenticates a user.
     pub fn names_users(&self) -> bool {
-        self.0.tls.names_users
+        self.0.tls.common_name_is_user
     }
 
-    /// Looks whether the files have changed, and reads them then. It is looked at with each handshake as well.
+    /// Reloads the files if they have changed. Every handshake also does this.
     pub async fn refresh(&self) {
         self.config().await;
     }
 
     async fn config(&self) -> Arc<ServerConfig> {
         let inner = self.0.clone();
-        match tokio::task::spawn_blocking(move || inner.fresh()).await {
+        match tokio::task::spawn_blocking(move || inner.reload_if_changed()).await {
             Ok(config) => config,
-            // The runtime ends.
+            // The runtime is shutting down.
             Err(_) => self.0.current.lock().expect("certificates lock poisoned").loaded.config.clone(),
         }
     }
 
-    /// Makes the handshake with who calls from an address. Who is not let in is given the time to read why.
+    /// Performs the handshake with a client at `from`. A refused client gets time to read the alert.
     ///
     /// # Errors
-    /// It takes too long, there are too many, the caller speaks no TLS or is not let in; [`super::explain`] has words for it.
-    pub async fn accept(&self, stream: TcpStream, from: IpAddr) -> io::Result<Stream> {
-        let Some(handshake) = self.0.handshakes.begin(from) else {
+    /// The handshake fails or times out, or too many are running. [`super::explain()`] describes TLS errors.
+    pub async fn accept(&self, stream: TcpStream, from: IpAddr) -> io::Result<MaybeTlsStream> {
+        let Some(handshake) = self.0.handshakes.try_acquire(from) else {
             return Err(io::Error::other("too many handshakes are under way"));
         };
         let late = || io::Error::new(io::ErrorKind::TimedOut, "the handshake took too long");
-        let met = tokio::time::timeout(HANDSHAKE_LIMIT, self.meet(stream, from)).await;
+        let met = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, from)).await;
         drop(handshake);
         match met.map_err(|_| late())? {
             Ok(stream) => Ok(stream),
             Err((error, refused)) => {
                 if let Some(stream) = refused {
-                    part(stream, &[]).await;
+                    send_and_close(stream, &[]).await;
                 }
                 Err(error)
             }
         }
     }
 
-    /// The connection that comes of a handshake, or the error, with the socket if a reason was sent on it.
-    async fn meet(&self, stream: TcpStream, from: IpAddr) -> Result<Stream, (io::Error, Option<TcpStream>)> {
+    /// On failure, also returns the socket if an alert was sent on it.
+    async fn handshake(
+        &self,
+        stream: TcpStream,
+        from: IpAddr,
+    ) -> Result<MaybeTlsStream, (io::Error, Option<TcpStream>)> {
         let acceptor = TlsAcceptor::from(self.config().await);
         let accepted = acceptor.accept(stream).into_fallible().await;
         let io = accepted.map_err(|(error, stream)| (error, Some(stream)))?;
-        let certificate = self.caller(&io, from).await.map_err(|error| (error, None))?;
-        Ok(Stream::secured(TlsStream::Server(io), certificate))
+        let certificate = self.client_certificate(&io, from).await.map_err(|error| (error, None))?;
+        Ok(MaybeTlsStream::from_tls(TlsStream::Server(io), certificate))
     }
 
-    /// Who has called, if they have shown it.
-    async fn caller(
+    /// Checks and returns the client's certificate, if it presented one.
+    async fn client_certificate(
         &self,
         io: &tokio_rustls::server::TlsStream<TcpStream>,
         from: IpAddr,
@@ -163,17 +167,18 @@ impl Server {
         Ok(certificate)
     }
 
-    /// What may have changed since a session began that is taken up again, and what needs the caller's address.
+    /// Checks expiry, which session resumption skips, and on peer listeners the source address.
     async fn check(&self, certificate: &Certificate, from: IpAddr) -> io::Result<()> {
         let tls = &self.0.tls;
         let refused = |why: &str| Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         let grace = i64::try_from(tls.renewal_grace.as_secs()).unwrap_or(i64::MAX);
-        if certificate.has_ended(clock::wall_time().as_second().saturating_sub(grace)) {
+        if certificate.is_expired(clock::wall_time().as_second().saturating_sub(grace)) {
             return refused("the certificate of the other end has expired");
         }
-        if self.0.listener == Listener::Peers && !tls.skip_address_check {
+        if self.0.listener == ListenerKind::Peers && !tls.skip_address_check {
             let certificate = certificate.clone();
-            let looked = tokio::task::spawn_blocking(move || origin::matches(&certificate, from)).await;
+            let looked =
+                tokio::task::spawn_blocking(move || origin::matches_address(&certificate, from)).await;
             if !looked.unwrap_or_default() {
                 return refused(
                     "the certificate of the other end is for other addresses than the one it comes from",
@@ -184,10 +189,10 @@ impl Server {
     }
 }
 
-impl Inner {
-    /// What the files hold now, or held when they could be used last.
-    fn fresh(&self) -> Arc<ServerConfig> {
-        let stamps = Stamps::of(watched(&self.tls));
+impl TlsServerState {
+    /// Returns the current configuration, or the last usable one if reloading fails.
+    fn reload_if_changed(&self) -> Arc<ServerConfig> {
+        let stamps = FileStamps::of(watched_files(&self.tls));
         let now = clock::wall_time().as_second();
         let mut current = self.current.lock().expect("certificates lock poisoned");
         let has_ended = current.loaded.until.is_some_and(|until| until < now);
@@ -202,11 +207,11 @@ impl Inner {
                 Err(error) => vec![error],
             };
             for error in &faults {
-                tracing::warn!(table, %error, "new certificates are not used; the old ones are kept");
+                tracing::warn!(table, %error, "cannot reload a listener's TLS file; keeping its previous contents");
             }
             match faults.is_empty() {
-                true => tracing::info!(table, "certificates read again"),
-                // Not again at each handshake.
+                true => tracing::info!(table, "listener certificates reloaded"),
+                // Ignore a past expiry, which would trigger a reload on every handshake.
                 false => current.loaded.until = current.loaded.until.filter(|until| *until >= now),
             }
             current.stamps = stamps;
@@ -215,55 +220,54 @@ impl Inner {
     }
 }
 
-/// The files whose changes count.
-fn watched(tls: &ListenerTls) -> impl Iterator<Item = &PathBuf> {
+fn watched_files(tls: &ListenerTls) -> impl Iterator<Item = &PathBuf> {
     let pair = match &tls.identity {
-        Identity::Files(files) => vec![&files.cert, &files.key],
-        Identity::SelfSigned { .. } => Vec::new(),
+        CertificateSource::Files(files) => vec![&files.cert, &files.key],
+        CertificateSource::SelfSigned { .. } => Vec::new(),
     };
     pair.into_iter().chain(&tls.trusted_ca_file).chain(&tls.crl_file)
 }
 
-/// Reads the files; of what cannot be used, what was `before`, and why.
+/// Loads the files. An unusable file keeps its contents from `before`, and its error is returned in the list.
 fn load(
     tls: &ListenerTls,
-    listener: Listener,
+    listener: ListenerKind,
     hosts: &[String],
-    before: Option<&Material>,
-) -> Result<(Loaded, Vec<TrustError>), TrustError> {
+    before: Option<&TlsMaterial>,
+) -> Result<(ServerTlsConfig, Vec<TrustError>), TrustError> {
     let now = clock::wall_time().as_second();
     let pair = match &tls.identity {
-        Identity::Files(files) => files.clone(),
-        Identity::SelfSigned { folder, years } => self_signed::ensure(folder, hosts, *years)?,
+        CertificateSource::Files(files) => files.clone(),
+        CertificateSource::SelfSigned { dir: folder, years } => self_signed::ensure(folder, hosts, *years)?,
     };
-    let places = Places {
+    let places = TlsPaths {
         identity: Some(&pair),
-        verifies: tls.auth != CertAuth::Off,
+        verifies: tls.auth != ClientCertAuth::Off,
         trusted_ca_file: tls.trusted_ca_file.as_deref(),
         crl_file: tls.crl_file.as_deref(),
     };
-    let (material, faults) = Material::read(places, now, before)?;
+    let (material, faults) = TlsMaterial::read(places, now, before)?;
     let identity = material.identity.clone();
     let identity = identity.ok_or_else(|| TrustError::Setup("there is no certificate to show".into()))?;
     let leaf = identity.cert.first().map(|leaf| Certificate::read(leaf)).transpose()?;
-    let lifetime = leaf.map_or(Lifetime { begins: now, ends: now }, |leaf| Lifetime {
-        begins: leaf.not_before,
-        ends: leaf.not_after,
+    let lifetime = leaf.map_or(ValidityPeriod { not_before: now, not_after: now }, |leaf| ValidityPeriod {
+        not_before: leaf.not_before,
+        not_after: leaf.not_after,
     });
     let provider = provider::with_suites(&tls.cipher_suites)?;
-    let callers = verify::callers(tls, &provider, &material)?;
+    let callers = verify::client_verifier(tls, &provider, &material)?;
     let mut until = material.trusted.as_ref().and_then(|trusted| trusted.until);
-    if matches!(tls.identity, Identity::SelfSigned { .. }) {
-        until = Some(until.map_or(lifetime.ends, |until| until.min(lifetime.ends)));
+    if matches!(tls.identity, CertificateSource::SelfSigned { .. }) {
+        until = Some(until.map_or(lifetime.not_after, |until| until.min(lifetime.not_after)));
     }
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(provider::versions(tls.min_version))?
         .with_client_cert_verifier(callers)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
-    // New with the files, so that nobody takes up a session under what has been replaced.
+    // New ticket keys prevent resuming sessions that were verified with the old files.
     config.ticketer = Ticketer::new()?;
-    if listener == Listener::Clients {
-        config.alpn_protocols = HTTP.map(<[u8]>::to_vec).to_vec();
+    if listener == ListenerKind::Clients {
+        config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
     }
-    Ok((Loaded { config: Arc::new(config), material, lifetime, until }, faults))
+    Ok((ServerTlsConfig { config: Arc::new(config), material, lifetime, until }, faults))
 }

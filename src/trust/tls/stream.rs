@@ -1,5 +1,5 @@
-//! A connection with or without TLS. What is written to one with TLS may wait in its own buffer while the socket takes
-//! nothing: [`Stream::writable`] and [`Stream::flush_all`] bring it on its way.
+//! A TCP connection with or without TLS. TLS buffers writes while the socket is full; [`MaybeTlsStream::writable`] and
+//! [`MaybeTlsStream::flush_all`] send the buffered data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -14,32 +14,29 @@ use tokio_rustls::TlsStream;
 
 use crate::trust::Certificate;
 
-/// How long the last word on a connection may take.
-const CLOSE_LIMIT: Duration = Duration::from_secs(2);
+/// Time limit for sending `close_notify`.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection.
 #[derive(Debug)]
-pub enum Stream {
-    /// Without TLS.
+pub enum MaybeTlsStream {
     Plain(TcpStream),
-    /// With TLS; on the heap, because few bytes are wanted of the many connections without.
-    Tls(Box<Session>),
+    /// Boxed to keep plain connections small.
+    Tls(Box<TlsSession>),
 }
 
-/// A connection with TLS and who is at its other end.
+/// A TLS stream and the peer's certificate.
 #[derive(Debug)]
-pub struct Session {
+pub struct TlsSession {
     io: TlsStream<TcpStream>,
     certificate: Option<Arc<Certificate>>,
 }
 
-impl Stream {
-    /// A connection whose handshake is over.
-    pub(super) fn secured(io: TlsStream<TcpStream>, certificate: Option<Certificate>) -> Self {
-        Self::Tls(Box::new(Session { io, certificate: certificate.map(Arc::new) }))
+impl MaybeTlsStream {
+    pub(super) fn from_tls(io: TlsStream<TcpStream>, certificate: Option<Certificate>) -> Self {
+        Self::Tls(Box::new(TlsSession { io, certificate: certificate.map(Arc::new) }))
     }
 
-    /// What the other end has shown, if it has.
+    /// Returns the peer's certificate, if it presented one.
     pub fn certificate(&self) -> Option<&Arc<Certificate>> {
         match self {
             Self::Plain(_) => None,
@@ -47,7 +44,7 @@ impl Stream {
         }
     }
 
-    /// The socket, for its settings alone.
+    /// Returns the underlying socket. Use it only for socket options.
     pub fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(stream) => stream,
@@ -55,10 +52,7 @@ impl Stream {
         }
     }
 
-    /// Waits until there is something to read, which may be the end.
-    ///
-    /// # Errors
-    /// The connection is broken.
+    /// Waits for data or the end of the stream.
     pub async fn readable(&mut self) -> io::Result<()> {
         match self {
             Self::Plain(stream) => stream.readable().await,
@@ -66,10 +60,7 @@ impl Stream {
         }
     }
 
-    /// Reads what is there.
-    ///
-    /// # Errors
-    /// `WouldBlock`: nothing is; or the connection is broken.
+    /// Reads without waiting. Fails with `WouldBlock` if no data is available.
     pub fn try_read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(stream) => stream.try_read(into),
@@ -83,10 +74,7 @@ impl Stream {
         }
     }
 
-    /// Waits until more can be written; what waited has gone then.
-    ///
-    /// # Errors
-    /// The connection is broken.
+    /// Flushes buffered TLS data and waits until the socket is writable.
     pub async fn writable(&mut self) -> io::Result<()> {
         match self {
             Self::Plain(stream) => stream.writable().await,
@@ -97,15 +85,12 @@ impl Stream {
         }
     }
 
-    /// Writes what can be written now.
-    ///
-    /// # Errors
-    /// `WouldBlock`: nothing can; or the connection is broken.
+    /// Writes without waiting. Fails with `WouldBlock` if nothing can be written.
     pub fn try_write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
             Self::Plain(stream) => stream.try_write_vectored(parts),
             Self::Tls(session) => {
-                // Nobody waits: whoever wants to calls `writable`.
+                // No waker is needed: callers wait with `writable`.
                 let mut now = Context::from_waker(Waker::noop());
                 match Pin::new(&mut session.io).poll_write_vectored(&mut now, parts) {
                     Poll::Ready(written) => written,
@@ -115,10 +100,7 @@ impl Stream {
         }
     }
 
-    /// Waits until nothing is left in a buffer of TLS.
-    ///
-    /// # Errors
-    /// The connection is broken.
+    /// Flushes buffered TLS data.
     pub async fn flush_all(&mut self) -> io::Result<()> {
         match self {
             Self::Plain(_) => Ok(()),
@@ -126,15 +108,15 @@ impl Stream {
         }
     }
 
-    /// Closes it. With TLS the other end is told, which could not tell the end of a body from a broken connection otherwise.
+    /// Closes the connection. With TLS, sends `close_notify` so the peer can distinguish a complete body from a
+    /// truncated one.
     pub async fn close(mut self) {
         if let Self::Tls(session) = &mut self {
-            // Whoever does not hear it in time goes without.
-            let _ = tokio::time::timeout(CLOSE_LIMIT, session.io.shutdown()).await;
+            // Best effort.
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.io.shutdown()).await;
         }
     }
 
-    /// The two directions, to be used apart.
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         match self {
             Self::Plain(stream) => {
@@ -149,25 +131,19 @@ impl Stream {
     }
 }
 
-/// What is read of a connection.
 #[derive(Debug)]
 pub enum ReadHalf {
-    /// Without TLS.
     Plain(OwnedReadHalf),
-    /// With TLS.
     Tls(tokio::io::ReadHalf<TlsStream<TcpStream>>),
 }
 
-/// What is written to a connection.
 #[derive(Debug)]
 pub enum WriteHalf {
-    /// Without TLS.
     Plain(OwnedWriteHalf),
-    /// With TLS.
     Tls(tokio::io::WriteHalf<TlsStream<TcpStream>>),
 }
 
-/// Calls the same for whichever kind it is.
+/// Evaluates `$call` on the inner stream of either variant.
 macro_rules! either {
     ($this:expr, $stream:ident => $call:expr) => {
         match $this.get_mut() {
@@ -177,7 +153,7 @@ macro_rules! either {
     };
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for MaybeTlsStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(cx, into),
@@ -186,7 +162,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for MaybeTlsStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
@@ -220,7 +196,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
             Self::Tls(session) => {
-                // The other end may have gone without a word, which is no fault of this one.
+                // A peer that has already disconnected is not an error.
                 match ready!(Pin::new(&mut session.io).poll_shutdown(cx)) {
                     Err(error) if error.kind() == io::ErrorKind::NotConnected => Poll::Ready(Ok(())),
                     done => Poll::Ready(done),

@@ -1,4 +1,4 @@
-//! Both ends of a handshake: who is let in and who is believed.
+//! Tests of client and server certificate verification.
 
 use std::fs;
 use std::net::IpAddr;
@@ -9,7 +9,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::config::{
-    Allowed, CertAuth, ClientTls, Identity, KeyPairFiles, Listener, ListenerTls, MinVersion,
+    AllowedName, CertificateSource, ClientCertAuth, ClientTls, KeyPairFiles, ListenerKind, ListenerTls,
+    MinTlsVersion,
 };
 
 #[path = "../../../tests/common/certs.rs"]
@@ -22,15 +23,15 @@ fn files(pair: &Pair) -> KeyPairFiles {
 
 fn listener(pair: &Pair, ca: Option<&PathBuf>) -> ListenerTls {
     ListenerTls {
-        identity: Identity::Files(files(pair)),
+        identity: CertificateSource::Files(files(pair)),
         trusted_ca_file: ca.cloned(),
-        auth: if ca.is_some() { CertAuth::Required } else { CertAuth::Off },
-        names_users: true,
+        auth: if ca.is_some() { ClientCertAuth::Required } else { ClientCertAuth::Off },
+        common_name_is_user: true,
         crl_file: None,
         allowed: None,
         skip_address_check: false,
         cipher_suites: Vec::new(),
-        min_version: MinVersion::Tls12,
+        min_version: MinTlsVersion::Tls12,
         server_name: None,
         renewal_grace: std::time::Duration::ZERO,
     }
@@ -40,10 +41,10 @@ fn caller(ca: &std::path::Path, pair: Option<&Pair>) -> ClientTls {
     ClientTls { trusted_ca_file: Some(ca.into()), identity: pair.map(files), ..ClientTls::default() }
 }
 
-/// What either end says of a handshake that is followed by a byte each way.
+/// Runs a handshake, exchanges one byte each way, and returns the server's and the client's result.
 async fn meet(
-    server: &Server,
-    client: &Client,
+    server: &TlsServer,
+    client: &TlsClient,
     host: &str,
 ) -> (Result<Option<String>, String>, Result<(), String>) {
     let tcp = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
@@ -81,14 +82,14 @@ impl Scene {
         Self { folder, ours, theirs }
     }
 
-    fn server(&self, change: impl FnOnce(&mut ListenerTls)) -> Server {
+    fn server(&self, change: impl FnOnce(&mut ListenerTls)) -> TlsServer {
         let mut tls = listener(&self.ours.issue("store", &["127.0.0.1", "localhost"]), Some(&self.ours.file));
         change(&mut tls);
-        Server::new(tls, Listener::Clients, Vec::new()).unwrap()
+        TlsServer::new(tls, ListenerKind::Clients, Vec::new()).unwrap()
     }
 
-    fn client(&self, pair: Option<&Pair>) -> Client {
-        Client::new(&caller(&self.ours.file, pair)).unwrap()
+    fn client(&self, pair: Option<&Pair>) -> TlsClient {
+        TlsClient::new(&caller(&self.ours.file, pair)).unwrap()
     }
 }
 
@@ -119,7 +120,7 @@ async fn who_shows_a_good_certificate_is_let_in_and_others_hear_why_not() {
     }
 }
 
-/// In TLS 1.3 the other end believes that it was let in until it reads something.
+/// In TLS 1.3 a client learns of its rejection only on its first read.
 #[tokio::test]
 async fn who_is_refused_reads_why_although_a_request_is_on_its_way() {
     let scene = Scene::new();
@@ -147,22 +148,22 @@ async fn who_is_refused_reads_why_although_a_request_is_on_its_way() {
 #[tokio::test]
 async fn a_server_of_another_authority_or_for_another_host_is_not_believed() {
     let scene = Scene::new();
-    let server = scene.server(|tls| tls.auth = CertAuth::Off);
+    let server = scene.server(|tls| tls.auth = ClientCertAuth::Off);
     assert_eq!(meet(&server, &scene.client(None), "localhost").await.1, Ok(()));
     let error = meet(&server, &scene.client(None), "10.0.0.1").await.1.unwrap_err();
     assert!(error.contains("for another host"), "{error}");
-    let stranger = Client::new(&caller(&scene.theirs.file, None)).unwrap();
+    let stranger = TlsClient::new(&caller(&scene.theirs.file, None)).unwrap();
     let error = meet(&server, &stranger, "localhost").await.1.unwrap_err();
     assert!(error.contains("not of an authority that is trusted here"), "{error}");
-    // A name that is asked for counts instead of the host.
+    // `server_name` overrides the host.
     let named = ClientTls { server_name: Some("localhost".into()), ..caller(&scene.ours.file, None) };
-    assert_eq!(meet(&server, &Client::new(&named).unwrap(), "10.0.0.1").await.1, Ok(()));
+    assert_eq!(meet(&server, &TlsClient::new(&named).unwrap(), "10.0.0.1").await.1, Ok(()));
 }
 
 #[tokio::test]
 async fn certificates_are_optional_where_that_is_said_and_bad_ones_are_refused_all_the_same() {
     let scene = Scene::new();
-    let server = scene.server(|tls| tls.auth = CertAuth::Optional);
+    let server = scene.server(|tls| tls.auth = ClientCertAuth::Optional);
     assert_eq!(meet(&server, &scene.client(None), "127.0.0.1").await, (Ok(None), Ok(())));
     let strange = scene.theirs.issue("eve", &[]);
     assert!(meet(&server, &scene.client(Some(&strange)), "127.0.0.1").await.0.is_err());
@@ -178,7 +179,7 @@ async fn names_and_revocation_lists_decide_as_well() {
     assert!(meet(&server, &scene.client(Some(&good)), "127.0.0.1").await.0.is_ok());
     let (called, calling) = meet(&server, &scene.client(Some(&revoked)), "127.0.0.1").await;
     assert!(called.unwrap_err().contains("was revoked") && calling.unwrap_err().contains("was revoked"));
-    // A list of another authority answers for nobody here.
+    // A CRL from another CA does not cover these certificates.
     let strange = scene.theirs.revoke(&[8]);
     let server = scene.server(|tls| tls.crl_file = Some(strange));
     assert!(
@@ -189,10 +190,10 @@ async fn names_and_revocation_lists_decide_as_well() {
             .contains("no revocation list")
     );
     for (allowed, is_good) in [
-        (Allowed::CommonName("alice".into()), true),
-        (Allowed::CommonName("bob".into()), false),
-        (Allowed::Hostname("a.example".into()), true),
-        (Allowed::Hostname("b.example".into()), false),
+        (AllowedName::CommonName("alice".into()), true),
+        (AllowedName::CommonName("bob".into()), false),
+        (AllowedName::Hostname("a.example".into()), true),
+        (AllowedName::Hostname("b.example".into()), false),
     ] {
         let server = scene.server(|tls| tls.allowed = Some(allowed.clone()));
         assert_eq!(
@@ -219,7 +220,7 @@ async fn an_expired_certificate_is_let_in_for_its_renewal_as_long_as_that_is_all
 async fn new_files_count_from_the_next_handshake_on_and_broken_ones_do_not() {
     let scene = Scene::new();
     let shown = scene.ours.issue("first", &["127.0.0.1"]);
-    let server = Server::new(listener(&shown, None), Listener::Clients, Vec::new()).unwrap();
+    let server = TlsServer::new(listener(&shown, None), ListenerKind::Clients, Vec::new()).unwrap();
     let name = async || {
         let tcp = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = tcp.local_addr().unwrap();
@@ -253,13 +254,14 @@ async fn a_certificate_that_signs_itself_is_trusted_as_it_is() {
     let pair = Pair { cert: scene.folder.path().join("both.crt"), key: scene.folder.path().join("both.key") };
     fs::write(&pair.cert, params.self_signed(&key).unwrap().pem()).unwrap();
     fs::write(&pair.key, key.serialize_pem()).unwrap();
-    let server = Server::new(listener(&pair, Some(&pair.cert)), Listener::Clients, Vec::new()).unwrap();
-    let client = Client::new(&caller(&pair.cert, Some(&pair))).unwrap();
+    let server =
+        TlsServer::new(listener(&pair, Some(&pair.cert)), ListenerKind::Clients, Vec::new()).unwrap();
+    let client = TlsClient::new(&caller(&pair.cert, Some(&pair))).unwrap();
     assert_eq!(meet(&server, &client, "127.0.0.1").await, (Ok(Some("both".into())), Ok(())));
     assert!(meet(&server, &client, "127.0.0.2").await.1.unwrap_err().contains("for another host"));
 }
 
-/// Whoever has an authority's key could hide behind another one of their own making.
+/// Without these checks, the holder of a CA key could bypass its constraints by creating an intermediate CA.
 #[tokio::test]
 async fn an_authority_is_held_to_what_it_may_sign() {
     use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer};
@@ -283,7 +285,7 @@ async fn an_authority_is_held_to_what_it_may_sign() {
     let of_servers: Change = |a| a.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let of_callers: Change = |a| a.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let for_keys: Change = |a| a.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    // The root, those below it, and whether callers and servers are believed.
+    // Each case: root CA, intermediates, and whether clients and servers are accepted.
     for (case, (root, below, callers, servers)) in [
         (free, &[free][..], true, true),
         (alone, &[free], false, false),
@@ -314,8 +316,8 @@ async fn an_authority_is_held_to_what_it_may_sign() {
         fs::write(&pair.key, key.serialize_pem()).unwrap();
         let server = scene.server(|tls| tls.trusted_ca_file = Some(file.clone()));
         assert_eq!(meet(&server, &scene.client(Some(&pair)), "127.0.0.1").await.0.is_ok(), callers, "{case}");
-        let server = Server::new(listener(&pair, None), Listener::Clients, Vec::new()).unwrap();
-        let client = Client::new(&caller(&file, None)).unwrap();
+        let server = TlsServer::new(listener(&pair, None), ListenerKind::Clients, Vec::new()).unwrap();
+        let client = TlsClient::new(&caller(&file, None)).unwrap();
         assert_eq!(meet(&server, &client, "127.0.0.1").await.1.is_ok(), servers, "{case}");
     }
 }
@@ -327,7 +329,7 @@ async fn a_certificate_is_revoked_although_the_next_one_of_the_listener_is_broke
     let shown = scene.ours.issue("store", &["127.0.0.1"]);
     let list = scene.ours.revoke(&[7]);
     let tls = ListenerTls { crl_file: Some(list.clone()), ..listener(&shown, Some(&scene.ours.file)) };
-    let server = Server::new(tls, Listener::Clients, Vec::new()).unwrap();
+    let server = TlsServer::new(tls, ListenerKind::Clients, Vec::new()).unwrap();
     let client = scene.client(Some(&alice));
     assert!(meet(&server, &client, "127.0.0.1").await.0.is_ok());
     fs::write(&shown.cert, "broken").unwrap();
@@ -339,14 +341,14 @@ async fn a_certificate_is_revoked_although_the_next_one_of_the_listener_is_broke
 #[tokio::test]
 async fn a_member_calls_none_whose_name_it_would_not_let_in() {
     let scene = Scene::new();
-    let server = scene.server(|tls| tls.auth = CertAuth::Off);
+    let server = scene.server(|tls| tls.auth = ClientCertAuth::Off);
     for (name, is_good) in [("store", true), ("other", false)] {
-        let allowed = Some(Allowed::CommonName(name.into()));
+        let allowed = Some(AllowedName::CommonName(name.into()));
         let own = ListenerTls {
             allowed,
             ..listener(&scene.ours.issue("store", &["127.0.0.1"]), Some(&scene.ours.file))
         };
-        let client = Client::new(&own.of_caller()).unwrap();
+        let client = TlsClient::new(&own.client_tls()).unwrap();
         assert_eq!(meet(&server, &client, "127.0.0.1").await.1.is_ok(), is_good, "{name}");
     }
 }
@@ -359,7 +361,7 @@ async fn of_two_common_names_the_last_one_counts() {
     assert_eq!(meet(&server, &scene.client(Some(&both)), "127.0.0.1").await.0, Ok(Some("alice".into())));
 }
 
-/// What `openssl x509 -req` makes when nothing is said of extensions.
+/// `openssl x509 -req` creates version 1 certificates unless extensions are given.
 #[tokio::test]
 async fn callers_may_show_certificates_of_version_1_and_servers_may_not() {
     let data = |name: &str| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data/tls").join(name);
@@ -369,8 +371,8 @@ async fn callers_may_show_certificates_of_version_1_and_servers_may_not() {
     let client = scene.client(Some(&pair));
     assert_eq!(meet(&server, &client, "127.0.0.1").await, (Ok(Some("version-1".into())), Ok(())));
     assert!(meet(&scene.server(|_| {}), &client, "127.0.0.1").await.0.is_err(), "of another authority");
-    let server = Server::new(listener(&pair, None), Listener::Clients, Vec::new()).unwrap();
-    let client = Client::new(&caller(&data("ca.pem"), None)).unwrap();
+    let server = TlsServer::new(listener(&pair, None), ListenerKind::Clients, Vec::new()).unwrap();
+    let client = TlsClient::new(&caller(&data("ca.pem"), None)).unwrap();
     assert!(meet(&server, &client, "127.0.0.1").await.1.is_err());
 }
 
@@ -380,7 +382,8 @@ async fn members_are_let_in_from_where_their_certificates_say() {
     let store = scene.ours.issue("store", &["127.0.0.1"]);
     for (hosts, is_good) in [(&["127.0.0.1"][..], true), (&["10.0.0.9"], false), (&[], true)] {
         let server =
-            Server::new(listener(&store, Some(&scene.ours.file)), Listener::Peers, Vec::new()).unwrap();
+            TlsServer::new(listener(&store, Some(&scene.ours.file)), ListenerKind::Peers, Vec::new())
+                .unwrap();
         let client = scene.client(Some(&scene.ours.issue("member", hosts)));
         assert_eq!(meet(&server, &client, "127.0.0.1").await.0.is_ok(), is_good, "{hosts:?}");
     }
@@ -422,7 +425,7 @@ fn mistakes_in_files_are_named() {
         path
     };
     let refused = |pair: Pair| {
-        Server::new(listener(&pair, None), Listener::Clients, Vec::new()).unwrap_err().to_string()
+        TlsServer::new(listener(&pair, None), ListenerKind::Clients, Vec::new()).unwrap_err().to_string()
     };
     let mixed = refused(Pair { cert: one.cert.clone(), key: other.key.clone() });
     assert!(mixed.contains("is not the key of"), "{mixed}");

@@ -1,4 +1,4 @@
-//! Who is let in and who is believed: webpki's verification of chains, and what etcd's settings add to it.
+//! Certificate verification: webpki's chain validation plus the checks that etcd's settings require.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,41 +13,33 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
-use super::chain::{self, Purpose};
-use super::material::Material;
-use super::revocation::Revocations;
-use crate::config::{Allowed, CertAuth, ClientTls, ListenerTls};
+use super::chain::{self, KeyPurpose};
+use super::material::TlsMaterial;
+use super::revocation::RevocationLists;
+use crate::config::{AllowedName, ClientCertAuth, ClientTls, ListenerTls};
 use crate::trust::{Certificate, TrustError};
 
-/// Verifies those who call, as `tls` has it.
-///
-/// # Errors
-/// The authorities cannot be used.
-pub fn callers(
+pub fn client_verifier(
     tls: &ListenerTls,
     provider: &Arc<CryptoProvider>,
-    material: &Material,
+    material: &TlsMaterial,
 ) -> Result<Arc<dyn ClientCertVerifier>, TrustError> {
     let Some(trusted) = &material.trusted else { return Ok(WebPkiClientVerifier::no_client_auth()) };
     let mut builder = WebPkiClientVerifier::builder_with_provider(trusted.roots.clone(), provider.clone());
-    if tls.auth == CertAuth::Optional {
+    if tls.auth == ClientCertAuth::Optional {
         builder = builder.allow_unauthenticated();
     }
     let chains = builder.build().map_err(|error| TrustError::Setup(error.to_string()))?;
-    let own = Own::new(material, Purpose::Calling, tls.allowed.clone());
+    let own = ExtraChecks::new(material, KeyPurpose::ClientAuth, tls.allowed.clone());
     let algorithms = provider.signature_verification_algorithms;
-    Ok(Arc::new(Callers { chains, own, grace: tls.renewal_grace, algorithms }))
+    Ok(Arc::new(ClientVerifier { chains, extra: own, grace: tls.renewal_grace, algorithms }))
 }
 
-/// Verifies those who are called, as `tls` has it.
-///
-/// # Errors
-/// The authorities cannot be used.
-pub fn called(
+pub fn server_verifier(
     tls: &ClientTls,
     provider: &Arc<CryptoProvider>,
-    material: &Material,
-) -> Result<Called, TrustError> {
+    material: &TlsMaterial,
+) -> Result<ServerVerifier, TrustError> {
     let name = |name: &String| {
         let unusable = |_| TrustError::Setup(format!("server_name \"{name}\" is no host name"));
         ServerName::try_from(name.clone()).map_err(unusable)
@@ -57,65 +49,69 @@ pub fn called(
         WebPkiServerVerifier::builder_with_provider(trusted.roots.clone(), provider.clone()).build()
     });
     let chains = chains.transpose().map_err(|error| TrustError::Setup(error.to_string()))?;
-    Ok(Called { chains, own: Own::new(material, Purpose::Serving, tls.allowed.clone()), name })
+    Ok(ServerVerifier {
+        chains,
+        extra: ExtraChecks::new(material, KeyPurpose::ServerAuth, tls.allowed.clone()),
+        name,
+    })
 }
 
-/// What is looked at beside the chain.
+/// Checks beyond webpki's: CA constraints, CRLs and allowed names.
 #[derive(Debug)]
-struct Own {
-    /// Trusted as they are, also where they are no authorities: a certificate that signs itself is often both.
+struct ExtraChecks {
+    /// Certificates of the CA file. Each is also accepted as a leaf, since a self-signed certificate often serves as
+    /// both.
     certificates: Vec<CertificateDer<'static>>,
-    revocations: Revocations,
-    purpose: Purpose,
-    allowed: Option<Allowed>,
+    revocations: RevocationLists,
+    purpose: KeyPurpose,
+    allowed: Option<AllowedName>,
 }
 
-impl Own {
-    fn new(material: &Material, purpose: Purpose, allowed: Option<Allowed>) -> Self {
+impl ExtraChecks {
+    fn new(material: &TlsMaterial, purpose: KeyPurpose, allowed: Option<AllowedName>) -> Self {
         let certificates = material.trusted.as_ref().map(|trusted| trusted.certificates.clone());
         let revocations = material.revocations.clone();
         Self { certificates: certificates.unwrap_or_default(), revocations, purpose, allowed }
     }
 
-    /// Looks at everything but what webpki has looked at.
     fn check(&self, leaf: &CertificateDer<'_>, between: &[CertificateDer<'_>]) -> Result<(), Error> {
         if !self.certificates.iter().any(|known| **known == **leaf)
-            && !chain::is_good(leaf, between, &self.certificates, self.purpose)
+            && !chain::has_valid_chain(leaf, between, &self.certificates, self.purpose)
         {
             return Err(refused(CertificateError::UnknownIssuer));
         }
         self.revocations.check(leaf, between).map_err(refused)?;
-        match self.lets_in(leaf) {
+        match self.is_allowed(leaf) {
             true => Ok(()),
             false => Err(refused(CertificateError::ApplicationVerificationFailure)),
         }
     }
 
-    fn lets_in(&self, leaf: &CertificateDer<'_>) -> bool {
+    fn is_allowed(&self, leaf: &CertificateDer<'_>) -> bool {
         let Some(allowed) = &self.allowed else { return true };
         Certificate::read(leaf).is_ok_and(|leaf| match allowed {
-            Allowed::CommonName(name) => leaf.common_name.as_ref() == Some(name),
-            Allowed::Hostname(name) => match name.parse() {
+            AllowedName::CommonName(name) => leaf.common_name.as_ref() == Some(name),
+            AllowedName::Hostname(name) => match name.parse() {
                 Ok(address) => leaf.addresses.contains(&address),
                 Err(_) => leaf.is_for_host(name),
             },
         })
     }
 
-    /// Whether a certificate is itself one of those that are trusted, and valid now.
-    fn trusts(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
+    /// Whether `leaf` is valid at `now` and is either in the CA file or an X.509 v1 certificate signed by a trusted CA.
+    fn is_directly_trusted(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        let is_valid = |leaf: Certificate| leaf.not_before <= now && !leaf.has_ended(now);
+        let is_valid = |leaf: Certificate| leaf.not_before <= now && !leaf.is_expired(now);
         let is_for_this =
             |der| X509Certificate::from_der(der).is_ok_and(|(_, leaf)| self.purpose.is_covered_by(&leaf));
         let is_known = self.certificates.iter().any(|known| **known == **leaf) && is_for_this(leaf);
         (is_known || self.has_signed(leaf)) && Certificate::read(leaf).is_ok_and(is_valid)
     }
 
-    /// Whether a certificate of version 1 is signed by one of the authorities. OpenSSL makes such ones unless it is told
-    /// otherwise, and webpki takes none.
+    /// Whether `leaf` is an X.509 v1 certificate signed by a trusted CA. OpenSSL creates these by default, and webpki
+    /// rejects them.
     fn has_signed(&self, leaf: &CertificateDer<'_>) -> bool {
-        let Some(leaf) = of_version_1(leaf) else { return false };
+        let Some(leaf) = parse_v1(leaf) else { return false };
         let authorities = self.certificates.iter().filter_map(|der| X509Certificate::from_der(der).ok());
         authorities.map(|(_, authority)| authority).any(|authority| {
             authority.subject().as_raw() == leaf.issuer().as_raw()
@@ -124,8 +120,8 @@ impl Own {
     }
 }
 
-/// A certificate, if it is one of version 1: those have no extensions, and are good for callers alone.
-fn of_version_1<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+/// Parses `der` if it is an X.509 v1 certificate. These have no extensions and work only as client certificates.
+fn parse_v1<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     (certificate.version() == X509Version::V1).then_some(certificate)
 }
@@ -135,14 +131,14 @@ fn refused(error: CertificateError) -> Error {
 }
 
 #[derive(Debug)]
-struct Callers {
+struct ClientVerifier {
     chains: Arc<dyn ClientCertVerifier>,
-    own: Own,
+    extra: ExtraChecks,
     grace: Duration,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Callers {
+impl ClientVerifier {
     fn chain(
         &self,
         leaf: &CertificateDer<'_>,
@@ -151,14 +147,14 @@ impl Callers {
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.chains.verify_client_cert(leaf, between, now);
         let Err(error) = verified else { return verified };
-        if self.own.trusts(leaf, now) {
+        if self.extra.is_directly_trusted(leaf, now) {
             return Ok(ClientCertVerified::assertion());
         }
         let has_expired = matches!(
             error,
             Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. })
         );
-        // It is let in as one that has ended, which is good for its renewal alone.
+        // Within the grace period an expired certificate passes the handshake, but it authorizes only its own renewal.
         let ended = Certificate::read(leaf).ok().and_then(|leaf| u64::try_from(leaf.not_after).ok());
         match ended {
             Some(ended) if has_expired && now.as_secs() <= ended.saturating_add(self.grace.as_secs()) => {
@@ -170,7 +166,7 @@ impl Callers {
     }
 }
 
-impl ClientCertVerifier for Callers {
+impl ClientCertVerifier for ClientVerifier {
     fn offer_client_auth(&self) -> bool {
         self.chains.offer_client_auth()
     }
@@ -190,7 +186,7 @@ impl ClientCertVerifier for Callers {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.chain(leaf, between, now)?;
-        self.own.check(leaf, between)?;
+        self.extra.check(leaf, between)?;
         Ok(verified)
     }
 
@@ -209,7 +205,7 @@ impl ClientCertVerifier for Callers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match of_version_1(cert) {
+        match parse_v1(cert) {
             Some(cert) => {
                 let key = SubjectPublicKeyInfoDer::from(cert.public_key().raw);
                 rustls::crypto::verify_tls13_signature_with_raw_key(message, &key, dss, &self.algorithms)
@@ -223,17 +219,16 @@ impl ClientCertVerifier for Callers {
     }
 }
 
-/// Verifies those who are called.
 #[derive(Debug)]
-pub struct Called {
-    /// Nobody is verified without.
+pub struct ServerVerifier {
+    /// `None` disables verification.
     chains: Option<Arc<WebPkiServerVerifier>>,
-    own: Own,
+    extra: ExtraChecks,
     name: Option<ServerName<'static>>,
 }
 
-impl Called {
-    /// Whether `host` is at the other end, as its certificate has it; else why not.
+impl ServerVerifier {
+    /// Verifies the server's certificate for `host`, or for the configured server name if there is one.
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -245,12 +240,12 @@ impl Called {
         let Some(chains) = &self.chains else { return Ok(ServerCertVerified::assertion()) };
         let name = self.name.as_ref().unwrap_or(host);
         if let Err(error) = chains.verify_server_cert(leaf, between, name, ocsp, now) {
-            if !self.own.trusts(leaf, now) {
+            if !self.extra.is_directly_trusted(leaf, now) {
                 return Err(error);
             }
             rustls::client::verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         }
-        self.own.check(leaf, between)?;
+        self.extra.check(leaf, between)?;
         Ok(ServerCertVerified::assertion())
     }
 }

@@ -76,7 +76,7 @@ fn start_with_settings(machine: &mut Machine, url: &str, overrides: &str) {
     let info = serde_json::json!({ "id": machine.name, "hostname": machine.name, "boot_id": machine.boot });
     let info = serde_json::from_value(info).expect("a machine");
     let (client, systemd) = (client_with(url, Duration::from_secs(5)), Systemd::new(machine.systemd.clone()));
-    let (metrics, stop) = (agent::Metrics::new().expect("metrics"), CancellationToken::new());
+    let (metrics, stop) = (agent::AgentMetrics::new().expect("metrics"), CancellationToken::new());
     let token = stop.clone();
     let run = async move { agent::run(&settings, client, systemd, info, metrics, token).await };
     machine.agent = Some((stop, tokio::task::spawn_local(run)));
@@ -215,7 +215,7 @@ fn an_agent_whose_first_status_query_fails_keeps_its_units_and_heartbeats() {
         let (client, mut machine) = (client(&etcd), Machine::new("m1"));
         let (settings, keys) =
             ("beats = ['host.service']", [BEAT_KEY, "/muster/machines/m1/beats/host.service"]);
-        machine.systemd.set(&name("host.service"), "active");
+        machine.systemd.set_active_state(&name("host.service"), "active");
         start_with_settings(&mut machine, &etcd.url(), settings);
         launch(&client, "a.service", BEATING).await;
         for key in keys {
@@ -245,7 +245,7 @@ fn a_unit_whose_job_panics_is_retried() {
         wait_for_state(&client, "a.service", "active").await;
         // The state of a failed unit is published only after the job that reads its journal.
         machine.systemd.panic_once("last_lines");
-        machine.systemd.set(&name("a.service"), "failed");
+        machine.systemd.set_active_state(&name("a.service"), "failed");
         wait_for_state(&client, "a.service", "failed").await;
     });
 }
@@ -259,11 +259,11 @@ fn a_unit_change_that_overflows_the_signal_queue_is_noticed() {
         let other = name("other.service");
         for _ in 0..20 {
             tokio::time::sleep(Duration::from_millis(1)).await;
-            machine.systemd.set(&other, "active");
+            machine.systemd.set_active_state(&other, "active");
             tokio::task::yield_now().await;
         }
-        machine.systemd.set(&name("a.service"), "inactive");
-        (0..10_000).for_each(|_| machine.systemd.set(&other, "active"));
+        machine.systemd.set_active_state(&name("a.service"), "inactive");
+        (0..10_000).for_each(|_| machine.systemd.set_active_state(&other, "active"));
         wait_for_state(&client, "a.service", "inactive").await;
     });
 }

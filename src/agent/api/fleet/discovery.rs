@@ -1,9 +1,8 @@
-//! What the API looks like, as a document of Google's discovery v1 <https://developers.google.com/discovery/v1/reference>: clients are made
-//! from it. They put the address that they use in the place of `$ENDPOINT`, as with fleet.
+//! The API's discovery document <https://developers.google.com/discovery/v1/reference>, from which clients are
+//! generated. As with fleet, clients replace `$ENDPOINT` with the address that they use.
 
 use serde_json::{Value, json};
 
-/// The document.
 pub fn document() -> Value {
     let page = |of: &str, name: &str| {
         let items = json!({ "type": "array", "items": { "$ref": of } });
@@ -53,13 +52,13 @@ pub fn document() -> Value {
             } },
             "Units": { "methods": {
                 "List": method("Unit.List", "GET", "units", &next, Some("UnitPage")),
-                "Get": of_unit("Unit.Get", "GET", "units", Some("Unit")),
-                "Delete": of_unit("Unit.Delete", "DELETE", "units", None),
-                "Set": with_body(of_unit("Unit.Set", "PUT", "units", None)),
+                "Get": unit_method("Unit.Get", "GET", "units", Some("Unit")),
+                "Delete": unit_method("Unit.Delete", "DELETE", "units", None),
+                "Set": with_body(unit_method("Unit.Set", "PUT", "units", None)),
             } },
             "UnitState": { "methods": {
                 "List": method("UnitState.List", "GET", "state", &filters, Some("UnitStatePage")),
-                "Get": of_unit("UnitState.Get", "GET", "state", Some("UnitState")),
+                "Get": unit_method("UnitState.Get", "GET", "state", Some("UnitState")),
             } },
         },
     })
@@ -86,8 +85,8 @@ fn method(id: &str, verb: &str, path: &str, parameters: &Value, answer: Option<&
     method
 }
 
-/// A method about one unit, which the path names.
-fn of_unit(id: &str, verb: &str, path: &str, answer: Option<&str>) -> Value {
+/// Describes a method that takes a unit name as a path parameter.
+fn unit_method(id: &str, verb: &str, path: &str, answer: Option<&str>) -> Value {
     let name = json!({ "unitName": parameter("path") });
     let mut method = method(id, verb, &format!("{path}/{{unitName}}"), &name, answer);
     method["parameterOrder"] = json!(["unitName"]);

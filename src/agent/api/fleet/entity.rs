@@ -1,4 +1,4 @@
-//! What fleet's API speaks of, as JSON (fleet's `schema/v1.json`), and unit files as lists of options.
+//! JSON types of fleet's API (`schema/v1.json`), and conversion between unit files and option lists.
 
 use std::collections::BTreeMap;
 
@@ -7,49 +7,42 @@ use serde::{Deserialize, Serialize};
 use crate::ids::MachineId;
 use crate::model::unitfile::is_continued;
 
-/// A unit that somebody has submitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Unit {
-    /// What its machine has done: `inactive`, `loaded` or `launched`; none for one that runs everywhere.
+pub struct FleetApiUnit {
+    /// `inactive`, `loaded` or `launched`; `None` for a global unit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current_state: Option<String>,
-    /// What is wanted of it, in the same words.
+    /// `inactive`, `loaded` or `launched`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub desired_state: Option<String>,
-    /// Where it is placed.
     #[serde(rename = "machineID", skip_serializing_if = "Option::is_none")]
     pub machine_id: Option<MachineId>,
-    /// Its name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Its file.
+    /// Contents of the unit file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub options: Option<Vec<UnitOption>>,
 }
 
-/// A line of a unit file.
+/// One `name=value` line of a unit file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UnitOption {
-    /// Left of `=`.
     pub name: String,
-    /// The section that it stands in.
     pub section: String,
-    /// Right of `=`, with the ends of lines that a backslash continues.
+    /// Continuation lines keep their backslashes and newlines.
     pub value: String,
 }
 
-/// What a machine's systemd says of a unit.
+/// State of a unit in one machine's systemd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct UnitState {
-    /// SHA-1 of its file.
+pub struct FleetApiUnitState {
+    /// SHA-1 of the unit file.
     pub hash: String,
-    /// The machine.
     #[serde(rename = "machineID")]
     pub machine_id: MachineId,
-    /// The unit.
     pub name: String,
     /// `active`, `failed`, …
     pub systemd_active_state: String,
@@ -59,23 +52,20 @@ pub struct UnitState {
     pub systemd_sub_state: String,
 }
 
-/// A machine that is there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Machine {
-    /// Its id.
+pub struct FleetApiMachine {
     pub id: MachineId,
-    /// What units choose it by.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
-    /// Its first address.
+    /// The machine's first address.
     #[serde(rename = "primaryIP", skip_serializing_if = "Option::is_none")]
     pub primary_ip: Option<String>,
 }
 
-/// A unit file's options, line by line as fleet's clients read it (go-systemd's `unit/deserialize.go`): they compare these with files of
-/// their own.
-pub fn options(text: &str) -> Vec<UnitOption> {
+/// Parses a unit file as go-systemd's `unit/deserialize.go` does, because fleet clients compare the result with their
+/// local files.
+pub fn parse_options(text: &str) -> Vec<UnitOption> {
     let mut options = Vec::new();
     let mut section = String::new();
     let mut lines = text.trim_start_matches('\u{feff}').lines();
@@ -89,7 +79,7 @@ pub fn options(text: &str) -> Vec<UnitOption> {
         } else if let Some((name, value)) = begin.split_once('=') {
             let mut value = value.to_string();
             while is_continued(&value) {
-                // As systemd has it, a comment in between belongs to nothing.
+                // Like systemd, skip comments between continuation lines.
                 let Some(next) = lines.find(|next| !is_comment(next)) else { break };
                 value.push('\n');
                 value.push_str(next);
@@ -105,12 +95,12 @@ fn is_comment(line: &str) -> bool {
     line.trim_start().starts_with(['#', ';'])
 }
 
-/// The unit file that options make, as fleet's clients write it (go-systemd's `unit/serialize.go`): section by section, in the order in
-/// which those are named first.
+/// Formats options as a unit file, as go-systemd's `unit/serialize.go` does: grouped by section, in order of first
+/// appearance.
 ///
 /// # Errors
-/// An option that would be more than one, or none, in words.
-pub fn text(options: &[UnitOption]) -> Result<String, String> {
+/// An option would not parse back as exactly one option.
+pub fn format_options(options: &[UnitOption]) -> Result<String, String> {
     let mut sections: Vec<(&str, String)> = Vec::new();
     let mut places = BTreeMap::new();
     for UnitOption { name, section, value } in options {
@@ -124,7 +114,7 @@ pub fn text(options: &[UnitOption]) -> Result<String, String> {
         let mut lines = value.split('\n');
         let last = lines.next_back().unwrap_or_default();
         let is_broken = lines.any(|line| !is_continued(line)) || is_continued(last);
-        // A line that systemd passes over, or takes for the end of another.
+        // systemd would skip a comment line, and may treat a control character as a line end.
         let is_hidden = value.split('\n').skip(1).any(is_comment)
             || value.contains(|c: char| c.is_control() && !"\n\t".contains(c));
         if is_broken || is_hidden {
@@ -152,7 +142,7 @@ mod tests {
     fn a_file_becomes_options_and_these_the_same_file() {
         let file =
             "[Unit]\nDescription=a = b\n\n[Service]\nExecStart=/bin/sh -c \\\n  'exit 0'\nExecStart=\n";
-        let all = options(file);
+        let all = parse_options(file);
         assert_eq!(
             all,
             [
@@ -161,12 +151,12 @@ mod tests {
                 option("Service", "ExecStart", ""),
             ]
         );
-        assert_eq!(text(&all).unwrap(), file);
+        assert_eq!(format_options(&all).unwrap(), file);
     }
 
     #[test]
     fn a_comment_within_a_command_ends_nothing() {
-        let all = options("[Service]\nExecStart=run \\\n# ports\n -p 80 \\\n nginx\nRestart=always\n");
+        let all = parse_options("[Service]\nExecStart=run \\\n# ports\n -p 80 \\\n nginx\nRestart=always\n");
         assert_eq!(
             all,
             [
@@ -179,9 +169,9 @@ mod tests {
     #[test]
     fn comments_blanks_and_sections_that_come_again_do_not_count() {
         let file = "# a=b\n[A]\n ; x=y\n  k = v \n[B]\r\nb=1\n[A]\nz=2\n";
-        let all = options(file);
+        let all = parse_options(file);
         assert_eq!(all, [option("A", "k", "v"), option("B", "b", "1"), option("A", "z", "2")]);
-        assert_eq!(text(&all).unwrap(), "[A]\nk=v\nz=2\n\n[B]\nb=1\n");
+        assert_eq!(format_options(&all).unwrap(), "[A]\nk=v\nz=2\n\n[B]\nb=1\n");
     }
 
     #[test]
@@ -197,14 +187,14 @@ mod tests {
             option("A", "a", "b\rAlias=dbus.service"),
             option("A", "[B]", "b"),
         ] {
-            assert!(text(std::slice::from_ref(&bad)).is_err(), "{bad:?}");
+            assert!(format_options(std::slice::from_ref(&bad)).is_err(), "{bad:?}");
         }
     }
 
     #[test]
     fn an_escaped_backslash_and_a_byte_order_mark_hide_no_section() {
-        let all = options("\u{feff}[A]\na=b\\\\\n[B]\nc=d");
+        let all = parse_options("\u{feff}[A]\na=b\\\\\n[B]\nc=d");
         assert_eq!(all, [option("A", "a", r"b\\"), option("B", "c", "d")]);
-        assert_eq!(options(&text(&all).unwrap()), all);
+        assert_eq!(parse_options(&format_options(&all).unwrap()), all);
     }
 }

@@ -1,47 +1,46 @@
-//! `PATCH /machines`: metadata set at run time, as a list like RFC 6902's.
+//! `PATCH /machines`: changes machine metadata with a list of operations in the style of RFC 6902.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::problem::Problem;
+use super::error::AgentApiError;
 use crate::client::Client;
 use crate::ids::MachineId;
-use crate::model::{self, MACHINES, MachineKey, SETTINGS, machine_key};
-use crate::registry::set_machine;
+use crate::model::{self, MACHINE_SETTINGS, MACHINES, MachineKey, parse_machine_key};
+use crate::registry::update_machine_settings;
 
-/// One entry of the list.
 #[derive(Debug, Deserialize)]
-struct Operation {
+struct PatchOperation {
     #[serde(default)]
     op: String,
     #[serde(default)]
     path: String,
-    /// The value itself, as fleet's documentation has it, or `{"value":"…"}`, as its server takes it.
+    /// Either a string, as fleet documents it, or `{"value":"…"}`, as fleet's server expects it.
     #[serde(default)]
     value: Value,
 }
 
-/// New values of a machine's metadata; an empty one hides what the machine's configuration says.
-type Changes = BTreeMap<MachineId, BTreeMap<String, String>>;
+/// New metadata values by machine. An empty value masks the one in the machine's configuration.
+type MetadataChanges = BTreeMap<MachineId, BTreeMap<String, String>>;
 
-/// Carries out a list of changes: all those of a machine at once, and none if one of them makes no sense.
+/// Validates all operations, then applies them atomically per machine.
 ///
 /// # Errors
-/// As fleet refuses it; a machine that nobody knows.
-pub async fn patch(client: &Client, body: &[u8]) -> Result<(), Problem> {
-    let changes = read(body)?;
-    let (machines, settings) = tokio::try_join!(client.tree(MACHINES), client.tree(SETTINGS))?;
+/// An operation is invalid or names an unknown machine.
+pub async fn patch(client: &Client, body: &[u8]) -> Result<(), AgentApiError> {
+    let changes = parse_patch(body)?;
+    let (machines, settings) = tokio::try_join!(client.tree(MACHINES), client.tree(MACHINE_SETTINGS))?;
     for id in changes.keys() {
         let is_there =
-            machines.files.keys().any(|key| machine_key(key) == Some((id.clone(), MachineKey::Info)));
-        if !is_there && !settings.files.contains_key(&model::settings(id)) {
-            return Err(Problem::missing(format!("machine {id} does not exist")));
+            machines.files.keys().any(|key| parse_machine_key(key) == Some((id.clone(), MachineKey::Info)));
+        if !is_there && !settings.files.contains_key(&model::machine_settings_key(id)) {
+            return Err(AgentApiError::not_found(format!("machine {id} does not exist")));
         }
     }
     for (id, changes) in changes {
-        set_machine(client, &id, |settings| {
+        update_machine_settings(client, &id, |settings| {
             let before = settings.metadata.clone();
             settings.metadata.extend(changes.clone());
             before != settings.metadata
@@ -51,15 +50,16 @@ pub async fn patch(client: &Client, body: &[u8]) -> Result<(), Problem> {
     Ok(())
 }
 
-fn read(body: &[u8]) -> Result<Changes, Problem> {
-    let operations: Vec<Operation> = serde_json::from_slice(body)
-        .map_err(|error| Problem::bad(format!("unable to decode body: {error}")))?;
-    let mut changes = Changes::new();
-    for Operation { op, path, value } in operations {
+fn parse_patch(body: &[u8]) -> Result<MetadataChanges, AgentApiError> {
+    let operations: Vec<PatchOperation> = serde_json::from_slice(body)
+        .map_err(|error| AgentApiError::bad_request(format!("unable to decode body: {error}")))?;
+    let mut changes = MetadataChanges::new();
+    for PatchOperation { op, path, value } in operations {
         if !["add", "remove", "replace"].contains(&op.as_str()) {
-            return Err(Problem::bad("invalid op: expect add, remove, or replace"));
+            return Err(AgentApiError::bad_request("invalid op: expect add, remove, or replace"));
         }
-        let (id, key) = place(&path).ok_or_else(|| Problem::bad("machine metadata path invalid"))?;
+        let (id, key) =
+            parse_path(&path).ok_or_else(|| AgentApiError::bad_request("machine metadata path invalid"))?;
         let value = match &value {
             _ if op == "remove" => "",
             Value::String(text) => text,
@@ -67,15 +67,15 @@ fn read(body: &[u8]) -> Result<Changes, Problem> {
             _ => "",
         };
         if op != "remove" && value.is_empty() {
-            return Err(Problem::bad("invalid value: add and replace require a value"));
+            return Err(AgentApiError::bad_request("invalid value: add and replace require a value"));
         }
         changes.entry(id).or_default().insert(key.into(), value.into());
     }
     Ok(changes)
 }
 
-/// Machine and key of `/ID/metadata/KEY`.
-fn place(path: &str) -> Option<(MachineId, &str)> {
+/// Parses `/ID/metadata/KEY`.
+fn parse_path(path: &str) -> Option<(MachineId, &str)> {
     let (id, key) = path.strip_prefix('/')?.split_once("/metadata/")?;
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     (!key.is_empty() && key.bytes().all(is_plain)).then_some(())?;
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn values_are_taken_as_documented_and_as_fleet_takes_them() {
-        let changes = read(
+        let changes = parse_patch(
             br#"[{"op":"add","path":"/m1/metadata/a","value":"1"},{"op":"replace","path":"/m1/metadata/b","value":{"value":"2"}},
                 {"op":"remove","path":"/m2/metadata/c"}]"#,
         );
@@ -110,7 +110,7 @@ mod tests {
             (r#"[{"op":"add","path":"/m/metadata/a/b","value":"1"}]"#, "machine metadata path invalid"),
             (r#"[{"op":"add","path":"/m/metadata/a"}]"#, "invalid value: add and replace require a value"),
         ] {
-            let problem = read(body.as_bytes()).unwrap_err();
+            let problem = parse_patch(body.as_bytes()).unwrap_err();
             assert!(problem.status == 400 && problem.message.starts_with(why), "{body}: {problem:?}");
         }
     }

@@ -1,67 +1,67 @@
-//! fleet's HTTP API v1 (its `Documentation/api-v1.md` and `api/`): paths, status codes and words are fleet's, for what was written for it.
-//! Lists are of one moment and have no empty last page, every value is checked, and nothing that is asked for breaks the connection.
+//! fleet's HTTP API v1 (`Documentation/api-v1.md` and `api/` in fleet), with fleet's paths, status codes and messages.
+//!
+//! Lists are snapshots and have no empty last page. All input is validated, and no request aborts the connection.
 
 mod discovery;
 pub mod entity;
+mod error;
 mod machines;
 mod page;
-mod problem;
 mod read;
 mod write;
 
-pub(super) use page::Pages;
-pub(super) use problem::Problem;
+pub(super) use error::AgentApiError;
+pub(super) use page::ListCache;
 
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, SERVER};
 use hyper::{Method, Request, Response, StatusCode};
 use url::form_urlencoded;
 
-use super::Api;
+use super::AgentApi;
 use crate::client::Client;
 use crate::serve;
-use page::Kind;
+use page::FleetListKind;
 
-/// Where the API lies, and where it lay before it had a version.
+/// The current and the legacy path prefix of the API.
 const PREFIXES: [&str; 2] = ["/fleet/v1", "/v1-alpha"];
 
-/// The version of fleet that it is the API of.
+/// Value of the `Server` header: the fleet version whose API is implemented.
 const SERVER_NAME: &str = "fleetd/1.0.0";
 
-/// Answers one request.
-pub(super) async fn answer(api: &Api, request: &Request<Bytes>) -> Response<String> {
+pub(super) async fn handle(api: &AgentApi, request: &Request<Bytes>) -> Response<String> {
     let mut response = match route(api, request).await {
         Ok(response) => response,
-        Err(problem) => problem.answer(),
+        Err(problem) => problem.response(),
     };
     response.headers_mut().insert(SERVER, HeaderValue::from_static(SERVER_NAME));
     response
 }
 
-async fn route(api: &Api, request: &Request<Bytes>) -> Result<Response<String>, Problem> {
+async fn route(api: &AgentApi, request: &Request<Bytes>) -> Result<Response<String>, AgentApiError> {
     let path = request.uri().path();
     let inner = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
-    let (method, client) = (request.method(), api.clients.of(request).await?);
+    let (method, client) = (request.method(), api.clients.for_request(request).await?);
     let Some(inner) = inner else {
         let status = if path == "/" { StatusCode::METHOD_NOT_ALLOWED } else { StatusCode::NOT_FOUND };
-        return Err(Problem::new(status, ""));
+        return Err(AgentApiError::new(status, ""));
     };
     let Some(inner) = inner.strip_prefix('/').filter(|inner| !inner.is_empty()) else {
-        return Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, ""));
+        return Err(AgentApiError::new(StatusCode::METHOD_NOT_ALLOWED, ""));
     };
-    let decoded = decode(inner);
+    let decoded = percent_decode(inner);
     match decoded.split_once('/') {
         None => collection(api, &client, &decoded, method, request).await,
         Some(("units", name)) if is_item(name) => unit(&client, name, method, request).await,
         Some(("state", name)) if is_item(name) => {
-            only(method, &[Method::GET])?;
+            require_method(method, &[Method::GET])?;
             let found = match name.parse() {
                 Ok(unit) => read::state(&client, &unit).await?,
                 Err(_) => None,
             };
-            document(&found.ok_or_else(|| Problem::missing("unit state does not exist"))?)
+            document(&found.ok_or_else(|| AgentApiError::not_found("unit state does not exist"))?)
         }
-        Some(_) => Err(Problem::missing("")),
+        Some(_) => Err(AgentApiError::not_found("")),
     }
 }
 
@@ -69,20 +69,19 @@ fn is_item(name: &str) -> bool {
     !name.is_empty() && !name.contains('/')
 }
 
-/// A path's characters as they are meant.
-fn decode(path: &str) -> String {
-    // Neither a plus nor what parts a form's fields means anything in a path.
+fn percent_decode(path: &str) -> String {
+    // Escape the characters that are special in a form but not in a path.
     let text = path.replace('+', "%2B").replace('&', "%26").replace('=', "%3D");
     form_urlencoded::parse(text.as_bytes()).next().map(|(name, _)| name.into_owned()).unwrap_or_default()
 }
 
 async fn collection(
-    api: &Api,
+    api: &AgentApi,
     client: &Client,
     name: &str,
     method: &Method,
     request: &Request<Bytes>,
-) -> Result<Response<String>, Problem> {
+) -> Result<Response<String>, AgentApiError> {
     let query = request.uri().query().unwrap_or_default().as_bytes();
     let parameter = |name: &str| {
         let mut pairs = form_urlencoded::parse(query);
@@ -95,30 +94,30 @@ async fn collection(
     let token = token.as_deref();
     let page = match name {
         "units" => {
-            only(method, &[Method::GET])?;
-            api.pages.page(Kind::Units, token, async || read::units(client).await).await?
+            require_method(method, &[Method::GET])?;
+            api.pages.page(FleetListKind::Units, token, async || read::units(client).await).await?
         }
         "state" => {
-            only(method, &[Method::GET])?;
+            require_method(method, &[Method::GET])?;
             let (unit, machine) = (parameter("unitName"), parameter("machineID"));
             let read = async || read::states(client, unit.as_deref(), machine.as_deref()).await;
-            api.pages.page(Kind::States, token, read).await?
+            api.pages.page(FleetListKind::States, token, read).await?
         }
         "machines" if method == Method::PATCH => {
             machines::patch(client, request.body()).await?;
             return Ok(empty(StatusCode::NO_CONTENT));
         }
         "machines" => {
-            only(method, &[Method::GET, Method::PATCH])?;
-            api.pages.page(Kind::Machines, token, async || read::machines(client).await).await?
+            require_method(method, &[Method::GET, Method::PATCH])?;
+            api.pages.page(FleetListKind::Machines, token, async || read::machines(client).await).await?
         }
         "discovery" => {
             if method != Method::GET {
-                return Err(Problem::bad("only HTTP GET supported against this resource"));
+                return Err(AgentApiError::bad_request("only HTTP GET supported against this resource"));
             }
-            return Ok(serve::json(StatusCode::OK, &discovery::document()));
+            return Ok(serve::json_response(StatusCode::OK, &discovery::document()));
         }
-        _ => return Err(Problem::missing("")),
+        _ => return Err(AgentApiError::not_found("")),
     };
     Ok(json(page))
 }
@@ -128,18 +127,18 @@ async fn unit(
     name: &str,
     method: &Method,
     request: &Request<Bytes>,
-) -> Result<Response<String>, Problem> {
-    only(method, &[Method::GET, Method::PUT, Method::DELETE])?;
-    let missing = || Problem::missing("unit does not exist");
+) -> Result<Response<String>, AgentApiError> {
+    require_method(method, &[Method::GET, Method::PUT, Method::DELETE])?;
+    let missing = || AgentApiError::not_found("unit does not exist");
     if method == Method::PUT {
         let kind =
             request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
         if !kind.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case("application/json") {
             let why = "only acceptable Content-Type is application/json";
-            return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
+            return Err(AgentApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
         }
         let wish = serde_json::from_slice(request.body())
-            .map_err(|error| Problem::bad(format!("unable to decode body: {error}")))?;
+            .map_err(|error| AgentApiError::bad_request(format!("unable to decode body: {error}")))?;
         return Ok(empty(write::put(client, name, wish).await?));
     }
     let unit = name.parse().map_err(|_| missing())?;
@@ -149,8 +148,8 @@ async fn unit(
     document(&read::unit(client, &unit).await?.ok_or_else(missing)?)
 }
 
-/// Lets through what is done with one of the methods that a resource has.
-fn only(method: &Method, methods: &[Method]) -> Result<(), Problem> {
+/// Fails with 405 unless `method` is one of `methods`.
+fn require_method(method: &Method, methods: &[Method]) -> Result<(), AgentApiError> {
     if methods.contains(method) {
         return Ok(());
     }
@@ -161,11 +160,11 @@ fn only(method: &Method, methods: &[Method]) -> Result<(), Problem> {
         None => String::new(),
     };
     let why = format!("only {names} supported against this resource");
-    Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, why))
+    Err(AgentApiError::new(StatusCode::METHOD_NOT_ALLOWED, why))
 }
 
-fn document(thing: &impl serde::Serialize) -> Result<Response<String>, Problem> {
-    serde_json::to_string(thing).map(json).map_err(|error| Problem::internal(error.to_string()))
+fn document(thing: &impl serde::Serialize) -> Result<Response<String>, AgentApiError> {
+    serde_json::to_string(thing).map(json).map_err(|error| AgentApiError::internal(error.to_string()))
 }
 
 fn json(text: String) -> Response<String> {

@@ -1,4 +1,4 @@
-//! Long lists, page by page: all pages of one list tell of one moment, and cost one reading of the store.
+//! Pagination. All pages of a list come from one cached read of the store.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -8,28 +8,24 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::time::Instant;
 
-use super::problem::Problem;
+use super::error::AgentApiError;
 
-/// Things on a page, as in fleet.
-const PAGE: usize = 100;
-/// How long a list is kept for whoever reads on.
-const KEPT: Duration = Duration::from_secs(60);
-/// Bytes of lists that are kept. One that is not is read anew, and goes on behind what was told last.
-const KEPT_BYTES: usize = 64 << 20;
+/// Items per page, as in fleet.
+const PAGE_SIZE: usize = 100;
+/// Time for which a list stays cached for requests of later pages.
+const LIST_TTL: Duration = Duration::from_secs(60);
+/// Total size of cached lists. An evicted list is read again and resumes after the last key returned.
+const MAX_CACHED_BYTES: usize = 64 << 20;
 
-/// What a list is of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Units.
+pub enum FleetListKind {
     Units,
-    /// What machines say of units.
     States,
-    /// Machines.
     Machines,
 }
 
-impl Kind {
-    /// Its name in the document.
+impl FleetListKind {
+    /// Returns the name of the JSON field that holds the items.
     fn name(self) -> &'static str {
         match self {
             Self::Units => "units",
@@ -39,115 +35,115 @@ impl Kind {
     }
 }
 
-/// A list: JSON documents by what they are sorted by.
-pub type List = Vec<(String, String)>;
+/// Pairs of sort key and JSON document, in key order.
+pub type SortedItems = Vec<(String, String)>;
 
-/// Lists of which somebody may want the next page.
+/// Lists whose later pages may still be requested.
 #[derive(Default)]
-pub struct Pages {
-    kept: Mutex<VecDeque<Kept>>,
-    /// Taken while the store is read: a list may be large, and those who want one take turns.
+pub struct ListCache {
+    lists: Mutex<VecDeque<CachedList>>,
+    /// Serializes store reads, because a list may be large.
     reading: tokio::sync::Mutex<()>,
 }
 
-struct Kept {
-    ticket: u64,
+struct CachedList {
+    list_id: u64,
     since: Instant,
     bytes: usize,
-    list: Arc<List>,
+    list: Arc<SortedItems>,
 }
 
-/// Where a list goes on.
 #[derive(Debug, PartialEq, Eq)]
-struct Token {
+struct PageToken {
     kind: String,
-    /// Which list; nobody guesses that of another.
-    ticket: u64,
-    /// What was told last.
+    /// Random, so that a client cannot guess the id of another client's list.
+    list_id: u64,
+    /// Sort key of the last item returned.
     after: String,
 }
 
-impl Token {
-    fn write(&self) -> String {
-        URL_SAFE_NO_PAD.encode(format!("{} {:016x} {}", self.kind, self.ticket, self.after))
+impl PageToken {
+    fn encode(&self) -> String {
+        URL_SAFE_NO_PAD.encode(format!("{} {:016x} {}", self.kind, self.list_id, self.after))
     }
 
-    fn read(text: &str) -> Option<Self> {
+    fn decode(text: &str) -> Option<Self> {
         let text = String::from_utf8(URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()?).ok()?;
         let (kind, rest) = text.split_once(' ')?;
         let (ticket, after) = rest.split_once(' ')?;
         let ticket = u64::from_str_radix(ticket, 16).ok()?;
-        Some(Self { kind: kind.into(), ticket, after: after.into() })
+        Some(Self { kind: kind.into(), list_id: ticket, after: after.into() })
     }
 }
 
-impl Pages {
-    /// The page that `token` asks for, or the first one, of the list that `read` makes.
+impl ListCache {
+    /// Returns the page that `token` names, or the first page. Calls `read` if the list is not cached.
     ///
     /// # Errors
-    /// It is no token for such a list; and what `read` says.
+    /// The token is invalid for `kind`, or `read` fails.
     pub async fn page(
         &self,
-        kind: Kind,
+        kind: FleetListKind,
         token: Option<&str>,
-        read: impl AsyncFnOnce() -> Result<List, Problem>,
-    ) -> Result<String, Problem> {
+        read: impl AsyncFnOnce() -> Result<SortedItems, AgentApiError>,
+    ) -> Result<String, AgentApiError> {
         let token = match token.filter(|text| !text.is_empty()) {
             None => None,
             Some(text) => Some(
-                Token::read(text)
+                PageToken::decode(text)
                     .filter(|token| token.kind == kind.name())
-                    .ok_or_else(|| Problem::bad("invalid value of nextPageToken"))?,
+                    .ok_or_else(|| AgentApiError::bad_request("invalid value of nextPageToken"))?,
             ),
         };
-        let kept = token.as_ref().and_then(|token| Some((token.ticket, self.find(token.ticket)?)));
+        let kept = token.as_ref().and_then(|token| Some((token.list_id, self.find(token.list_id)?)));
         let (ticket, list) = match kept {
             Some((ticket, list)) => (ticket, list),
             None => {
                 let _turn = self.reading.lock().await;
-                (ticket()?, Arc::new(read().await?))
+                (random_list_id()?, Arc::new(read().await?))
             }
         };
         let begin = token.map_or(0, |token| list.partition_point(|(key, _)| *key <= token.after));
-        let end = (begin + PAGE).min(list.len());
+        let end = (begin + PAGE_SIZE).min(list.len());
         let mut document = String::from("{");
         if begin < end {
             let items: Vec<&str> = list[begin..end].iter().map(|(_, item)| item.as_str()).collect();
             document.push_str(&format!("\"{}\":[{}]", kind.name(), items.join(",")));
         }
         if end < list.len() {
-            let next = Token { kind: kind.name().into(), ticket, after: list[end - 1].0.clone() };
-            document.push_str(&format!(",\"nextPageToken\":\"{}\"", next.write()));
-            self.keep(ticket, list);
+            let next =
+                PageToken { kind: kind.name().into(), list_id: ticket, after: list[end - 1].0.clone() };
+            document.push_str(&format!(",\"nextPageToken\":\"{}\"", next.encode()));
+            self.insert(ticket, list);
         }
         document.push('}');
         Ok(document)
     }
 
-    fn find(&self, ticket: u64) -> Option<Arc<List>> {
-        let kept = self.kept.lock().expect("nobody panics with it");
-        let found = kept.iter().find(|kept| kept.ticket == ticket && kept.since.elapsed() < KEPT)?;
+    fn find(&self, ticket: u64) -> Option<Arc<SortedItems>> {
+        let kept = self.lists.lock().expect("nobody panics with it");
+        let found = kept.iter().find(|kept| kept.list_id == ticket && kept.since.elapsed() < LIST_TTL)?;
         Some(found.list.clone())
     }
 
-    fn keep(&self, ticket: u64, list: Arc<List>) {
-        let mut kept = self.kept.lock().expect("nobody panics with it");
-        kept.retain(|kept| kept.since.elapsed() < KEPT);
-        if kept.iter().any(|kept| kept.ticket == ticket) {
+    fn insert(&self, ticket: u64, list: Arc<SortedItems>) {
+        let mut kept = self.lists.lock().expect("nobody panics with it");
+        kept.retain(|kept| kept.since.elapsed() < LIST_TTL);
+        if kept.iter().any(|kept| kept.list_id == ticket) {
             return;
         }
         let bytes = list.iter().map(|(key, item)| key.len() + item.len()).sum();
-        kept.push_front(Kept { ticket, since: Instant::now(), bytes, list });
+        kept.push_front(CachedList { list_id: ticket, since: Instant::now(), bytes, list });
         let mut sum = 0;
         kept.retain(|kept| {
             sum += kept.bytes;
-            sum <= KEPT_BYTES
+            sum <= MAX_CACHED_BYTES
         });
     }
 }
 
-fn ticket() -> Result<u64, Problem> {
-    getrandom::u64().map_err(|error| Problem::internal(format!("no chance is to be had: {error}")))
+fn random_list_id() -> Result<u64, AgentApiError> {
+    getrandom::u64().map_err(|error| AgentApiError::internal(format!("no chance is to be had: {error}")))
 }
 
 #[cfg(test)]
@@ -156,15 +152,15 @@ mod tests {
 
     use super::*;
 
-    fn list(count: usize) -> List {
+    fn list(count: usize) -> SortedItems {
         (0..count).map(|number| (format!("{number:05}"), format!("{{\"n\":{number}}}"))).collect()
     }
 
-    async fn all(pages: &Pages, first: usize, later: usize) -> (Vec<usize>, Vec<u64>) {
+    async fn all(pages: &ListCache, first: usize, later: usize) -> (Vec<usize>, Vec<u64>) {
         let (mut lengths, mut numbers, mut token) = (Vec::new(), Vec::new(), None);
         loop {
             let read = async || Ok(list(if token.is_none() { first } else { later }));
-            let page = pages.page(Kind::Units, token.as_deref(), read).await.unwrap();
+            let page = pages.page(FleetListKind::Units, token.as_deref(), read).await.unwrap();
             let page: Value = serde_json::from_str(&page).unwrap();
             let units = page["units"].as_array().cloned().unwrap_or_default();
             lengths.push(units.len());
@@ -179,25 +175,30 @@ mod tests {
     #[tokio::test]
     async fn pages_are_full_and_none_is_empty_but_that_of_nothing() {
         for (count, lengths) in [(0, vec![0]), (100, vec![100]), (101, vec![100, 1]), (300, vec![100; 3])] {
-            let (found, numbers) = all(&Pages::default(), count, 0).await;
+            let (found, numbers) = all(&ListCache::default(), count, 0).await;
             assert_eq!(found, lengths, "{count}");
             assert_eq!(numbers.len(), count);
         }
-        assert_eq!(Pages::default().page(Kind::Units, None, async || Ok(list(0))).await.unwrap(), "{}");
+        assert_eq!(
+            ListCache::default().page(FleetListKind::Units, None, async || Ok(list(0))).await.unwrap(),
+            "{}"
+        );
     }
 
     #[tokio::test]
     async fn a_list_that_is_not_kept_any_more_goes_on_behind_what_was_told() {
-        let pages = Pages::default();
-        let first = pages.page(Kind::Units, None, async || Ok(list(250))).await.unwrap();
+        let pages = ListCache::default();
+        let first = pages.page(FleetListKind::Units, None, async || Ok(list(250))).await.unwrap();
         let first: Value = serde_json::from_str(&first).unwrap();
         let token = first["nextPageToken"].as_str();
-        let elsewhere = Pages::default();
-        let next = elsewhere.page(Kind::Units, token, async || Ok(list(120))).await.unwrap();
+        let elsewhere = ListCache::default();
+        let next = elsewhere.page(FleetListKind::Units, token, async || Ok(list(120))).await.unwrap();
         assert!(next.starts_with("{\"units\":[{\"n\":100}") && next.ends_with("{\"n\":119}]}"), "{next}");
-        for (kind, token) in
-            [(Kind::States, token), (Kind::Units, Some("ZAABAA==")), (Kind::Units, Some("%"))]
-        {
+        for (kind, token) in [
+            (FleetListKind::States, token),
+            (FleetListKind::Units, Some("ZAABAA==")),
+            (FleetListKind::Units, Some("%")),
+        ] {
             let refused = pages.page(kind, token, async || Ok(Vec::new())).await.unwrap_err();
             assert_eq!(refused.status, 400);
         }

@@ -1,23 +1,23 @@
-//! What is changed: units.
+//! Write operations of fleet's API: create, update and delete units.
 
 use hyper::StatusCode;
 
-use super::entity::{self, Unit};
-use super::problem::Problem;
+use super::entity::{self, FleetApiUnit};
+use super::error::AgentApiError;
 use crate::client::{Client, DeleteOptions};
 use crate::clock::wall_time;
 use crate::ids::UnitName;
-use crate::model::budget::{Cause, Slot};
-use crate::model::unit::{Desired, UnitRecord};
-use crate::model::vital::vital;
-use crate::model::{self, Moment, replicas};
-use crate::registry::{self, RegistryError, Stored, Text};
+use crate::model::budget::{BudgetSlot, DisruptionCause};
+use crate::model::reserved_units::reserved_reason;
+use crate::model::unit::{DesiredUnitState, UnitRecord};
+use crate::model::{self, RecordTime, replicas};
+use crate::registry::{self, ParsedUnit, RegistryError, StoredUnit};
 use crate::schedule::budget::{self, BudgetError};
 
-/// The longest name that fleet takes, in bytes.
-const NAME_BYTES: usize = 256;
-/// Kinds of units that fleet names in its refusals.
-const TYPES: [&str; 12] = [
+/// Same limit as in fleet.
+const MAX_UNIT_NAME_BYTES: usize = 256;
+/// Unit types that fleet's name validation accepts.
+const UNIT_TYPES: [&str; 12] = [
     "automount",
     "busname",
     "device",
@@ -32,17 +32,14 @@ const TYPES: [&str; 12] = [
     "timer",
 ];
 
-/// The name of a unit as fleet checks it, in its words.
-///
-/// # Errors
-/// It is none.
-pub fn name(text: &str) -> Result<UnitName, Problem> {
-    let refuse = |why: String| Err(Problem::bad(why));
+/// Validates a unit name with fleet's rules and error messages.
+pub fn parse_unit_name(text: &str) -> Result<UnitName, AgentApiError> {
+    let refuse = |why: String| Err(AgentApiError::bad_request(why));
     if text.is_empty() {
         return refuse("unit name cannot be empty".into());
     }
-    if text.len() > NAME_BYTES {
-        return refuse(format!("unit name exceeds maximum length ({NAME_BYTES})"));
+    if text.len() > MAX_UNIT_NAME_BYTES {
+        return refuse(format!("unit name exceeds maximum length ({MAX_UNIT_NAME_BYTES})"));
     }
     let Some((_, suffix)) = text.rsplit_once('.') else {
         return refuse("unit name must contain \".\"".into());
@@ -50,7 +47,7 @@ pub fn name(text: &str) -> Result<UnitName, Problem> {
     if suffix.is_empty() {
         return refuse("unit name cannot end in \".\"".into());
     }
-    if !TYPES.contains(&suffix) && suffix != "target" {
+    if !UNIT_TYPES.contains(&suffix) && suffix != "target" {
         return refuse(format!("invalid unit type: \"{suffix}\""));
     }
     if let Some(bad) = text.chars().find(|c| !c.is_ascii_alphanumeric() && !":-_.\\@".contains(*c)) {
@@ -59,49 +56,52 @@ pub fn name(text: &str) -> Result<UnitName, Problem> {
     if text.starts_with('@') {
         return refuse("unit name cannot start in \"@\"".into());
     }
-    text.parse().map_err(|error| Problem::bad(format!("{error}")))
+    text.parse().map_err(|error| AgentApiError::bad_request(format!("{error}")))
 }
 
-/// Makes a unit known, gives it another file, or wants something else of it. Says how that went: 201 for a new or another file.
+/// Creates a unit, replaces its file or changes its desired state. Returns 201 if a file was stored, otherwise 204.
 ///
 /// # Errors
-/// As fleet refuses it; a budget that has no room.
-pub async fn put(client: &Client, path: &str, wish: Unit) -> Result<StatusCode, Problem> {
+/// fleet would reject the request, or a budget has no free slot.
+pub async fn put(client: &Client, path: &str, wish: FleetApiUnit) -> Result<StatusCode, AgentApiError> {
     let named = wish.name.as_deref().filter(|named| !named.is_empty()).unwrap_or(path);
     if named != path {
-        return Err(Problem::bad(format!(
+        return Err(AgentApiError::bad_request(format!(
             "name in URL \"{path}\" differs from unit name in request body \"{named}\""
         )));
     }
-    let unit = name(named)?;
+    let unit = parse_unit_name(named)?;
     if unit.as_str().starts_with('_') {
-        return Err(Problem::bad("a unit whose name begins with _ would be in no list"));
+        return Err(AgentApiError::bad_request("a unit whose name begins with _ would be in no list"));
     }
-    if let Some(why) = vital(&unit) {
-        return Err(Problem::bad(format!("{unit} is refused: {why}")));
+    if let Some(why) = reserved_reason(&unit) {
+        return Err(AgentApiError::bad_request(format!("{unit} is refused: {why}")));
     }
-    let desired = desired(wish.desired_state.as_deref())?;
-    let stored = registry::stored(client, &unit).await?;
+    let desired = parse_desired_state(wish.desired_state.as_deref())?;
+    let stored = registry::read_record(client, &unit).await?;
     let options = wish.options.unwrap_or_default();
     let text = match options.is_empty() {
         true => None,
         false => {
-            let text = entity::text(&options).map_err(Problem::bad)?;
-            Some(registry::checked(&unit, text).map_err(worded)?)
+            let text = entity::format_options(&options).map_err(AgentApiError::bad_request)?;
+            Some(registry::parse_unit(&unit, text).map_err(to_fleet_wording)?)
         }
     };
     let has_replicas = {
         let records = [stored.as_ref().map(|stored| &stored.record), text.as_ref().map(|text| &text.record)];
         records.into_iter().flatten().any(|record| replicas::count(&unit, record).is_some())
     };
-    if unit.is_template() && !has_replicas && desired.is_some_and(|desired| desired > Desired::Inactive) {
-        return Err(Problem::bad(format!("cannot activate template \"{unit}\"")));
+    if unit.is_template()
+        && !has_replicas
+        && desired.is_some_and(|desired| desired > DesiredUnitState::Inactive)
+    {
+        return Err(AgentApiError::bad_request(format!("cannot activate template \"{unit}\"")));
     }
     match (stored, text) {
         (None, None) => Err(conflict("unit does not exist and options field empty")),
         (None, Some(mut text)) => {
-            text.record.desired = desired.unwrap_or(Desired::Inactive);
-            match registry::put_new(client, &unit, text).await? {
+            text.record.desired = desired.unwrap_or(DesiredUnitState::Inactive);
+            match registry::create_unit(client, &unit, text).await? {
                 Some(_) => Ok(StatusCode::CREATED),
                 None => Err(conflict("somebody else has just made that unit")),
             }
@@ -110,19 +110,18 @@ pub async fn put(client: &Client, path: &str, wish: Unit) -> Result<StatusCode, 
     }
 }
 
-/// Changes a unit that is known.
 async fn update(
     client: &Client,
     unit: &UnitName,
-    stored: &Stored,
-    text: Option<Text>,
-    desired: Option<Desired>,
-) -> Result<StatusCode, Problem> {
+    stored: &StoredUnit,
+    text: Option<ParsedUnit>,
+    desired: Option<DesiredUnitState>,
+) -> Result<StatusCode, AgentApiError> {
     let text = match text {
         Some(text) if text.record.hash != stored.record.hash => {
-            // The same options may come from a file with comments.
-            let before = registry::text(client, unit, &stored.record.hash).await?;
-            Some(text).filter(|text| entity::options(&before) != entity::options(&text.text))
+            // Files with different hashes may differ only in comments.
+            let before = registry::read_text(client, unit, &stored.record.hash).await?;
+            Some(text).filter(|text| entity::parse_options(&before) != entity::parse_options(&text.text))
         }
         _ => None,
     };
@@ -130,13 +129,13 @@ async fn update(
         return Err(conflict("must provide DesiredState to update existing unit"));
     }
     let is_news = desired.is_some_and(|desired| desired != stored.record.desired);
-    if is_news && stored.record.desired == Desired::Launched {
-        ask_budgets(client, unit, &stored.record).await?;
+    if is_news && stored.record.desired == DesiredUnitState::Launched {
+        reserve_budget_slots(client, unit, &stored.record).await?;
     }
-    // Somebody may have stopped it meanwhile: only what this request names is changed.
+    // Change only what the request specifies, because the unit may have been stopped concurrently.
     let want = |record: &mut UnitRecord| record.desired = desired.unwrap_or(record.desired);
     if let Some(text) = text {
-        registry::put_in_place(client, unit, &text, want).await?;
+        registry::replace_text(client, unit, &text, want).await?;
         return Ok(StatusCode::CREATED);
     }
     if is_news {
@@ -145,30 +144,36 @@ async fn update(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Forgets a unit, which stops it.
+/// Deletes a unit, which also stops it.
 ///
 /// # Errors
-/// There is none; a budget that has no room.
-pub async fn delete(client: &Client, unit: &UnitName) -> Result<StatusCode, Problem> {
-    let stored = registry::raw(client, unit).await?.ok_or_else(|| RegistryError::NotKnown(unit.clone()))?;
+/// The unit does not exist, or a budget has no free slot.
+pub async fn delete(client: &Client, unit: &UnitName) -> Result<StatusCode, AgentApiError> {
+    let stored = registry::read_raw_record(client, unit)
+        .await?
+        .ok_or_else(|| RegistryError::UnknownUnit(unit.clone()))?;
     if let Ok(record) = serde_json::from_str::<UnitRecord>(&stored.0)
-        && record.desired == Desired::Launched
+        && record.desired == DesiredUnitState::Launched
     {
-        ask_budgets(client, unit, &record).await?;
+        reserve_budget_slots(client, unit, &record).await?;
     }
     let mut texts = std::collections::BTreeSet::new();
-    for (_, hash) in registry::forget_all(client, std::slice::from_ref(unit), &Default::default()).await {
+    for (_, hash) in registry::delete_all(client, std::slice::from_ref(unit), &Default::default()).await {
         texts.extend(hash?);
     }
-    registry::drop_texts(client, texts).await?;
+    registry::delete_unused_texts(client, texts).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Takes slots for a unit that is about to be stopped, or for all that it stands for.
-async fn ask_budgets(client: &Client, unit: &UnitName, record: &UnitRecord) -> Result<(), Problem> {
-    // Whoever may not stop it must use up no slot: a change that never comes about tells.
+/// Reserves the budget slots needed to stop a unit, or all replicas of a template.
+async fn reserve_budget_slots(
+    client: &Client,
+    unit: &UnitName,
+    record: &UnitRecord,
+) -> Result<(), AgentApiError> {
+    // Test write permission with a delete that never matches, so that an unauthorized caller uses no slot.
     let never = DeleteOptions { prev_value: Some("nobody writes this".into()), ..DeleteOptions::default() };
-    match client.delete(&model::unit(unit), &never).await {
+    match client.delete(&model::unit_record_key(unit), &never).await {
         Err(error) if !error.is_compare_failed() && !error.is_not_found() => return Err(error.into()),
         _ => {}
     }
@@ -176,49 +181,49 @@ async fn ask_budgets(client: &Client, unit: &UnitName, record: &UnitRecord) -> R
         Some(count) => replicas::names(unit, count).collect(),
         None => vec![unit.clone()],
     };
-    let slot = |unit: &UnitName| Slot {
+    let slot = |unit: &UnitName| BudgetSlot {
         what: unit.to_string(),
-        by: Cause::Stop,
+        by: DisruptionCause::Stop,
         machine: None,
-        since: Moment::new(wall_time()),
+        since: RecordTime::new(wall_time()),
         reason: "stopped through fleet's API".into(),
     };
-    let slots: Vec<Slot> = units.iter().map(slot).collect();
-    budget::take(client, &slots).await.map_err(|error| match error {
+    let slots: Vec<BudgetSlot> = units.iter().map(slot).collect();
+    budget::reserve_slots(client, &slots).await.map_err(|error| match error {
         BudgetError::Exhausted { .. } => {
             conflict(format!("nothing was done: {error}; muster unit stop --force does it all the same"))
         }
         BudgetError::Store(error) => error.into(),
-        error => Problem::internal(error.to_string()),
+        error => AgentApiError::internal(error.to_string()),
     })
 }
 
-fn conflict(why: impl Into<String>) -> Problem {
-    Problem::new(StatusCode::CONFLICT, why)
+fn conflict(why: impl Into<String>) -> AgentApiError {
+    AgentApiError::new(StatusCode::CONFLICT, why)
 }
 
-fn desired(text: Option<&str>) -> Result<Option<Desired>, Problem> {
+fn parse_desired_state(text: Option<&str>) -> Result<Option<DesiredUnitState>, AgentApiError> {
     match text {
         None | Some("") => Ok(None),
         Some(text) => match text.parse() {
             Ok(desired) => Ok(Some(desired)),
-            Err(_) => Err(Problem::bad(format!(
+            Err(_) => Err(AgentApiError::bad_request(format!(
                 "invalid desired state \"{text}\": expected inactive, loaded or launched"
             ))),
         },
     }
 }
 
-/// A refusal of options that exclude each other, as fleet words it.
-fn worded(error: RegistryError) -> Problem {
-    let problem = Problem::from(error);
+/// Rewords an error about mutually exclusive options to match fleet's message.
+fn to_fleet_wording(error: RegistryError) -> AgentApiError {
+    let problem = AgentApiError::from(error);
     let exclusive = problem.message.split_once("[X-Fleet]: ").and_then(|(_, rest)| {
         let (one, other) = rest.strip_suffix("= cannot be combined")?.split_once("= and ")?;
         let peers = |name: &str| if name == "MachineOf" { "Peers".to_string() } else { name.into() };
         Some(format!("{} cannot be used with {}", peers(one), peers(other)))
     });
     match exclusive {
-        Some(message) => Problem { message, ..problem },
+        Some(message) => AgentApiError { message, ..problem },
         None => problem,
     }
 }
@@ -236,18 +241,18 @@ mod tests {
             ("a.", "unit name cannot end in \".\""),
             ("@a.service", "unit name cannot start in \"@\""),
         ] {
-            let problem = name(text).unwrap_err();
+            let problem = parse_unit_name(text).unwrap_err();
             assert_eq!((problem.status.as_u16(), problem.message.as_str()), (400, why), "{text}");
         }
-        assert_eq!(name("web@1.service").unwrap().as_str(), "web@1.service");
+        assert_eq!(parse_unit_name("web@1.service").unwrap().as_str(), "web@1.service");
     }
 
     #[test]
     fn options_that_exclude_each_other_are_named_as_fleet_names_them() {
         let refused = |lines: &str| {
             let text = format!("[Service]\nExecStart=/bin/true\n[X-Fleet]\n{lines}\n");
-            let checked = registry::checked(&"a.service".parse().unwrap(), text);
-            worded(checked.unwrap_err()).message
+            let checked = registry::parse_unit(&"a.service".parse().unwrap(), text);
+            to_fleet_wording(checked.unwrap_err()).message
         };
         assert_eq!(refused("Global=true\nMachineID=m1"), "MachineID cannot be used with Global");
         assert_eq!(refused("Global=true\nMachineOf=b.service"), "Global cannot be used with Peers");

@@ -1,9 +1,9 @@
-//! Every crash that a disk allows, one after the other. A run of the log is noted step by step; after each step the
-//! process may be killed (the system's cache lives on) or the power may fail, which spares any part of what was not
-//! flushed: names one by one, writes by the sector. The log is opened on what is left, and may crash again meanwhile.
+//! Crash tests for the write-ahead log. After each disk operation of a traced run, the test simulates a process kill
+//! (the page cache survives) and power losses (any subset of unflushed directory changes and sectors survives). It then
+//! reopens the log, which may crash again.
 //!
-//! Whatever happens, the log opens, holds everything that was acknowledged, and nothing that was never written.
-//! `MUSTER_TORTURE_STATES` says about how many crashes to try in a run, `MUSTER_TORTURE_SEED` which runs.
+//! The log must always open, with everything that was acknowledged and nothing that was never written.
+//! `MUSTER_TORTURE_STATES` sets the approximate number of crashes and `MUSTER_TORTURE_SEED` the seed.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -15,10 +15,10 @@ use super::*;
 /// Small enough that many entries need several segments.
 const SEGMENT: u64 = 4096;
 
-/// Segments are made ahead.
-const SMALL: Sizes = Sizes { segment: SEGMENT, ahead: SEGMENT };
+/// Small segments with preallocation enabled.
+const SMALL: SegmentSizes = SegmentSizes { segment: SEGMENT, min_preallocated: SEGMENT };
 
-/// What a log holds.
+/// Expected contents of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Model {
     first: u64,
@@ -33,7 +33,7 @@ impl Model {
     }
 }
 
-/// A step that a log takes as a whole or not at all.
+/// An atomic log operation.
 #[derive(Clone, Debug)]
 enum Step {
     Append(Vec<u8>),
@@ -61,7 +61,7 @@ impl Step {
     }
 }
 
-/// The same numbers for the same seed.
+/// Seeded pseudo-random generator.
 #[derive(Clone)]
 struct Chance(u64);
 
@@ -80,7 +80,7 @@ impl Chance {
     }
 }
 
-/// A run of the log, and what it should hold after each step.
+/// A log under test, with its expected contents after each step.
 struct Run {
     disk: Simulated,
     wal: Wal,
@@ -95,7 +95,7 @@ impl Run {
         let disk = Simulated::default();
         disk.trace();
         let (wal, _) = open(&disk, false).unwrap();
-        // Whose the log is, is written once it is there.
+        // A real node writes its identity at this point; from now on the log must exist.
         disk.acknowledge(1);
         let models = vec![Model::default(), Model::default()];
         Self {
@@ -114,8 +114,8 @@ impl Run {
         self.models.push(model);
     }
 
-    /// Who is told when everything so far is durable.
-    fn told(&mut self) -> Told {
+    /// Returns a callback that marks all steps so far as acknowledged.
+    fn told(&mut self) -> DurableCallback {
         self.asked += 1;
         let (disk, told, upto) = (self.disk.clone(), self.told.clone(), self.models.len() - 1);
         Box::new(move |result| {
@@ -140,7 +140,7 @@ impl Run {
         self.wal.append(entries, told).unwrap();
     }
 
-    /// Does something at random.
+    /// Performs a random log operation.
     fn act(&mut self) {
         let (first, next) = (self.models.last().unwrap().first, self.models.last().unwrap().next());
         match self.chance.below(20) {
@@ -178,7 +178,7 @@ impl Run {
         }
     }
 
-    /// Several acts, and sometimes all of them wait until the disk has time.
+    /// Performs `acts` random operations, sometimes stalling the disk so that they share a flush.
     fn go(&mut self, acts: usize) {
         let mut left = acts;
         while left > 0 {
@@ -192,21 +192,21 @@ impl Run {
     }
 }
 
-fn open(disk: &Simulated, known: bool) -> io::Result<(Wal, Opened)> {
-    Wal::open(Arc::new(disk.clone()), SMALL, known, Metrics::new().map_err(io::Error::other)?)
+fn open(disk: &Simulated, known: bool) -> io::Result<(Wal, RecoveredState)> {
+    Wal::open(Arc::new(disk.clone()), SMALL, known, RaftLayerMetrics::new().map_err(io::Error::other)?)
 }
 
-/// What was found on a disk after a crash.
-fn found(start: &Start) -> Model {
+/// Returns the contents of a recovered log.
+fn found(start: &OpenedLog) -> Model {
     let log = &start.log;
-    let read = |place: &Location| {
+    let read = |place: &EntryLocation| {
         let mut bytes = vec![0; place.length as usize];
         let file = segment::file(&start.files, place.segment).unwrap();
-        file.read_exact_at(&mut bytes, place.offset + record::HEAD as u64).unwrap();
+        file.read_exact_at(&mut bytes, place.offset + record::HEADER_BYTES as u64).unwrap();
         bytes
     };
     let purged = log.purged.clone();
-    // What Raft's log checks with it.
+    // The same check as in `LogStore::open`.
     let start = purged.as_deref().map_or(0, |id| u64::from_le_bytes(id.try_into().unwrap()) + 1);
     assert!(start >= log.first, "entries {start} to {} are missing", log.first);
     Model {
@@ -217,26 +217,26 @@ fn found(start: &Start) -> Model {
     }
 }
 
-/// Tries crashes of one run.
+/// Simulates the crashes of one run.
 struct Trial<'a> {
     models: &'a [Model],
     chance: Chance,
-    /// Up to so many things that a loss of power may undo, every subset is tried.
+    /// Largest number of unflushed changes for which every subset is tried.
     whole: u32,
-    /// Beyond that, so many subsets at random.
+    /// Number of random subsets to try if there are more than `whole` changes.
     samples: usize,
     tried: Cell<usize>,
     seed: u64,
 }
 
 impl Trial<'_> {
-    /// Opens the log on what a crash has left; gives the number of the model that it holds, and every step of that.
+    /// Recovers the log from `image`. Returns the index of the matching model and a disk trace of the recovery.
     fn restart(&self, image: &Image, how: &dyn Fn() -> String) -> (usize, Vec<Image>) {
         self.tried.set(self.tried.get() + 1);
         let disk = Simulated::with(image.clone());
         disk.trace();
         let acknowledged = image.acknowledged;
-        let start = match Start::new(&disk, acknowledged > 0) {
+        let start = match OpenedLog::new(&disk, acknowledged > 0) {
             Ok(start) => start,
             Err(error) => panic!("seed {}, {}: refused: {error}", self.seed, how()),
         };
@@ -262,7 +262,7 @@ impl Trial<'_> {
         (held, disk.take_trace())
     }
 
-    /// The log that was found can be used.
+    /// Checks that the recovered log is still usable.
     fn go_on(&self, disk: &Simulated, model: &Model, how: &dyn Fn() -> String) {
         let disk = Simulated::with(disk.image());
         let mut model = model.clone();
@@ -278,7 +278,7 @@ impl Trial<'_> {
         }
     }
 
-    /// Which of what was not flushed a loss of power spares, one time after the other.
+    /// Returns the subsets of unflushed changes that survive each simulated power loss.
     fn spared(&mut self, units: &[Unit]) -> Vec<Vec<Unit>> {
         let pick = |chosen: &dyn Fn(usize) -> bool| -> Vec<Unit> {
             units
@@ -307,16 +307,16 @@ impl Trial<'_> {
         sets.into_iter().map(|set| pick(&|place| set[place])).collect()
     }
 
-    /// Every crash at one moment, and crashes at every moment of the start after it.
+    /// Simulates all crashes at one step, then crashes during the following recovery.
     fn crash(&mut self, image: &Image, step: usize, depth: usize) {
         let name = |what: String| move || format!("step {step}, depth {depth}, {what}");
-        // The process is killed: what is there counts from when it is open again, flushed by then or not.
+        // Process kill: unflushed data survives, and must be durable once the log has reopened.
         let (held, trace) = self.restart(image, &name("killed".into()));
         self.after_restart(held, trace, step, depth);
         for spared in self.spared(&image.unflushed()) {
             let left = image.after_power_loss(&spared);
             let (held, trace) = self.restart(&left, &name(format!("spared {spared:?}")));
-            // Not after each: what is done at a start is much the same.
+            // Sample only, because recoveries are similar.
             if self.chance.below(8) == 0 {
                 self.after_restart(held, trace, step, depth);
             }
@@ -343,7 +343,7 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|error| panic!("{name}: {error}")))
 }
 
-/// Tries crashes of one run; gives how many.
+/// Simulates the crashes of one run and returns their number.
 fn torment(seed: u64, acts: usize, flushes: Option<usize>, whole: u32, samples: usize) -> usize {
     let mut run = Run::new(seed);
     if let Some(flushes) = flushes {
@@ -384,7 +384,7 @@ fn an_old_segment_that_cannot_be_removed_is_no_damage_and_goes_later() {
         run.wait();
         let all = segments(&run.disk);
         assert!(all.len() > 5, "{all:?}");
-        // The first one stays.
+        // Deleting the first segment fails.
         run.disk.fail_removals(1);
         let purge = |run: &mut Run, upto: u64| {
             run.take(&Step::Purge(upto));
@@ -399,7 +399,7 @@ fn an_old_segment_that_cannot_be_removed_is_no_damage_and_goes_later() {
             assert!(segments(&run.disk)[0] > all[2]);
             continue;
         }
-        // As if a later one had gone all the same.
+        // Simulate that a later segment was deleted anyway.
         run.disk.remove(&segment::file_name(all[1])).unwrap();
         let disk = Simulated::with(run.disk.image());
         let (wal, _) = open(&disk, true).unwrap();
@@ -421,9 +421,9 @@ fn a_segment_that_is_missing_is_damage_unless_all_before_it_is_purged() {
     for number in recover::list(&run.disk).unwrap().segments {
         let disk = Simulated::with(run.disk.image());
         disk.remove(&segment::file_name(number)).unwrap();
-        match Start::new(&disk, true) {
+        match OpenedLog::new(&disk, true) {
             Err(error) => assert!(error.to_string().contains("missing"), "{error}"),
-            // Whoever has the purge point sees that the beginning is gone.
+            // The caller detects the missing first segment from the purge point.
             Ok(start) => assert!(start.log.first > 0, "{number}"),
         }
     }
@@ -437,7 +437,7 @@ fn flipped_bits_are_named_or_cost_nothing() {
         run.append(1, 400);
         run.wait();
     }
-    let intact = found(&Start::new(&Simulated::with(run.disk.image()), true).unwrap());
+    let intact = found(&OpenedLog::new(&Simulated::with(run.disk.image()), true).unwrap());
     for number in recover::list(&run.disk).unwrap().segments {
         for at in (0..SEGMENT).step_by(7) {
             let disk = Simulated::with(run.disk.image());
@@ -445,7 +445,7 @@ fn flipped_bits_are_named_or_cost_nothing() {
             let mut byte = [0];
             file.read_exact_at(&mut byte, at).unwrap();
             file.write_all_at(&[byte[0] ^ 1 << (at % 8)], at).unwrap();
-            match Start::new(&disk, true) {
+            match OpenedLog::new(&disk, true) {
                 Err(error) => assert!(error.to_string().contains(".log: "), "{error}"),
                 Ok(start) => assert!(found(&start) == intact, "segment {number}, byte {at}"),
             }

@@ -1,4 +1,4 @@
-//! Segments of the log, see [`crate::fuzzing`].
+//! Fuzz target for log segments; see [`crate::fuzzing`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,21 +6,20 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, mpsc};
 
-use super::disk::Job;
-use super::record::{self, About, Kind};
-use super::recover::{Location, Recovered, join_begin, recover};
-use super::{Plan, State};
+use super::flush_thread::WriteJob;
+use super::record::{self, RecordInfo, RecordKind};
+use super::recover::{EntryLocation, RecoveredLog, encode_segment_start, recover};
+use super::{PendingRecords, WalState};
 use crate::fuzzing::{number, pieces};
-use crate::raft::log::medium::{Handle, Medium, Opened};
+use crate::raft::log::filesystem::{Filesystem, LogFile, SharedLogFile};
 
-/// Bytes of a segment: few, so that there are several.
+/// Segment size in bytes, small enough that inputs span several segments.
 const SEGMENT: u64 = 1024;
 
-/// What a disk writes whole or not at all.
+/// Size in bytes of an atomic disk write.
 const SECTOR: usize = 512;
 
-/// Behind a byte that says which: a log as it is written, and what became of it on the disk; or records that nobody has
-/// written, with every checksum.
+/// Fuzzes recovery. The first byte selects a valid log that is then corrupted, or forged records with valid checksums.
 pub fn log_segment(input: &[u8]) {
     match input.split_first() {
         Some((0, rest)) => written(rest),
@@ -29,60 +28,61 @@ pub fn log_segment(input: &[u8]) {
     }
 }
 
-/// What one of the log's records leaves behind it.
+/// State of the log after one record.
 #[derive(Debug, PartialEq)]
 struct Contents {
     first: u64,
-    entries: Vec<Location>,
+    entries: Vec<EntryLocation>,
     purged: Option<Vec<u8>>,
     vote: Option<Vec<u8>>,
 }
 
 impl Contents {
-    fn of(log: &Recovered) -> Self {
-        let Recovered { first, entries, purged, vote, .. } = log;
+    fn of(log: &RecoveredLog) -> Self {
+        let RecoveredLog { first, entries, purged, vote, .. } = log;
         let entries = entries.iter().copied().collect();
         Self { first: *first, entries, purged: purged.clone(), vote: vote.clone() }
     }
 }
 
-/// The first piece is the damage, the others are what is written. What is read then is what was written up to some record.
+/// Checks that recovery yields a prefix of the written log. The first chunk of `input` describes the corruption, the
+/// others the writes.
 fn written(input: &[u8]) {
     let mut pieces = pieces(input);
     let damage = pieces.next().unwrap_or_default();
     let (jobs, queue) = mpsc::channel();
     let log = recover(&Disk::default(), &[]).expect("nothing is no damage");
-    let state = Mutex::new(State { log, jobs, durable: Arc::new(AtomicU64::new(0)), committed: 0 });
+    let state = Mutex::new(WalState { log, jobs, durable: Arc::new(AtomicU64::new(0)), committed: 0 });
     let (mut disk, mut contents) = (Disk::default(), BTreeMap::new());
-    let mut write = |work: &dyn Fn(&mut Plan<'_>)| {
-        let mut plan = Plan::new(state.lock().expect("one thread"), SEGMENT);
+    let mut write = |work: &dyn Fn(&mut PendingRecords<'_>)| {
+        let mut plan = PendingRecords::new(state.lock().expect("one thread"), SEGMENT);
         work(&mut plan);
-        let (number, after) = (plan.state.log.number - 1, Contents::of(&plan.state.log));
+        let (number, after) = (plan.state.log.next_record - 1, Contents::of(&plan.state.log));
         contents.insert(number, after);
         plan.send(0, Box::new(drop)).expect("the queue is there");
         queue.try_iter().for_each(|job| disk.take(job));
     };
-    write(&|plan| plan.begin(0));
+    write(&|plan| plan.start_segment(0));
     for piece in pieces {
         let Some((kind, payload)) = piece.split_first() else { continue };
         write(&|plan| {
             let (first, next) = (plan.state.log.first, plan.state.log.next_entry());
             let place = first + u64::from(*kind >> 2) % (next - first + 1);
             match kind % 4 {
-                // As `Wal` does it.
+                // Mirrors `Wal::truncate`.
                 0 if place < next && next > 0 => {
-                    plan.add(Kind::Truncate, place, &[]);
+                    plan.add(RecordKind::Truncate, place, &[]);
                     let log = &mut plan.state.log;
                     super::recover::truncate(&mut log.entries, log.first, place);
                 }
                 1 if place < next && !payload.is_empty() => {
-                    plan.add(Kind::Purge, place, payload);
+                    plan.add(RecordKind::Purge, place, payload);
                     let log = &mut plan.state.log;
                     log.first = super::recover::purge(&mut log.entries, log.first, place);
                     log.purged = Some(payload.to_vec());
                 }
                 2 if !payload.is_empty() => {
-                    plan.add(Kind::Vote, 0, payload);
+                    plan.add(RecordKind::Vote, 0, payload);
                     plan.state.log.vote = Some(payload.to_vec());
                 }
                 _ => plan.entry(next, payload),
@@ -95,15 +95,15 @@ fn written(input: &[u8]) {
         assert_ne!(disk.0, whole.0, "a log cannot be read that nothing has happened to");
         return;
     };
-    // The watermark tells of what is missing at the end.
-    let last = log.number - 1;
+    // A missing tail is allowed here; the watermark detects it.
+    let last = log.next_record - 1;
     assert!(disk.0 != whole.0 || last == *contents.keys().next_back().expect("it has begun"));
     if let Some(then) = contents.get(&last) {
         assert_eq!(&Contents::of(&log), then, "as of record {last}");
     }
-    for Location { segment, offset, length } in &log.entries {
+    for EntryLocation { segment, offset, length } in &log.entries {
         let start = usize::try_from(*offset).expect("it is short");
-        let place = start + record::HEAD..start + record::HEAD + *length as usize;
+        let place = start + record::HEADER_BYTES..start + record::HEADER_BYTES + *length as usize;
         assert_eq!(
             disk.0[segment][place.clone()],
             whole.0[segment][place],
@@ -112,7 +112,7 @@ fn written(input: &[u8]) {
     }
 }
 
-/// One segment behind the other; a piece without anything begins the next.
+/// Recovers forged segments. An empty chunk of `input` starts the next segment.
 fn forged(input: &[u8]) {
     let mut disk = Disk::default();
     let mut counted = 1;
@@ -121,37 +121,45 @@ fn forged(input: &[u8]) {
         let Some((kind, rest)) = piece.split_first() else {
             bytes.resize(bytes.len().next_multiple_of(8) + usize::from(bytes.len() % 2 == 0) * 64, 0);
             let size = bytes.len() as u64;
-            if let Some(size_field) = bytes.get_mut(record::HEAD + 2..record::HEAD + 10) {
+            if let Some(size_field) = bytes.get_mut(record::HEADER_BYTES + 2..record::HEADER_BYTES + 10) {
                 size_field.copy_from_slice(&size.to_le_bytes());
             }
             reseal(&mut bytes);
             disk.0.insert(disk.0.len() as u64 + 1, std::mem::take(&mut bytes));
             continue;
         };
-        let kinds = [Kind::Entry, Kind::Begin, Kind::Truncate, Kind::Purge, Kind::Vote, Kind::Next];
-        let kind = if bytes.is_empty() { Kind::Begin } else { kinds[usize::from(*kind) % kinds.len()] };
+        let kinds = [
+            RecordKind::Entry,
+            RecordKind::SegmentStart,
+            RecordKind::Truncate,
+            RecordKind::Purge,
+            RecordKind::Vote,
+            RecordKind::SegmentEnd,
+        ];
+        let kind =
+            if bytes.is_empty() { RecordKind::SegmentStart } else { kinds[usize::from(*kind) % kinds.len()] };
         let (index, rest) = number(rest);
         let (durable, payload) = number(rest);
-        let begin = join_begin(0, Some(payload), None);
+        let begin = encode_segment_start(0, Some(payload), None);
         let payload = if bytes.is_empty() { &begin } else { payload };
-        let about = About { kind, index, number: counted, durable, committed: durable };
+        let about = RecordInfo { kind, index, number: counted, durable, committed: durable };
         record::write(&mut bytes, about, payload);
         counted += 1;
     }
     let _ = recover(&disk, &disk.numbers());
 }
 
-/// Writes the first record anew, whose payload was changed.
+/// Recomputes the checksums of the first record after its payload was changed.
 fn reseal(bytes: &mut [u8]) {
-    let Some(payload) = bytes.get(record::HEAD..) else { return };
+    let Some(payload) = bytes.get(record::HEADER_BYTES..) else { return };
     let length = u32::from_le_bytes(bytes[40..44].try_into().expect("four bytes")) as usize;
     let crc = crc32fast::hash(&payload[..length]);
     bytes[44..48].copy_from_slice(&crc.to_le_bytes());
-    let check = crc32fast::hash(&bytes[..record::HEAD - 4]);
-    bytes[record::HEAD - 4..record::HEAD].copy_from_slice(&check.to_le_bytes());
+    let check = crc32fast::hash(&bytes[..record::HEADER_BYTES - 4]);
+    bytes[record::HEADER_BYTES - 4..record::HEADER_BYTES].copy_from_slice(&check.to_le_bytes());
 }
 
-/// Segments by number, to be read alone.
+/// Read-only segments by number.
 #[derive(Clone, Default)]
 struct Disk(BTreeMap<u64, Vec<u8>>);
 
@@ -160,8 +168,8 @@ impl Disk {
         self.0.keys().copied().collect()
     }
 
-    fn take(&mut self, job: Job) {
-        for piece in job.pieces {
+    fn take(&mut self, job: WriteJob) {
+        for piece in job.writes {
             let size = usize::try_from(piece.size).expect("it is short");
             let segment = self.0.entry(piece.segment).or_insert_with(|| vec![0; size]);
             let start = usize::try_from(piece.offset).expect("it is short");
@@ -169,8 +177,8 @@ impl Disk {
         }
     }
 
-    /// Two bytes for the place, one for what happens there: a sector that was never written, or up to four bytes side by
-    /// side that have changed, which every CRC-32 notices.
+    /// Corrupts the disk. `how` starts with a two-byte position and a mode byte: zero a sector, or change up to four
+    /// adjacent bytes, which CRC-32 always detects.
     fn damage(&mut self, how: &[u8]) {
         let [low, high, what, changes @ ..] = how else { return };
         let all = self.0.values().map(Vec::len).sum::<usize>();
@@ -199,13 +207,13 @@ fn unused<T>() -> io::Result<T> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-impl Medium for Disk {
+impl Filesystem for Disk {
     fn path(&self, name: &str) -> PathBuf {
         name.into()
     }
 
-    fn open(&self, name: &str) -> io::Result<Handle> {
-        // As the file's name has it: there may be thousands, and looking through them all is slow.
+    fn open(&self, name: &str) -> io::Result<SharedLogFile> {
+        // Parse the number from the name; searching thousands of segments would be slow.
         let number = name.rsplit('/').next().and_then(|file| file.strip_suffix(".log")?.parse().ok());
         let bytes = number.and_then(|number: u64| self.0.get(&number)).ok_or(io::ErrorKind::NotFound)?;
         Ok(Arc::new(Bytes(bytes.clone())))
@@ -215,7 +223,7 @@ impl Medium for Disk {
         unused()
     }
 
-    fn make_folder(&self, _: &str) -> io::Result<()> {
+    fn create_dir(&self, _: &str) -> io::Result<()> {
         unused()
     }
 
@@ -223,11 +231,11 @@ impl Medium for Disk {
         unused()
     }
 
-    fn create(&self, _: &str) -> io::Result<Handle> {
+    fn create(&self, _: &str) -> io::Result<SharedLogFile> {
         unused()
     }
 
-    fn open_direct(&self, _: &str) -> io::Result<Option<Handle>> {
+    fn open_direct(&self, _: &str) -> io::Result<Option<SharedLogFile>> {
         unused()
     }
 
@@ -239,12 +247,12 @@ impl Medium for Disk {
         unused()
     }
 
-    fn sync_folder(&self, _: &str) -> io::Result<()> {
+    fn sync_dir(&self, _: &str) -> io::Result<()> {
         unused()
     }
 }
 
-impl Opened for Bytes {
+impl LogFile for Bytes {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         let part = self.0.get(start..start + bytes.len()).ok_or(io::ErrorKind::UnexpectedEof)?;

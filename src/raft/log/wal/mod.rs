@@ -1,9 +1,9 @@
-//! The write-ahead log: numbered segments of a fixed size, written at the end only and made durable with `fdatasync`
-//! on a thread of their own. One flush serves all appends that wait for it.
+//! The write-ahead log: numbered, fixed-size, append-only segments. A dedicated thread makes them durable, with one
+//! `fdatasync` for all waiting appends.
 //!
-//! Entries are bytes in here; what they mean is the business of [`crate::raft::log::store`].
+//! Entries are opaque bytes here; [`crate::raft::log::store`] interprets them.
 
-mod disk;
+mod flush_thread;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 mod record;
@@ -15,116 +15,115 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 
-use crate::raft::metrics::Metrics;
-use disk::{Disk, Job, Piece};
-use record::{About, Kind};
-use recover::{Location, Recovered, Segment};
-use segment::{FOLDER, Sizes};
+use crate::raft::metrics::RaftLayerMetrics;
+use flush_thread::{FlushThread, SegmentWrite, WriteJob};
+use record::{RecordInfo, RecordKind};
+use recover::{EntryLocation, RecoveredLog, SegmentInfo};
+use segment::{LOG_DIR, SegmentSizes};
 
-use super::medium::{Handle, Medium};
-use super::room::Room;
+use super::disk_limit::LogDiskLimit;
+use super::filesystem::{Filesystem, SharedLogFile};
 use super::watermark::Watermark;
 
-/// Told once a write is durable, or why it is not.
-pub type Told = Box<dyn FnOnce(io::Result<()>) + Send>;
+/// Called once a write is durable or has failed.
+pub type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// How large segments are in a log that serves.
-pub const SIZES: Sizes = Sizes { segment: 16 << 20, ahead: 4 << 20 };
+/// Segment sizes used outside tests.
+pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes { segment: 16 << 20, min_preallocated: 4 << 20 };
 
-/// The log of one member. Clones share it.
+/// A member's write-ahead log. Clones share it.
 #[derive(Clone)]
 pub struct Wal(Arc<Inner>);
 
 struct Inner {
-    state: Mutex<State>,
-    /// Entries before this index are known to be durable.
+    state: Mutex<WalState>,
+    /// Entries before this index are durable.
     durable_until: Arc<AtomicU64>,
-    files: Files,
+    files: SegmentFiles,
     segment_bytes: u64,
-    room: Arc<Room>,
+    disk_limit: Arc<LogDiskLimit>,
 }
 
-/// The open files of the segments, by number.
-pub type Files = Arc<Mutex<HashMap<u64, Handle>>>;
+/// Open segment files by segment number.
+pub type SegmentFiles = Arc<Mutex<HashMap<u64, SharedLogFile>>>;
 
-struct State {
-    log: Recovered,
-    jobs: mpsc::Sender<Job>,
+struct WalState {
+    log: RecoveredLog,
+    jobs: mpsc::Sender<WriteJob>,
     durable: Arc<AtomicU64>,
     committed: u64,
 }
 
-/// What the log had to say at the start.
-pub struct Opened {
-    /// The payload of the last purge.
+/// Raft state recovered when the log is opened.
+pub struct RecoveredState {
+    /// Payload of the last purge record.
     pub purged: Option<Vec<u8>>,
-    /// The payload of the last vote.
+    /// Payload of the last vote record.
     pub vote: Option<Vec<u8>>,
-    /// The highest commit index that was noted.
+    /// Highest recorded commit index.
     pub committed: u64,
 }
 
-/// A log as it is found at the start, ready to be gone on with.
-struct Start {
-    log: Recovered,
-    files: Files,
+/// A recovered log that is ready for appends.
+struct OpenedLog {
+    log: RecoveredLog,
+    files: SegmentFiles,
     watermark: Watermark,
 }
 
-impl Start {
-    /// Reads the log on `medium`, and puts in order what a crash has left: all that is found is durable afterwards, and
-    /// nothing else is there that could be taken for a part of the log later. The log may be missing only when the
-    /// member is not `known`: one that has run has a log.
+impl OpenedLog {
+    /// Recovers the log: makes all recovered records durable and removes what a crash left behind. If `known`, the
+    /// member has run before and the log must exist.
     ///
     /// # Errors
-    /// The disk fails, or a segment is damaged or missing; the error names it. Then nothing was changed.
-    fn new(medium: &dyn Medium, known: bool) -> io::Result<Self> {
-        let there = medium.exists(FOLDER)?;
+    /// The disk fails, or a segment is corrupt or missing, in which case the log is left unchanged.
+    fn new(medium: &dyn Filesystem, known: bool) -> io::Result<Self> {
+        let there = medium.exists(LOG_DIR)?;
         if known && !there {
-            return Err(recover::gone(medium));
+            return Err(recover::missing_log_error(medium));
         }
         let mut watermark = Watermark::open(medium, !there)?;
-        medium.make_folder(FOLDER)?;
-        // A name that an earlier start has made may not be durable yet, either.
-        medium.sync_folder("")?;
+        medium.create_dir(LOG_DIR)?;
+        // Sync even if the directory existed: an earlier start may have crashed before syncing.
+        medium.sync_dir("")?;
         let (listing, log) = load(medium, &watermark, known)?;
         for name in &listing.unfinished {
             medium.remove(name)?;
         }
-        for number in &log.unneeded {
+        for number in &log.orphans {
             medium.remove(&segment::file_name(*number))?;
         }
-        let files = Files::default();
+        let files = SegmentFiles::default();
         for segment in &log.segments {
             segment::open(medium, segment.number, &files)?;
-            // A process that was killed may have written this and not flushed it; from now on it counts.
+            // A killed process may have left unflushed records, which now count as durable.
             segment::file(&files, segment.number)?.sync_data()?;
         }
-        medium.sync_folder(FOLDER)?;
+        medium.sync_dir(LOG_DIR)?;
         if let Some(newest) = log.segments.back() {
-            segment::clear_rest(&files, newest.number, log.end)?;
+            segment::zero_after_end(&files, newest.number, log.end)?;
         }
-        watermark.note(log.number - 1)?;
+        watermark.set_flushed(log.next_record - 1)?;
         Ok(Self { log, files, watermark })
     }
 }
 
 /// Reads the segments and checks that they hold every flushed record. Writes nothing.
 fn load(
-    medium: &dyn Medium,
+    medium: &dyn Filesystem,
     watermark: &Watermark,
     known: bool,
-) -> io::Result<(recover::Listing, Recovered)> {
+) -> io::Result<(recover::SegmentListing, RecoveredLog)> {
     let listing = recover::list(medium)?;
     let log = recover::recover(medium, &listing.segments)?;
     if log.segments.is_empty() && known {
-        return Err(recover::gone(medium));
+        return Err(recover::missing_log_error(medium));
     }
-    if log.number <= watermark.record() {
-        return Err(recover::too_short(medium, &log, watermark));
+    if log.next_record <= watermark.record() {
+        return Err(recover::truncated_log_error(medium, &log, watermark));
     }
     if let Some(path) = &log.torn {
-        tracing::warn!(file = %path.display(), "a write that was never finished is cut off the log");
+        tracing::warn!(file = %path.display(), "discarding an incomplete write at the end of the Raft log");
     }
     Ok((listing, log))
 }
@@ -134,14 +133,14 @@ fn load(
 /// # Errors
 /// The log is unreadable or damaged, or it begins after `from`.
 pub fn read_offline(
-    medium: &dyn Medium,
+    medium: &dyn Filesystem,
     from: u64,
 ) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>> + use<>> {
     let (_, log) = load(medium, &Watermark::open(medium, false)?, true)?;
     if from < log.first {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("log entry {from} is missing")));
     }
-    let files = Files::default();
+    let files = SegmentFiles::default();
     for segment in &log.segments {
         segment::open(medium, segment.number, &files)?;
     }
@@ -149,80 +148,80 @@ pub fn read_offline(
     Ok(locations.map(move |(index, location)| read_one(&files, index, location)))
 }
 
-fn read_one(files: &Files, index: u64, place: Location) -> io::Result<Vec<u8>> {
+fn read_one(files: &SegmentFiles, index: u64, place: EntryLocation) -> io::Result<Vec<u8>> {
     let file = segment::file(files, place.segment)?;
-    let mut bytes = vec![0; record::span(place.length as usize)];
+    let mut bytes = vec![0; record::record_bytes(place.length as usize)];
     file.read_exact_at(&mut bytes, place.offset)?;
     let number = u64::from_le_bytes(bytes[16..24].try_into().map_err(io::Error::other)?);
-    let head = record::whole(&bytes, number).filter(|head| head.index == index);
+    let head = record::parse_intact(&bytes, number).filter(|head| head.index == index);
     if head.is_none() {
         let name = segment::file_name(place.segment);
         let what = format!("entry {index} in {name} at byte {} cannot be read any more", place.offset);
         return Err(io::Error::new(io::ErrorKind::InvalidData, what));
     }
-    bytes.drain(..record::HEAD);
+    bytes.drain(..record::HEADER_BYTES);
     bytes.truncate(place.length as usize);
     Ok(bytes)
 }
 
 impl Wal {
-    /// Opens or makes the log on `medium`. It is only made when the member is not `known`.
+    /// Opens the log. Creates a missing log only if the member has not run before (`known` is false).
     ///
     /// # Errors
-    /// The disk fails, or a segment is damaged or missing; the error names it.
+    /// The disk fails, or a segment is corrupt or missing.
     pub fn open(
-        medium: Arc<dyn Medium>,
-        sizes: Sizes,
+        medium: Arc<dyn Filesystem>,
+        sizes: SegmentSizes,
         known: bool,
-        metrics: Arc<Metrics>,
-    ) -> io::Result<(Self, Opened)> {
-        let Start { mut log, files, watermark } = Start::new(&*medium, known)?;
+        metrics: Arc<RaftLayerMetrics>,
+    ) -> io::Result<(Self, RecoveredState)> {
+        let OpenedLog { mut log, files, watermark } = OpenedLog::new(&*medium, known)?;
         let fresh = log.segments.is_empty();
-        let opened = Opened { purged: log.purged.clone(), vote: log.vote.clone(), committed: log.committed };
-        let room = Arc::new(Room::new(metrics.log_full.clone()));
+        let opened =
+            RecoveredState { purged: log.purged.clone(), vote: log.vote.clone(), committed: log.committed };
+        let room = Arc::new(LogDiskLimit::new(metrics.log_full.clone()));
         for file in files.lock().expect("open segments lock poisoned").values() {
             room.add(file.length()?);
         }
-        let durable = Arc::new(AtomicU64::new(log.number - 1));
+        let durable = Arc::new(AtomicU64::new(log.next_record - 1));
         let durable_until = Arc::new(AtomicU64::new(log.next_entry()));
-        let disk = Disk {
-            medium: medium.clone(),
+        let disk = FlushThread {
+            filesystem: medium.clone(),
             files: files.clone(),
-            spare: segment::Spare::new(medium, sizes),
+            preallocator: segment::SegmentPreallocator::new(medium, sizes),
             newest: None,
             obsolete: std::mem::take(&mut log.obsolete).into(),
             durable: durable.clone(),
             durable_until: durable_until.clone(),
-            room: room.clone(),
+            disk_limit: room.clone(),
             watermark,
             metrics,
         };
         let jobs = disk.start()?;
         let committed = log.committed;
-        let state = Mutex::new(State { log, jobs, durable, committed });
+        let state = Mutex::new(WalState { log, jobs, durable, committed });
         let segment_bytes = sizes.segment;
-        let wal = Self(Arc::new(Inner { state, durable_until, files, segment_bytes, room }));
+        let wal = Self(Arc::new(Inner { state, durable_until, files, segment_bytes, disk_limit: room }));
         if fresh {
-            wal.begin_now()?;
+            wal.create_first_segment()?;
         }
         Ok((wal, opened))
     }
 
-    /// Makes the first segment and waits for it.
-    fn begin_now(&self) -> io::Result<()> {
+    /// Blocks until the segment is durable.
+    fn create_first_segment(&self) -> io::Result<()> {
         let (tell, told) = mpsc::channel();
-        let mut plan = Plan::new(self.state(), self.0.segment_bytes);
-        plan.begin(0);
-        // The receiver waits below.
+        let mut plan = PendingRecords::new(self.state(), self.0.segment_bytes);
+        plan.start_segment(0);
         plan.send(0, Box::new(move |result| drop(tell.send(result))))?;
-        told.recv().map_err(|_| ended())?
+        told.recv().map_err(|_| thread_ended_error())?
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, WalState> {
         self.0.state.lock().expect("log lock poisoned")
     }
 
-    /// The indexes of the first entry and of the one behind the last.
+    /// Returns the half-open range of entry indexes.
     pub fn range(&self) -> (u64, u64) {
         let state = self.state();
         (state.log.first, state.log.next_entry())
@@ -233,18 +232,18 @@ impl Wal {
         self.0.durable_until.load(Ordering::Acquire)
     }
 
-    /// The commit index to be noted with whatever is written next.
-    pub fn note_commit(&self, index: u64) {
+    /// Raises the commit index that is stored with the next record.
+    pub fn set_commit_index(&self, index: u64) {
         let mut state = self.state();
         state.committed = state.committed.max(index);
     }
 
-    /// Adds entries behind the last one, and tells when they are durable.
+    /// Appends entries and calls `told` once they are durable.
     ///
     /// # Errors
-    /// The disk thread has ended, or the entries do not follow the last one.
-    pub fn append(&self, entries: Vec<(u64, Vec<u8>)>, told: Told) -> io::Result<()> {
-        let mut plan = Plan::new(self.state(), self.0.segment_bytes);
+    /// The flush thread has exited, or the indexes do not continue the log.
+    pub fn append(&self, entries: Vec<(u64, Vec<u8>)>, told: DurableCallback) -> io::Result<()> {
+        let mut plan = PendingRecords::new(self.state(), self.0.segment_bytes);
         let mut next = 0;
         for (index, bytes) in entries {
             if index != plan.state.log.next_entry() {
@@ -257,31 +256,25 @@ impl Wal {
         plan.send(next, told)
     }
 
-    /// Takes out the entries from `from` on, and tells when that is durable.
-    ///
-    /// # Errors
-    /// The disk thread has ended.
-    pub fn truncate(&self, from: u64, told: Told) -> io::Result<()> {
-        let mut plan = Plan::new(self.state(), self.0.segment_bytes);
-        plan.add(Kind::Truncate, from, &[]);
+    /// Removes entry `from` and all later ones, and calls `told` once that is durable.
+    pub fn truncate(&self, from: u64, told: DurableCallback) -> io::Result<()> {
+        let mut plan = PendingRecords::new(self.state(), self.0.segment_bytes);
+        plan.add(RecordKind::Truncate, from, &[]);
         let log = &mut plan.state.log;
         recover::truncate(&mut log.entries, log.first, from);
         let durable_until = self.0.durable_until.clone();
-        let done: Told = Box::new(move |result| {
+        let done: DurableCallback = Box::new(move |result| {
             durable_until.fetch_min(from, Ordering::AcqRel);
             told(result);
         });
         plan.send(0, done)
     }
 
-    /// Gives up the entries up to and including `upto`; `id` is handed back at the next start. Files go once that is
-    /// durable.
-    ///
-    /// # Errors
-    /// The disk thread has ended.
-    pub fn purge(&self, upto: u64, id: Vec<u8>, told: Told) -> io::Result<()> {
-        let mut plan = Plan::new(self.state(), self.0.segment_bytes);
-        plan.add(Kind::Purge, upto, &id);
+    /// Purges entries up to and including `upto`. Segments are deleted once the purge is durable. The next [`Wal::open`]
+    /// returns `id`.
+    pub fn purge(&self, upto: u64, id: Vec<u8>, told: DurableCallback) -> io::Result<()> {
+        let mut plan = PendingRecords::new(self.state(), self.0.segment_bytes);
+        plan.add(RecordKind::Purge, upto, &id);
         let log = &mut plan.state.log;
         log.first = recover::purge(&mut log.entries, log.first, upto);
         log.purged = Some(id);
@@ -293,28 +286,24 @@ impl Wal {
         plan.send(0, told)
     }
 
-    /// Writes the vote.
-    ///
-    /// # Errors
-    /// The disk thread has ended.
-    pub fn write_vote(&self, vote: Vec<u8>, told: Told) -> io::Result<()> {
-        let mut plan = Plan::new(self.state(), self.0.segment_bytes);
-        plan.add(Kind::Vote, 0, &vote);
+    pub fn write_vote(&self, vote: Vec<u8>, told: DurableCallback) -> io::Result<()> {
+        let mut plan = PendingRecords::new(self.state(), self.0.segment_bytes);
+        plan.add(RecordKind::Vote, 0, &vote);
         plan.state.log.vote = Some(vote);
         plan.send(0, told)
     }
 
-    /// Reads durable entries from `from` up to but not including `until`, at most about `limit` bytes but at least one.
-    /// None when the first of them is not in the log any more, even if it goes while they are read.
+    /// Reads the durable entries in `from..until`, up to about `limit` bytes but at least one. Returns none if entry
+    /// `from` is purged before or during the read.
     ///
     /// # Errors
-    /// The disk fails, or what it gives is not what was written.
+    /// The disk fails, or an entry is corrupt.
     pub fn read(&self, from: u64, until: u64, limit: usize) -> io::Result<Vec<Vec<u8>>> {
-        self.read_at(&self.places(from, until), limit)
+        self.read_at(&self.locations(from, until), limit)
     }
 
-    /// The places of entries from `from` on; none when that one is not there.
-    fn places(&self, from: u64, until: u64) -> Vec<(u64, Location)> {
+    /// Returns the locations of the entries in `from..until`; empty if entry `from` is missing.
+    fn locations(&self, from: u64, until: u64) -> Vec<(u64, EntryLocation)> {
         let state = self.state();
         let log = &state.log;
         let skip = from.checked_sub(log.first).and_then(|skip| usize::try_from(skip).ok());
@@ -322,7 +311,7 @@ impl Wal {
         (from..until).zip(log.entries.iter().skip(skip).copied()).collect()
     }
 
-    fn read_at(&self, places: &[(u64, Location)], limit: usize) -> io::Result<Vec<Vec<u8>>> {
+    fn read_at(&self, places: &[(u64, EntryLocation)], limit: usize) -> io::Result<Vec<Vec<u8>>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for (index, place) in places {
@@ -332,7 +321,7 @@ impl Wal {
             }
             match read_one(&self.0.files, *index, *place) {
                 Ok(entry) => entries.push(entry),
-                // It was purged, and its file may be gone.
+                // The entry was purged, and its segment may be deleted.
                 Err(_) if self.range().0 > *index => return Ok(Vec::new()),
                 Err(error) => return Err(error),
             }
@@ -340,38 +329,36 @@ impl Wal {
         Ok(entries)
     }
 
-    /// Where to wait for room.
-    pub fn room(&self) -> &Arc<Room> {
-        &self.0.room
+    pub fn disk_limit(&self) -> &Arc<LogDiskLimit> {
+        &self.0.disk_limit
     }
 
-    /// Bytes of a segment.
     pub fn segment_bytes(&self) -> u64 {
         self.0.segment_bytes
     }
 
-    /// Bytes of the entries up to each of these indexes, which ascend, less those up to the one before; then of the rest.
+    /// Splits the log after each of the two ascending `indexes` and returns the sizes of the three ranges.
     pub fn bytes_between(&self, indexes: [u64; 2]) -> [u64; 3] {
         let state = self.state();
         let log = &state.log;
         let mut bytes = [0; 3];
         for (index, place) in (log.first..).zip(&log.entries) {
             let part = indexes.iter().filter(|upto| index > **upto).count();
-            bytes[part] += record::span(place.length as usize) as u64;
+            bytes[part] += record::record_bytes(place.length as usize) as u64;
         }
         bytes
     }
 
-    /// The index up to which entries must go so that those up to and including `upto` take at most `keep` bytes; `None`
-    /// when they do.
-    pub fn purge_for(&self, upto: u64, keep: u64) -> Option<u64> {
+    /// Returns the index to purge through so that entries up to `upto` use at most `keep` bytes; `None` if they already
+    /// do.
+    pub fn purge_index_for_size(&self, upto: u64, keep: u64) -> Option<u64> {
         let state = self.state();
         let log = &state.log;
         let count = usize::try_from((upto + 1).saturating_sub(log.first)).unwrap_or(usize::MAX);
         let count = count.min(log.entries.len());
         let mut bytes = 0;
         let kept = log.entries.range(..count).rev().take_while(|place| {
-            bytes += record::span(place.length as usize) as u64;
+            bytes += record::record_bytes(place.length as usize) as u64;
             bytes <= keep
         });
         let first_kept = log.first + (count - kept.count()) as u64;
@@ -379,89 +366,95 @@ impl Wal {
     }
 }
 
-fn ended() -> io::Error {
+fn thread_ended_error() -> io::Error {
     io::Error::other("the log's disk thread has ended")
 }
 
-/// Records on their way to the disk thread, under the log's lock so that they arrive in order.
-struct Plan<'a> {
-    state: MutexGuard<'a, State>,
-    pieces: Vec<Piece>,
+/// Records being assembled for the flush thread. Holds the log's lock so that jobs are queued in order.
+struct PendingRecords<'a> {
+    state: MutexGuard<'a, WalState>,
+    pieces: Vec<SegmentWrite>,
     dropped: Vec<u64>,
     segment_bytes: u64,
 }
 
-impl<'a> Plan<'a> {
-    fn new(state: MutexGuard<'a, State>, segment_bytes: u64) -> Self {
+impl<'a> PendingRecords<'a> {
+    fn new(state: MutexGuard<'a, WalState>, segment_bytes: u64) -> Self {
         Self { state, pieces: Vec::new(), dropped: Vec::new(), segment_bytes }
     }
 
     fn entry(&mut self, index: u64, bytes: &[u8]) {
-        self.add(Kind::Entry, index, bytes);
+        self.add(RecordKind::Entry, index, bytes);
         let log = &mut self.state.log;
-        let offset = log.end.0 - record::span(bytes.len()) as u64;
+        let offset = log.end.0 - record::record_bytes(bytes.len()) as u64;
         let segment = log.segments.back_mut().map_or(0, |segment| {
             segment.next_entry = index + 1;
             segment.number
         });
-        // The record's writer has checked the length.
+        // `record::write` has checked the length.
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        log.entries.push_back(Location { segment, offset, length });
+        log.entries.push_back(EntryLocation { segment, offset, length });
     }
 
-    /// Adds a record, in a new segment when the last one is too full to take it and the word that the log goes on.
-    fn add(&mut self, kind: Kind, index: u64, payload: &[u8]) {
-        let needed = record::span(payload.len()) as u64;
+    /// Adds a record. Starts a new segment unless both the record and a `SegmentEnd` record fit.
+    fn add(&mut self, kind: RecordKind, index: u64, payload: &[u8]) {
+        let needed = record::record_bytes(payload.len()) as u64;
         let (end, size) = self.state.log.end;
-        if end + needed + record::span(0) as u64 > size {
-            self.begin(needed);
+        if end + needed + record::record_bytes(0) as u64 > size {
+            self.start_segment(needed);
         }
         self.write(kind, index, payload);
     }
 
-    fn write(&mut self, kind: Kind, index: u64, payload: &[u8]) {
-        let State { log, durable, committed, .. } = &mut *self.state;
+    fn write(&mut self, kind: RecordKind, index: u64, payload: &[u8]) {
+        let WalState { log, durable, committed, .. } = &mut *self.state;
         let segment = log.segments.back().map_or(0, |segment| segment.number);
         if self.pieces.last().is_none_or(|piece| piece.segment != segment) {
-            self.pieces.push(Piece { segment, offset: log.end.0, size: log.end.1, bytes: Vec::new() });
+            self.pieces.push(SegmentWrite { segment, offset: log.end.0, size: log.end.1, bytes: Vec::new() });
         }
-        let about = About {
+        let about = RecordInfo {
             kind,
             index,
-            number: log.number,
+            number: log.next_record,
             durable: durable.load(Ordering::Acquire),
             committed: *committed,
         };
         if let Some(piece) = self.pieces.last_mut() {
             record::write(&mut piece.bytes, about, payload);
         }
-        log.number += 1;
-        log.end.0 += record::span(payload.len()) as u64;
+        log.next_record += 1;
+        log.end.0 += record::record_bytes(payload.len()) as u64;
     }
 
-    /// Goes on in a new segment that has room for a record of `needed` bytes.
-    fn begin(&mut self, needed: u64) {
+    /// Starts a new segment large enough for a record of `needed` bytes.
+    fn start_segment(&mut self, needed: u64) {
         let log = &mut self.state.log;
         let number = log.segments.back().map_or(1, |segment| segment.number + 1);
         let next_entry = log.next_entry();
         if number > 1 {
-            self.write(Kind::Next, next_entry, &[]);
+            self.write(RecordKind::SegmentEnd, next_entry, &[]);
         }
         let log = &mut self.state.log;
-        let begin = recover::join_begin(0, log.purged.as_deref(), log.vote.as_deref());
-        let room = record::span(begin.len()) as u64 + needed + record::span(0) as u64;
+        let begin = recover::encode_segment_start(0, log.purged.as_deref(), log.vote.as_deref());
+        let room = record::record_bytes(begin.len()) as u64 + needed + record::record_bytes(0) as u64;
         let size = self.segment_bytes.max(room.next_multiple_of(4096));
-        log.segments.push_back(Segment { number, next_entry });
+        log.segments.push_back(SegmentInfo { number, next_entry });
         log.end = (0, size);
-        let begin = recover::join_begin(size, log.purged.as_deref(), log.vote.as_deref());
-        self.write(Kind::Begin, next_entry, &begin);
+        let begin = recover::encode_segment_start(size, log.purged.as_deref(), log.vote.as_deref());
+        self.write(RecordKind::SegmentStart, next_entry, &begin);
     }
 
-    /// Hands the records to the disk thread. `next` is the index behind the last entry among them, 0 without entries.
-    fn send(self, next: u64, told: Told) -> io::Result<()> {
+    /// Queues the records for the flush thread. `next` is the index after their last entry, or 0 without entries.
+    fn send(self, next: u64, told: DurableCallback) -> io::Result<()> {
         let Self { state, pieces, dropped, .. } = self;
-        let job = Job { pieces, last_record: state.log.number - 1, next_entry: next, dropped, told };
-        state.jobs.send(job).map_err(|_| ended())
+        let job = WriteJob {
+            writes: pieces,
+            last_record: state.log.next_record - 1,
+            next_entry: next,
+            purged_segments: dropped,
+            on_durable: told,
+        };
+        state.jobs.send(job).map_err(|_| thread_ended_error())
     }
 }
 

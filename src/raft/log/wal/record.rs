@@ -1,92 +1,84 @@
-//! How a record lies in a segment of the log, and what a segment's bytes say of themselves. No files in here.
+//! Encoding and scanning of the records in a log segment. Does no I/O.
 //!
-//! A record is a head, a payload, padding to eight bytes, and a tail that repeats the head's number: whoever finds a
-//! tail knows that the record was written to its end, so that a record that cannot be read is either damaged or was
-//! never finished, and never mistaken for the other.
+//! A record is a header, a payload, padding to eight bytes, and a trailer that repeats the sequence number. The trailer
+//! shows that the record was written to its end, which distinguishes corruption from a torn write.
 
-/// Bytes of a head.
-pub const HEAD: usize = 56;
+pub const HEADER_BYTES: usize = 56;
 
-/// Bytes of a tail.
-pub const TAIL: usize = 16;
+pub const TRAILER_BYTES: usize = 16;
 
 const MAGIC: u32 = 0x4c57_534d;
-const TAIL_MAGIC: u32 = 0x544c_534d;
+const TRAILER_MAGIC: u32 = 0x544c_534d;
 
-/// Records begin at multiples of this.
+/// Record alignment in bytes.
 pub const ALIGN: usize = 8;
 
-/// What a disk writes in one piece. An unfinished write leaves whole sectors of zeros.
-const SECTOR: usize = 512;
+/// Size of an atomic disk write. A torn write leaves whole sectors of zeros.
+const SECTOR_BYTES: usize = 512;
 
-/// What a record says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// The first record of a segment: what went before it.
-    Begin,
+pub enum RecordKind {
+    /// First record of a segment. Carries over the latest purge point and vote.
+    SegmentStart,
     /// A log entry at `index`.
     Entry,
     /// Entries from `index` on are no longer part of the log.
     Truncate,
     /// Entries up to and including `index` are no longer needed.
     Purge,
-    /// The vote.
     Vote,
-    /// The log goes on in the next segment, which is there.
-    Next,
+    /// Last record of a segment. Guarantees that the next segment exists.
+    SegmentEnd,
 }
 
-impl Kind {
+impl RecordKind {
     fn code(self) -> u32 {
         match self {
-            Self::Begin => 1,
+            Self::SegmentStart => 1,
             Self::Entry => 2,
             Self::Truncate => 3,
             Self::Purge => 4,
             Self::Vote => 5,
-            Self::Next => 6,
+            Self::SegmentEnd => 6,
         }
     }
 
     fn from_code(code: u32) -> Option<Self> {
-        [Self::Begin, Self::Entry, Self::Truncate, Self::Purge, Self::Vote, Self::Next]
+        [Self::SegmentStart, Self::Entry, Self::Truncate, Self::Purge, Self::Vote, Self::SegmentEnd]
             .into_iter()
             .find(|kind| kind.code() == code)
     }
 }
 
-/// A record's head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
-    /// What it says.
-    pub kind: Kind,
-    /// The log index it is about.
+pub struct RecordHeader {
+    pub kind: RecordKind,
+    /// Raft log index; its meaning depends on `kind`.
     pub index: u64,
-    /// Counts all records of the log from 1.
+    /// Sequence number, counting all records of the log from 1.
     pub number: u64,
-    /// Records up to this number were durable when this one was written.
+    /// Sequence number of the last record that was durable when this one was written.
     pub durable: u64,
-    /// The commit index known when it was written.
+    /// Commit index when the record was written.
     pub committed: u64,
-    /// Bytes of the payload.
+    /// Payload length in bytes.
     pub length: u32,
     crc: u32,
 }
 
-impl Head {
-    /// The bytes from the record's beginning to the next one's.
-    pub fn span(&self) -> usize {
-        span(self.length as usize)
+impl RecordHeader {
+    pub fn record_bytes(&self) -> usize {
+        record_bytes(self.length as usize)
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
-        let bytes = bytes.get(..HEAD)?;
-        let (body, check) = bytes.split_at(HEAD - 4);
+        let bytes = bytes.get(..HEADER_BYTES)?;
+        let (body, check) = bytes.split_at(HEADER_BYTES - 4);
         if u32_at(bytes, 0) != MAGIC || crc32fast::hash(body) != u32_at(check, 0) {
             return None;
         }
         Some(Self {
-            kind: Kind::from_code(u32_at(bytes, 4))?,
+            kind: RecordKind::from_code(u32_at(bytes, 4))?,
             index: u64_at(bytes, 8),
             number: u64_at(bytes, 16),
             durable: u64_at(bytes, 24),
@@ -97,9 +89,9 @@ impl Head {
     }
 }
 
-/// The bytes that a record with a payload of `length` bytes takes.
-pub fn span(length: usize) -> usize {
-    HEAD + length.next_multiple_of(ALIGN) + TAIL
+/// Returns the on-disk size of a record with a payload of `length` bytes.
+pub fn record_bytes(length: usize) -> usize {
+    HEADER_BYTES + length.next_multiple_of(ALIGN) + TRAILER_BYTES
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -110,23 +102,18 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from(u32_at(bytes, at)) | u64::from(u32_at(bytes, at + 4)) << 32
 }
 
-/// What a new record is about.
+/// The fields of a [`RecordHeader`] that the writer supplies.
 #[derive(Clone, Copy, Debug)]
-pub struct About {
-    /// What it says.
-    pub kind: Kind,
-    /// The log index it is about.
+pub struct RecordInfo {
+    pub kind: RecordKind,
     pub index: u64,
-    /// Its number.
     pub number: u64,
-    /// The last durable record's number.
     pub durable: u64,
-    /// The commit index.
     pub committed: u64,
 }
 
-/// Adds a record to `out`.
-pub fn write(out: &mut Vec<u8>, about: About, payload: &[u8]) {
+/// Appends a record to `out`.
+pub fn write(out: &mut Vec<u8>, about: RecordInfo, payload: &[u8]) {
     let start = out.len();
     // A payload is an entry or smaller, and entries are bounded far below 4 GiB by what a request may hold.
     let length = u32::try_from(payload.len()).expect("entries are bounded");
@@ -141,115 +128,111 @@ pub fn write(out: &mut Vec<u8>, about: About, payload: &[u8]) {
     let check = crc32fast::hash(&out[start..]);
     out.extend_from_slice(&check.to_le_bytes());
     out.extend_from_slice(payload);
-    out.resize(start + HEAD + payload.len().next_multiple_of(ALIGN), 0);
-    write_tail(out, about.number);
+    out.resize(start + HEADER_BYTES + payload.len().next_multiple_of(ALIGN), 0);
+    write_trailer(out, about.number);
 }
 
-fn write_tail(out: &mut Vec<u8>, number: u64) {
-    out.extend_from_slice(&TAIL_MAGIC.to_le_bytes());
+fn write_trailer(out: &mut Vec<u8>, number: u64) {
+    out.extend_from_slice(&TRAILER_MAGIC.to_le_bytes());
     out.extend_from_slice(&crc32fast::hash(&number.to_le_bytes()).to_le_bytes());
     out.extend_from_slice(&number.to_le_bytes());
 }
 
-/// A whole record and where it lies.
+/// An intact record's header and its offset in the segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
-    /// Its head.
-    pub head: Head,
-    /// Where it begins in the segment.
+pub struct LocatedRecord {
+    pub head: RecordHeader,
     pub offset: usize,
 }
 
-/// What comes behind the last whole record of a segment.
+/// State of the bytes after a segment's last intact record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
-    /// Nothing: the rest was never written.
+pub enum SegmentTail {
+    /// All zeros.
     Clean,
-    /// A write that was not finished, and so not acknowledged.
+    /// An incomplete write, which was never acknowledged.
     Torn,
-    /// Something that was written whole and cannot be read any more.
+    /// A completely written record is corrupt. The text gives the evidence.
     Damaged(&'static str),
 }
 
-/// What a segment holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Scan {
-    /// The whole records in order.
-    pub records: Vec<Found>,
-    /// Where they end.
+pub struct SegmentScan {
+    /// The intact records, in order.
+    pub records: Vec<LocatedRecord>,
+    /// Offset after the last intact record.
     pub end: usize,
-    /// What comes there.
-    pub rest: End,
+    pub rest: SegmentTail,
 }
 
-/// Reads the records of a segment, whose first one must have the number `first`.
-pub fn scan(segment: &[u8], first: u64) -> Scan {
-    let mut records: Vec<Found> = Vec::new();
+/// Scans a segment whose first record must have sequence number `first`.
+pub fn scan(segment: &[u8], first: u64) -> SegmentScan {
+    let mut records: Vec<LocatedRecord> = Vec::new();
     let mut end = 0;
     let mut number = first;
-    while let Some(head) = whole(&segment[end..], number) {
-        records.push(Found { head, offset: end });
-        end += head.span();
+    while let Some(head) = parse_intact(&segment[end..], number) {
+        records.push(LocatedRecord { head, offset: end });
+        end += head.record_bytes();
         number += 1;
     }
     let rest = &segment[end..];
-    let rest = if is_zeroed(rest) { End::Clean } else { judge(rest, number, end) };
-    Scan { records, end, rest }
+    let rest = if is_zeroed(rest) { SegmentTail::Clean } else { classify_tail(rest, number, end) };
+    SegmentScan { records, end, rest }
 }
 
-/// The payload of a record that `scan` found.
-pub fn payload<'a>(segment: &'a [u8], found: &Found) -> &'a [u8] {
-    let start = found.offset + HEAD;
+pub fn payload<'a>(segment: &'a [u8], found: &LocatedRecord) -> &'a [u8] {
+    let start = found.offset + HEADER_BYTES;
     &segment[start..start + found.head.length as usize]
 }
 
-/// The record with this number at the beginning of `bytes`, if it is whole.
-pub fn whole(bytes: &[u8], number: u64) -> Option<Head> {
-    let head = Head::parse(bytes)?;
-    let payload = bytes.get(HEAD..HEAD + head.length as usize)?;
-    (head.number == number && bytes.len() >= head.span() && crc32fast::hash(payload) == head.crc)
+/// Returns the header at the start of `bytes` if the record is intact and has sequence number `number`.
+pub fn parse_intact(bytes: &[u8], number: u64) -> Option<RecordHeader> {
+    let head = RecordHeader::parse(bytes)?;
+    let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + head.length as usize)?;
+    (head.number == number && bytes.len() >= head.record_bytes() && crc32fast::hash(payload) == head.crc)
         .then_some(head)
 }
 
-/// Tells why there is no whole record `number` at the beginning of `rest`, which begins at byte `at` of the segment.
-fn judge(rest: &[u8], number: u64, at: usize) -> End {
+/// Decides whether the unreadable record `number` at the start of `rest` is torn or corrupt. `at` is its segment offset.
+fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
     let later = || (ALIGN..rest.len()).step_by(ALIGN);
     let proof = |at: usize| {
-        Head::parse(&rest[at..]).is_some_and(|head| head.number > number && head.durable >= number)
+        RecordHeader::parse(&rest[at..]).is_some_and(|head| head.number > number && head.durable >= number)
     };
     if later().any(proof) {
-        return End::Damaged("a later record proves that it was durable");
+        return SegmentTail::Damaged("a later record proves that it was durable");
     }
     let tail = {
         let mut tail = Vec::new();
-        write_tail(&mut tail, number);
+        write_trailer(&mut tail, number);
         tail
     };
-    let extent = match Head::parse(rest) {
+    let extent = match RecordHeader::parse(rest) {
         Some(head) if head.number != number => {
-            return End::Damaged("another record than the next one stands here");
+            return SegmentTail::Damaged("another record than the next one stands here");
         }
-        Some(head) => Some(head.span()).filter(|span| *span <= rest.len()),
-        None => later().find(|at| rest[*at..].starts_with(&tail)).map(|at| at + TAIL),
+        Some(head) => Some(head.record_bytes()).filter(|span| *span <= rest.len()),
+        None => later().find(|at| rest[*at..].starts_with(&tail)).map(|at| at + TRAILER_BYTES),
     };
     match extent {
-        Some(extent) if rest[extent - TAIL..extent] == tail && !has_empty_sector(&rest[..extent], at) => {
-            End::Damaged("it was written whole and its checksum is wrong")
+        Some(extent)
+            if rest[extent - TRAILER_BYTES..extent] == tail && !has_empty_sector(&rest[..extent], at) =>
+        {
+            SegmentTail::Damaged("it was written whole and its checksum is wrong")
         }
-        Some(_) | None => End::Torn,
+        Some(_) | None => SegmentTail::Torn,
     }
 }
 
-/// Whether all that lies of a sector in these bytes, which begin at byte `at` of the segment, is zeros, as where a write
-/// did not get to.
+/// Whether `bytes` is all zeros within some sector, as after a torn write. `at` is the segment offset of `bytes`.
 fn has_empty_sector(bytes: &[u8], at: usize) -> bool {
-    let (first, rest) = bytes.split_at((SECTOR - at % SECTOR).min(bytes.len()));
-    std::iter::once(first).chain(rest.chunks(SECTOR)).any(is_zeroed)
+    let (first, rest) = bytes.split_at((SECTOR_BYTES - at % SECTOR_BYTES).min(bytes.len()));
+    std::iter::once(first).chain(rest.chunks(SECTOR_BYTES)).any(is_zeroed)
 }
 
 /// Compares by sectors, because every start checks up to a whole segment.
 fn is_zeroed(bytes: &[u8]) -> bool {
-    bytes.chunks(SECTOR).all(|sector| *sector == [0; SECTOR][..sector.len()])
+    bytes.chunks(SECTOR_BYTES).all(|sector| *sector == [0; SECTOR_BYTES][..sector.len()])
 }
 
 #[cfg(test)]
@@ -260,7 +243,13 @@ mod tests {
         let mut out = Vec::new();
         for (place, payload) in payloads.iter().enumerate() {
             let number = place as u64 + 1;
-            let about = About { kind: Kind::Entry, index: number, number, durable: number - 1, committed: 0 };
+            let about = RecordInfo {
+                kind: RecordKind::Entry,
+                index: number,
+                number,
+                durable: number - 1,
+                committed: 0,
+            };
             write(&mut out, about, payload);
         }
         out.resize(out.len() + 4096, 0);
@@ -271,7 +260,7 @@ mod tests {
     fn what_is_written_is_found() {
         let bytes = segment(&[b"one", b"", b"three"]);
         let scan = scan(&bytes, 1);
-        assert_eq!(scan.rest, End::Clean);
+        assert_eq!(scan.rest, SegmentTail::Clean);
         let payloads: Vec<_> = scan.records.iter().map(|found| payload(&bytes, found)).collect();
         assert_eq!(payloads, [&b"one"[..], b"", b"three"]);
         assert_eq!(scan.records[2].head.durable, 2);
@@ -281,12 +270,12 @@ mod tests {
     fn a_write_that_was_cut_off_anywhere_is_torn_and_costs_only_itself() {
         let long = [7; 1000];
         let bytes = segment(&[b"one", &long]);
-        let first = span(3);
-        for length in first + 1..first + span(1000) - TAIL {
+        let first = record_bytes(3);
+        for length in first + 1..first + record_bytes(1000) - TRAILER_BYTES {
             let mut cut = bytes[..length].to_vec();
             cut.resize(bytes.len(), 0);
             let scan = scan(&cut, 1);
-            assert_eq!((scan.records.len(), &scan.rest), (1, &End::Torn), "cut at {length}");
+            assert_eq!((scan.records.len(), &scan.rest), (1, &SegmentTail::Torn), "cut at {length}");
         }
     }
 
@@ -302,7 +291,7 @@ mod tests {
                 let harmless = scan.records == intact.records
                     && scan.records.iter().all(|found| payload(&flipped, found) == payload(&bytes, found));
                 assert!(
-                    harmless || matches!(scan.rest, End::Damaged(_)),
+                    harmless || matches!(scan.rest, SegmentTail::Damaged(_)),
                     "byte {at}, bit {bit}: {} records, {:?}",
                     scan.records.len(),
                     scan.rest
@@ -315,19 +304,19 @@ mod tests {
     fn a_sector_that_was_never_written_is_no_damage() {
         let long = [7; 4000];
         let mut bytes = segment(&[b"one", &long]);
-        let hole = span(3) + 1024;
+        let hole = record_bytes(3) + 1024;
         bytes[hole..hole + 1024].fill(0);
-        assert_eq!(scan(&bytes, 1).rest, End::Torn);
+        assert_eq!(scan(&bytes, 1).rest, SegmentTail::Torn);
     }
 
     #[test]
     fn nor_is_the_end_of_a_sector_in_which_a_record_begins() {
         let (first, long) = ([1; 408], [7; 1000]);
         let mut bytes = segment(&[&first, &long]);
-        assert_eq!(span(first.len()), SECTOR - 32);
-        bytes[SECTOR - 32..SECTOR].fill(0);
-        assert_eq!(scan(&bytes, 1).rest, End::Torn);
-        bytes[SECTOR - 1] = 1;
-        assert!(matches!(scan(&bytes, 1).rest, End::Damaged(_)));
+        assert_eq!(record_bytes(first.len()), SECTOR_BYTES - 32);
+        bytes[SECTOR_BYTES - 32..SECTOR_BYTES].fill(0);
+        assert_eq!(scan(&bytes, 1).rest, SegmentTail::Torn);
+        bytes[SECTOR_BYTES - 1] = 1;
+        assert!(matches!(scan(&bytes, 1).rest, SegmentTail::Damaged(_)));
     }
 }

@@ -1,11 +1,11 @@
-//! Reads a log's segments at the start. What cannot be read is named; nothing that may have been acknowledged is
-//! passed over. Nothing is changed in here.
+//! Reads the log segments at startup, without changing them. Fails if data that may have been acknowledged is
+//! unreadable.
 //!
-//! After a crash there may be segments that are not part of the log, each of them there or not:
+//! A crash can leave two kinds of segments that are not part of the log:
 //!
-//! - **behind its end**: one flush wrote several segments. Each is made before the one in front of it says that the log
-//!   goes on there, so without that word nothing in them was acknowledged;
-//! - **in front of its beginning**: their entries were purged, and not all of them were removed yet.
+//! - **Orphans** follow the end. A segment is created before its predecessor gets a `SegmentEnd` record, so without that
+//!   record nothing in it was acknowledged.
+//! - **Obsolete segments** precede the start. They were purged but not yet deleted.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -13,111 +13,100 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::record;
-use super::record::{End, Found, Kind};
-use super::segment::{FOLDER, base_name, file_name};
-use crate::format::Unusable;
+use super::record::{LocatedRecord, RecordKind, SegmentTail};
+use super::segment::{LOG_DIR, base_name, file_name};
+use crate::format::FileFormatError;
 use crate::raft::data_version::DAMAGE_ADVICE;
-use crate::raft::log::medium;
-use crate::raft::log::medium::Medium;
+use crate::raft::log::filesystem;
+use crate::raft::log::filesystem::Filesystem;
 use crate::raft::log::watermark::Watermark;
 
-/// The number of the form of segments and their records. It stands first in the first record: what went before had the
-/// size there, whose first two bytes are zeros.
-const FORM: u16 = 1;
+/// Segment format, stored at the start of the first record's payload. The earlier, unversioned format had the segment
+/// size there, which reads as version 0.
+const FORMAT_VERSION: u16 = 1;
 
-/// Bytes of that number.
-const FORM_BYTES: usize = 2;
+const FORMAT_VERSION_BYTES: usize = 2;
 
-/// Indexes and numbers of records stay below this, so that there is always a next one.
-const NUMBER_LIMIT: u64 = 1 << 62;
+/// Exclusive bound on indexes and sequence numbers, which rules out overflow.
+const INDEX_LIMIT: u64 = 1 << 62;
 
-/// Where an entry lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Location {
-    /// The segment.
+pub struct EntryLocation {
     pub segment: u64,
-    /// Where its record begins.
+    /// Offset of the entry's record in the segment.
     pub offset: u64,
-    /// The bytes of its payload.
+    /// Payload length in bytes.
     pub length: u32,
 }
 
-/// A segment's file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Segment {
-    /// Its number; they count up.
+pub struct SegmentInfo {
     pub number: u64,
-    /// The index that the entry behind its last one has.
+    /// Index after the segment's last entry.
     pub next_entry: u64,
 }
 
-/// What the log's folder holds.
+/// In-memory index of the log, rebuilt from the segments.
 #[derive(Debug, Default)]
-pub struct Recovered {
-    /// The segments, oldest first.
-    pub segments: VecDeque<Segment>,
-    /// The index of the first entry.
+pub struct RecoveredLog {
+    /// Ordered oldest first.
+    pub segments: VecDeque<SegmentInfo>,
+    /// Index of the first entry.
     pub first: u64,
     /// The entries from `first` on, without gaps.
-    pub entries: VecDeque<Location>,
-    /// The payload of the last purge.
+    pub entries: VecDeque<EntryLocation>,
+    /// Payload of the last purge record.
     pub purged: Option<Vec<u8>>,
-    /// The payload of the last vote.
+    /// Payload of the last vote record.
     pub vote: Option<Vec<u8>>,
-    /// The highest commit index that was noted.
+    /// Highest recorded commit index.
     pub committed: u64,
-    /// The number of the next record.
-    pub number: u64,
-    /// Where it goes in the last segment, and that segment's size.
+    /// Sequence number of the next record.
+    pub next_record: u64,
+    /// Write offset and size of the last segment.
     pub end: (u64, u64),
-    /// A write that was not finished was cut off here.
+    /// Path of the segment that ends in a torn write, if any.
     pub torn: Option<PathBuf>,
-    /// Segments behind the end that were made and never needed.
-    pub unneeded: Vec<u64>,
+    /// Segments after the end of the log, left by a crash.
+    pub orphans: Vec<u64>,
     /// Segments whose entries are all purged.
     pub obsolete: Vec<u64>,
-    /// The index of the entry that comes first behind all segments in front of these.
+    /// Entry index at which the first replayed segment starts.
     begin: u64,
-    /// The highest index that was purged.
     purged_upto: Option<u64>,
 }
 
-/// An error that names the file and what to do.
+/// Builds a corruption error with the path and recovery advice.
 fn damaged(path: &Path, what: impl std::fmt::Display) -> io::Error {
     let what = format!("damaged log {}: {what}; {DAMAGE_ADVICE}", path.display());
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// The log ends before a record that was flushed, although nothing that it holds shows that.
-pub fn too_short(medium: &dyn Medium, log: &Recovered, watermark: &Watermark) -> io::Error {
-    let newest = log.segments.back().map_or_else(|| FOLDER.to_string(), |s| file_name(s.number));
+/// Builds the error for a log that ends before the watermark.
+pub fn truncated_log_error(medium: &dyn Filesystem, log: &RecoveredLog, watermark: &Watermark) -> io::Error {
+    let newest = log.segments.back().map_or_else(|| LOG_DIR.to_string(), |s| file_name(s.number));
     let newest = medium.path(&newest);
-    let (last, flushed, file) = (log.number - 1, watermark.record(), watermark.path().display());
+    let (last, flushed, file) = (log.next_record - 1, watermark.record(), watermark.path().display());
     damaged(&newest, format!("it ends with record {last}, but {file} says that record {flushed} was flushed"))
 }
 
-/// There is no log, although this member has had one.
-pub fn gone(medium: &dyn Medium) -> io::Error {
-    damaged(&medium.path(FOLDER), "all of it is missing, though this member has run")
+pub fn missing_log_error(medium: &dyn Filesystem) -> io::Error {
+    damaged(&medium.path(LOG_DIR), "all of it is missing, though this member has run")
 }
 
-/// What the folder of segments holds.
 #[derive(Debug, Default)]
-pub struct Listing {
-    /// The numbers of the segments, ascending.
+pub struct SegmentListing {
+    /// Segment numbers in ascending order.
     pub segments: Vec<u64>,
-    /// The names of unfinished files.
+    /// Names of leftover `.part` files.
     pub unfinished: Vec<String>,
 }
 
-/// Looks at the folder of segments.
-///
-/// # Errors
-/// The disk fails, or there is something that is no segment.
-pub fn list(medium: &dyn Medium) -> io::Result<Listing> {
-    let mut listing = Listing::default();
-    for file in medium.list(FOLDER)? {
-        let name = format!("{FOLDER}/{file}");
+/// Lists the log directory. Fails if it contains an unexpected file.
+pub fn list(medium: &dyn Filesystem) -> io::Result<SegmentListing> {
+    let mut listing = SegmentListing::default();
+    for file in medium.list(LOG_DIR)? {
+        let name = format!("{LOG_DIR}/{file}");
         if file.ends_with(".part") {
             listing.unfinished.push(name);
         } else if let Some(number) = file.strip_suffix(".log").and_then(|stem| stem.parse().ok()) {
@@ -130,18 +119,17 @@ pub fn list(medium: &dyn Medium) -> io::Result<Listing> {
     Ok(listing)
 }
 
-/// Why some segments are no whole log.
-struct Fault {
-    /// No log that begins at this place among the segments, or before it, is whole.
+struct RecoveryError {
+    /// Position in the segment list. No valid log starts at or before it.
     at: usize,
     error: io::Error,
 }
 
-/// Reads the segments with these numbers, which ascend.
+/// Recovers the log from the segments `numbers`, which must be ascending.
 ///
 /// # Errors
-/// One cannot be read, is missing, or is damaged.
-pub fn recover(medium: &dyn Medium, numbers: &[u64]) -> io::Result<Recovered> {
+/// A required segment is unreadable, missing or corrupt.
+pub fn recover(medium: &dyn Filesystem, numbers: &[u64]) -> io::Result<RecoveredLog> {
     let mut first_fault = None;
     let mut start = 0;
     while start < numbers.len() {
@@ -152,7 +140,7 @@ pub fn recover(medium: &dyn Medium, numbers: &[u64]) -> io::Result<Recovered> {
                 return Ok(log);
             }
             Ok(_) => break,
-            Err(Fault { at, error }) => {
+            Err(RecoveryError { at, error }) => {
                 start += at + 1;
                 first_fault.get_or_insert(error);
             }
@@ -160,55 +148,55 @@ pub fn recover(medium: &dyn Medium, numbers: &[u64]) -> io::Result<Recovered> {
     }
     match first_fault {
         Some(error) => Err(error),
-        None => Ok(Recovered { number: 1, ..Recovered::default() }),
+        None => Ok(RecoveredLog { next_record: 1, ..RecoveredLog::default() }),
     }
 }
 
-/// Reads the log that begins with the first of these segments.
-fn read(medium: &dyn Medium, numbers: &[u64]) -> Result<Recovered, Fault> {
-    let mut log = Recovered { number: 1, ..Recovered::default() };
+/// Replays the segments, assuming that the log starts at `numbers[0]`.
+fn read(medium: &dyn Filesystem, numbers: &[u64]) -> Result<RecoveredLog, RecoveryError> {
+    let mut log = RecoveredLog { next_record: 1, ..RecoveredLog::default() };
     let mut end = None;
     for (at, number) in numbers.iter().copied().enumerate() {
         if let Some(missing) = log.segments.back().map(|s| s.number + 1).filter(|next| *next != number) {
-            return Err(Fault { at: at - 1, error: missing_segment(medium, missing) });
+            return Err(RecoveryError { at: at - 1, error: missing_segment(medium, missing) });
         }
         let name = file_name(number);
-        let taken =
-            medium::read(medium, &name).and_then(|bytes| log.take(&medium.path(&name), number, &bytes));
-        if !taken.map_err(|error| Fault { at, error })? {
+        let taken = filesystem::read(medium, &name)
+            .and_then(|bytes| log.replay_segment(&medium.path(&name), number, &bytes));
+        if !taken.map_err(|error| RecoveryError { at, error })? {
             end = Some(at);
             break;
         }
     }
     let Some(end) = end else {
         let at = numbers.len() - 1;
-        return Err(Fault { at, error: missing_segment(medium, numbers[at] + 1) });
+        return Err(RecoveryError { at, error: missing_segment(medium, numbers[at] + 1) });
     };
     for number in numbers[end + 1..].iter().copied() {
         let name = file_name(number);
-        let bytes = medium::read(medium, &name);
-        let refused = bytes.and_then(|bytes| log.refuse_if_needed(&medium.path(&name), &bytes));
-        refused.map_err(|error| Fault { at: end, error })?;
-        log.unneeded.push(number);
+        let bytes = filesystem::read(medium, &name);
+        let refused = bytes.and_then(|bytes| log.check_orphan_segment(&medium.path(&name), &bytes));
+        refused.map_err(|error| RecoveryError { at: end, error })?;
+        log.orphans.push(number);
     }
     Ok(log)
 }
 
-fn missing_segment(medium: &dyn Medium, number: u64) -> io::Error {
+fn missing_segment(medium: &dyn Filesystem, number: u64) -> io::Error {
     damaged(&medium.path(&file_name(number)), "it is missing")
 }
 
-impl Recovered {
-    /// Takes in a segment; tells whether the log goes on in the next one.
-    fn take(&mut self, path: &Path, number: u64, bytes: &[u8]) -> io::Result<bool> {
-        let begin = begin(path, bytes)?;
-        let first = if self.segments.is_empty() { begin.first_record } else { self.number };
+impl RecoveredLog {
+    /// Returns whether the log continues in the next segment.
+    fn replay_segment(&mut self, path: &Path, number: u64, bytes: &[u8]) -> io::Result<bool> {
+        let begin = parse_segment_header(path, bytes)?;
+        let first = if self.segments.is_empty() { begin.first_record } else { self.next_record };
         if begin.size != bytes.len() as u64 {
             let what = format!("it has {} bytes instead of {}", bytes.len(), begin.size);
             return Err(damaged(path, what));
         }
         let scan = record::scan(bytes, first);
-        if let End::Damaged(why) = scan.rest {
+        if let SegmentTail::Damaged(why) = scan.rest {
             return Err(damaged(
                 path,
                 format!("record {} at byte {}: {why}", self.number_at(&scan), scan.end),
@@ -217,30 +205,29 @@ impl Recovered {
         if self.segments.is_empty() {
             (self.first, self.begin) = (begin.next_entry, begin.next_entry);
         }
-        self.segments.push_back(Segment { number, next_entry: 0 });
+        self.segments.push_back(SegmentInfo { number, next_entry: 0 });
         let mut goes_on = false;
         for found in &scan.records {
-            self.number = found.head.number + 1;
+            self.next_record = found.head.number + 1;
             self.committed = self.committed.max(found.head.committed);
-            goes_on = found.head.kind == Kind::Next;
+            goes_on = found.head.kind == RecordKind::SegmentEnd;
             self.apply(path, number, bytes, found)?;
         }
         let next_entry = self.next_entry();
         if let Some(segment) = self.segments.back_mut() {
             segment.next_entry = next_entry;
         }
-        self.torn = (scan.rest == End::Torn).then(|| path.to_path_buf());
+        self.torn = (scan.rest == SegmentTail::Torn).then(|| path.to_path_buf());
         self.end = (scan.end as u64, begin.size);
         Ok(goes_on)
     }
 
-    /// A segment behind one that does not say that the log goes on: that is so when a crash came between the making of
-    /// the new one and the flush of the old one, and then nothing in it was acknowledged. Otherwise the old one has lost
-    /// its end.
-    fn refuse_if_needed(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let begin = begin(path, bytes)?;
+    /// Checks a segment whose predecessor has no `SegmentEnd` record. A crash before the predecessor's flush causes this
+    /// harmlessly. Fails if the segment proves that the missing records had been durable.
+    fn check_orphan_segment(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let begin = parse_segment_header(path, bytes)?;
         let scan = record::scan(bytes, begin.first_record);
-        let proof = scan.records.iter().any(|found| found.head.durable >= self.number);
+        let proof = scan.records.iter().any(|found| found.head.durable >= self.next_record);
         match self.segments.back() {
             Some(before) if proof => {
                 let before = path.with_file_name(base_name(before.number));
@@ -250,12 +237,12 @@ impl Recovered {
         }
     }
 
-    /// Whether all entries of earlier segments are purged by what these say.
+    /// Whether all entries before the first replayed segment are purged.
     fn needs_nothing_before(&self) -> bool {
         self.purged_upto.is_some_and(|upto| upto + 1 >= self.begin)
     }
 
-    /// Leaves out the segments at the beginning whose entries are all purged.
+    /// Moves fully purged segments to `obsolete`, always keeping the last segment.
     fn drop_obsolete(&mut self) {
         let Some(upto) = self.purged_upto else { return };
         while self.segments.len() > 1
@@ -265,113 +252,114 @@ impl Recovered {
         }
     }
 
-    fn number_at(&self, scan: &record::Scan) -> u64 {
-        scan.records.last().map_or(self.number, |found| found.head.number + 1)
+    fn number_at(&self, scan: &record::SegmentScan) -> u64 {
+        scan.records.last().map_or(self.next_record, |found| found.head.number + 1)
     }
 
-    /// The index that the next entry must have.
+    /// Returns the index of the next entry to append.
     pub fn next_entry(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
 
-    fn apply(&mut self, path: &Path, segment: u64, bytes: &[u8], found: &Found) -> io::Result<()> {
+    fn apply(&mut self, path: &Path, segment: u64, bytes: &[u8], found: &LocatedRecord) -> io::Result<()> {
         let index = found.head.index;
-        if index >= NUMBER_LIMIT {
+        if index >= INDEX_LIMIT {
             return Err(damaged(path, format!("a record is about entry {index}, which no log has")));
         }
         let payload = record::payload(bytes, found);
         match found.head.kind {
-            Kind::Begin if index != self.next_entry() => {
+            RecordKind::SegmentStart if index != self.next_entry() => {
                 let what = format!("it goes on with entry {index}, but entry {} is next", self.next_entry());
                 return Err(damaged(path, what));
             }
-            Kind::Entry if index != self.next_entry() => {
+            RecordKind::Entry if index != self.next_entry() => {
                 let what = format!("entry {index} stands where entry {} is next", self.next_entry());
                 return Err(damaged(path, what));
             }
-            Kind::Entry => {
-                let place = Location { segment, offset: found.offset as u64, length: found.head.length };
+            RecordKind::Entry => {
+                let place = EntryLocation { segment, offset: found.offset as u64, length: found.head.length };
                 self.entries.push_back(place);
             }
-            Kind::Truncate => truncate(&mut self.entries, self.first, index),
-            Kind::Purge => {
+            RecordKind::Truncate => truncate(&mut self.entries, self.first, index),
+            RecordKind::Purge => {
                 self.purged = Some(payload.to_vec());
                 self.purged_upto = self.purged_upto.max(Some(index));
                 self.first = purge(&mut self.entries, self.first, index);
             }
-            Kind::Vote => self.vote = Some(payload.to_vec()),
-            Kind::Begin => {
-                let (purged, vote) = split_begin(payload).ok_or_else(|| damaged(path, "its beginning"))?;
+            RecordKind::Vote => self.vote = Some(payload.to_vec()),
+            RecordKind::SegmentStart => {
+                let (purged, vote) =
+                    decode_segment_start(payload).ok_or_else(|| damaged(path, "its beginning"))?;
                 self.purged = purged.or(self.purged.take());
                 self.vote = vote.or(self.vote.take());
             }
-            Kind::Next => {}
+            RecordKind::SegmentEnd => {}
         }
         Ok(())
     }
 }
 
-/// Takes out the entries from index `from` on.
-pub fn truncate(entries: &mut VecDeque<Location>, first: u64, from: u64) {
+/// Removes entry `from` and all later ones. `first` is the index of `entries[0]`.
+pub fn truncate(entries: &mut VecDeque<EntryLocation>, first: u64, from: u64) {
     let keep = from.saturating_sub(first);
     entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
 }
 
-/// Takes out the entries up to and including `upto`; gives the first index that is left or comes next.
-pub fn purge(entries: &mut VecDeque<Location>, first: u64, upto: u64) -> u64 {
+/// Removes entries up to and including `upto`, and returns the new first index.
+pub fn purge(entries: &mut VecDeque<EntryLocation>, first: u64, upto: u64) -> u64 {
     let gone = (upto + 1).saturating_sub(first);
     let gone = usize::try_from(gone).unwrap_or(usize::MAX).min(entries.len());
     entries.drain(..gone);
     if entries.is_empty() { first.max(upto + 1) } else { first + gone as u64 }
 }
 
-/// What a segment's first record says.
-struct Begin {
+struct SegmentHeader {
     size: u64,
     first_record: u64,
     next_entry: u64,
 }
 
-fn begin(path: &Path, bytes: &[u8]) -> io::Result<Begin> {
+fn parse_segment_header(path: &Path, bytes: &[u8]) -> io::Result<SegmentHeader> {
     let number = bytes.get(16..24).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
-    let head = number.and_then(|number| record::whole(bytes, number)).filter(|head| head.kind == Kind::Begin);
-    let head = head.filter(|head| head.number < NUMBER_LIMIT);
+    let head = number
+        .and_then(|number| record::parse_intact(bytes, number))
+        .filter(|head| head.kind == RecordKind::SegmentStart);
+    let head = head.filter(|head| head.number < INDEX_LIMIT);
     let Some(head) = head else { return Err(damaged(path, "its beginning cannot be read")) };
     let short = || damaged(path, "its beginning is too short");
-    let (form, rest) = bytes[record::HEAD..].split_first_chunk().ok_or_else(short)?;
-    check_form(u16::from_le_bytes(*form)).map_err(|error| {
+    let (form, rest) = bytes[record::HEADER_BYTES..].split_first_chunk().ok_or_else(short)?;
+    check_format(u16::from_le_bytes(*form)).map_err(|error| {
         io::Error::new(io::ErrorKind::InvalidData, format!("log {}: {error}", path.display()))
     })?;
     let size = u64::from_le_bytes(*rest.first_chunk().ok_or_else(short)?);
-    Ok(Begin { size, first_record: head.number, next_entry: head.index })
+    Ok(SegmentHeader { size, first_record: head.number, next_entry: head.index })
 }
 
-/// Makes sure that a segment has the form that is read here.
-fn check_form(form: u16) -> Result<(), Unusable> {
-    match form.cmp(&FORM) {
-        Ordering::Less => Err(Unusable::Older { form, read: FORM }),
-        Ordering::Greater => Err(Unusable::Newer { form, read: FORM }),
+fn check_format(form: u16) -> Result<(), FileFormatError> {
+    match form.cmp(&FORMAT_VERSION) {
+        Ordering::Less => Err(FileFormatError::OldFormat { form, read: FORMAT_VERSION }),
+        Ordering::Greater => Err(FileFormatError::NewFormat { form, read: FORMAT_VERSION }),
         Ordering::Equal => Ok(()),
     }
 }
 
-/// The payload of a first record: the number of the segment's form, its size, and what was last purged and voted.
-pub fn join_begin(size: u64, purged: Option<&[u8]>, vote: Option<&[u8]>) -> Vec<u8> {
-    let mut out = FORM.to_le_bytes().to_vec();
+/// Encodes the payload of a `SegmentStart` record: format version, segment size, purge point and vote.
+pub fn encode_segment_start(size: u64, purged: Option<&[u8]>, vote: Option<&[u8]>) -> Vec<u8> {
+    let mut out = FORMAT_VERSION.to_le_bytes().to_vec();
     out.extend_from_slice(&size.to_le_bytes());
     for part in [purged, vote] {
         let part = part.unwrap_or_default();
-        // Both are ids of a few bytes.
+        // Cannot overflow: both are a few bytes long.
         out.extend_from_slice(&u32::try_from(part.len()).unwrap_or(u32::MAX).to_le_bytes());
         out.extend_from_slice(part);
     }
     out
 }
 
-type Parts = (Option<Vec<u8>>, Option<Vec<u8>>);
+type PurgeAndVote = (Option<Vec<u8>>, Option<Vec<u8>>);
 
-fn split_begin(payload: &[u8]) -> Option<Parts> {
-    let mut rest = payload.get(FORM_BYTES + 8..)?;
+fn decode_segment_start(payload: &[u8]) -> Option<PurgeAndVote> {
+    let mut rest = payload.get(FORMAT_VERSION_BYTES + 8..)?;
     let mut part = || {
         let (length, after) = rest.split_at_checked(4)?;
         let length = u32::from_le_bytes(length.try_into().ok()?) as usize;
@@ -388,19 +376,29 @@ mod tests {
 
     #[test]
     fn a_first_record_says_its_form_and_others_are_refused_by_name() {
-        let payload = join_begin(4096, Some(b"purged"), None);
-        assert_eq!(split_begin(&payload), Some((Some(b"purged".to_vec()), None)));
-        let about = record::About { kind: Kind::Begin, index: 0, number: 1, durable: 0, committed: 0 };
+        let payload = encode_segment_start(4096, Some(b"purged"), None);
+        assert_eq!(decode_segment_start(&payload), Some((Some(b"purged".to_vec()), None)));
+        let about = record::RecordInfo {
+            kind: RecordKind::SegmentStart,
+            index: 0,
+            number: 1,
+            durable: 0,
+            committed: 0,
+        };
         let read = |payload: &[u8]| {
             let mut bytes = Vec::new();
             record::write(&mut bytes, about, payload);
-            begin(Path::new("x.log"), &bytes).map(|begin| begin.size).map_err(|error| error.to_string())
+            parse_segment_header(Path::new("x.log"), &bytes)
+                .map(|begin| begin.size)
+                .map_err(|error| error.to_string())
         };
         assert_eq!(read(&payload), Ok(4096));
-        let of_old = [&(16u64 << 20).to_le_bytes()[..], &payload[FORM_BYTES + 8..]].concat();
+        let of_old = [&(16u64 << 20).to_le_bytes()[..], &payload[FORMAT_VERSION_BYTES + 8..]].concat();
         let older = read(&of_old).unwrap_err();
         assert!(older.contains("x.log") && older.contains("an earlier version"), "{older}");
-        let newer = read(&[&(FORM + 1).to_le_bytes()[..], &payload[FORM_BYTES..]].concat()).unwrap_err();
+        let newer =
+            read(&[&(FORMAT_VERSION + 1).to_le_bytes()[..], &payload[FORMAT_VERSION_BYTES..]].concat())
+                .unwrap_err();
         assert!(newer.contains("a later version of Muster"), "{newer}");
     }
 }

@@ -1,16 +1,16 @@
-//! A disk in memory that keeps what was flushed apart from what was not, and can be left as a crash would leave it.
+//! An in-memory disk that tracks unflushed changes in order to simulate crashes.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use crate::raft::log::medium::{Handle, Medium, Opened};
+use crate::raft::log::filesystem::{Filesystem, LogFile, SharedLogFile};
 
-/// What a disk writes whole or not at all.
+/// Size in bytes of an atomic disk write.
 const SECTOR: usize = 512;
 
-/// A disk. Clones share it.
+/// A simulated disk. Clones share it.
 #[derive(Clone, Default)]
 pub struct Simulated(Arc<Shared>);
 
@@ -20,29 +20,28 @@ struct Shared {
     changed: Condvar,
 }
 
-/// Everything on the disk, and what tests want of it.
+/// Disk contents and injected faults.
 #[derive(Clone, Default)]
 struct State {
     image: Image,
-    /// The disk as it was after each step, when that is noted.
+    /// Disk image after each operation, if tracing is on.
     trace: Option<Vec<Image>>,
-    /// Removals that are going to fail.
+    /// Number of upcoming removals that will fail.
     failing_removals: usize,
-    /// Flushes from this one on fail.
+    /// Number of flushes that succeed before all fail.
     flushes_left: Option<usize>,
     held: bool,
 }
 
-/// What a disk holds at one moment.
+/// Disk contents at one moment.
 #[derive(Clone, Default)]
 pub struct Image {
     files: Vec<File>,
-    /// Names as programs see them: the file, or `None` for a folder.
+    /// Visible names, each with its index in `files`, or `None` for a directory.
     names: BTreeMap<String, Option<usize>>,
-    /// Names that are durable.
     durable_names: BTreeMap<String, Option<usize>>,
     unflushed_names: Vec<Naming>,
-    /// How much was acknowledged by then.
+    /// Number of log steps acknowledged at this moment.
     pub acknowledged: usize,
 }
 
@@ -53,7 +52,7 @@ struct File {
     writes: Vec<(usize, Arc<[u8]>)>,
 }
 
-/// A change of the names in a folder.
+/// A change to a directory entry.
 #[derive(Clone, Debug)]
 enum Naming {
     Folder(String),
@@ -88,19 +87,18 @@ impl Naming {
     }
 }
 
-/// Something that a loss of power may undo by itself.
+/// An unflushed change that a power loss can undo independently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unit {
-    /// A change of names.
+    /// A change to a directory entry.
     Name(usize),
-    /// That a file has grown.
+    /// Growth of a file.
     Length(usize),
-    /// A sector of a write to a file.
+    /// One sector of a write.
     Sector(usize, usize, usize),
 }
 
 impl Image {
-    /// All that a loss of power may undo.
     pub fn unflushed(&self) -> Vec<Unit> {
         let mut units: Vec<Unit> = (0..self.unflushed_names.len()).map(Unit::Name).collect();
         let reachable = |file: usize| {
@@ -124,7 +122,7 @@ impl Image {
         units
     }
 
-    /// The disk after a loss of power that spared only these of what was not flushed.
+    /// Returns the image after a power loss that only the unflushed changes in `spared` survive.
     pub fn after_power_loss(&self, spared: &[Unit]) -> Self {
         let mut after = self.clone();
         after.names = self.durable_names.clone();
@@ -133,7 +131,7 @@ impl Image {
                 self.unflushed_names[*place].apply(&mut after.names);
             }
         }
-        // What lies in a folder that is gone is gone.
+        // Files in a lost directory are lost too.
         let folders: Vec<String> =
             after.names.iter().filter(|(_, file)| file.is_none()).map(|(name, _)| name.clone()).collect();
         after.names.retain(|name, _| {
@@ -167,13 +165,12 @@ impl Image {
     }
 }
 
-/// Where sector `sector` of a write of `length` bytes at `offset` begins and ends in its file.
+/// Returns the file range in which a write overlaps `sector`.
 fn part(offset: usize, length: usize, sector: usize) -> (usize, usize) {
     ((sector * SECTOR).max(offset), ((sector + 1) * SECTOR).min(offset + length))
 }
 
 impl Simulated {
-    /// A disk that holds this.
     pub fn with(image: Image) -> Self {
         let disk = Self::default();
         disk.state().image = image;
@@ -184,51 +181,46 @@ impl Simulated {
         self.0.state.lock().unwrap()
     }
 
-    /// Notes the disk as it is after each step from now on.
+    /// Starts recording an image after each operation.
     pub fn trace(&self) {
         let mut state = self.state();
         state.trace = Some(vec![state.image.clone()]);
     }
 
-    /// What was noted.
     pub fn take_trace(&self) -> Vec<Image> {
         self.state().trace.take().unwrap_or_default()
     }
 
-    /// The disk as it is.
     pub fn image(&self) -> Image {
         self.state().image.clone()
     }
 
-    /// So much is acknowledged.
+    /// Marks the log steps up to `what` as acknowledged.
     pub fn acknowledge(&self, what: usize) {
         let mut state = self.state();
         state.image.acknowledged = state.image.acknowledged.max(what);
         state.note();
     }
 
-    /// The next so many removals fail.
     pub fn fail_removals(&self, count: usize) {
         self.state().failing_removals = count;
     }
 
-    /// After so many flushes all others fail.
     pub fn fail_flushes_after(&self, count: usize) {
         self.state().flushes_left = Some(count);
     }
 
-    /// Lets nothing be done until [`Simulated::release`].
+    /// Blocks all operations until [`Simulated::release`].
     pub fn hold(&self) {
         self.state().held = true;
     }
 
-    /// Lets go on what was held.
     pub fn release(&self) {
         self.state().held = false;
         self.0.changed.notify_all();
     }
 
-    /// Does something to the disk, when it is not held.
+    /// Runs one disk operation, waiting while the disk is held.
     fn step<T>(&self, work: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.0.changed.wait_while(self.state(), |state| state.held).unwrap();
         let done = work(&mut state)?;
@@ -267,7 +259,7 @@ impl State {
     }
 }
 
-impl Medium for Simulated {
+impl Filesystem for Simulated {
     fn path(&self, name: &str) -> PathBuf {
         PathBuf::from("/disk").join(name)
     }
@@ -276,7 +268,7 @@ impl Medium for Simulated {
         Ok(self.state().image.names.contains_key(name))
     }
 
-    fn make_folder(&self, name: &str) -> io::Result<()> {
+    fn create_dir(&self, name: &str) -> io::Result<()> {
         if self.exists(name)? {
             return Ok(());
         }
@@ -292,7 +284,7 @@ impl Medium for Simulated {
         Ok(names.map(str::to_string).collect())
     }
 
-    fn create(&self, name: &str) -> io::Result<Handle> {
+    fn create(&self, name: &str) -> io::Result<SharedLogFile> {
         self.step(|state| {
             assert!(!state.image.names.contains_key(name), "{name} is made twice");
             let file = state.image.files.len();
@@ -303,12 +295,12 @@ impl Medium for Simulated {
         self.open(name)
     }
 
-    fn open(&self, name: &str) -> io::Result<Handle> {
+    fn open(&self, name: &str) -> io::Result<SharedLogFile> {
         let file = self.state().file(name)?;
         Ok(Arc::new(OpenFile { disk: self.clone(), file }))
     }
 
-    fn open_direct(&self, name: &str) -> io::Result<Option<Handle>> {
+    fn open_direct(&self, name: &str) -> io::Result<Option<SharedLogFile>> {
         self.open(name).map(Some)
     }
 
@@ -332,7 +324,7 @@ impl Medium for Simulated {
         })
     }
 
-    fn sync_folder(&self, name: &str) -> io::Result<()> {
+    fn sync_dir(&self, name: &str) -> io::Result<()> {
         self.step(|state| {
             state.may_flush()?;
             let image = &mut state.image;
@@ -351,7 +343,7 @@ struct OpenFile {
     file: usize,
 }
 
-impl Opened for OpenFile {
+impl LogFile for OpenFile {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         let state = self.disk.state();
         let from = usize::try_from(offset).unwrap();

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 use super::*;
-use crate::raft::log::medium::Directory;
+use crate::raft::log::filesystem::OsFilesystem;
 
 /// Small enough that a few entries need several segments.
 const SEGMENT: u64 = 4096;
@@ -14,11 +14,10 @@ struct Fixture {
     wal: Option<Wal>,
 }
 
-/// The log in `folder`, with its watermark beside it.
-fn open(folder: &TempDir) -> io::Result<(Wal, Opened)> {
-    let metrics = Metrics::new().map_err(io::Error::other)?;
-    let sizes = Sizes { segment: SEGMENT, ahead: u64::MAX };
-    Wal::open(Arc::new(Directory::new(folder.path())), sizes, false, metrics)
+fn open(folder: &TempDir) -> io::Result<(Wal, RecoveredState)> {
+    let metrics = RaftLayerMetrics::new().map_err(io::Error::other)?;
+    let sizes = SegmentSizes { segment: SEGMENT, min_preallocated: u64::MAX };
+    Wal::open(Arc::new(OsFilesystem::new(folder.path())), sizes, false, metrics)
 }
 
 impl Fixture {
@@ -32,7 +31,7 @@ impl Fixture {
         self.wal.as_ref().unwrap()
     }
 
-    fn durable(&self, work: impl FnOnce(&Wal, Told) -> io::Result<()>) {
+    fn durable(&self, work: impl FnOnce(&Wal, DurableCallback) -> io::Result<()>) {
         let (tell, told) = mpsc::channel();
         work(self.wal(), Box::new(move |result| tell.send(result).unwrap())).unwrap();
         told.recv().unwrap().unwrap();
@@ -44,18 +43,17 @@ impl Fixture {
         }
     }
 
-    /// Closes the log and opens it again.
-    fn reopen(&mut self) -> io::Result<Opened> {
+    fn reopen(&mut self) -> io::Result<RecoveredState> {
         self.wal = None;
         let (wal, opened) = open(&self.folder)?;
         self.wal = Some(wal);
         Ok(opened)
     }
 
-    /// The same files, closed; nothing is noted beside them.
+    /// Copies the segments to a new, closed fixture with a fresh watermark.
     fn copy(&self) -> Self {
         let folder = TempDir::new().unwrap();
-        Watermark::open(&Directory::new(folder.path()), true).unwrap();
+        Watermark::open(&OsFilesystem::new(folder.path()), true).unwrap();
         std::fs::create_dir(folder.path().join("log")).unwrap();
         for file in self.files() {
             std::fs::copy(&file, folder.path().join("log").join(file.file_name().unwrap())).unwrap();
@@ -72,7 +70,7 @@ impl Fixture {
         files
     }
 
-    /// Whether all entries from `from` up to but not including `until` are there and right.
+    /// Whether the log contains exactly the expected entries `from..until`.
     fn holds(&self, from: u64, until: u64) -> bool {
         let wanted: Vec<_> = (from..until).map(entry).collect();
         self.wal().range() == (from, until)
@@ -80,7 +78,7 @@ impl Fixture {
     }
 }
 
-/// The bytes of entry `index`: of any length, never the same.
+/// Returns a unique payload of varying length for entry `index`.
 fn entry(index: u64) -> Vec<u8> {
     let length = usize::try_from(index * 37 % 400).unwrap();
     let mut bytes = format!("entry {index} ").into_bytes();
@@ -145,7 +143,7 @@ fn purged_segments_go_and_the_purge_point_stays() {
 fn entries_that_are_purged_while_they_are_read_are_not_there_and_none_are_read_from_the_middle_on() {
     let log = Fixture::new();
     log.append(0..100);
-    let places = log.wal().places(0, 100);
+    let places = log.wal().locations(0, 100);
     assert_eq!(log.wal().read_at(&places, usize::MAX).unwrap().len(), 100);
     log.durable(|wal, told| wal.purge(80, Vec::new(), told));
     assert!(log.wal().read_at(&places, usize::MAX).unwrap().is_empty());
@@ -158,7 +156,7 @@ fn entries_that_are_purged_while_they_are_read_are_not_there_and_none_are_read_f
 fn votes_and_the_commit_index_are_noted() {
     let mut log = Fixture::new();
     log.durable(|wal, told| wal.write_vote(b"for n1".to_vec(), told));
-    log.wal().note_commit(7);
+    log.wal().set_commit_index(7);
     log.append(0..60);
     let opened = log.reopen().unwrap();
     assert_eq!((opened.vote.unwrap(), opened.committed), (b"for n1".to_vec(), 7));
@@ -169,10 +167,10 @@ fn a_segment_that_was_made_but_not_yet_needed_is_no_damage() {
     let mut log = Fixture::new();
     log.append(0..5);
     log.wal = None;
-    // As if the machine had lost power between the making of the new segment and the flush of the old one.
+    // Simulate a power loss between creating the new segment and flushing the old one.
     let mut bytes = Vec::new();
-    let begin = recover::join_begin(SEGMENT, None, None);
-    let about = About { kind: Kind::Begin, index: 5, number: 8, durable: 6, committed: 0 };
+    let begin = recover::encode_segment_start(SEGMENT, None, None);
+    let about = RecordInfo { kind: RecordKind::SegmentStart, index: 5, number: 8, durable: 6, committed: 0 };
     record::write(&mut bytes, about, &begin);
     bytes.resize(usize::try_from(SEGMENT).unwrap(), 0);
     std::fs::write(log.folder.path().join(segment::file_name(2)), bytes).unwrap();
@@ -196,7 +194,7 @@ fn every_missing_or_shortened_file_is_named() {
             }
             match log.reopen() {
                 Err(error) => assert!(error.to_string().contains(".log: "), "{error}"),
-                // Whoever has the purge point sees that the beginning is gone.
+                // The caller detects the missing first segment from the purge point.
                 Ok(_) => {
                     assert!(place == 0 && length.is_none() && log.wal().range().0 > 0, "{place} {length:?}")
                 }

@@ -1,5 +1,5 @@
-//! How a node without data finds the first members of its cluster: in a registry, which is a directory of any v2
-//! store, or by SRV records.
+//! Discovers the initial members for a node without data, from SRV records or from a registry (a directory in any etcd
+//! v2 store).
 
 mod registry;
 mod srv;
@@ -9,18 +9,17 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::client::srv::SrvError;
-use crate::client::{ApiError, ClientError};
-use crate::config::{Bootstrap, StoreSettings, Surplus};
+use crate::client::{ClientError, EtcdError};
+use crate::config::{BootstrapMethod, DiscoveryFallback, StoreSettings};
 use crate::store::member_id;
-use registry::{Applicant, Found, Registration};
+use registry::{DiscoveryMember, DiscoveryRegistration, DiscoveryResult};
 
-/// The first members by name, with their peer URLs.
-pub type FirstMembers = BTreeMap<String, Vec<String>>;
+/// Peer URLs of the initial members, by name.
+pub type InitialCluster = BTreeMap<String, Vec<String>>;
 
-/// Why the members were not found.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
-    /// Nobody has said how many members there will be, or the URL is wrong.
+    /// The registry has no cluster size, or the URL is wrong.
     #[error(
         "discovery: {registry} is not prepared: {refusal}; take a URL that GET /new?size=3 of a store gives, or put \
          the number of members into {registry}/_config/size"
@@ -28,39 +27,36 @@ pub enum DiscoveryError {
     NotPrepared {
         /// The discovery URL.
         registry: String,
-        /// In the registry's words.
-        refusal: ApiError,
+        refusal: EtcdError,
     },
-    /// The number of members is none.
+    /// The cluster size is not a positive number.
     #[error(
         "discovery: size key is bad: {registry}/_config/size holds \"{value}\", which is no number of members"
     )]
-    BadSize {
+    InvalidSize {
         /// The discovery URL.
         registry: String,
-        /// What it holds.
         value: String,
     },
-    /// As many members as wanted are registered, and this node is not among them.
+    /// All initial members have registered, and this node is not one of them.
     #[error(
         "discovery: cluster is full: {registry} has its {size} members; take a new URL for a new cluster"
     )]
     Full {
         /// The discovery URL.
         registry: String,
-        /// How many members there are.
         size: usize,
     },
-    /// The cluster is full, and its members left nothing by which it could be joined.
+    /// The cluster is full, and its members published no client URLs to join through.
     #[error(
         "discovery: cluster is full, and {registry} does not say where its members serve clients; join one of them \
          with --join"
     )]
-    NobodyToJoin {
+    NoClientUrls {
         /// The discovery URL.
         registry: String,
     },
-    /// Somebody with this node's URLs has registered before.
+    /// A member with this node's peer URLs has registered before.
     #[error(
         "discovery: found duplicate id: member {id} has previously registered at {registry}, and its data is not in \
          this data folder: a member that forgot what it promised could lose writes of others. Give the data back, or \
@@ -72,14 +68,12 @@ pub enum DiscoveryError {
         /// The member's id in hex.
         id: String,
     },
-    /// Two members have the same name.
     #[error(
         "discovery: found duplicate name: two members at {registry} are called \"{name}\"; give each its own"
     )]
     DuplicateName {
         /// The discovery URL.
         registry: String,
-        /// The name.
         name: String,
     },
     /// A registered value is not `name=http://host:port`.
@@ -87,80 +81,73 @@ pub enum DiscoveryError {
     InvalidUrl {
         /// The discovery URL.
         registry: String,
-        /// The member's key.
         key: String,
-        /// What it holds.
         value: String,
     },
-    /// The registry refused, or is none.
+    /// The registry rejected a request, or the URL is not a registry.
     #[error("discovery: {0}")]
     Registry(#[from] ClientError),
     /// No SRV records were found.
     #[error("discovery: {0}")]
     Srv(#[from] SrvError),
-    /// No SRV record means this node.
+    /// No SRV record points to this node.
     #[error(
         "discovery: none of the SRV records of {domain} ({found}) means this node, whose \
          initial_advertise_peer_urls are {own}"
     )]
     NotAmongRecords {
-        /// The domain.
         domain: String,
         /// The records' URLs.
         found: String,
         /// This node's peer URLs.
         own: String,
     },
-    /// The note that this node has registered cannot be kept.
+    /// The file that records this node's registration cannot be written or removed.
     #[error("discovery: cannot write {}: {cause}", path.display())]
-    Note {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        cause: io::Error,
-    },
+    MarkerFile { path: PathBuf, cause: io::Error },
 }
 
-/// The settings of a node without data, with the first members put in that it is told to look for; or, when those are
-/// complete without it, with a cluster to join. May wait for the other first members as long as it takes.
-///
-/// # Errors
-/// See [`DiscoveryError`].
+/// Runs discovery and returns the settings with the initial members filled in. If the cluster is already full, they may
+/// instead name a cluster to join. Waits indefinitely for the other members.
 pub async fn resolve(settings: &StoreSettings) -> Result<StoreSettings, DiscoveryError> {
     let mut resolved = settings.clone();
     let registry = match &settings.bootstrap {
-        Bootstrap::Listed => return Ok(resolved),
-        Bootstrap::Srv(domain) => {
-            let members = srv::first_members(domain, &settings.name, &settings.advertise_peer).await?;
-            // The others know this node as its record has it.
+        BootstrapMethod::Static => return Ok(resolved),
+        BootstrapMethod::Srv(domain) => {
+            let members = srv::initial_members(domain, &settings.name, &settings.advertise_peer).await?;
+            // Other members know this node by the URL in its SRV record.
             if let Some(urls) = members.get(&settings.name) {
                 resolved.advertise_peer = urls.clone();
             }
             resolved.initial_cluster = members;
             return Ok(resolved);
         }
-        Bootstrap::Registry(registry) => registry,
+        BootstrapMethod::DiscoveryUrl(registry) => registry,
     };
-    // As in etcd, the URL keeps this cluster apart from others.
-    resolved.token = registry.url.to_string();
-    let applicant = Applicant {
-        id: member_id(&settings.advertise_peer, &resolved.token),
+    // As in etcd, the discovery URL serves as the cluster token.
+    resolved.cluster_token = registry.url.to_string();
+    let applicant = DiscoveryMember {
+        id: member_id(&settings.advertise_peer, &resolved.cluster_token),
         name: settings.name.clone(),
         peer_urls: settings.advertise_peer.clone(),
         client_urls: settings.advertise_client.clone(),
-        note: settings.data_dir.join("discovery"),
+        marker_file: settings.data_dir.join("discovery"),
     };
-    let registration =
-        Registration::new(registry.url.clone(), registry.proxy.as_ref(), &settings.join_tls, applicant)?;
+    let registration = DiscoveryRegistration::new(
+        registry.url.clone(),
+        registry.proxy.as_ref(),
+        &settings.join_tls,
+        applicant,
+    )?;
     match registration.complete().await? {
-        Found::First(members) => resolved.initial_cluster = members,
-        Found::Full { size, .. } if registry.surplus == Surplus::Exit => {
-            return Err(DiscoveryError::Full { registry: resolved.token, size });
+        DiscoveryResult::InitialMember(members) => resolved.initial_cluster = members,
+        DiscoveryResult::Full { size, .. } if registry.fallback == DiscoveryFallback::Exit => {
+            return Err(DiscoveryError::Full { registry: resolved.cluster_token, size });
         }
-        Found::Full { client_urls, .. } if client_urls.is_empty() => {
-            return Err(DiscoveryError::NobodyToJoin { registry: resolved.token });
+        DiscoveryResult::Full { client_urls, .. } if client_urls.is_empty() => {
+            return Err(DiscoveryError::NoClientUrls { registry: resolved.cluster_token });
         }
-        Found::Full { client_urls, .. } => {
+        DiscoveryResult::Full { client_urls, .. } => {
             resolved.join = Some(client_urls);
             resolved.read_replica = true;
         }

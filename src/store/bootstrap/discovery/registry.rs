@@ -1,78 +1,69 @@
-//! etcd 2's registration protocol (etcd `etcdserver/api/v2discovery`): whoever knows the URL of a directory registers
-//! below it, and waits until as many have as `_config/size` asks for.
+//! Client of etcd's v2 discovery protocol (etcd `etcdserver/api/v2discovery`). Each node registers in the directory at
+//! the discovery URL, then waits until `_config/size` nodes have registered.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use url::Url;
 
-use super::{DiscoveryError, FirstMembers};
-use crate::client::{ClientError, Directory, Node};
+use super::{DiscoveryError, InitialCluster};
+use crate::client::{ClientError, KeyNode, RemoteDirectory};
 use crate::config::ClientTls;
 
-/// The pause before a registry that did not answer is asked again doubles each time; this is its longest.
-const LONGEST_PAUSE: Duration = Duration::from_secs(64);
+/// Cap on the exponential backoff while the registry is unavailable.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(64);
 
-/// How long this node's own registration may take to show in the registry's history.
-const SHOWN_LIMIT: Duration = Duration::from_secs(5);
+/// Time to wait for this node's registration to appear in the registry's history.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where members say in which client URLs they serve, so that surplus nodes find them. Hidden: to etcd's own members
-/// it is not there.
-const CLIENTS: &str = "_clients";
+/// Directory in which members publish client URLs for surplus nodes to join through. Hidden, so etcd members ignore it.
+const CLIENT_URLS_DIR: &str = "_clients";
 
-/// A node that wants to be one of the first members.
+/// A node that registers as an initial member.
 #[derive(Clone, Debug)]
-pub struct Applicant {
-    /// Its id.
+pub struct DiscoveryMember {
     pub id: u64,
-    /// Its name.
     pub name: String,
-    /// Where other members reach it.
     pub peer_urls: Vec<String>,
-    /// Where clients reach it.
     pub client_urls: Vec<String>,
-    /// A file in its data folder that says at which URL it has registered: a node that was stopped while it waited
-    /// for the others is no duplicate of itself.
-    pub note: PathBuf,
+    /// File in the data directory that records the registration, so that a node restarted during discovery is not taken
+    /// for a duplicate.
+    pub marker_file: PathBuf,
 }
 
-/// What a registry said.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
-    /// The applicant is one of the first members.
-    First(FirstMembers),
-    /// The cluster has all the members that it wanted; the applicant is none of them.
+pub enum DiscoveryResult {
+    /// This node is one of the initial members.
+    InitialMember(InitialCluster),
+    /// The cluster is complete without this node.
     Full {
-        /// How many those are.
         size: usize,
-        /// Where clients reach them, as far as they told.
+        /// Client URLs that the members have published.
         client_urls: Vec<Url>,
     },
 }
 
-/// An applicant's dealings with one registry.
-pub struct Registration {
-    registry: Directory,
-    applicant: Applicant,
-    /// Times that the registry did not answer, in a row.
+pub struct DiscoveryRegistration {
+    registry: RemoteDirectory,
+    member: DiscoveryMember,
+    /// Number of consecutive failed requests.
     failures: u32,
 }
 
-/// Who is registered.
-struct Roll {
-    /// The registry's directory as its server names it.
+struct RegisteredMembers {
+    /// Key of the registry directory, as returned by the server.
     directory: String,
-    /// In the order of their registration.
-    members: Vec<Node>,
-    /// How many there shall be.
+    /// Member keys in registration order.
+    members: Vec<KeyNode>,
+    /// Expected cluster size.
     size: usize,
-    /// The registry's index when it was read.
+    /// Store index of the registry at the time of the read.
     index: u64,
 }
 
-impl Roll {
-    /// The first so many as wanted.
-    fn first(&self) -> &[Node] {
+impl RegisteredMembers {
+    /// Returns the first `size` members to register.
+    fn initial(&self) -> &[KeyNode] {
         &self.members[..self.size.min(self.members.len())]
     }
 
@@ -80,12 +71,12 @@ impl Roll {
         self.members.len() >= self.size
     }
 
-    fn lists(&self, name: &str) -> bool {
-        self.first().iter().any(|member| base(&member.key) == name)
+    fn is_initial(&self, name: &str) -> bool {
+        self.initial().iter().any(|member| base(&member.key) == name)
     }
 
-    /// Takes notice of a change in the directory or below.
-    fn note(&mut self, action: &str, node: Node) {
+    /// Updates the members from a watch event.
+    fn apply_event(&mut self, action: &str, node: KeyNode) {
         let above = node.key.rsplit_once('/').map_or("", |(above, _)| above);
         if above != self.directory || !is_member(&node) {
             return;
@@ -98,64 +89,64 @@ impl Roll {
     }
 }
 
-impl Registration {
-    /// Prepares it; asks nothing yet.
-    ///
-    /// # Errors
-    /// The HTTP client cannot be set up.
+impl DiscoveryRegistration {
     pub fn new(
         url: Url,
         proxy: Option<&Url>,
         tls: &ClientTls,
-        applicant: Applicant,
+        applicant: DiscoveryMember,
     ) -> Result<Self, DiscoveryError> {
-        Ok(Self { registry: Directory::new(url, proxy, tls)?, applicant, failures: 0 })
+        Ok(Self { registry: RemoteDirectory::new(url, proxy, tls)?, member: applicant, failures: 0 })
     }
 
-    /// Registers and waits until all first members have, however long that takes.
-    ///
-    /// # Errors
-    /// See [`DiscoveryError`]. A registry that does not answer is no error: it is asked again.
-    pub async fn complete(mut self) -> Result<Found, DiscoveryError> {
+    /// Registers this node and waits indefinitely for all initial members. Retries while the registry is unavailable.
+    pub async fn complete(mut self) -> Result<DiscoveryResult, DiscoveryError> {
         let roll = self.read().await?;
         let me = self.my_key();
-        if roll.is_full() && !roll.lists(&me) {
-            return self.full(&roll).await;
+        if roll.is_full() && !roll.is_initial(&me) {
+            return self.full_cluster(&roll).await;
         }
         self.register().await?;
         loop {
             let roll = self.read().await?;
             if roll.is_full() {
-                return if roll.lists(&me) { self.first(&roll) } else { self.full(&roll).await };
+                return if roll.is_initial(&me) {
+                    self.initial_cluster(&roll)
+                } else {
+                    self.full_cluster(&roll).await
+                };
             }
             if let Some(roll) = self.wait(roll).await? {
-                // Read once more: the order of registration decides, and a change may have been missed.
-                tracing::debug!(members = roll.members.len(), "the registry is complete");
+                // Read again, because registration order decides and the watch may have missed an event.
+                tracing::debug!(
+                    members = roll.members.len(),
+                    "discovery registry is complete; reading it again"
+                );
             }
         }
     }
 
     fn my_key(&self) -> String {
-        format!("{:x}", self.applicant.id)
+        format!("{:x}", self.member.id)
     }
 
-    /// Size and members, in the two requests that etcd makes.
-    async fn read(&mut self) -> Result<Roll, DiscoveryError> {
+    /// Reads the cluster size and the members, with the same two requests as etcd.
+    async fn read(&mut self) -> Result<RegisteredMembers, DiscoveryError> {
         let registry = self.registry.url().to_string();
         loop {
             let size = match self.registry.get("_config/size").await {
                 Ok(answer) => answer.node.value.unwrap_or_default(),
-                Err(ClientError::Refused(refusal)) => {
+                Err(ClientError::Api(refusal)) => {
                     return Err(DiscoveryError::NotPrepared { registry, refusal });
                 }
                 Err(error) => {
-                    self.pause(error).await?;
+                    self.back_off(error).await?;
                     continue;
                 }
             };
             let size = match size.trim().parse::<usize>() {
                 Ok(number) if number > 0 => number,
-                _ => return Err(DiscoveryError::BadSize { registry, value: size }),
+                _ => return Err(DiscoveryError::InvalidSize { registry, value: size }),
             };
             match self.registry.get("").await {
                 Ok(answer) => {
@@ -163,74 +154,83 @@ impl Registration {
                     let mut members = answer.node.nodes;
                     members.retain(is_member);
                     members.sort_by_key(|member| member.created_index);
-                    return Ok(Roll { directory: answer.node.key, members, size, index: answer.index });
+                    return Ok(RegisteredMembers {
+                        directory: answer.node.key,
+                        members,
+                        size,
+                        index: answer.index,
+                    });
                 }
-                Err(error) => self.pause(error).await?,
+                Err(error) => self.back_off(error).await?,
             }
         }
     }
 
-    /// Makes this node's key. A note beside the data says that it has been done: then the key may be there already.
+    /// Creates this node's key in the registry. An existing key is accepted only if an earlier attempt, such as one
+    /// recorded in the marker file, may have created it.
     async fn register(&mut self) -> Result<(), DiscoveryError> {
-        let Applicant { id, name, peer_urls, client_urls, note } = self.applicant.clone();
+        let DiscoveryMember { id, name, peer_urls, client_urls, marker_file: note } = self.member.clone();
         let registry = self.registry.url().to_string();
         let value: Vec<String> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
         let value = value.join(",");
         let text = format!("{id:x} {value} {registry}\n");
         let mut maybe_done = tokio::fs::read_to_string(&note).await.is_ok_and(|noted| noted == text);
         if !maybe_done {
-            let failed = |cause| DiscoveryError::Note { path: note.clone(), cause };
+            let failed = |cause| DiscoveryError::MarkerFile { path: note.clone(), cause };
             if let Some(folder) = note.parent() {
                 tokio::fs::create_dir_all(folder).await.map_err(failed)?;
             }
             tokio::fs::write(&note, text).await.map_err(failed)?;
         }
-        self.tell_clients(&client_urls).await;
+        self.publish_client_urls(&client_urls).await;
         loop {
             match self.registry.create(&self.my_key(), &value).await {
                 Ok(answer) => {
-                    tracing::info!(member = self.my_key(), %registry, "registered, waiting for the other members");
-                    return self.see(answer.node.created_index).await;
+                    tracing::info!(member = self.my_key(), %registry, "registered for discovery");
+                    return self.wait_until_visible(answer.node.created_index).await;
                 }
                 Err(error) if error.is_exists() && !maybe_done => {
-                    // It is not this node's: it must not be taken for that at the next start.
+                    // The key belongs to another node. Remove the marker, or the next start would adopt the key.
                     let gone = tokio::fs::remove_file(&note).await;
-                    gone.map_err(|cause| DiscoveryError::Note { path: note.clone(), cause })?;
+                    gone.map_err(|cause| DiscoveryError::MarkerFile { path: note.clone(), cause })?;
                     return Err(DiscoveryError::DuplicateId { registry, id: self.my_key() });
                 }
                 Err(error) if error.is_exists() => {
-                    tracing::info!(member = self.my_key(), %registry, "registered already");
+                    tracing::info!(member = self.my_key(), %registry, "reusing an earlier discovery registration");
                     return Ok(());
                 }
                 Err(error) => {
-                    self.pause(error).await?;
+                    self.back_off(error).await?;
                     maybe_done = true;
                 }
             }
         }
     }
 
-    /// Leaves word where clients are served. Registries that take nothing but members are fine, too.
-    async fn tell_clients(&self, client_urls: &[String]) {
-        let key = format!("{CLIENTS}/{}", self.my_key());
+    /// Publishes this node's client URLs. Failure is tolerated, because some registries accept only member keys.
+    async fn publish_client_urls(&self, client_urls: &[String]) {
+        let key = format!("{CLIENT_URLS_DIR}/{}", self.my_key());
         if let Err(error) = self.registry.set(&key, &client_urls.join(",")).await {
-            tracing::warn!(%error, "surplus nodes will not find this one by the registry");
+            tracing::warn!(%error, "cannot publish client URLs for discovery; surplus nodes cannot join here");
         }
     }
 
-    /// Sees to it that the server that is asked next knows of the registration.
-    async fn see(&mut self, created: u64) -> Result<(), DiscoveryError> {
+    /// Waits until the registration is visible, so that the next read includes it.
+    async fn wait_until_visible(&mut self, created: u64) -> Result<(), DiscoveryError> {
         let key = self.my_key();
         let shown = self.registry.wait(&key, false, created);
-        match tokio::time::timeout(SHOWN_LIMIT, shown).await {
-            // Silence and a history that has moved on are fine: the list that is read next is what counts.
-            Err(_) | Ok(Ok(_) | Err(ClientError::Cleared { .. })) => Ok(()),
-            Ok(Err(error)) => self.pause(error).await,
+        match tokio::time::timeout(VISIBILITY_TIMEOUT, shown).await {
+            // A timeout or a cleared history is harmless, because the next read decides.
+            Err(_) | Ok(Ok(_) | Err(ClientError::HistoryCleared { .. })) => Ok(()),
+            Ok(Err(error)) => self.back_off(error).await,
         }
     }
 
-    /// Waits until the roll is full; `None` when it must be read anew for another reason.
-    async fn wait(&mut self, mut roll: Roll) -> Result<Option<Roll>, DiscoveryError> {
+    /// Watches until all members have registered. Returns `None` if the watch failed and the list must be read again.
+    async fn wait(
+        &mut self,
+        mut roll: RegisteredMembers,
+    ) -> Result<Option<RegisteredMembers>, DiscoveryError> {
         let mut index = roll.index + 1;
         while !roll.is_full() {
             let missing = roll.size - roll.members.len();
@@ -238,11 +238,11 @@ impl Registration {
             match self.registry.wait("", true, index).await {
                 Ok(event) => {
                     index = event.node.modified_index + 1;
-                    roll.note(&event.action, event.node);
+                    roll.apply_event(&event.action, event.node);
                 }
-                Err(ClientError::Cleared { .. }) => return Ok(None),
+                Err(ClientError::HistoryCleared { .. }) => return Ok(None),
                 Err(error) => {
-                    self.pause(error).await?;
+                    self.back_off(error).await?;
                     return Ok(None);
                 }
             }
@@ -250,49 +250,49 @@ impl Registration {
         Ok(Some(roll))
     }
 
-    /// After a registry did not answer: waits longer each time. Anything else that goes wrong is given back.
-    async fn pause(&mut self, error: ClientError) -> Result<(), DiscoveryError> {
+    /// Sleeps with exponential backoff if the registry is unavailable. Returns any other error.
+    async fn back_off(&mut self, error: ClientError) -> Result<(), DiscoveryError> {
         if !error.is_unavailable() {
             return Err(error.into());
         }
         self.failures = self.failures.saturating_add(1);
-        let pause = Duration::from_secs(2_u64.saturating_pow(self.failures)).min(LONGEST_PAUSE);
-        tracing::warn!(%error, "the registry does not answer, asking again in {} s", pause.as_secs());
+        let pause = Duration::from_secs(2_u64.saturating_pow(self.failures)).min(MAX_RETRY_DELAY);
+        tracing::warn!(%error, delay_secs = pause.as_secs(), "discovery registry is unavailable; retrying");
         tokio::time::sleep(pause).await;
         Ok(())
     }
 
-    /// The first members, among whom this node must find itself as it is.
-    fn first(&self, roll: &Roll) -> Result<Found, DiscoveryError> {
+    /// Returns the initial members. Fails unless they include this node's name with its peer URLs.
+    fn initial_cluster(&self, roll: &RegisteredMembers) -> Result<DiscoveryResult, DiscoveryError> {
         let registry = self.registry.url().to_string();
         let values: Vec<(&str, &str)> =
-            roll.first().iter().map(|n| (base(&n.key), n.value.as_deref().unwrap_or_default())).collect();
+            roll.initial().iter().map(|n| (base(&n.key), n.value.as_deref().unwrap_or_default())).collect();
         let members = members(&registry, &values)?;
-        if members.get(&self.applicant.name) != Some(&self.applicant.peer_urls) {
+        if members.get(&self.member.name) != Some(&self.member.peer_urls) {
             return Err(DiscoveryError::DuplicateId { registry, id: self.my_key() });
         }
-        tracing::info!(members = roll.size, "found all first members in the registry");
-        Ok(Found::First(members))
+        tracing::info!(members = roll.size, "discovery complete: all initial members have registered");
+        Ok(DiscoveryResult::InitialMember(members))
     }
 
-    /// The cluster is full: where its members are found.
-    async fn full(&mut self, roll: &Roll) -> Result<Found, DiscoveryError> {
+    /// Reads the client URLs of a cluster that is already full.
+    async fn full_cluster(&mut self, roll: &RegisteredMembers) -> Result<DiscoveryResult, DiscoveryError> {
         let registry = self.registry.url().to_string();
         let listed = loop {
-            match self.registry.get(CLIENTS).await {
+            match self.registry.get(CLIENT_URLS_DIR).await {
                 Ok(answer) => break answer.node.nodes,
                 Err(error) if error.is_not_found() => break Vec::new(),
-                Err(error) => self.pause(error).await?,
+                Err(error) => self.back_off(error).await?,
             }
         };
-        let of_members = listed.iter().filter(|node| roll.lists(base(&node.key)));
+        let of_members = listed.iter().filter(|node| roll.is_initial(base(&node.key)));
         let client_urls: Vec<Url> = of_members
             .filter_map(|node| node.value.as_deref())
             .flat_map(|urls| urls.split(','))
             .filter_map(|url| Url::parse(url).ok())
             .collect();
-        tracing::info!(%registry, size = roll.size, "the cluster is full");
-        Ok(Found::Full { size: roll.size, client_urls })
+        tracing::info!(%registry, size = roll.size, "discovery found the cluster full");
+        Ok(DiscoveryResult::Full { size: roll.size, client_urls })
     }
 }
 
@@ -301,21 +301,21 @@ fn base(key: &str) -> &str {
     key.rsplit('/').next().unwrap_or_default()
 }
 
-/// Whether a child of the registry is a member's key: hidden ones are not.
-fn is_member(node: &Node) -> bool {
+/// Whether a child of the registry directory is a member key: a file that is not hidden.
+fn is_member(node: &KeyNode) -> bool {
     !node.dir && !base(&node.key).starts_with('_')
 }
 
-/// What the first members registered, as a cluster.
-fn members(registry: &str, values: &[(&str, &str)]) -> Result<FirstMembers, DiscoveryError> {
-    let mut members = FirstMembers::new();
+/// Parses the registered `name=url` lists.
+fn members(registry: &str, values: &[(&str, &str)]) -> Result<InitialCluster, DiscoveryError> {
+    let mut members = InitialCluster::new();
     for (key, value) in values {
         let invalid = || DiscoveryError::InvalidUrl {
             registry: registry.into(),
             key: key.to_string(),
             value: value.to_string(),
         };
-        let mut own = FirstMembers::new();
+        let mut own = InitialCluster::new();
         for pair in value.split(',') {
             let (name, url) =
                 pair.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(invalid)?;
@@ -343,8 +343,8 @@ mod tests {
 
     const REGISTRY: &str = "http://h:1/v2/keys/_etcd/registry/t";
 
-    fn node(key: &str, created: u64) -> Node {
-        Node { key: key.into(), created_index: created, modified_index: created, ..Node::default() }
+    fn node(key: &str, created: u64) -> KeyNode {
+        KeyNode { key: key.into(), created_index: created, modified_index: created, ..KeyNode::default() }
     }
 
     #[test]
@@ -368,14 +368,14 @@ mod tests {
     #[test]
     fn the_order_of_registration_decides_and_hidden_keys_do_not_count() {
         let directory = "/t".to_string();
-        let mut roll = Roll { directory, members: vec![node("/t/b", 5)], size: 2, index: 5 };
+        let mut roll = RegisteredMembers { directory, members: vec![node("/t/b", 5)], size: 2, index: 5 };
         for other in ["/t", "/t/_clients/1", "/t/x/1", "/u/1"] {
-            roll.note("create", node(other, 6));
+            roll.apply_event("create", node(other, 6));
         }
-        roll.note("create", node("/t/a", 9));
-        roll.note("set", node("/t/c", 7));
-        assert!(roll.is_full() && roll.lists("c") && !roll.lists("a"));
-        roll.note("delete", node("/t/c", 7));
-        assert!(roll.lists("a"));
+        roll.apply_event("create", node("/t/a", 9));
+        roll.apply_event("set", node("/t/c", 7));
+        assert!(roll.is_full() && roll.is_initial("c") && !roll.is_initial("a"));
+        roll.apply_event("delete", node("/t/c", 7));
+        assert!(roll.is_initial("a"));
     }
 }

@@ -1,29 +1,25 @@
-//! The first members by the SRV records of a domain, as etcd reads them (etcd `pkg/srv`).
+//! Discovers the initial members from a domain's SRV records, as etcd does (etcd `pkg/srv`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use url::Url;
 
-use super::{DiscoveryError, FirstMembers};
+use super::{DiscoveryError, InitialCluster};
 use crate::client::srv;
-use crate::client::srv::Target;
-use crate::config::Srv;
+use crate::client::srv::SrvTarget;
+use crate::config::SrvDiscovery;
 
-/// Services whose records are asked for.
-const PLAIN: &str = "etcd-server";
-const TLS: &str = "etcd-server-ssl";
+const HTTP_SERVICE: &str = "etcd-server";
+const HTTPS_SERVICE: &str = "etcd-server-ssl";
 
-/// Finds the members among the records. The one that means this node, by URL or by address, gets its name; the others
-/// are called `0`, `1`, … in the order of their URLs until they tell their own.
-///
-/// # Errors
-/// See [`DiscoveryError`].
-pub async fn first_members(
-    settings: &Srv,
+/// Builds the initial cluster from SRV records. The record that matches this node by URL or address gets `name`. The
+/// others are named `0`, `1`, … in URL order until they publish their own names.
+pub async fn initial_members(
+    settings: &SrvDiscovery,
     name: &str,
     peer_urls: &[String],
-) -> Result<FirstMembers, DiscoveryError> {
+) -> Result<InitialCluster, DiscoveryError> {
     let targets = records(settings).await?;
     let mut own = BTreeSet::new();
     for url in peer_urls {
@@ -31,7 +27,7 @@ pub async fn first_members(
     }
     let mut members = BTreeMap::new();
     let mut others = 0;
-    let sorted: BTreeSet<&(Target, &str)> = targets.iter().collect();
+    let sorted: BTreeSet<&(SrvTarget, &str)> = targets.iter().collect();
     for (target, scheme) in sorted {
         let url = target.url(scheme);
         let mine = peer_urls.contains(&url)
@@ -40,7 +36,7 @@ pub async fn first_members(
             name.to_string()
         } else {
             others += 1;
-            // Nobody else's, even if this node is called by a number.
+            // Skip names in use, including this node's if it is a number.
             let mut number = others - 1;
             while members.contains_key(&number.to_string()) || number.to_string() == name {
                 number += 1;
@@ -48,7 +44,7 @@ pub async fn first_members(
             others = number + 1;
             number.to_string()
         };
-        tracing::info!(member = called, url, "found by an SRV record");
+        tracing::info!(member = called, url, "initial member found in SRV records");
         members.insert(called, vec![url]);
     }
     if members.contains_key(name) {
@@ -62,15 +58,15 @@ pub async fn first_members(
     })
 }
 
-/// What both kinds of records say, each with its scheme; one kind is enough.
-async fn records(settings: &Srv) -> Result<Vec<(Target, &'static str)>, DiscoveryError> {
+/// Looks up the TLS and the plain service and returns each target with its scheme. Fails only if both lookups fail.
+async fn records(settings: &SrvDiscovery) -> Result<Vec<(SrvTarget, &'static str)>, DiscoveryError> {
     let suffix = settings.suffix.as_deref();
     let ask = |base| {
         let service = srv::service(base, suffix);
         async move { srv::lookup(&service, &settings.domain, settings.resolver).await }
     };
     let with = |scheme| move |target| (target, scheme);
-    match tokio::join!(ask(TLS), ask(PLAIN)) {
+    match tokio::join!(ask(HTTPS_SERVICE), ask(HTTP_SERVICE)) {
         (Err(_), Err(error)) => Err(error.into()),
         (secure, plain) => {
             let secure = secure.into_iter().flatten().map(with("https"));
@@ -85,12 +81,12 @@ async fn addresses_of_url(url: &str) -> Vec<SocketAddr> {
     addresses(host, url.port_or_known_default().unwrap_or_default()).await
 }
 
-/// A host that has no address is nobody's: its record may be ahead of its machine.
+/// Resolves a host. Failure yields no addresses, because an SRV record may exist before its machine does.
 async fn addresses(host: &str, port: u16) -> Vec<SocketAddr> {
     match tokio::net::lookup_host((host, port)).await {
         Ok(found) => found.collect(),
         Err(error) => {
-            tracing::warn!(host, %error, "a peer's name has no address");
+            tracing::warn!(host, %error, "cannot resolve a peer host name for SRV discovery");
             Vec::new()
         }
     }

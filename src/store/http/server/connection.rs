@@ -1,6 +1,7 @@
-//! One client connection. Requests and answers are hyper's business; a watch that waits is not, nor a large body: once the
-//! head of the answer is sent, hyper and its buffers go, and what stays is the socket with a mailbox, or with a place in
-//! what is to be sent. When that is over, the next request begins anew.
+//! Serves one client connection.
+//!
+//! Hyper handles ordinary requests. For a watch or a large body, hyper and its buffers are dropped once the headers are
+//! sent, and the body is written directly to the socket. The next request gets a new hyper connection.
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
@@ -19,131 +20,131 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::open::open;
-use super::service::{PageService, Parked, Progress};
-use super::target::Targets;
-use super::{answer_stream, farewell, watch_stream};
+use super::service::{DeferredResponse, ExchangeState, RouterService};
+use super::target::TargetRewriter;
+use super::{refusals, response_stream, watch_stream};
 use crate::clock::wall_time;
-use crate::repeats::Repeats;
-use crate::store::Room;
-use crate::store::http::handed_over::Work;
-use crate::store::http::origin::Origin;
+use crate::repeats::LogThrottle;
+use crate::store::ResourcePermit;
+use crate::store::http::deferred_body::DeferredBody;
+use crate::store::http::origin::ClientOrigin;
 use crate::store::http::router::Router;
 use crate::store::http::v3;
-use crate::trust::{self, Certificate, Stream};
+use crate::trust::{self, Certificate, MaybeTlsStream};
 
-/// Bytes that the head of a request may have: its first line and its headers.
-const HEAD_BYTES: usize = 32 << 10;
+/// Limit on the request line plus headers.
+const MAX_REQUEST_HEAD_BYTES: usize = 32 << 10;
 
-/// An answer of up to so many bytes is copied into one piece, which costs less than to have the system gather it.
-const SMALL_BYTES: usize = 2 << 10;
+/// Writes up to this size are copied into one buffer, which is cheaper than a vectored write.
+const MAX_COALESCED_BYTES: usize = 2 << 10;
 
-/// How long a client may take for the head of a request, from its first byte. A connection that says nothing may
-/// stay.
+/// Time allowed for a request head, from its first byte. Idle connections do not time out.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a client may take for what comes before a watch or a large answer: the head of that, and small answers to
-/// earlier requests. What is handed over waits in memory meanwhile.
-const PARKED_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a client to read the output that precedes a deferred body: its headers and earlier responses. The body holds
+/// memory meanwhile.
+const DEFERRED_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a connection may still take whose certificate has ended, or whose authority is not trusted any more.
-const FORGOTTEN_LIMIT: Duration = Duration::from_secs(5);
+/// Time for a connection to finish its request after its certificate expires or its CA is removed.
+const CERTIFICATE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Whose connections were ended because they are barred; they try again and again.
-static BARRED: Repeats<IpAddr> = Repeats::new();
+/// Throttles the log by IP address, because clients with revoked certificates keep retrying.
+static REVOKED_LOG_THROTTLE: LogThrottle<IpAddr> = LogThrottle::new();
 
-/// Serves one client, which takes up a `_room`, until it leaves, breaks a limit, or `stop` comes and nothing is under way any more.
-pub async fn converse(
+/// Serves a client until it disconnects, exceeds a limit, or is idle after `stop`. Holds the connection permit `_room`
+/// until then.
+pub async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
-    _room: Room,
-    tls: Option<trust::Server>,
+    _room: ResourcePermit,
+    tls: Option<trust::TlsServer>,
     pages: Arc<Router>,
     stop: CancellationToken,
 ) {
-    // On the heap, because it is over soon.
+    // Boxed, so that the handshake state is freed afterwards.
     let opened = Box::pin(open(stream, peer, tls.as_ref(), pages.store()));
     let Some(Some((stream, origin))) = stop.run_until_cancelled(opened).await else { return };
     let peer = origin.address;
     drop(tls);
-    let known = pages.store().node().barred();
-    if known.holds(origin.certificate.as_deref()) {
-        // On the heap, or each connection would keep the place for it.
-        Box::pin(trust::part(stream, farewell::BARRED)).await;
+    let known = pages.store().node().revocations();
+    if known.rejects(origin.certificate.as_deref()) {
+        // Boxed, to keep the connection's future small.
+        Box::pin(trust::send_and_close(stream, refusals::CERTIFICATE_REVOKED)).await;
         return;
     }
-    // Whoever belongs to the cluster finds room, however many others there are.
-    let is_stranger = origin.secure && origin.certificate.is_none() && known.expects_certificates();
-    let seat = is_stranger.then(|| pages.store().limits().stranger());
+    // Anonymous clients have a lower limit, so that they cannot lock out the cluster's machines.
+    let is_stranger = origin.uses_tls && origin.certificate.is_none() && known.expects_certificates();
+    let seat = is_stranger.then(|| pages.store().limits().try_acquire_anonymous());
     if let Some(None) = seat {
         pages.store().metrics().http.refused.inc();
-        Box::pin(trust::part(stream, farewell::TOO_MANY)).await;
+        Box::pin(trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS)).await;
         return;
     }
-    // Also while it waits for something.
+    // Revocation also ends waiting requests, such as watches.
     let shown = origin.certificate.as_deref();
-    let barred = known.until_barred(shown);
+    let barred = known.wait_until_revoked(shown);
     let ending = stop.child_token();
-    // Its owner has another certificate by now, and comes again with that: nothing that is under way is broken off.
+    // Shut down gracefully, because the client will reconnect with its new certificate.
     let forgotten = async {
         tokio::select! {
-            () = known.until_forgotten(shown) => {}
-            () = ended(shown) => {}
+            () = known.wait_until_ca_removed(shown) => {}
+            () = wait_for_expiry(shown) => {}
         }
         ending.cancel();
-        tokio::time::sleep(FORGOTTEN_LIMIT).await;
+        tokio::time::sleep(CERTIFICATE_GRACE_PERIOD).await;
     };
     tokio::select! {
         () = barred => {
-            if let Some(before) = BARRED.say(&peer.ip()) {
-                tracing::info!(%peer, before, "connection ended: its certificate is barred");
+            if let Some(before) = REVOKED_LOG_THROTTLE.should_log(&peer.ip()) {
+                tracing::info!(%peer, before, "closing a client connection: certificate revoked");
             }
         }
-        () = forgotten => tracing::info!(%peer, "connection ended: its certificate is not valid any more"),
-        () = serve(stream, peer, &origin, &pages, &ending) => {}
+        () = forgotten => tracing::info!(%peer, "closing a client connection: certificate expired or CA removed"),
+        () = serve_requests(stream, peer, &origin, &pages, &ending) => {}
     }
 }
 
-/// Resolves at the end of a certificate. One that had ended before was let in for its renewal, and stays.
-async fn ended(certificate: Option<&Certificate>) {
+/// Resolves when the certificate expires. Never resolves for an already expired one, which was accepted for renewal.
+async fn wait_for_expiry(certificate: Option<&Certificate>) {
     let now = wall_time().as_second();
     match certificate.map(|shown| shown.not_after.saturating_sub(now)).map(u64::try_from) {
-        // Its last second is over then.
+        // A certificate is valid through its last second.
         Some(Ok(left)) => Box::pin(tokio::time::sleep(Duration::from_secs(left + 1))).await,
         _ => std::future::pending().await,
     }
 }
 
-/// Answers one request after the other, until the connection ends.
-async fn serve(
-    mut stream: Stream,
+async fn serve_requests(
+    mut stream: MaybeTlsStream,
     peer: SocketAddr,
-    origin: &Arc<Origin>,
+    origin: &Arc<ClientOrigin>,
     pages: &Arc<Router>,
     stop: &CancellationToken,
 ) {
     let mut begun = Bytes::new();
     loop {
         if begun.is_empty() {
-            // Hyper and its buffers come with the first byte.
+            // Allocate hyper's buffers only when data arrives.
             tokio::select! {
                 () = stop.cancelled() => return,
                 ready = stream.readable() => if ready.is_err() { return },
             }
         }
-        // On the heap, so that a waiting watch does not keep the place for it.
-        let Some((parked, rest)) = Box::pin(talk(&mut stream, begun, origin, pages, stop)).await else {
+        // Boxed, so that an idle watch does not hold memory for hyper's state.
+        let Some((parked, rest)) = Box::pin(run_hyper(&mut stream, begun, origin, pages, stop)).await else {
             return;
         };
-        let (store, Parked { work, framing }) = (pages.store(), parked);
+        let (store, DeferredResponse { body: work, framing }) = (pages.store(), parked);
         let done = match work {
-            Work::Watch(subscription, pass) => {
-                let watch = watch_stream::Watch { subscription, pass, framing };
-                let writing = watch_stream::keep(stream, peer, watch, rest, store.clone(), stop.clone());
+            DeferredBody::Watch(subscription, pass) => {
+                let watch = watch_stream::WatchResponse { subscription, authorization: pass, framing };
+                let writing =
+                    watch_stream::stream_events(stream, peer, watch, rest, store.clone(), stop.clone());
                 AbortOnDropHandle::new(store.threads().watchers.spawn(writing)).await
             }
-            Work::Answer(answer) => {
-                let sending = answer_stream::send(stream, peer, answer, framing, store.clone());
-                let sent = AbortOnDropHandle::new(store.threads().answers.spawn(sending)).await;
+            DeferredBody::Large(answer) => {
+                let sending = response_stream::send(stream, peer, answer, framing, store.clone());
+                let sent = AbortOnDropHandle::new(store.threads().responses.spawn(sending)).await;
                 sent.map(|kept| kept.map(|stream| (stream, rest.into())))
             }
         };
@@ -151,35 +152,35 @@ async fn serve(
             Ok(Some((kept, rest))) => (stream, begun) = (kept, rest),
             Ok(None) => return,
             Err(error) => {
-                tracing::debug!(%peer, %error, "answer ended");
+                tracing::debug!(%peer, %error, "watch or response task failed; connection closed");
                 return;
             }
         }
     }
 }
 
-/// Answers requests until the connection ends, or until something is left to do that is not hyper's business: that, and
-/// what the client has sent since.
-async fn talk(
-    stream: &mut Stream,
+/// Serves requests until the connection ends or a response has a deferred body. Returns that response and any input read
+/// ahead.
+async fn run_hyper(
+    stream: &mut MaybeTlsStream,
     begun: Bytes,
-    origin: &Arc<Origin>,
+    origin: &Arc<ClientOrigin>,
     pages: &Arc<Router>,
     stop: &CancellationToken,
-) -> Option<(Parked, Vec<u8>)> {
-    let progress = Arc::new(Progress::default());
-    let wire = Wire::new(stream, begun, progress.clone());
-    let service = PageService::new(pages.clone(), origin.clone(), progress.clone());
-    // Some clients of etcd look for the names as Go writes them.
+) -> Option<(DeferredResponse, Vec<u8>)> {
+    let progress = Arc::new(ExchangeState::default());
+    let wire = HyperSocket::new(stream, begun, progress.clone());
+    let service = RouterService::new(pages.clone(), origin.clone(), progress.clone());
+    // Some etcd clients expect Go's capitalization of header names.
     let mut connection = http1::Builder::new()
         .title_case_headers(true)
-        // A client may say that it sends no more and still wait for its answer, as etcd lets it.
+        // As with etcd, a client may shut down its write side and still get the response.
         .half_close(true)
-        .max_buf_size(HEAD_BYTES)
+        .max_buf_size(MAX_REQUEST_HEAD_BYTES)
         .serve_connection(TokioIo::new(wire), service);
     let mut cancelled = pin!(stop.cancelled());
     let mut stopping = false;
-    let (mut head, mut parked) = (Countdown::default(), Countdown::default());
+    let (mut head, mut parked) = (ConditionTimer::default(), ConditionTimer::default());
     let ended = poll_fn(|cx| {
         if !stopping && cancelled.as_mut().poll(cx).is_ready() {
             stopping = true;
@@ -188,17 +189,17 @@ async fn talk(
         if let Poll::Ready(result) = Pin::new(&mut connection).poll(cx) {
             return Poll::Ready(Some(result));
         }
-        if progress.is_handed_over() {
+        if progress.can_send_deferred() {
             return Poll::Ready(None);
         }
         if head.poll(progress.head_is_open(), HEAD_TIMEOUT, cx).is_ready() {
             pages.store().metrics().http.head_timeouts.inc();
-            tracing::debug!("a client took too long for the head of a request");
+            tracing::debug!("closing a client connection: request head timed out");
             return Poll::Ready(Some(Ok(())));
         }
-        if parked.poll(progress.is_parked(), PARKED_TIMEOUT, cx).is_ready() {
+        if parked.poll(progress.has_deferred(), DEFERRED_BODY_TIMEOUT, cx).is_ready() {
             pages.store().metrics().http.slow_readers.inc();
-            tracing::debug!("a client took too long for the head of an answer");
+            tracing::debug!("closing a client connection: response head not read in time");
             return Poll::Ready(Some(Ok(())));
         }
         Poll::Pending
@@ -213,7 +214,7 @@ async fn talk(
         }
         None => false,
     };
-    // Copied, because even an empty piece of hyper's buffer would keep all of it.
+    // Copy, because even an empty slice of hyper's buffer would keep the allocation alive.
     let parts = connection.into_parts();
     let wire = parts.io.into_inner();
     let rest = [&*parts.read_buf, &*wire.ready, &*wire.raw].concat();
@@ -221,15 +222,15 @@ async fn talk(
         stop.run_until_cancelled(Box::pin(v3::reject_grpc(wire.stream, &rest, origin.address))).await;
         return None;
     }
-    progress.take_parked().map(|parked| (parked, rest))
+    progress.take_deferred().map(|parked| (parked, rest))
 }
 
-/// Ends when something has lasted too long.
+/// A timer that runs while a condition holds and resets otherwise.
 #[derive(Default)]
-struct Countdown(Option<Pin<Box<tokio::time::Sleep>>>);
+struct ConditionTimer(Option<Pin<Box<tokio::time::Sleep>>>);
 
-impl Countdown {
-    /// Ready when what `lasts` has done so for the whole `limit`.
+impl ConditionTimer {
+    /// Resolves once `lasts` has been true continuously for `limit`.
     fn poll(&mut self, lasts: bool, limit: Duration, cx: &mut Context<'_>) -> Poll<()> {
         if !lasts {
             self.0 = None;
@@ -239,30 +240,28 @@ impl Countdown {
     }
 }
 
-/// The socket as hyper sees it: what has been read already comes first, targets are as hyper takes them, and what
-/// happens is noted.
-struct Wire<'a> {
-    stream: &'a mut Stream,
-    /// Read from the socket, and not looked at yet.
+/// Socket adapter for hyper. Replays input read ahead, escapes request targets, and records reads and flushes.
+struct HyperSocket<'a> {
+    stream: &'a mut MaybeTlsStream,
+    /// Input that has not been rewritten yet.
     raw: Bytes,
-    /// To be handed on.
+    /// Rewritten input that hyper has not read yet.
     ready: Bytes,
-    targets: Targets,
-    progress: Arc<Progress>,
+    targets: TargetRewriter,
+    progress: Arc<ExchangeState>,
 }
 
-impl<'a> Wire<'a> {
-    /// The socket behind the bytes that have been read from it already.
-    fn new(stream: &'a mut Stream, begun: Bytes, progress: Arc<Progress>) -> Self {
-        Self { stream, raw: begun, ready: Bytes::new(), targets: Targets::default(), progress }
+impl<'a> HyperSocket<'a> {
+    /// Wraps `stream`. `begun` holds the bytes already read from it.
+    fn new(stream: &'a mut MaybeTlsStream, begun: Bytes, progress: Arc<ExchangeState>) -> Self {
+        Self { stream, raw: begun, ready: Bytes::new(), targets: TargetRewriter::default(), progress }
     }
 
-    /// Looks at what was just read, which is the end of `into` from `start` on: leaves there what may be handed on, and
-    /// keeps the rest.
-    fn sift(&mut self, into: &mut ReadBuf<'_>, start: usize) {
+    /// Rewrites the new input in `into` from offset `start`. Bytes that hyper must not see yet are held back.
+    fn rewrite_input(&mut self, into: &mut ReadBuf<'_>, start: usize) {
         let progress = &self.progress;
         let bytes = &into.filled()[start..];
-        let taken = self.targets.take(bytes, || progress.take_body_length());
+        let taken = self.targets.rewrite(bytes, || progress.take_body_length());
         if taken.length < bytes.len() {
             self.raw = [&bytes[taken.length..], &*self.raw].concat().into();
         }
@@ -277,14 +276,14 @@ impl<'a> Wire<'a> {
     }
 }
 
-/// Moves as much as there is room for.
+/// Moves as many bytes as fit into the buffer.
 fn put(bytes: &mut Bytes, into: &mut ReadBuf<'_>) {
     let length = bytes.len().min(into.remaining());
     into.put_slice(&bytes[..length]);
     bytes.advance(length);
 }
 
-impl AsyncRead for Wire<'_> {
+impl AsyncRead for HyperSocket<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -299,7 +298,7 @@ impl AsyncRead for Wire<'_> {
                 put(&mut this.raw, into);
             }
             if into.filled().len() > start {
-                this.sift(into, start);
+                this.rewrite_input(into, start);
             }
         } else {
             put(&mut this.ready, into);
@@ -311,7 +310,7 @@ impl AsyncRead for Wire<'_> {
     }
 }
 
-impl AsyncWrite for Wire<'_> {
+impl AsyncWrite for HyperSocket<'_> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut *self.stream).poll_write(cx, bytes)
     }
@@ -322,7 +321,7 @@ impl AsyncWrite for Wire<'_> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length = parts.iter().map(|part| part.len()).sum();
-        let mut small = [0; SMALL_BYTES];
+        let mut small = [0; MAX_COALESCED_BYTES];
         let Some(gathered) = small.get_mut(..length) else {
             return Pin::new(&mut *self.stream).poll_write_vectored(cx, parts);
         };
@@ -357,11 +356,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_countdown_runs_while_something_lasts_and_begins_anew_with_the_next() {
-        let (mut countdown, limit) = (Countdown::default(), Duration::from_millis(20));
+        let (mut countdown, limit) = (ConditionTimer::default(), Duration::from_millis(20));
         poll_fn(|cx| {
             assert!(countdown.poll(false, Duration::ZERO, cx).is_pending());
             assert!(countdown.poll(true, Duration::from_secs(3600), cx).is_pending());
-            // It is over, and the next has its own limit.
+            // A false condition resets the timer.
             assert!(countdown.poll(false, limit, cx).is_pending());
             assert!(countdown.poll(true, limit, cx).is_pending());
             Poll::Ready(())

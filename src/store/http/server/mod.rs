@@ -1,10 +1,10 @@
-//! Connections of clients: accepting them, requests and answers on them, watches that wait, large bodies.
+//! Client connections: handshake, request loop, and streaming of watches and large responses.
 
-pub mod answer_stream;
 pub mod connection;
-pub mod farewell;
 pub mod framing;
 pub mod open;
+pub mod refusals;
+pub mod response_stream;
 pub mod service;
 pub mod target;
 pub mod watch_stream;

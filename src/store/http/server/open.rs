@@ -1,4 +1,4 @@
-//! The beginning of a client's connection: whether both ends speak TLS, and who the other one is.
+//! Opens a client connection: detects TLS, performs the handshake and identifies the client.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -8,72 +8,85 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::farewell;
-use crate::repeats::Repeats;
+use super::refusals;
+use crate::repeats::LogThrottle;
 use crate::store::Store;
-use crate::store::http::origin::Origin;
-use crate::trust::{self, Stream, TLS_BEGINS};
+use crate::store::http::origin::ClientOrigin;
+use crate::trust::{self, MaybeTlsStream, TLS_HANDSHAKE_RECORD};
 
-/// How long a client may take for the first byte of a handshake. Where there is none, a connection that says nothing may
-/// stay.
-const FIRST_BYTE_LIMIT: Duration = Duration::from_secs(10);
+/// Applies only to TLS ports; plain connections may stay idle indefinitely.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why whose handshakes failed.
-static REFUSED: Repeats<(IpAddr, String)> = Repeats::new();
+/// Throttles the log by client address and reason.
+static HANDSHAKE_LOG_THROTTLE: LogThrottle<(IpAddr, String)> = LogThrottle::new();
 
-/// The connection and where it comes from, once something has been heard of it; `None` when it is over.
+/// Waits for the first byte and performs the TLS handshake if configured. Returns `None` if the connection failed or was
+/// refused.
 pub async fn open(
     stream: TcpStream,
     peer: SocketAddr,
-    tls: Option<&trust::Server>,
+    tls: Option<&trust::TlsServer>,
     store: &Store,
-) -> Option<(Stream, Arc<Origin>)> {
+) -> Option<(MaybeTlsStream, Arc<ClientOrigin>)> {
     let speaks_tls = async {
         let mut first = [0];
-        io::Result::Ok((stream.peek(&mut first).await? > 0).then_some(first[0] == TLS_BEGINS))
+        io::Result::Ok((stream.peek(&mut first).await? > 0).then_some(first[0] == TLS_HANDSHAKE_RECORD))
     };
     let speaks_tls = match tls {
         None => speaks_tls.await,
-        Some(_) => tokio::time::timeout(FIRST_BYTE_LIMIT, speaks_tls).await.unwrap_or(Ok(None)),
+        Some(_) => tokio::time::timeout(FIRST_BYTE_TIMEOUT, speaks_tls).await.unwrap_or(Ok(None)),
     };
     match (speaks_tls.ok()??, tls) {
         (false, None) => Some((
-            Stream::Plain(stream),
-            Arc::new(Origin { address: peer, secure: false, certificate: None }),
+            MaybeTlsStream::Plain(stream),
+            Arc::new(ClientOrigin { address: peer, uses_tls: false, certificate: None }),
         )),
         (true, Some(tls)) => match accept(tls.clone(), stream, peer.ip(), store).await {
             Ok(stream) => {
                 let certificate = stream.certificate().filter(|_| tls.names_users()).cloned();
-                Some((stream, Arc::new(Origin { address: peer, secure: true, certificate })))
+                Some((stream, Arc::new(ClientOrigin { address: peer, uses_tls: true, certificate })))
             }
             Err(error) => {
-                refused(store, peer, trust::explain(&error).unwrap_or_else(|| error.to_string()));
+                report_failed_handshake(
+                    store,
+                    peer,
+                    trust::explain(&error).unwrap_or_else(|| error.to_string()),
+                );
                 None
             }
         },
         (false, Some(_)) => {
-            refused(store, peer, "it speaks no TLS, and this port speaks nothing else".into());
-            trust::part(stream, farewell::NEEDS_TLS).await;
+            report_failed_handshake(
+                store,
+                peer,
+                "it speaks no TLS, and this port speaks nothing else".into(),
+            );
+            trust::send_and_close(stream, refusals::TLS_REQUIRED).await;
             None
         }
         (true, None) => {
-            refused(store, peer, "it speaks TLS, and this port speaks none".into());
-            trust::part(stream, farewell::HAS_NO_TLS).await;
+            report_failed_handshake(store, peer, "it speaks TLS, and this port speaks none".into());
+            trust::send_and_close(stream, refusals::TLS_NOT_ENABLED).await;
             None
         }
     }
 }
 
-/// Makes the handshake where it holds up nobody's request.
-async fn accept(tls: trust::Server, stream: TcpStream, from: IpAddr, store: &Store) -> io::Result<Stream> {
+/// Performs the handshake on a separate runtime, so that it does not delay requests.
+async fn accept(
+    tls: trust::TlsServer,
+    stream: TcpStream,
+    from: IpAddr,
+    store: &Store,
+) -> io::Result<MaybeTlsStream> {
     let handshake = store.threads().handshakes.spawn(async move { tls.accept(stream, from).await });
     AbortOnDropHandle::new(handshake).await.map_err(io::Error::other)?
 }
 
-fn refused(store: &Store, peer: SocketAddr, why: String) {
+fn report_failed_handshake(store: &Store, peer: SocketAddr, why: String) {
     store.metrics().http.handshakes_failed.inc();
     let kind = (peer.ip(), why);
-    if let Some(before) = REFUSED.say(&kind) {
-        tracing::warn!(%peer, why = kind.1, before, "client refused");
+    if let Some(before) = HANDSHAKE_LOG_THROTTLE.should_log(&kind) {
+        tracing::warn!(%peer, why = kind.1, before, "store client refused at the TLS handshake");
     }
 }

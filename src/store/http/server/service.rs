@@ -1,4 +1,4 @@
-//! Between hyper and the pages: one request and its answer, how far they have come, and what is counted of them.
+//! The hyper service: passes requests to the router, tracks their progress and records metrics.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -15,82 +15,77 @@ use hyper::{Method, Request, Response};
 
 use super::framing::Framing;
 use super::target::BodyLength;
-use crate::store::http::handed_over::{HandedOver, Work};
-use crate::store::http::metrics::Route;
-use crate::store::http::origin::Origin;
+use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
+use crate::store::http::metrics::RouteLabel;
+use crate::store::http::origin::ClientOrigin;
 use crate::store::http::router::Router;
 
-/// The body that warp makes, which has no name of its own.
-type Page = <warp::reply::Response as Answer>::Body;
+/// Warp's body type, which warp does not export.
+type WarpBody = <warp::reply::Response as HasBody>::Body;
 
-/// Gives the body's type a name.
-pub trait Answer {
-    /// The body's type.
+/// Extracts the body type from a response type.
+pub trait HasBody {
     type Body;
 }
 
-impl<B> Answer for Response<B> {
+impl<B> HasBody for Response<B> {
     type Body = B;
 }
 
-/// Work and how its bytes are written.
-pub struct Parked {
-    /// The work.
-    pub work: Work,
-    /// How the body is written.
+pub struct DeferredResponse {
+    pub body: DeferredBody,
     pub framing: Framing,
 }
 
-/// How far the exchange on one connection has come. Only its own task looks at it.
+/// State of the current request and response on a connection. Only the connection's task uses it.
 #[derive(Default)]
-pub struct Progress {
+pub struct ExchangeState {
     /// A request is being answered.
     busy: AtomicBool,
-    /// Bytes of the next request have come, and its head is not complete.
+    /// Part of the next request head has arrived.
     head_open: AtomicBool,
-    /// Work was handed over, the head of its answer is written, and nothing of the request is left.
+    /// Hyper has buffered the headers of a deferred response and waits for the body.
     waiting: AtomicBool,
-    /// All that is written has gone out since.
+    /// Hyper has flushed the headers of a deferred response.
     flushed: AtomicBool,
-    /// How long the body is of a head that was read since somebody asked.
+    /// Body length of the last parsed request, until it is taken.
     body: Mutex<Option<BodyLength>>,
-    parked: Mutex<Option<Parked>>,
+    deferred: Mutex<Option<DeferredResponse>>,
 }
 
-impl Progress {
-    /// Bytes have come.
+impl ExchangeState {
+    /// Records that input has arrived.
     pub fn received(&self) {
         if !self.busy.load(Ordering::Relaxed) {
             self.head_open.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Everything written has gone out.
+    /// Records that hyper has flushed its output.
     pub fn flushed(&self) {
         self.flushed.store(self.waiting.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    /// Whether a request has begun whose head is not complete.
+    /// Whether a request head is partly received.
     pub fn head_is_open(&self) -> bool {
         self.head_open.load(Ordering::Relaxed)
     }
 
-    /// Whether what was handed over is all that is left to do.
-    pub fn is_handed_over(&self) -> bool {
+    /// Whether hyper has flushed all output that precedes the deferred body.
+    pub fn can_send_deferred(&self) -> bool {
         self.flushed.load(Ordering::Relaxed)
     }
 
-    /// Whether work waits until what comes before it has gone out.
-    pub fn is_parked(&self) -> bool {
-        self.parked.lock().expect("handed over work lock poisoned").is_some()
+    /// Whether a deferred body is waiting to be sent.
+    pub fn has_deferred(&self) -> bool {
+        self.deferred.lock().expect("handed over work lock poisoned").is_some()
     }
 
-    /// What was handed over, once.
-    pub fn take_parked(&self) -> Option<Parked> {
-        self.parked.lock().expect("handed over work lock poisoned").take()
+    pub fn take_deferred(&self) -> Option<DeferredResponse> {
+        self.deferred.lock().expect("handed over work lock poisoned").take()
     }
 
-    /// How long the body is that belongs to the last head, if one has been read since the last call.
+    /// Returns the body length of the last request, if one was parsed since the previous call.
     pub fn take_body_length(&self) -> Option<BodyLength> {
         self.body.lock().expect("body length lock poisoned").take()
     }
@@ -101,77 +96,76 @@ impl Progress {
         self.head_open.store(false, Ordering::Relaxed);
     }
 
-    fn park(&self, parked: Parked) {
-        *self.parked.lock().expect("handed over work lock poisoned") = Some(parked);
+    fn defer(&self, parked: DeferredResponse) {
+        *self.deferred.lock().expect("handed over work lock poisoned") = Some(parked);
     }
 }
 
-/// Answers the requests of one connection.
-pub struct PageService {
-    pages: Arc<Router>,
-    origin: Arc<Origin>,
-    progress: Arc<Progress>,
+/// Hyper service for one connection.
+pub struct RouterService {
+    router: Arc<Router>,
+    origin: Arc<ClientOrigin>,
+    progress: Arc<ExchangeState>,
 }
 
-impl PageService {
-    /// Answers by `pages` what comes from `origin`.
-    pub fn new(pages: Arc<Router>, origin: Arc<Origin>, progress: Arc<Progress>) -> Self {
-        Self { pages, origin, progress }
+impl RouterService {
+    pub fn new(pages: Arc<Router>, origin: Arc<ClientOrigin>, progress: Arc<ExchangeState>) -> Self {
+        Self { router: pages, origin, progress }
     }
 }
 
-impl hyper::service::Service<Request<Incoming>> for PageService {
-    type Response = Response<Outbound>;
+impl hyper::service::Service<Request<Incoming>> for RouterService {
+    type Response = Response<StoreResponseBody>;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         self.progress.begin(request.body().size_hint().exact());
         let began = Instant::now();
-        let framing = Framing::of(&request);
-        let route = Route::of(request.uri().path());
+        let framing = Framing::for_request(&request);
+        let route = RouteLabel::of(request.uri().path());
         let method = request.method().clone();
-        let (pages, origin, progress) = (self.pages.clone(), self.origin.clone(), self.progress.clone());
+        let (pages, origin, progress) = (self.router.clone(), self.origin.clone(), self.progress.clone());
         Box::pin(async move {
-            let mut response = pages.answer(request, &origin).await;
-            let work = response.extensions_mut().remove::<HandedOver>().and_then(HandedOver::take);
-            let route = if matches!(work, Some(Work::Watch(..))) { Route::Watch } else { route };
-            pages.store().metrics().http.answered(route, &method, response.status(), began.elapsed());
+            let mut response = pages.handle(request, &origin).await;
+            let work =
+                response.extensions_mut().remove::<DeferredBodySlot>().and_then(DeferredBodySlot::take);
+            let route = if matches!(work, Some(DeferredBody::Watch(..))) { RouteLabel::Watch } else { route };
+            pages.store().metrics().http.record_response(route, &method, response.status(), began.elapsed());
             let waits = work.is_some();
-            // Its owner has a better certificate, or soon will, and is to show that.
-            if !waits && pages.store().node().barred().is_outdated(origin.certificate.as_deref()) {
+            // Make the client reconnect, so that it presents its new certificate.
+            if !waits && pages.store().node().revocations().is_from_previous_ca(origin.certificate.as_deref())
+            {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            // To HEAD there is no body, and so nothing to hand over.
+            // A response to HEAD has no body to defer.
             if let Some(work) = work.filter(|_| method != Method::HEAD) {
-                let framing = framing.under(response.headers());
-                progress.park(Parked { work, framing });
+                let framing = framing.with_response_headers(response.headers());
+                progress.defer(DeferredResponse { body: work, framing });
             }
             Ok(response.map(|page| match waits {
-                true => Outbound::Elsewhere { progress },
-                false => Outbound::Page { page, progress },
+                true => StoreResponseBody::Deferred { progress },
+                false => StoreResponseBody::Inline { page, progress },
             }))
         })
     }
 }
 
-/// An answer's body.
-pub enum Outbound {
-    /// A page.
-    Page {
-        /// Its bytes.
-        page: Page,
-        /// Told when they are gone.
-        progress: Arc<Progress>,
+pub enum StoreResponseBody {
+    /// A body that hyper sends.
+    Inline {
+        page: WarpBody,
+        /// Marked idle when the body is dropped.
+        progress: Arc<ExchangeState>,
     },
-    /// Nothing yet, and of unknown length: what comes is written without hyper.
-    Elsewhere {
-        /// Told when the head is written.
-        progress: Arc<Progress>,
+    /// Placeholder of unknown length for a body that bypasses hyper.
+    Deferred {
+        /// Notified when hyper has written the headers.
+        progress: Arc<ExchangeState>,
     },
 }
 
-impl Body for Outbound {
+impl Body for StoreResponseBody {
     type Data = Bytes;
     type Error = warp::Error;
 
@@ -180,8 +174,8 @@ impl Body for Outbound {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, warp::Error>>> {
         match &mut *self {
-            Self::Page { page, .. } => Pin::new(page).poll_frame(cx),
-            Self::Elsewhere { progress } => {
+            Self::Inline { page, .. } => Pin::new(page).poll_frame(cx),
+            Self::Deferred { progress } => {
                 progress.waiting.store(true, Ordering::Relaxed);
                 Poll::Pending
             }
@@ -190,22 +184,22 @@ impl Body for Outbound {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Page { page, .. } => page.is_end_stream(),
-            Self::Elsewhere { .. } => false,
+            Self::Inline { page, .. } => page.is_end_stream(),
+            Self::Deferred { .. } => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Page { page, .. } => page.size_hint(),
-            Self::Elsewhere { .. } => SizeHint::default(),
+            Self::Inline { page, .. } => page.size_hint(),
+            Self::Deferred { .. } => SizeHint::default(),
         }
     }
 }
 
-impl Drop for Outbound {
+impl Drop for StoreResponseBody {
     fn drop(&mut self) {
-        let (Self::Page { progress, .. } | Self::Elsewhere { progress }) = self;
+        let (Self::Inline { progress, .. } | Self::Deferred { progress }) = self;
         progress.busy.store(false, Ordering::Relaxed);
     }
 }

@@ -1,23 +1,23 @@
-//! Request targets as Go's server takes them. Hyper refuses a few bytes that Go takes as they are, and leaves out what
-//! stands behind `#`: those bytes are percent-encoded before hyper sees them, which changes nothing of what they name.
+//! Makes hyper accept the same request targets as Go's server. Hyper rejects some bytes that Go allows and drops
+//! everything after `#`, so these bytes are percent-encoded before hyper sees them.
 //!
-//! Nothing but the target is ever touched. Where a head begins is therefore known, not guessed: bytes are counted out
-//! up to the end of a head, then what hyper says of its body's length is skipped. A body in chunks ends where only hyper
-//! knows; behind one, all bytes of the connection stay as they are.
+//! Only targets are modified. The rewriter finds each request by scanning to the end of the head and skipping the body
+//! length that hyper reports. After a chunked body, whose end only hyper knows, it leaves the connection's input
+//! unchanged.
 
 use crate::store::http::v3::HTTP2_PREFACE;
 
-/// How many bytes the body has whose head has been handed on; `None` when only its end tells.
+/// Length of a request body in bytes; `None` if it is chunked.
 pub type BodyLength = Option<u64>;
 
-/// Follows the requests of one connection through its bytes.
+/// Escapes the request targets in one connection's input.
 #[derive(Debug, Default)]
-pub struct Targets(Place);
+pub struct TargetRewriter(RewriterState);
 
-/// What the next byte belongs to.
+/// Part of the request that the next byte belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Place {
-    /// The request line or an empty line before it, which is passed over.
+enum RewriterState {
+    /// Before the request line; empty lines are skipped.
     #[default]
     Start,
     Method,
@@ -25,57 +25,56 @@ enum Place {
     Version,
     /// The first byte of a header line, or of the empty one that ends the head.
     LineStart,
-    /// The carriage return of a line that may be the empty one has been seen.
+    /// After a carriage return at the start of a line.
     EmptyLine,
     Line,
-    /// A head is complete; whoever reads it says how long its body is.
+    /// After a head, until hyper reports the body length.
     HeadEnd,
-    /// So many bytes of a body.
+    /// In a body, with this many bytes remaining.
     Body(u64),
-    /// Somewhere behind a body of unknown length.
+    /// The request boundaries are lost, so input passes through unchanged.
     Unknown,
 }
 
-/// What became of bytes that were read.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Taken {
-    /// So many of them may be handed on now. The others must wait until those have been read, and be given again.
+pub struct RewrittenInput {
+    /// Number of input bytes consumed. Pass the rest again after hyper has read these.
     pub length: usize,
-    /// What to hand on in place of these, if they must be changed.
+    /// Replacement for the consumed bytes, if any needed escaping.
     pub changed: Option<Vec<u8>>,
 }
 
-impl Targets {
-    /// Takes bytes in the order in which they came, at least one. `body` says how long the body is that belongs to the
-    /// last head, once that has been read.
-    pub fn take(&mut self, bytes: &[u8], body: impl FnOnce() -> Option<BodyLength>) -> Taken {
-        if self.0 == Place::HeadEnd {
+impl TargetRewriter {
+    /// Processes the next input, which must not be empty. `body` returns the body length of the last request once hyper
+    /// has parsed its head.
+    pub fn rewrite(&mut self, bytes: &[u8], body: impl FnOnce() -> Option<BodyLength>) -> RewrittenInput {
+        if self.0 == RewriterState::HeadEnd {
             self.0 = match body() {
-                Some(Some(0)) => Place::Start,
-                Some(Some(length)) => Place::Body(length),
-                Some(None) | None => Place::Unknown,
+                Some(Some(0)) => RewriterState::Start,
+                Some(Some(length)) => RewriterState::Body(length),
+                Some(None) | None => RewriterState::Unknown,
             };
         }
         // Hyper recognizes the preface only in one piece, and it contains an empty line.
-        if self.0 == Place::Start && bytes.starts_with(HTTP2_PREFACE) {
-            self.0 = Place::Unknown;
+        if self.0 == RewriterState::Start && bytes.starts_with(HTTP2_PREFACE) {
+            self.0 = RewriterState::Unknown;
         }
         match self.0 {
-            Place::Unknown => Taken { length: bytes.len(), changed: None },
-            Place::Body(left) => {
+            RewriterState::Unknown => RewrittenInput { length: bytes.len(), changed: None },
+            RewriterState::Body(left) => {
                 let length = usize::try_from(left).map_or(bytes.len(), |left| left.min(bytes.len()));
                 let left = left - length as u64;
-                self.0 = if left == 0 { Place::Start } else { Place::Body(left) };
-                Taken { length, changed: None }
+                self.0 = if left == 0 { RewriterState::Start } else { RewriterState::Body(left) };
+                RewrittenInput { length, changed: None }
             }
             _ => self.head(bytes),
         }
     }
 
-    fn head(&mut self, bytes: &[u8]) -> Taken {
+    fn head(&mut self, bytes: &[u8]) -> RewrittenInput {
         let mut changed: Option<Vec<u8>> = None;
         for (at, byte) in bytes.iter().enumerate() {
-            if self.0 == Place::Target && must_be_encoded(*byte) {
+            if self.0 == RewriterState::Target && must_be_encoded(*byte) {
                 let changed = changed.get_or_insert_with(|| bytes[..at].to_vec());
                 changed.extend_from_slice(&encoded(*byte));
                 continue;
@@ -83,18 +82,18 @@ impl Targets {
             if let Some(changed) = &mut changed {
                 changed.push(*byte);
             }
-            self.0 = self.0.behind(*byte);
-            if self.0 == Place::HeadEnd {
-                return Taken { length: at + 1, changed };
+            self.0 = self.0.next_state(*byte);
+            if self.0 == RewriterState::HeadEnd {
+                return RewrittenInput { length: at + 1, changed };
             }
         }
-        Taken { length: bytes.len(), changed }
+        RewrittenInput { length: bytes.len(), changed }
     }
 }
 
-impl Place {
-    /// Where in a head one is behind `byte`.
-    fn behind(self, byte: u8) -> Self {
+impl RewriterState {
+    /// Returns the state after reading `byte` in a request head.
+    fn next_state(self, byte: u8) -> Self {
         match (self, byte) {
             (Self::Start, b'\r' | b'\n') => Self::Start,
             (Self::Start | Self::Method, b' ') => Self::Target,
@@ -109,7 +108,7 @@ impl Place {
     }
 }
 
-/// Whether Go takes `byte` in a target and hyper does not, or takes it for something else.
+/// Whether Go accepts `byte` in a target while hyper rejects or misreads it.
 fn must_be_encoded(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`' | 0x80..)
 }
@@ -123,13 +122,13 @@ fn encoded(byte: u8) -> [u8; 3] {
 mod tests {
     use super::*;
 
-    /// What hyper gets when the bytes come in pieces of `size`, with bodies of these lengths behind the heads.
+    /// Returns the rewritten input when it arrives in chunks of `size` and the requests have the given body lengths.
     fn pass(bytes: &[u8], size: usize, bodies: &[BodyLength]) -> Vec<u8> {
-        let (mut targets, mut out, mut rest) = (Targets::default(), Vec::new(), bytes);
+        let (mut targets, mut out, mut rest) = (TargetRewriter::default(), Vec::new(), bytes);
         let mut bodies = bodies.iter().copied();
         while !rest.is_empty() {
             let piece = &rest[..size.min(rest.len())];
-            let Taken { length, changed } = targets.take(piece, || bodies.next());
+            let RewrittenInput { length, changed } = targets.rewrite(piece, || bodies.next());
             assert!(length > 0, "{rest:?}");
             out.extend(changed.unwrap_or_else(|| piece[..length].to_vec()));
             rest = &rest[length..];
@@ -151,7 +150,7 @@ mod tests {
         let bytes = b"PUT / HTTP/1.1\n\nGET /< HTTP/1.1\r\n\r\n";
         for size in [1, 7, bytes.len()] {
             assert_eq!(pass(bytes, size, &[Some(19)]), bytes);
-            // In chunks: nobody knows where the next head begins.
+            // After a chunked body the start of the next head is unknown.
             assert_eq!(pass(bytes, size, &[None]), bytes);
         }
     }
@@ -164,7 +163,7 @@ mod tests {
     #[test]
     fn a_usual_head_is_handed_on_as_it_is() {
         let head = b"GET /v2/keys/a?recursive=true HTTP/1.1\r\nHost: h\r\n\r\n";
-        let taken = Targets::default().take(head, || None);
-        assert_eq!(taken, Taken { length: head.len(), changed: None });
+        let taken = TargetRewriter::default().rewrite(head, || None);
+        assert_eq!(taken, RewrittenInput { length: head.len(), changed: None });
     }
 }

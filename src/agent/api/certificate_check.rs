@@ -1,0 +1,102 @@
+//! Checks client certificates for expiry, revocation and a replaced CA. The revocation list is mirrored from the store.
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use hyper::StatusCode;
+
+use super::fleet::AgentApiError;
+use crate::client::{Client, Mirror};
+use crate::clock::wall_time;
+use crate::ids::AdmissionId;
+use crate::model::certificate::{REVOCATIONS, revocation_key};
+use crate::trust::Certificate;
+use crate::trust::authority::TrustedAuthorities;
+
+/// Time that a request waits for the revocation list to be loaded for the first time.
+const REVOCATION_LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time between checks of the certificate of a client whose stream is open.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) struct CertificateChecker {
+    client: Client,
+    /// Opened on first use, because many agents never see a client certificate.
+    revocations: OnceLock<Mirror>,
+    /// Path of the listener's trusted CA file.
+    authorities: Option<PathBuf>,
+}
+
+impl CertificateChecker {
+    pub(super) fn new(machine: Client, authorities: Option<PathBuf>) -> Self {
+        Self { client: machine, revocations: OnceLock::new(), authorities }
+    }
+
+    /// Checks that a certificate is still valid.
+    ///
+    /// # Errors
+    /// 403 if it is expired, revoked or from a replaced CA; 503 if the CA file or the revocation list is unavailable.
+    pub(super) async fn verify(&self, shown: &Certificate) -> Result<(), AgentApiError> {
+        if admission_id(shown).is_some() {
+            let mut barred = self.revocations().clone();
+            let known = async {
+                while barred.read(|_| ()).is_none() {
+                    barred.changed().await;
+                }
+            };
+            // After a timeout, `check` reports that the list is unavailable.
+            let _ = tokio::time::timeout(REVOCATION_LIST_TIMEOUT, known).await;
+        }
+        self.check(shown)
+    }
+
+    /// Resolves when the certificate stops being valid. Never resolves for `None`.
+    pub(super) async fn until_invalid(self: Arc<Self>, shown: Option<Arc<Certificate>>) -> AgentApiError {
+        let Some(shown) = shown else { return std::future::pending().await };
+        loop {
+            if let Err(problem) = self.check(&shown) {
+                return problem;
+            }
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+        }
+    }
+
+    fn revocations(&self) -> &Mirror {
+        self.revocations.get_or_init(|| Mirror::open(&self.client, REVOCATIONS))
+    }
+
+    fn check(&self, shown: &Certificate) -> Result<(), AgentApiError> {
+        let refuse = |why: &str| Err(AgentApiError::new(StatusCode::FORBIDDEN, why));
+        if shown.is_expired(wall_time().as_second()) {
+            return refuse("the certificate has ended");
+        }
+        // A client with a stolen CA key may have connected before that CA was replaced.
+        let authorities = self.authorities.as_ref().map(std::fs::read).transpose().map_err(|error| {
+            AgentApiError::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("cannot read the trusted CA file: {error}"),
+            )
+        })?;
+        if authorities.is_some_and(|pem| {
+            TrustedAuthorities::from_pem(&String::from_utf8_lossy(&pem)).is_from_removed_ca(shown)
+        }) {
+            return refuse("the authority of the certificate was replaced");
+        }
+        let Some(admission) = admission_id(shown) else { return Ok(()) };
+        match self.revocations().read(|tree| tree.files.contains_key(&revocation_key(&admission))) {
+            Some(false) => Ok(()),
+            Some(true) => refuse("the certificate was revoked"),
+            None => Err(AgentApiError::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "this machine has not heard from the store which certificates are revoked: that cannot be reached, or does not let it \
+                 read them (muster role setup)",
+            )),
+        }
+    }
+}
+
+/// Returns the admission id in a certificate. Only certificates from the cluster's own CA have one.
+fn admission_id(shown: &Certificate) -> Option<AdmissionId> {
+    shown.organizational_unit.as_ref()?.parse().ok()
+}

@@ -1,0 +1,61 @@
+//! Error responses in fleet's format: `{"error":{"code":404,"message":"unit does not exist"}}`.
+
+use hyper::{Response, StatusCode};
+use serde_json::json;
+
+use crate::client::ClientError;
+use crate::registry::RegistryError;
+use crate::serve;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AgentApiError {
+    pub status: StatusCode,
+    /// Human-readable; may be empty.
+    pub message: String,
+}
+
+impl AgentApiError {
+    pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, message: message.into() }
+    }
+
+    pub fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    pub fn not_found(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, message)
+    }
+
+    pub fn internal(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+    }
+
+    pub fn response(&self) -> Response<String> {
+        let error = json!({ "code": self.status.as_u16(), "message": self.message });
+        serve::json_response(self.status, &json!({ "error": error }))
+    }
+}
+
+impl From<ClientError> for AgentApiError {
+    fn from(error: ClientError) -> Self {
+        if error.is_denied() {
+            let advice = "send a name and a password, or let [client] name those of somebody who may";
+            return Self::new(StatusCode::FORBIDDEN, format!("{error}: {advice}"));
+        }
+        tracing::warn!(%error, "store request failed; the agent API responds with 503");
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "fleet server unable to communicate with etcd")
+    }
+}
+
+impl From<RegistryError> for AgentApiError {
+    fn from(error: RegistryError) -> Self {
+        match error {
+            RegistryError::Store(error) => error.into(),
+            RegistryError::UnknownUnit(_) => Self::not_found("unit does not exist"),
+            RegistryError::Conflict(_) => Self::new(StatusCode::CONFLICT, error.to_string()),
+            RegistryError::Refused(why) => Self::bad_request(why),
+            RegistryError::Corrupt(why) => Self::internal(why),
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Parses this machine's assignment records into the units to keep, remove or leave unchanged.
+//!
+//! A unit is removed only if a valid record says so. A missing, invalid or not yet loaded record leaves it unchanged.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ids::{MachineId, UnitName};
+use crate::model;
+use crate::model::tree::DirectoryTree;
+use crate::model::unit::{AssignmentRecord, DesiredUnitState};
+
+use super::steps::{UnitAssignment, UnitRequest};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MachineAssignments {
+    /// A unit without an entry is not wanted on this machine.
+    pub units: BTreeMap<UnitName, UnitAssignment>,
+    /// Units now placed on another machine. They stop here once they run there.
+    pub moved_away: BTreeMap<UnitName, UnitMove>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnitMove {
+    pub to: MachineId,
+    /// Generation of the new placement.
+    pub generation: u64,
+}
+
+/// Parses a machine's assignment records. `managed` are the units whose files the agent has installed.
+pub fn parse_assignments(assignments: &DirectoryTree, managed: &BTreeSet<UnitName>) -> MachineAssignments {
+    let mut desired = MachineAssignments::default();
+    let mut mentioned = BTreeSet::new();
+    for (key, file) in &assignments.files {
+        let Some((_, unit)) = model::parse_assignment_key(key) else { continue };
+        mentioned.insert(unit.clone());
+        let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else {
+            desired.units.insert(unit, UnitAssignment::Unchanged);
+            continue;
+        };
+        let AssignmentRecord { hash, generation, request, verb, stop_within, .. } = record;
+        match (record.desired, record.moved_to) {
+            (DesiredUnitState::Inactive, _) => {}
+            (_, Some(to)) => {
+                if managed.contains(&unit) {
+                    desired.moved_away.insert(unit, UnitMove { to, generation });
+                }
+            }
+            (wish, None) => {
+                let ticket =
+                    UnitRequest { generation, request, launched: wish == DesiredUnitState::Launched, verb };
+                desired.units.insert(unit, UnitAssignment::Assigned { hash, ticket, stop_within });
+            }
+        }
+    }
+    let unmentioned = managed.difference(&mentioned).map(|unit| (unit.clone(), UnitAssignment::Unchanged));
+    desired.units.extend(unmentioned);
+    desired
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::tree::VersionedValue;
+    use crate::model::unit::UnitJobType;
+
+    fn unit() -> UnitName {
+        "a.service".parse().unwrap()
+    }
+
+    fn read_one(record: &str, managed: bool) -> MachineAssignments {
+        let file = VersionedValue { value: record.into(), modified_index: 1 };
+        let files = BTreeMap::from([("/muster/assignments/m1/a.service".to_string(), file)]);
+        let managed = managed.then(unit).into_iter().collect();
+        parse_assignments(&DirectoryTree { exists: true, files, index: 1 }, &managed)
+    }
+
+    #[test]
+    fn a_unit_that_is_told_of_belongs_here() {
+        for (wish, launched) in [("launched", true), ("loaded", false)] {
+            let record = format!(r#"{{"hash":"h","desired":"{wish}","generation":7,"request":3}}"#);
+            let ticket = UnitRequest { generation: 7, request: 3, launched, verb: UnitJobType::Start };
+            let here = UnitAssignment::Assigned { hash: "h".into(), ticket, stop_within: None };
+            assert_eq!(read_one(&record, false).units, BTreeMap::from([(unit(), here)]));
+        }
+    }
+
+    #[test]
+    fn a_unit_that_another_machine_has_is_handed_over_if_it_is_here() {
+        let moved = r#"{"hash":"h","desired":"launched","generation":8,"request":3,"moved_to":"m2"}"#;
+        let handover = UnitMove { to: "m2".parse().unwrap(), generation: 8 };
+        let desired = read_one(moved, true);
+        assert!(desired.units.is_empty());
+        assert_eq!(desired.moved_away, BTreeMap::from([(unit(), handover)]));
+        assert_eq!(read_one(moved, false), MachineAssignments::default());
+    }
+
+    #[test]
+    fn only_what_is_called_unwanted_is_unwanted() {
+        let gone = r#"{"hash":"h","desired":"inactive","generation":8,"request":3}"#;
+        assert_eq!(read_one(gone, true), MachineAssignments::default());
+        let left = BTreeMap::from([(unit(), UnitAssignment::Unchanged)]);
+        assert_eq!(read_one("nonsense", true).units, left);
+        assert_eq!(parse_assignments(&DirectoryTree::default(), &BTreeSet::from([unit()])).units, left);
+    }
+}

@@ -1,0 +1,135 @@
+//! The cluster watchdog (`machine_watchdog`): reboots a machine that has lost contact with the store.
+//!
+//! The watchdog device (watchdog(4), the kernel's `Documentation/watchdog/watchdog-api.rst`) is fed only while the store
+//! responds. Without a device, systemd's `WatchdogSec=` and `FailureAction=` have the same effect.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::chain::format_error_chain;
+use crate::client::{Client, GetOptions};
+use crate::ids::UnitName;
+use crate::model::ENGINE_LEASE;
+use crate::systemd::{Systemd, UnitStatus, notify};
+
+/// The service that runs the cluster watchdog.
+pub const SERVICE: &str = "muster-watchdog.service";
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Written before closing the device, to disarm the watchdog.
+const MAGIC_CLOSE: &[u8] = b"V";
+
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterWatchdogError {
+    #[error(
+        "{0} is fed by another program, most likely systemd (RuntimeWatchdogSec= in systemd-system.conf(5)): switch one of them off"
+    )]
+    DeviceBusy(PathBuf),
+    #[error("{0}: {1}")]
+    Device(PathBuf, io::Error),
+}
+
+/// Time for which the service must stay up to count as started. It exits if it cannot open the device.
+const START_CHECK_DELAY: Duration = Duration::from_secs(5);
+
+/// Starts or stops the watchdog service. Failures are only logged.
+pub async fn apply_setting(systemd: &Systemd, wanted: bool) {
+    let unit: UnitName = SERVICE.parse().expect("the name of a unit");
+    let done = match wanted {
+        true => systemd.start(&unit, &|| {}).await.map(drop),
+        false => match systemd.status(std::slice::from_ref(&unit)).await {
+            Ok(statuses) if statuses.iter().any(UnitStatus::is_running) => {
+                systemd.stop(&unit).await.map(drop)
+            }
+            other => other.map(drop),
+        },
+    };
+    if let Err(error) = done {
+        tracing::error!(error = %format_error_chain(&error), service = %unit, "cannot start or stop the service for agent.machine_watchdog");
+        return;
+    }
+    if wanted {
+        sleep(START_CHECK_DELAY).await;
+        let statuses = systemd.status(std::slice::from_ref(&unit)).await;
+        if statuses.is_ok_and(|statuses| !statuses.iter().any(UnitStatus::is_running)) {
+            tracing::error!(
+                service = %unit, "cluster watchdog exited; losing the cluster will not reboot this machine; see the service's journal"
+            );
+        }
+    }
+}
+
+/// Feeds the watchdog until `stop`. Arms it only after the store's first response, so that a machine that boots without
+/// the cluster does not reboot.
+///
+/// # Errors
+/// The device cannot be opened or written.
+pub async fn run(
+    client: &Client,
+    device: &Path,
+    stop: CancellationToken,
+) -> Result<(), ClusterWatchdogError> {
+    let mut dog = None;
+    let mut was_there = false;
+    loop {
+        let asked =
+            async { timeout(PROBE_TIMEOUT, client.get(ENGINE_LEASE, &GetOptions::linearizable())).await };
+        let Some(said) = stop.run_until_cancelled(asked).await else { break };
+        // Even an error response, such as access denied, proves that the store is reachable.
+        let is_there = said.is_ok_and(|said| !said.is_err_and(|error| error.is_unavailable()));
+        if is_there {
+            if dog.is_none() {
+                dog = Some(open(device)?);
+                tracing::info!("cluster watchdog is armed");
+            }
+            if let Some(Some(dog)) = &mut dog {
+                feed(dog, b"\0").map_err(|error| ClusterWatchdogError::Device(device.into(), error))?;
+            }
+        }
+        if is_there || dog.is_none() {
+            notify::watchdog();
+        }
+        match (was_there, is_there) {
+            (true, false) => {
+                tracing::warn!("store unreachable; the watchdog reboots this machine if this persists")
+            }
+            (false, true) => tracing::info!("store reachable; feeding the watchdog"),
+            _ => {}
+        }
+        was_there = is_there;
+        if stop.run_until_cancelled(sleep(PROBE_INTERVAL)).await.is_none() {
+            break;
+        }
+    }
+    notify::stopping();
+    if let Some(Some(dog)) = dog {
+        feed(&dog, MAGIC_CLOSE).map_err(|error| ClusterWatchdogError::Device(device.into(), error))?;
+    }
+    Ok(())
+}
+
+/// Returns `None` if the device does not exist.
+fn open(device: &Path) -> Result<Option<File>, ClusterWatchdogError> {
+    match OpenOptions::new().append(true).open(device) {
+        Ok(file) => Ok(Some(file)),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            tracing::info!(device = %device.display(), "no watchdog device; relying on systemd's WatchdogSec=");
+            Ok(None)
+        }
+        Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+            Err(ClusterWatchdogError::DeviceBusy(device.into()))
+        }
+        Err(error) => Err(ClusterWatchdogError::Device(device.into(), error)),
+    }
+}
+
+fn feed(mut dog: &File, word: &[u8]) -> io::Result<()> {
+    dog.write_all(word)
+}

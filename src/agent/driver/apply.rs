@@ -1,0 +1,344 @@
+//! Applies the planned steps: writes and removes unit files inline, and starts background jobs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::agent::files::{CompletedRequest, ManagedUnit};
+use crate::agent::steps::{ObservedUnit, RecoveryAction, UnitAssignment, UnitStep, plan_steps};
+use crate::chain::format_error_chain;
+use crate::ids::UnitName;
+use crate::model::failure::OnHeartbeatLost;
+use crate::model::trigger::is_trigger;
+use crate::systemd::UnitStatus;
+
+use super::jobs::daemon_reload_error;
+use super::problems::ProblemKind;
+use super::{RETRY_DELAY, SAME_CAUSE_WINDOW_US, UnitDriver};
+
+impl UnitDriver {
+    pub(super) async fn apply_steps(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
+        let known = desired.keys().chain(self.managed.keys()).chain(&self.needs_reload);
+        let observed = known.map(|unit| (unit.clone(), self.observed(unit)));
+        let texts = self.texts.keys().cloned().collect();
+        let steps = plan_steps(desired, &observed.collect(), &texts);
+        // Batch the writes, since many files cost systemd no more than one.
+        let writes = steps.iter().filter_map(|step| match step {
+            UnitStep::Write { unit, hash, generation, stop_within } => {
+                Some((unit, hash, *generation, *stop_within))
+            }
+            _ => None,
+        });
+        let written = self.write(writes.collect()).await;
+        self.retry_triggers(&written);
+        self.remove(
+            steps
+                .iter()
+                .filter_map(|step| match step {
+                    UnitStep::Remove { unit } => Some(unit.clone()),
+                    _ => None,
+                })
+                .collect(),
+        )
+        .await;
+        let deferred = self.services_awaiting_sockets(desired);
+        // Retrying a write that keeps failing must not reload systemd each time.
+        let has_new_files =
+            !written.is_empty() || self.needs_reload.iter().any(|unit| !self.deferred.contains_key(unit));
+        for step in steps {
+            match step {
+                UnitStep::Reload if !has_new_files => {}
+                UnitStep::Start { unit, .. } if deferred.contains(&unit) => {}
+                step => self.apply_step(step).await,
+            }
+        }
+        // Fetched unit files are cached only until they are written.
+        if self.running_jobs.is_empty() {
+            self.texts.clear();
+        }
+    }
+
+    pub(super) fn observed(&self, unit: &UnitName) -> ObservedUnit {
+        let disk = self.managed.get(unit);
+        let unread = self.needs_reload.contains(unit);
+        ObservedUnit {
+            file: disk.filter(|disk| disk.generation.is_some()).map(|disk| disk.hash.clone()),
+            generation: disk.and_then(|disk| disk.generation),
+            is_partial: disk.is_some_and(|disk| disk.generation.is_none()),
+            is_running: self
+                .statuses
+                .get(unit)
+                .filter(|_| !self.stale_statuses.contains(unit))
+                .map(UnitStatus::is_running),
+            loaded: self.statuses.get(unit).is_none_or(|status| status.load != "not-found"),
+            completed: disk.and_then(|disk| disk.completed.as_ref()).map(|done| done.ticket),
+            needs_reload: unread,
+            busy: self.is_name_blocked(unit)
+                || self.running_jobs.contains_key(unit)
+                || self.deferred.contains_key(unit),
+            has_job: self.running_jobs.contains_key(unit),
+            starting: self.running_jobs.get(unit).is_some_and(|work| work.is_start),
+            recovery: self.context.lost_heartbeats.borrow().get(unit).map(|loss| match loss.on_lost {
+                OnHeartbeatLost::Exec(_) | OnHeartbeatLost::Reboot => RecoveryAction::RunProgram,
+                _ => RecoveryAction::Restart,
+            }),
+        }
+    }
+
+    /// Clears the completed request of units that stopped because the lease guard failed, so that they start again.
+    pub(super) fn restart_after_guard_failure(&mut self) {
+        let Some(guard) = self.statuses.get(&self.guard).filter(|guard| guard.active == "failed") else {
+            return;
+        };
+        // systemd may have unloaded the unit and lost its timestamp.
+        let fell_with_it = |unit: &UnitName| {
+            let status = self.statuses.get(unit).filter(|status| !status.is_running());
+            status.is_some_and(|status| {
+                status.since_us == 0 || status.since_us + SAME_CAUSE_WINDOW_US >= guard.since_us
+            })
+        };
+        let is_let_down = |(unit, disk): &(&UnitName, &ManagedUnit)| {
+            disk.stop_within.is_some()
+                && disk.completed.is_some()
+                && !self.running_jobs.contains_key(*unit)
+                && fell_with_it(unit)
+        };
+        let let_down: Vec<UnitName> =
+            self.managed.iter().filter(is_let_down).map(|(unit, _)| unit.clone()).collect();
+        for unit in let_down {
+            if let Err(error) = self.context.files.remove_completed(&unit) {
+                self.defer(unit, format_error_chain(&error));
+            } else if let Some(disk) = self.managed.get_mut(&unit) {
+                disk.completed = None;
+            }
+        }
+    }
+
+    /// Returns whether the name may belong to a host unit. The agent then neither acts on the unit nor reports its
+    /// systemd state.
+    pub(super) fn is_name_blocked(&self, unit: &UnitName) -> bool {
+        !self.managed.contains_key(unit)
+            && !self.needs_reload.contains(unit)
+            && self.name_checker.blocks(unit)
+    }
+
+    pub(super) async fn apply_step(&mut self, step: UnitStep) {
+        match step {
+            UnitStep::Fetch { unit, hash } => self.fetch(unit, hash),
+            // `apply_steps` has already run these as a batch.
+            UnitStep::Write { .. } | UnitStep::Remove { .. } => {}
+            UnitStep::Reload => self.reload().await,
+            // Skip a unit whose file write has just failed.
+            UnitStep::Start { unit, .. } | UnitStep::MarkCompleted { unit, .. }
+                if self.deferred.contains_key(&unit) => {}
+            UnitStep::Start { unit, ticket } if is_trigger(&unit) => self.start_trigger(unit, ticket).await,
+            UnitStep::Start { unit, ticket } => self.spawn_job(unit, Some(ticket), true),
+            UnitStep::Stop { unit, ticket } => self.spawn_job(unit, ticket, false),
+            UnitStep::RunRecoveryProgram { unit, ticket } => self.run_recovery_program(unit, ticket),
+            UnitStep::MarkCompleted { unit, ticket } => {
+                // A unit that is only loaded has no job to trigger a status refresh.
+                if self.statuses.get(&unit).is_none_or(|status| status.load == "not-found") {
+                    self.stale_statuses.insert(unit.clone());
+                }
+                self.mark_completed(
+                    &unit,
+                    CompletedRequest { ticket, problem: String::new(), failed: false, refused: false },
+                );
+            }
+        }
+    }
+
+    /// Writes and links unit files, given as (name, hash, generation, stop timeout in seconds under the lease guard).
+    /// Returns the units that were installed completely.
+    async fn write(&mut self, units: Vec<(&UnitName, &String, u64, Option<u64>)>) -> BTreeSet<UnitName> {
+        let (mut installed, mut to_enable) = (BTreeSet::new(), BTreeSet::new());
+        if units.is_empty() {
+            return installed;
+        }
+        let mut written = Vec::new();
+        // The store's endpoints may have changed.
+        self.context.files.set_unit_environment(&self.context.me, &self.context.client.endpoints());
+        for (unit, hash, generation, stop_within) in units {
+            let Some(text) = self.texts.get(hash) else { continue };
+            match self.check_install(unit, text).await {
+                Ok(needs_enable) => to_enable.extend(needs_enable.then_some(unit)),
+                Err((kind, problem)) => {
+                    self.retry_later(unit.clone(), kind, problem);
+                    continue;
+                }
+            }
+            if let Err(error) = self.context.files.write_unit(unit, text) {
+                self.retry_later(unit.clone(), ProblemKind::MachineFault, format_error_chain(&error));
+                continue;
+            }
+            let done = self.managed.remove(unit).and_then(|disk| disk.completed);
+            self.managed.insert(
+                unit.clone(),
+                ManagedUnit { hash: hash.into(), generation: None, completed: done, stop_within },
+            );
+            written.push((unit, generation, stop_within));
+        }
+        for (unit, generation, stop_within) in self.link(written).await {
+            if to_enable.contains(unit)
+                && let Err(error) = self.context.systemd.enable(&[self.context.files.unit_path(unit)]).await
+            {
+                self.retry_later(unit.clone(), ProblemKind::of(&error), format_error_chain(&error));
+                continue;
+            }
+            let hash = self.managed.get(unit).map_or("", |disk| &disk.hash);
+            if let Err(error) = self.context.files.write_drop_in(unit, hash, generation, stop_within) {
+                self.retry_later(unit.clone(), ProblemKind::MachineFault, format_error_chain(&error));
+                continue;
+            }
+            if self.statuses.get(unit).is_none_or(|status| status.load != "not-found") {
+                self.needs_reload.insert(unit.clone());
+            }
+            if let Some(disk) = self.managed.get_mut(unit) {
+                disk.generation = Some(generation);
+            }
+            installed.insert(unit.clone());
+        }
+        let enabled = to_enable.into_iter().filter(|unit| installed.contains(*unit)).cloned().collect();
+        self.reload_after_enable(enabled).await;
+        installed
+    }
+
+    /// After a unit is enabled, recent systemd reports all units as "changed on disk" until it reloads.
+    async fn reload_after_enable(&mut self, enabled: Vec<UnitName>) {
+        let Some(sample) = enabled.get(..1) else { return };
+        if !self.context.systemd.needing_reload(sample).await.is_ok_and(|unread| unread.is_empty()) {
+            self.needs_reload.extend(enabled);
+            self.reload().await;
+        }
+    }
+
+    /// Links unit files into systemd. Returns the units for which that succeeded.
+    async fn link<'a>(
+        &mut self,
+        written: Vec<(&'a UnitName, u64, Option<u64>)>,
+    ) -> Vec<(&'a UnitName, u64, Option<u64>)> {
+        let place = |unit: &UnitName| self.context.files.unit_path(unit);
+        let all: Vec<PathBuf> = written.iter().map(|(unit, ..)| place(unit)).collect();
+        if all.is_empty() || self.context.systemd.link(&all).await.is_ok() {
+            return written;
+        }
+        // Retry one by one, so that one failure does not block the other units.
+        let mut linked = Vec::new();
+        for (unit, generation, stop_within) in written {
+            match self.context.systemd.link(&[self.context.files.unit_path(unit)]).await {
+                Ok(()) => linked.push((unit, generation, stop_within)),
+                Err(error) => {
+                    self.retry_later(unit.clone(), ProblemKind::of(&error), format_error_chain(&error))
+                }
+            }
+        }
+        linked
+    }
+
+    /// Runs a daemon-reload. A failure is recorded for every unit with changed files.
+    async fn reload(&mut self) {
+        match self.context.systemd.reload().await {
+            Ok(()) => {
+                for unit in std::mem::take(&mut self.needs_reload) {
+                    if !self.managed.contains_key(&unit) {
+                        self.drop_status(&unit);
+                    }
+                }
+            }
+            Err(error) => {
+                let problem = daemon_reload_error(&error);
+                for unit in self.needs_reload.clone() {
+                    self.retry_later(unit, ProblemKind::MachineFault, problem.clone());
+                }
+            }
+        }
+    }
+
+    /// Removes the files of stopped units.
+    async fn remove(&mut self, units: Vec<UnitName>) {
+        if units.is_empty() {
+            return;
+        }
+        let units = self.unlink(units).await;
+        // systemd keeps failed units loaded until they are reset.
+        let statuses = &self.statuses;
+        let has_failed = |unit: &UnitName| statuses.get(unit).is_none_or(|status| status.active == "failed");
+        let systemd = &self.context.systemd;
+        let forgotten = units.iter().map(|unit| async move {
+            if has_failed(unit) { systemd.reset_failed(unit).await } else { Ok(()) }
+        });
+        let mut removed = Vec::new();
+        for (unit, forgotten) in units.iter().zip(join_all(forgotten).await) {
+            let outcome = match forgotten {
+                Ok(()) => self.context.files.remove(unit).map_err(|error| format_error_chain(&error)),
+                Err(error) => Err(format_error_chain(&error)),
+            };
+            if let Err(problem) = outcome {
+                self.defer(unit.clone(), problem);
+                continue;
+            }
+            tracing::info!(%unit, "removed the unit's files");
+            self.managed.remove(unit);
+            removed.push(unit.clone());
+        }
+        // systemd unloads stopped units unless another unit refers to them. Only those still loaded need a slow
+        // daemon-reload.
+        let kept = self.context.systemd.needing_reload(&removed).await.unwrap_or_else(|error| {
+            tracing::debug!(error = %format_error_chain(&error), "cannot check whether removed units are still loaded; reloading systemd");
+            removed.clone()
+        });
+        for unit in removed {
+            if kept.contains(&unit) {
+                self.needs_reload.insert(unit);
+            } else {
+                self.drop_status(&unit);
+            }
+        }
+    }
+
+    /// Unlinks unit files from systemd. Returns the units for which that succeeded.
+    async fn unlink(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
+        if self.context.systemd.unlink(&units).await.is_ok() {
+            return units;
+        }
+        // Retry one by one, so that one failure does not block the other units.
+        let mut gone = Vec::new();
+        for unit in units {
+            match self.context.systemd.unlink(std::slice::from_ref(&unit)).await {
+                Err(error) if !error.is_no_such_unit() => self.defer(unit, format_error_chain(&error)),
+                // Unlinked now, or already disabled.
+                _ => gone.push(unit),
+            }
+        }
+        gone
+    }
+
+    /// Drops the cached systemd state of a removed unit.
+    fn drop_status(&mut self, unit: &UnitName) {
+        self.needs_reload.remove(unit);
+        self.statuses.remove(unit);
+        self.stale_statuses.remove(unit);
+    }
+
+    pub(super) fn mark_completed(&mut self, unit: &UnitName, done: CompletedRequest) {
+        if let Err(error) = self.context.files.write_completed(unit, &done) {
+            tracing::error!(error = %format_error_chain(&error), %unit, "cannot record a completed request; a restarted agent may repeat it");
+        }
+        if let Some(disk) = self.managed.get_mut(unit) {
+            disk.completed = Some(done);
+        }
+    }
+
+    pub(super) fn defer(&mut self, unit: UnitName, problem: String) {
+        self.retry_later(unit, ProblemKind::Transient, problem);
+    }
+
+    pub(super) fn retry_later(&mut self, unit: UnitName, kind: ProblemKind, problem: String) {
+        if self.problems.record(&unit, kind, &problem, Instant::now()) {
+            tracing::warn!(%unit, error = %problem, "cannot apply the unit's desired state; retrying");
+        }
+        self.deferred.insert(unit, Instant::now() + RETRY_DELAY);
+    }
+}

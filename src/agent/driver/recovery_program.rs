@@ -1,0 +1,69 @@
+//! Runs recovery programs for units that have lost their heartbeat.
+
+use std::time::Duration;
+
+use crate::agent::files::CompletedRequest;
+use crate::agent::steps::UnitRequest;
+use crate::chain::format_error_chain;
+use crate::ids::UnitName;
+use crate::model::failure::OnHeartbeatLost;
+use crate::systemd::Bus;
+use crate::systemd::transient::{self, TransientCommand, TransientOutcome as Ended};
+
+use super::UnitDriver;
+use super::jobs::{DriverTaskResult, PANICKED};
+
+const RECOVERY_PROGRAM_TIMEOUT: Duration = Duration::from_secs(300);
+
+impl UnitDriver {
+    /// Runs the `OnHeartbeatLost=` program in the background. A failure appears in the unit's state.
+    pub(super) fn run_recovery_program(&mut self, unit: UnitName, ticket: UnitRequest) {
+        // A later round retries, after the previous program has exited.
+        if self.recovering.contains(&unit) {
+            return;
+        }
+        let on_lost = self.context.lost_heartbeats.borrow().get(&unit).map(|loss| loss.on_lost.clone());
+        let words = match on_lost {
+            Some(OnHeartbeatLost::Exec(words)) => words,
+            Some(OnHeartbeatLost::Reboot) => reboot_request_command(&unit),
+            // The heartbeat has recovered.
+            _ => return,
+        };
+        tracing::warn!(%unit, command = %words.join(" "), "heartbeat lost; running the recovery program");
+        let environment = [("MUSTER_HEARTBEAT_NAME", unit.as_str()), ("MUSTER_HEARTBEAT_EVENT", "lost")]
+            .map(|(name, value)| (name.to_string(), value.to_string()));
+        let command = TransientCommand {
+            purpose: "lost",
+            argv: words,
+            environment: environment.into(),
+            user: None,
+            working_dir: None,
+            timeout: RECOVERY_PROGRAM_TIMEOUT,
+        };
+        // Record completion first, so that a restarted agent does not run the program again.
+        self.mark_completed(
+            &unit,
+            CompletedRequest { ticket, problem: String::new(), failed: false, refused: false },
+        );
+        self.recovering.insert(unit.clone());
+        let on_panic = move |unit| DriverTaskResult::RecoveryEnded { unit, ticket, problem: PANICKED.into() };
+        self.spawn(unit.clone(), on_panic, async move {
+            let problem = match transient::run(&Bus::system(), &command).await {
+                Ok(Ended::Exited(0)) => String::new(),
+                Ok(ended) => format!("what was to help it {ended}: {}", command.argv.join(" ")),
+                Err(error) => format!("what was to help it could not be run: {}", format_error_chain(&error)),
+            };
+            if !problem.is_empty() {
+                tracing::warn!(%unit, error = %problem, "heartbeat recovery program failed");
+            }
+            DriverTaskResult::RecoveryEnded { unit, ticket, problem }
+        });
+    }
+}
+
+/// Returns the command that requests a normal reboot, which respects windows, other reboots and budgets.
+fn reboot_request_command(unit: &UnitName) -> Vec<String> {
+    let muster = std::env::current_exe().map_or("/usr/bin/muster".into(), |path| path.display().to_string());
+    let reason = format!("the heartbeat of {unit} was lost");
+    [&muster, "reboot", "request", "--reason", &reason].map(Into::into).into()
+}

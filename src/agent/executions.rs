@@ -1,0 +1,402 @@
+//! Executes the `muster run` commands assigned to this machine: records the start, runs a transient unit and records the
+//! outcome. A command survives agent restarts and never starts twice.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use nix::unistd::User;
+use tokio::sync::watch;
+use tokio::task::{Id, JoinSet};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::driver::DriverContext;
+use crate::chain::format_error_chain;
+use crate::claim::IdClaim;
+use crate::client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions};
+use crate::clock::wall_time;
+use crate::ids::MachineId;
+use crate::model::RecordTime;
+use crate::model::run::{
+    ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress, RunRecord, parse_run_assignment_key,
+};
+use crate::systemd::transient::{self, TransientCommand};
+use crate::systemd::{Bus, BusError, journal, persistent_run, systemctl};
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// systemd's search path for bare program names (systemd.exec(5), `ExecSearchPath=`).
+const PROGRAM_SEARCH_PATH: [&str; 6] =
+    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+
+/// Directories that muster-agent.service cannot see (`ProtectHome=`, `PrivateTmp=`).
+const HIDDEN_DIRS: [&str; 5] = ["/root/", "/home/", "/run/user/", "/tmp/", "/var/tmp/"];
+
+/// Exit status with which systemd reports that it cannot execute a program (systemd.exec(5)).
+const EXIT_EXEC: i32 = 203;
+
+const MAX_LOGGED_COMMAND_CHARS: usize = 200;
+
+pub(super) struct RunExecutor {
+    client: Client,
+    me: MachineId,
+    /// The kernel's boot id.
+    boot_id: String,
+    /// Mirror of this machine's assignments, which include the runs.
+    assignments: Mirror,
+    /// Executions start only while this machine holds its id.
+    id_claim: IdClaim,
+}
+
+struct ActiveExecution {
+    /// Set to true to stop the command.
+    stop: watch::Sender<bool>,
+    task: Id,
+}
+
+impl RunExecutor {
+    pub fn new(parts: &DriverContext, boot_id: &str) -> Self {
+        Self {
+            client: parts.client.clone(),
+            me: parts.me.clone(),
+            boot_id: boot_id.into(),
+            assignments: parts.assignments.clone(),
+            id_claim: parts.id_claim.clone(),
+        }
+    }
+
+    /// Executes assigned runs until `stop`. Commands keep running afterwards.
+    pub async fn run(mut self, stop: CancellationToken) {
+        let mut turns: BTreeMap<RunId, ActiveExecution> = BTreeMap::new();
+        let mut tasks = JoinSet::new();
+        loop {
+            let calls = self.assignments.read(|tree| {
+                let calls = tree.files.iter().filter_map(|(key, file)| {
+                    let (_, run) = parse_run_assignment_key(key)?;
+                    Some((run, serde_json::from_str::<RunAssignment>(&file.value).unwrap_or_default()))
+                });
+                calls.collect::<BTreeMap<_, _>>()
+            });
+            if let Some(calls) = calls.filter(|_| self.id_claim.is_valid()) {
+                for (run, call) in calls {
+                    let turn = turns.entry(run.clone()).or_insert_with(|| self.spawn(run, &mut tasks));
+                    turn.stop.send_if_modified(|stop| std::mem::replace(stop, call.stop) != call.stop);
+                }
+            }
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = self.assignments.changed() => {}
+                () = self.id_claim.changed() => {}
+                Some(ended) = tasks.join_next_with_id() => {
+                    let task = match ended {
+                        Ok((task, ())) => task,
+                        Err(error) => {
+                            tracing::error!(%error, "the task of a run panicked; resuming from the stored record");
+                            sleep(RETRY_DELAY).await;
+                            error.id()
+                        }
+                    };
+                    // If the assignment still exists, the next iteration spawns a new task for it.
+                    turns.retain(|_, turn| turn.task != task);
+                }
+            }
+        }
+    }
+
+    fn spawn(&self, run: RunId, tasks: &mut JoinSet<()>) -> ActiveExecution {
+        let (stop, stopping) = watch::channel(false);
+        let turn = RunExecution {
+            client: self.client.clone(),
+            me: self.me.clone(),
+            // Unique per task, so that a task can recognize its own claim.
+            agent: format!("{}-{}", std::process::id(), systemctl::monotonic_us()),
+            boot_id: self.boot_id.clone(),
+            run,
+        };
+        ActiveExecution { stop, task: tasks.spawn(turn.execute(stopping)).id() }
+    }
+}
+
+/// Execution of one run on this machine.
+struct RunExecution {
+    client: Client,
+    me: MachineId,
+    agent: String,
+    boot_id: String,
+    run: RunId,
+}
+
+/// Result of claiming an execution: its record and the modified index of that record.
+enum ExecutionClaim {
+    /// This task wrote the claim and must start the command.
+    Start(ExecutionRecord, u64),
+    /// An earlier task wrote the claim.
+    Resume(ExecutionRecord, u64),
+    /// The execution has ended or is no longer assigned.
+    Finished,
+}
+
+impl RunExecution {
+    async fn execute(self, mut stop: watch::Receiver<bool>) {
+        // Any machine can write an assignment, so the run itself must name this machine.
+        let Some(RunProgress { run, .. }) = self.progress().await.filter(|it| it.has_work_for(&self.me))
+        else {
+            // The task is spawned again while the assignment exists.
+            sleep(RETRY_DELAY).await;
+            return;
+        };
+        let (turn, index, began) = match self.claim().await {
+            ExecutionClaim::Finished => {
+                // The engine deletes the assignment once it sees the outcome.
+                sleep(RETRY_DELAY).await;
+                return;
+            }
+            ExecutionClaim::Start(turn, index) => (turn, index, true),
+            ExecutionClaim::Resume(turn, index) => (turn, index, false),
+        };
+        // The claim cannot be conditional on other keys, so the run is read again after it. A stop or failure that precedes the claim
+        // shows here; a later one finds this machine running.
+        if began && !self.progress().await.is_some_and(|progress| progress.may_start(&self.me)) {
+            return self.withdraw_claim(index).await;
+        }
+        let (bus, since) = (Bus::system(), Instant::now());
+        let shown: String = run.command.join(" ").chars().take(MAX_LOGGED_COMMAND_CHARS).collect();
+        tracing::info!(run = %self.run, command = %shown, "executing the command of a run");
+        let started = if began { self.start(&bus, &run).await } else { Ok(()) };
+        let is_here = started.is_ok();
+        let outcome = match started {
+            Err(why) => ExecutionOutcome::Refused(why),
+            Ok(()) if turn.boot_id != self.boot_id => {
+                ExecutionOutcome::Unknown("the machine has rebooted while it ran".into())
+            }
+            Ok(()) => tokio::select! {
+                outcome = self.wait_for_exit(&bus) => outcome,
+                // A stop request is final.
+                Ok(_) = stop.wait_for(|stop| *stop) => ExecutionOutcome::Stopped,
+            },
+        };
+        if outcome == ExecutionOutcome::Stopped {
+            self.unload_unit(&bus).await;
+            self.wait_for_exit(&bus).await;
+        }
+        // If the command did not start, the journal only has output of earlier attempts.
+        let last_words = if is_here { journal::last_output(&self.run.unit()).await } else { Vec::new() };
+        let took = match began {
+            true => u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
+            // An earlier task started the command, so use the stored start time.
+            false => turn.since.seconds_until(wall_time()) * 1000,
+        };
+        self.write_outcome(
+            ExecutionRecord { outcome: Some(outcome), took: Some(took), last_words, ..turn },
+            index,
+        )
+        .await;
+        if is_here {
+            self.unload_unit(&bus).await;
+        }
+    }
+
+    /// Reads the run, retrying until the store answers. Returns `None` if the run was removed.
+    async fn progress(&self) -> Option<RunProgress> {
+        loop {
+            match self.client.tree(&self.run.dir()).await {
+                Ok(tree) => {
+                    let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
+                    return RunProgress::read(files).remove(&self.run);
+                }
+                Err(error) => tracing::debug!(run = %self.run, %error, "cannot read the run; retrying"),
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Creates the execution record, or returns the existing one.
+    async fn claim(&self) -> ExecutionClaim {
+        let key = self.run.execution_key(&self.me);
+        let turn = ExecutionRecord {
+            boot_id: self.boot_id.clone(),
+            agent: self.agent.clone(),
+            since: RecordTime::new(wall_time()),
+            outcome: None,
+            took: None,
+            last_words: Vec::new(),
+        };
+        let put = PutOptions {
+            value: serde_json::to_string(&turn).ok(),
+            prev_exist: Some(false),
+            ..Default::default()
+        };
+        let mut may_have_claimed = false;
+        loop {
+            // The assignment may have been withdrawn during a store outage.
+            match self.client.get(&self.run.assignment_key(&self.me), &GetOptions::linearizable()).await {
+                Err(error) if error.is_not_found() => return ExecutionClaim::Finished,
+                Err(error) => {
+                    tracing::debug!(run = %self.run, %error, "cannot confirm the run assignment; retrying");
+                    sleep(RETRY_DELAY).await;
+                    continue;
+                }
+                Ok(_) => {}
+            }
+            let error = match self.client.put(&key, &put).await {
+                Ok(answer) => return ExecutionClaim::Start(turn, answer.node.modified_index),
+                Err(error) if error.is_exists() => {
+                    match self.client.get(&key, &GetOptions::linearizable()).await {
+                        Ok(answer) => {
+                            let index = answer.node.modified_index;
+                            let text = answer.node.value.unwrap_or_default();
+                            return match serde_json::from_str::<ExecutionRecord>(&text) {
+                                Ok(found) if found.is_finished() => ExecutionClaim::Finished,
+                                // The response to an earlier attempt was lost.
+                                Ok(found) if may_have_claimed && found.agent == self.agent => {
+                                    ExecutionClaim::Start(found, index)
+                                }
+                                Ok(found) => ExecutionClaim::Resume(found, index),
+                                Err(_) => ExecutionClaim::Finished,
+                            };
+                        }
+                        Err(error) => error,
+                    }
+                }
+                Err(error) => {
+                    may_have_claimed = true;
+                    error
+                }
+            };
+            tracing::debug!(run = %self.run, %error, "cannot write the execution record; retrying");
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Deletes the claim written at `index`, so that this machine counts as not started.
+    async fn withdraw_claim(&self, index: u64) {
+        let options = DeleteOptions { prev_index: Some(index), ..Default::default() };
+        while let Err(error) = self.client.delete(&self.run.execution_key(&self.me), &options).await {
+            if error.is_not_found() || error.is_compare_failed() {
+                return;
+            }
+            tracing::debug!(run = %self.run, %error, "cannot withdraw the claim of a run; retrying");
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Starts the command as a transient unit.
+    ///
+    /// # Errors
+    /// Only if the command definitely did not start.
+    async fn start(&self, bus: &Bus, run: &RunRecord) -> Result<(), String> {
+        let mut words = run.command.clone();
+        let program = words.first_mut().ok_or("there is no command")?;
+        *program = find_program(program).ok_or_else(|| format!("there is no program {program}"))?;
+        if let Some(user) = &run.user
+            && !User::from_name(user).is_ok_and(|found| found.is_some())
+        {
+            return Err(format!("there is no user {user}"));
+        }
+        let environment = [("MUSTER_RUN", self.run.as_str()), ("MUSTER_MACHINE", self.me.as_str())];
+        let command = TransientCommand {
+            purpose: "run",
+            argv: words,
+            environment: environment.map(|(name, value)| (name.into(), value.into())).into(),
+            // With an explicit user, systemd sets `HOME` and `SHELL`.
+            user: Some(run.user.clone().unwrap_or_else(|| "root".into())),
+            working_dir: None,
+            timeout: run.limit.map_or(Duration::MAX, Duration::from_secs),
+        };
+        let unit = self.run.unit();
+        let mut started = persistent_run::start(bus, &unit, &command).await;
+        if started.as_ref().is_err_and(BusError::is_refusal)
+            && matches!(persistent_run::wait_for_exit(bus, &unit).await, Ok(Some(_)))
+        {
+            // The unit of an earlier, finished execution is still loaded.
+            self.unload_unit(bus).await;
+            started = persistent_run::start(bus, &unit, &command).await;
+        }
+        match started {
+            Ok(()) => Ok(()),
+            Err(BusError::Refused { message, .. }) => Err(message),
+            Err(error @ (BusError::Unreachable { .. } | BusError::File { .. })) => {
+                Err(format_error_chain(&error))
+            }
+            // The command may have started; `wait_for_exit` finds out.
+            Err(BusError::Call { .. } | BusError::ConnectionLost { .. }) => Ok(()),
+        }
+    }
+
+    async fn wait_for_exit(&self, bus: &Bus) -> ExecutionOutcome {
+        loop {
+            match persistent_run::wait_for_exit(bus, &self.run.unit()).await {
+                Ok(Some(outcome)) => return to_execution_outcome(outcome),
+                Ok(None) => return ExecutionOutcome::Unknown("systemd does not know of it any more".into()),
+                Err(error) => {
+                    tracing::debug!(run = %self.run, error = %format_error_chain(&error), "cannot read the state of the run's unit; retrying")
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Stores the outcome, retrying until that succeeds or the run is removed. The write is conditional on
+    /// `claim_index`, so that a delayed request cannot overwrite a later execution.
+    async fn write_outcome(&self, turn: ExecutionRecord, claim_index: u64) {
+        let put = PutOptions {
+            value: serde_json::to_string(&turn).ok(),
+            prev_index: Some(claim_index),
+            ..Default::default()
+        };
+        loop {
+            match self.client.put(&self.run.execution_key(&self.me), &put).await {
+                Ok(_) => return,
+                Err(error) if error.is_not_found() || error.is_compare_failed() => return,
+                Err(error) => {
+                    tracing::debug!(run = %self.run, %error, "cannot write the outcome of the run; retrying");
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn unload_unit(&self, bus: &Bus) {
+        if let Err(error) = persistent_run::stop_and_unload(bus, &self.run.unit()).await {
+            tracing::warn!(run = %self.run, error = %format_error_chain(&error), "cannot unload the transient unit of a run");
+        }
+    }
+}
+
+/// Resolves a program name to a path. Paths that the agent cannot see are accepted unchecked.
+fn find_program(word: &str) -> Option<String> {
+    if word.contains('/') {
+        let is_hidden = HIDDEN_DIRS.iter().any(|folder| word.starts_with(folder));
+        return (is_hidden || Path::new(word).is_file()).then(|| word.into());
+    }
+    let paths = PROGRAM_SEARCH_PATH.iter().map(|folder| Path::new(folder).join(word));
+    paths.into_iter().find(|path| path.is_file()).map(|path| path.display().to_string())
+}
+
+fn to_execution_outcome(outcome: transient::TransientOutcome) -> ExecutionOutcome {
+    match outcome {
+        transient::TransientOutcome::Exited(EXIT_EXEC) => {
+            ExecutionOutcome::Refused("systemd cannot run the program".into())
+        }
+        transient::TransientOutcome::Exited(status) => ExecutionOutcome::Exited(status),
+        transient::TransientOutcome::Killed(signal) => ExecutionOutcome::Killed(signal),
+        transient::TransientOutcome::TimedOut => ExecutionOutcome::TimedOut,
+        transient::TransientOutcome::Interrupted(how) => {
+            ExecutionOutcome::Unknown(format!("it was broken off: {how}"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn programs_are_found_where_systemd_looks_for_them() {
+        assert!(find_program("sh").is_some_and(|path| path.ends_with("/sh")));
+        assert_eq!(find_program("/root/it").as_deref(), Some("/root/it"), "it cannot be looked at");
+        assert_eq!(find_program("/no/such/program"), None);
+        assert_eq!(find_program("no-such-program"), None);
+    }
+}

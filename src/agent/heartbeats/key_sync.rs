@@ -1,0 +1,184 @@
+//! Computes the writes that bring this machine's heartbeat keys up to date. Does no I/O.
+//!
+//! A heartbeat whose TTL equals the presence TTL lives in the machine's directory and needs no refresh while the service
+//! is healthy. It gets a TTL of its own when the service becomes unhealthy.
+
+use std::collections::BTreeMap;
+
+use crate::client::{DeleteOptions, PutOptions, WriteOp};
+use crate::heartbeat::supervise::UnitHealth;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DesiredHeartbeat {
+    pub health: UnitHealth,
+    /// The serialized heartbeat record.
+    pub value: String,
+    /// Seconds without a beat after which the heartbeat is lost.
+    pub ttl: u64,
+    pub unhealthy_seconds: u64,
+    /// The key always has a TTL and is refreshed in every round.
+    pub has_own_ttl: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct StoredHeartbeat {
+    value: String,
+    /// The TTL that was last written, in seconds.
+    ttl: Option<u64>,
+}
+
+/// Last known state of this machine's heartbeat keys in the store.
+#[derive(Debug, Default)]
+pub struct HeartbeatKeys {
+    known: BTreeMap<String, StoredHeartbeat>,
+}
+
+impl HeartbeatKeys {
+    /// Returns the writes that make the store match `wanted`.
+    pub fn plan_writes(&self, wanted: &BTreeMap<String, DesiredHeartbeat>) -> Vec<WriteOp> {
+        let mut writes = Vec::new();
+        for (key, entry) in wanted {
+            let known = self.known.get(key);
+            let refresh = |ttl| PutOptions {
+                ttl: Some(ttl),
+                refresh: true,
+                prev_exist: Some(true),
+                ..PutOptions::default()
+            };
+            let write = match (entry.health, known) {
+                (UnitHealth::Healthy, Some(known))
+                    if known.value == entry.value && known.ttl.is_some() == entry.has_own_ttl =>
+                {
+                    entry.has_own_ttl.then(|| refresh(entry.ttl))
+                }
+                (UnitHealth::Healthy, _) => Some(PutOptions {
+                    value: Some(entry.value.clone()),
+                    ttl: entry.has_own_ttl.then_some(entry.ttl),
+                    ..PutOptions::default()
+                }),
+                (UnitHealth::Unhealthy, Some(known)) => {
+                    // The TTL counts from when the service was last healthy, not from the last refresh.
+                    let left = entry.ttl.saturating_sub(entry.unhealthy_seconds).max(1);
+                    known.ttl.is_none_or(|ttl| ttl == entry.ttl && left < ttl).then(|| refresh(left))
+                }
+                (UnitHealth::Unhealthy, None) => None,
+                (UnitHealth::Stopped, _) => continue,
+            };
+            writes.extend(write.map(|options| WriteOp::Put(key.clone(), options)));
+        }
+        let ends = |key: &&String| wanted.get(*key).is_none_or(|entry| entry.health == UnitHealth::Stopped);
+        let ended = self.known.keys().filter(ends);
+        writes.extend(ended.map(|key| WriteOp::Delete(key.clone(), DeleteOptions::default())));
+        writes
+    }
+
+    /// Records a successful write.
+    pub fn record_write(&mut self, write: &WriteOp) {
+        match write {
+            WriteOp::Put(key, options) => match &options.value {
+                Some(value) => {
+                    let known = StoredHeartbeat { value: value.clone(), ttl: options.ttl };
+                    self.known.insert(key.clone(), known);
+                }
+                None => self.known.get_mut(key).into_iter().for_each(|known| known.ttl = options.ttl),
+            },
+            WriteOp::Delete(key, _) => drop(self.known.remove(key)),
+        }
+    }
+
+    /// Records that a write failed because its key does not exist.
+    pub fn record_missing(&mut self, write: &WriteOp) {
+        let (WriteOp::Put(key, _) | WriteOp::Delete(key, _)) = write;
+        self.known.remove(key);
+    }
+
+    /// Replaces the known state with keys read from the store. Their TTLs are unknown and are treated as absent.
+    pub fn load(&mut self, keys: impl IntoIterator<Item = (String, String)>) {
+        self.known =
+            keys.into_iter().map(|(key, value)| (key, StoredHeartbeat { value, ttl: None })).collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(verdict: UnitHealth, value: &str, is_mortal: bool) -> DesiredHeartbeat {
+        DesiredHeartbeat {
+            health: verdict,
+            value: value.into(),
+            ttl: 10,
+            unhealthy_seconds: 0,
+            has_own_ttl: is_mortal,
+        }
+    }
+
+    /// Applies the planned writes and describes them.
+    fn round(ledger: &mut HeartbeatKeys, entry: Option<DesiredHeartbeat>) -> String {
+        let wanted: BTreeMap<String, DesiredHeartbeat> =
+            entry.into_iter().map(|entry| ("k".into(), entry)).collect();
+        let writes = ledger.plan_writes(&wanted);
+        writes.iter().for_each(|write| ledger.record_write(write));
+        let told = writes.iter().map(|write| match write {
+            WriteOp::Put(_, options) => {
+                format!("{}{:?}", options.value.as_deref().unwrap_or("refresh "), options.ttl)
+            }
+            WriteOp::Delete(..) => "delete".into(),
+        });
+        told.collect::<Vec<String>>().join(", ")
+    }
+
+    #[test]
+    fn a_service_that_is_well_costs_nothing_and_one_that_is_not_is_lost_after_its_time() {
+        let mut ledger = HeartbeatKeys::default();
+        let mut step = |verdict, value| round(&mut ledger, Some(entry(verdict, value, false)));
+        assert_eq!(step(UnitHealth::Unhealthy, "a"), "");
+        assert_eq!(
+            (step(UnitHealth::Healthy, "a").as_str(), step(UnitHealth::Healthy, "a").as_str()),
+            ("aNone", "")
+        );
+        assert_eq!(step(UnitHealth::Healthy, "b"), "bNone");
+        assert_eq!(
+            (step(UnitHealth::Unhealthy, "b").as_str(), step(UnitHealth::Unhealthy, "b").as_str()),
+            ("refresh Some(10)", "")
+        );
+        assert_eq!(step(UnitHealth::Healthy, "b"), "bNone", "it has recovered, or is back");
+        assert_eq!(
+            (step(UnitHealth::Stopped, "b").as_str(), step(UnitHealth::Stopped, "b").as_str()),
+            ("delete", "")
+        );
+    }
+
+    #[test]
+    fn one_with_a_time_of_its_own_is_refreshed_while_it_is_well() {
+        let mut ledger = HeartbeatKeys::default();
+        let mut step = |verdict| round(&mut ledger, Some(entry(verdict, "a", true)));
+        assert_eq!(
+            (step(UnitHealth::Healthy).as_str(), step(UnitHealth::Healthy).as_str()),
+            ("aSome(10)", "refresh Some(10)")
+        );
+        assert_eq!(step(UnitHealth::Unhealthy), "");
+        let silent = DesiredHeartbeat { unhealthy_seconds: 4, ..entry(UnitHealth::Unhealthy, "a", true) };
+        assert_eq!(round(&mut ledger, Some(silent.clone())), "refresh Some(6)");
+        assert_eq!(
+            round(&mut ledger, Some(DesiredHeartbeat { unhealthy_seconds: 8, ..silent })),
+            "",
+            "it is running out"
+        );
+        assert_eq!(round(&mut ledger, None), "delete", "nobody wants it any longer");
+    }
+
+    #[test]
+    fn what_has_expired_is_written_anew() {
+        let mut ledger = HeartbeatKeys::default();
+        let wanted = BTreeMap::from([("k".to_string(), entry(UnitHealth::Healthy, "a", true))]);
+        ledger.plan_writes(&wanted).iter().for_each(|write| ledger.record_write(write));
+        let refresh = ledger.plan_writes(&wanted);
+        ledger.record_missing(&refresh[0]);
+        assert!(
+            matches!(&ledger.plan_writes(&wanted)[..], [WriteOp::Put(_, options)] if options.value.is_some())
+        );
+        ledger.load([]);
+        assert_eq!(ledger.plan_writes(&BTreeMap::new()), []);
+    }
+}

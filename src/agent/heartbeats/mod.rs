@@ -1,0 +1,469 @@
+//! Sends heartbeats for managed units with `Heartbeat=`, and for host units listed in the agent's settings.
+
+mod key_sync;
+mod run_history;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::select_all;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::chain::format_error_chain;
+use crate::claim::IdClaim;
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::config::AgentSettings;
+use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
+use crate::heartbeat::statistics::HeartbeatStatistics;
+use crate::heartbeat::supervise::{self, FINAL_REQUEST_TIMEOUT, UnitHealth, unit_health};
+use crate::ids::{MachineId, UnitName};
+use crate::model::failure::OnHeartbeatLost;
+use crate::model::heartbeat_options::{self, HeartbeatOptions};
+use crate::model::heartbeat_record::{
+    HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key, machine_heartbeat_key,
+    parse_heartbeat_key,
+};
+use crate::model::options::UnitOptions;
+use crate::model::unit::UnitState;
+use crate::model::{self, RecordTime};
+use crate::schedule::first_seen::FirstSeenTracker;
+use crate::systemd::{Bus, Systemd, UnitChange};
+
+use super::driver::DriverContext;
+use super::files::AgentFiles;
+use super::presence::UnitStates;
+use super::report;
+use key_sync::{DesiredHeartbeat, HeartbeatKeys};
+use run_history::{RunHistory, UnitRun};
+
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Longest time between rounds, as a fallback for missed change notifications.
+const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Units that have lost their heartbeat and have an `OnHeartbeatLost=` action.
+pub type LostHeartbeats = BTreeMap<UnitName, LostHeartbeat>;
+
+/// A lost heartbeat. It is detected locally, so detection works without the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostHeartbeat {
+    pub on_lost: OnHeartbeatLost,
+    /// Time at which the unit became unhealthy.
+    pub since: RecordTime,
+}
+
+pub async fn losses_changed(losses: &mut watch::Receiver<LostHeartbeats>) {
+    if losses.changed().await.is_err() {
+        // The sender is gone: the agent is shutting down.
+        std::future::pending::<()>().await;
+    }
+}
+
+pub struct UnitHeartbeatSender {
+    client: Client,
+    systemd: Systemd,
+    me: MachineId,
+    presence_ttl: Duration,
+    /// Heartbeats are written only while this machine holds its id.
+    id_claim: IdClaim,
+    /// The states of the units that the agent runs.
+    states: watch::Receiver<UnitStates>,
+    files: AgentFiles,
+    /// Host units that also get heartbeats.
+    host_units: Vec<UnitName>,
+    /// Reports lost heartbeats to the driver.
+    lost: watch::Sender<LostHeartbeats>,
+    /// Time for which each unit run has been unhealthy.
+    unhealthy: FirstSeenTracker<(UnitName, UnitRun)>,
+    epoch: Instant,
+}
+
+struct UnitHeartbeat {
+    options: HeartbeatOptions,
+    on_lost: OnHeartbeatLost,
+    /// The unit's failure policy is to give up, so the engine does not retry it.
+    gives_up_on_failure: bool,
+    history: RunHistory,
+    statistics: HeartbeatStatistics,
+    /// The service's last `STATUS=` text.
+    status_text: Option<String>,
+    health: Option<HealthMonitor>,
+}
+
+impl UnitHeartbeat {
+    /// Returns true if the health checks pass or there are none.
+    fn is_healthy(&self) -> bool {
+        self.health.as_ref().is_none_or(HealthMonitor::is_healthy)
+    }
+
+    /// Returns how long the unit may stay in `state` before its heartbeat is lost, or `None` for no limit.
+    fn loss_timeout(&self, state: &UnitState, presence: Duration) -> Option<Duration> {
+        let ttl = self.options.ttl.map_or(presence, Duration::from_secs);
+        match state.active.as_str() {
+            // Other failure policies already handle a failed unit.
+            "failed" => self.gives_up_on_failure.then_some(ttl),
+            "active" | "reloading" if !self.is_healthy() => self.history.loss_timeout(run_of(state), ttl),
+            // systemd's own timeouts cover starting and stopping.
+            _ => None,
+        }
+    }
+}
+
+fn run_of(state: &UnitState) -> UnitRun {
+    (state.main_pid, if state.main_pid.is_some() { 0 } else { state.generation })
+}
+
+/// For each unit: the hash of the parsed unit file, and the heartbeat that it configures.
+type UnitHeartbeats = BTreeMap<UnitName, (String, Option<UnitHeartbeat>)>;
+
+impl UnitHeartbeatSender {
+    /// `published` delivers the states of the driver's units.
+    pub fn new(
+        parts: &DriverContext,
+        settings: &AgentSettings,
+        published: watch::Receiver<UnitStates>,
+        lost: watch::Sender<LostHeartbeats>,
+    ) -> Self {
+        Self {
+            client: parts.client.clone(),
+            systemd: parts.systemd.clone(),
+            me: parts.me.clone(),
+            presence_ttl: settings.presence_ttl,
+            id_claim: parts.id_claim.clone(),
+            states: published,
+            files: parts.files.clone(),
+            host_units: settings.heartbeat_units.clone(),
+            lost,
+            unhealthy: FirstSeenTracker::default(),
+            epoch: Instant::now(),
+        }
+    }
+
+    /// Sends heartbeats until `other` completes. The keys are then left for a restarted agent to take over, unless the
+    /// machine is shutting down: then they are deleted.
+    pub async fn run_until<T>(mut self, other: impl Future<Output = T>) -> T {
+        let mut ledger = HeartbeatKeys::default();
+        let ended = tokio::select! {
+            ended = other => ended,
+            never = self.run(&mut ledger) => match never {},
+        };
+        let farewell = async {
+            if self.id_claim.is_valid() && self.systemd.is_shutting_down().await {
+                self.write(&mut ledger, &BTreeMap::new()).await;
+            }
+        };
+        // If the deletion fails, the keys expire.
+        let _ = timeout(FINAL_REQUEST_TIMEOUT, farewell).await;
+        ended
+    }
+
+    async fn run(&mut self, ledger: &mut HeartbeatKeys) -> Infallible {
+        let mut beaters = UnitHeartbeats::new();
+        let mut changes = self.systemd.changes();
+        let mut others = UnitStates::new();
+        // Load the existing keys first: a previous agent may have left some without a TTL.
+        let mut is_known = false;
+        loop {
+            let states = self.states.borrow_and_update().clone();
+            let is_complete = self.load_unit_options(&states, &mut beaters).await;
+            others = self.host_unit_states(others).await;
+            let known = states.iter().chain(&others);
+            let mut wanted = BTreeMap::new();
+            let mut next = if is_complete { MAX_ROUND_INTERVAL } else { self.presence_ttl / 3 };
+            for (unit, state) in known {
+                let Some((_, Some(beater))) = beaters.get_mut(unit) else { continue };
+                let time = self.epoch.elapsed();
+                if beater.statistics.is_due(time) {
+                    beater.status_text = supervise::status_text(&self.systemd, unit).await;
+                }
+                let Some((key, entry)) = self.desired_heartbeat(unit, state, beater, time).await else {
+                    continue;
+                };
+                if entry.has_own_ttl {
+                    next = next.min(Duration::from_secs(entry.ttl) / 3);
+                }
+                wanted.insert(key, entry);
+            }
+            next = next.min(self.detect_losses(&states, &mut beaters));
+            // Fixed before the writes, so that their latency is not added to the interval.
+            let mut next = Instant::now() + next;
+            if self.id_claim.is_valid() {
+                is_known = is_known || self.load_keys(ledger).await;
+                if !is_known || !self.write(ledger, &wanted).await {
+                    next = Instant::now() + RETRY_DELAY;
+                }
+            }
+            let health = beaters.values_mut().filter_map(|(_, beater)| beater.as_mut()?.health.as_mut());
+            let health: Vec<_> = health.map(|health| Box::pin(health.changed())).collect();
+            let health = async {
+                match health.is_empty() {
+                    true => std::future::pending().await,
+                    false => drop(select_all(health).await),
+                }
+            };
+            tokio::select! {
+                () = sleep_until(next) => {}
+                () = health => {}
+                () = self.id_claim.changed() => is_known = false,
+                changed = self.states.changed() => if changed.is_err() {
+                    // The sender is gone: the agent is shutting down.
+                    std::future::pending::<()>().await;
+                },
+                () = wait_for_unit_change(&mut changes, &self.host_units) => {}
+            }
+        }
+    }
+
+    /// Publishes the units that have been unhealthy past their timeout. Returns the time until the next check.
+    fn detect_losses(&mut self, states: &UnitStates, beaters: &mut UnitHeartbeats) -> Duration {
+        let patience = |(unit, state): (&UnitName, &UnitState)| {
+            let beater = beaters.get(unit)?.1.as_ref().filter(|one| !one.on_lost.is_nothing())?;
+            let patience = beater.loss_timeout(state, self.presence_ttl)?;
+            Some(((unit.clone(), run_of(state)), patience))
+        };
+        let patience: BTreeMap<(UnitName, UnitRun), Duration> = states.iter().filter_map(patience).collect();
+        let silent = self.unhealthy.update(patience.keys().cloned().collect(), self.epoch.elapsed());
+        let (mut losses, mut next) = (LostHeartbeats::new(), MAX_ROUND_INTERVAL);
+        for (who, time) in silent {
+            let left =
+                patience.get(&who).map_or(MAX_ROUND_INTERVAL, |patience| patience.saturating_sub(time));
+            let (unit, _) = who;
+            let Some((_, Some(beater))) = beaters.get_mut(&unit) else { continue };
+            if left.is_zero() {
+                beater.history.mark_lost();
+                let began = RecordTime::new(wall_time().checked_sub(time).unwrap_or_else(|_| wall_time()));
+                let since = self.lost.borrow().get(&unit).map_or(began, |loss| loss.since);
+                losses.insert(unit, LostHeartbeat { on_lost: beater.on_lost.clone(), since });
+            } else {
+                next = next.min(left);
+            }
+        }
+        self.lost.send_if_modified(|known| {
+            let differs = *known != losses;
+            *known = losses;
+            differs
+        });
+        next
+    }
+
+    /// Runs file I/O on a thread for blocking work: this task also renews the scheduler's lease.
+    async fn with_files<T: Send + 'static>(
+        &self,
+        unit: &UnitName,
+        access: impl FnOnce(&AgentFiles, &UnitName) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (files, unit) = (self.files.clone(), unit.clone());
+        tokio::task::spawn_blocking(move || access(&files, &unit)).await?
+    }
+
+    /// Reads the heartbeat options from new or changed unit files. Returns false if a file could not be read.
+    async fn load_unit_options(&self, states: &UnitStates, beaters: &mut UnitHeartbeats) -> bool {
+        let mut is_complete = true;
+        let others: BTreeSet<&UnitName> = self.host_units.iter().collect();
+        beaters.retain(|unit, _| states.contains_key(unit) || others.contains(unit));
+        for (unit, state) in states {
+            let is_known = beaters.get(unit).is_some_and(|(hash, _)| *hash == state.hash);
+            if is_known || state.hash.is_empty() || state.refused {
+                continue;
+            }
+            let read = self.with_files(unit, |files, unit| {
+                Ok((std::fs::read_to_string(files.unit_path(unit))?, files.run_history(unit)))
+            });
+            let (text, course) = match read.await {
+                Ok(texts) => texts,
+                Err(error) => {
+                    // The driver may have removed the unit meanwhile.
+                    if self.states.borrow().contains_key(unit) {
+                        tracing::warn!(%unit, %error, "cannot read the unit's heartbeat options; retrying");
+                    }
+                    is_complete = false;
+                    continue;
+                }
+            };
+            // The options were validated when the unit was submitted.
+            let wish = heartbeat_options::parse_options(unit, &text).ok().flatten();
+            let options = UnitOptions::parse(unit, &text).unwrap_or_default();
+            let beater = wish.map(|wish| UnitHeartbeat {
+                on_lost: options.on_lost,
+                gives_up_on_failure: options.on_failure.is_give_up(),
+                history: serde_json::from_str(&course).unwrap_or_default(),
+                ..self.new_heartbeat(unit, wish)
+            });
+            beaters.insert(unit.clone(), (state.hash.clone(), beater));
+        }
+        for unit in others {
+            beaters.entry(unit.clone()).or_insert_with(|| {
+                (String::new(), Some(self.new_heartbeat(unit, HeartbeatOptions::default())))
+            });
+        }
+        is_complete
+    }
+
+    fn new_heartbeat(&self, unit: &UnitName, wish: HeartbeatOptions) -> UnitHeartbeat {
+        let ttl = wish.ttl.map_or(self.presence_ttl, Duration::from_secs);
+        let prober = (!wish.checks.is_empty()).then(|| HealthChecker {
+            systemd: Some((self.systemd.clone(), unit.clone())),
+            bus: Some(Bus::system()),
+            checks: wish.checks.clone(),
+            interval: ttl / 3,
+            thresholds: HealthThresholds::default(),
+        });
+        let (on_lost, is_given_up, course, tally, says) = Default::default();
+        UnitHeartbeat {
+            options: wish,
+            on_lost,
+            gives_up_on_failure: is_given_up,
+            history: course,
+            statistics: tally,
+            status_text: says,
+            health: prober.map(HealthMonitor::spawn),
+        }
+    }
+
+    /// Returns the states of the host units. Falls back on `before` if systemd does not answer.
+    async fn host_unit_states(&self, before: UnitStates) -> UnitStates {
+        if self.host_units.is_empty() {
+            return UnitStates::new();
+        }
+        match self.systemd.status(&self.host_units).await {
+            Ok(statuses) => {
+                let state = |status: crate::systemd::UnitStatus| {
+                    (status.name.clone(), report::unit_state(&status, None, None, ""))
+                };
+                statuses.into_iter().map(state).collect()
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the state of host units; their heartbeats may expire");
+                // An unknown state lets the heartbeat expire instead of deleting it.
+                let unknown = |(unit, state)| (unit, UnitState { active: String::new(), ..state });
+                let all = self.host_units.iter().map(|unit| (unit.clone(), report::unknown("")));
+                all.chain(before.into_iter().map(unknown)).collect()
+            }
+        }
+    }
+
+    /// Returns the key and desired value of a unit's heartbeat, or `None` if the unit name is not a valid heartbeat
+    /// name.
+    async fn desired_heartbeat(
+        &self,
+        unit: &UnitName,
+        state: &UnitState,
+        beater: &mut UnitHeartbeat,
+        now: Duration,
+    ) -> Option<(String, DesiredHeartbeat)> {
+        let name: HeartbeatName = unit.as_str().parse().ok()?;
+        let presence = self.presence_ttl.as_secs();
+        let ttl = beater.options.ttl.unwrap_or(presence);
+        let is_well = beater.is_healthy();
+        let by_systemd = unit_health(&state.active);
+        if by_systemd == UnitHealth::Healthy && beater.history.observe(run_of(state), is_well, now) {
+            self.save_history(unit, beater).await;
+        }
+        let verdict =
+            if by_systemd == UnitHealth::Healthy && !is_well { UnitHealth::Unhealthy } else { by_systemd };
+        beater.statistics.observe(
+            verdict == UnitHealth::Healthy,
+            state.main_pid,
+            Duration::from_secs(ttl),
+            now,
+        );
+        let (counts, status) = beater.statistics.values_to_publish(beater.status_text.clone(), now);
+        let beat = HeartbeatRecord {
+            since: state.since.parse().map_or_else(|_| RecordTime::new(wall_time()), RecordTime::new),
+            ttl,
+            source: HeartbeatSource::Agent,
+            pid: state.main_pid,
+            place: ServiceInfo { status, ..beater.options.service_info.clone() },
+            counts,
+        };
+        // In the machine's directory, a key with a longer TTL would expire too early.
+        let key = if ttl > presence {
+            heartbeat_key(&name, &self.me)
+        } else {
+            machine_heartbeat_key(&self.me, &name)
+        };
+        let silent = match &beater.health {
+            // Only failed checks are backdated; systemd reports a unit's exit promptly.
+            Some(health) if !is_well && by_systemd == UnitHealth::Healthy => health.unhealthy_for().as_secs(),
+            _ => 0,
+        };
+        let entry = DesiredHeartbeat {
+            unhealthy_seconds: silent,
+            health: verdict,
+            value: serde_json::to_string(&beat).ok()?,
+            ttl,
+            has_own_ttl: ttl != presence,
+        };
+        Some((key, entry))
+    }
+
+    /// Saves the run history for a restarted agent, if the unit has an `OnHeartbeatLost=` action.
+    async fn save_history(&self, unit: &UnitName, beater: &UnitHeartbeat) {
+        if beater.on_lost.is_nothing() {
+            return;
+        }
+        let known = serde_json::to_string(&beater.history).unwrap_or_default();
+        let write = self.with_files(unit, move |files, unit| {
+            files.write_run_history(unit, &known).map_err(io::Error::other)
+        });
+        if let Err(error) = write.await {
+            tracing::warn!(error = %format_error_chain(&error), %unit, "cannot save the heartbeat history; a restarted agent may miss a loss");
+        }
+    }
+
+    /// Loads the heartbeat keys in this machine's directory. Returns false if the read fails.
+    async fn load_keys(&self, ledger: &mut HeartbeatKeys) -> bool {
+        match self.client.tree(&model::machine_dir(&self.me)).await {
+            Ok(tree) => {
+                let own = tree.files.into_iter().filter(|(key, _)| parse_heartbeat_key(key).is_some());
+                ledger.load(own.map(|(key, file)| (key, file.value)));
+                true
+            }
+            Err(error) => {
+                tracing::debug!(%error, "cannot list existing heartbeat keys; retrying");
+                false
+            }
+        }
+    }
+
+    /// Updates the heartbeat keys. Returns whether all writes succeeded.
+    async fn write(&self, ledger: &mut HeartbeatKeys, wanted: &BTreeMap<String, DesiredHeartbeat>) -> bool {
+        let writes = ledger.plan_writes(wanted);
+        if writes.is_empty() {
+            return true;
+        }
+        let mut all = true;
+        for (write, outcome) in writes.iter().zip(self.client.write_all(&writes).await) {
+            match outcome {
+                Ok(_) => ledger.record_write(write),
+                Err(error) if error.is_not_found() => {
+                    ledger.record_missing(write);
+                    all = false;
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "cannot write a unit heartbeat; retrying");
+                    all = false;
+                }
+            }
+        }
+        all
+    }
+}
+
+/// Returns when one of `units` may have changed.
+async fn wait_for_unit_change(
+    changes: &mut tokio::sync::broadcast::Receiver<UnitChange>,
+    units: &[UnitName],
+) {
+    loop {
+        match changes.recv().await {
+            Ok(UnitChange::Unit(unit)) if !units.contains(&unit) => {}
+            Ok(_) | Err(RecvError::Lagged(_)) => return,
+            Err(RecvError::Closed) => std::future::pending().await,
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Keeps a registration alive by refreshing the machine's directory every third of its TTL.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use crate::client::PutOptions;
+
+use super::tracked_client::TrackedClient;
+
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Returns the options that refresh an existing machine directory.
+pub(super) fn refresh_options(ttl: Duration) -> PutOptions {
+    PutOptions {
+        dir: true,
+        refresh: true,
+        ttl: Some(ttl.as_secs()),
+        prev_exist: Some(true),
+        ..Default::default()
+    }
+}
+
+pub(super) struct PresenceRefresher {
+    pub link: TrackedClient,
+    /// The machine's directory.
+    pub dir: String,
+    /// The presence TTL.
+    pub ttl: Duration,
+    /// Creation index of the directory. A different index means a different registration.
+    pub created: u64,
+    /// Earliest time at which the registration can expire; updated after each refresh.
+    pub valid_until: watch::Sender<Instant>,
+}
+
+impl PresenceRefresher {
+    /// Refreshes until the registration is lost, and returns the reason.
+    pub async fn run(self) -> &'static str {
+        let refresh = refresh_options(self.ttl);
+        // Counted from when the last refresh was sent, so that latency is not added to the interval.
+        let mut refresh_at = *self.valid_until.borrow() - (self.ttl - self.ttl / 3);
+        let mut retry = MIN_RETRY_DELAY;
+        let mut is_cut_off = false;
+        loop {
+            sleep_until(refresh_at).await;
+            let sent = Instant::now();
+            match self.link.track(self.link.client.put(&self.dir, &refresh)).await {
+                Ok(answer) if answer.node.created_index != self.created => return "made anew by others",
+                Ok(_) => {
+                    if std::mem::take(&mut is_cut_off) {
+                        tracing::info!("store reachable again; refreshed this machine's presence");
+                    }
+                    self.valid_until.send_replace(sent + self.ttl);
+                    refresh_at = sent + self.ttl / 3;
+                    retry = MIN_RETRY_DELAY;
+                }
+                Err(error) if error.is_not_found() => return "expired",
+                Err(error) => {
+                    tracing::debug!(%error, "cannot refresh this machine's presence; retrying");
+                    if error.api().is_none() && !std::mem::replace(&mut is_cut_off, true) {
+                        tracing::warn!("store unreachable; the agent leaves this machine's units running");
+                    }
+                    refresh_at = Instant::now() + retry;
+                    retry = (retry * 2).min(MAX_RETRY_DELAY);
+                }
+            }
+        }
+    }
+}

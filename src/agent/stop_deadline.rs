@@ -1,0 +1,130 @@
+//! Kills `OnPartition=stop` units that outlive their stop timeout after the lease guard has ended.
+//!
+//! Other machines wait only for the timeout in the unit file, but a local drop-in or `EXTEND_TIMEOUT_USEC=`
+//! (sd_notify(3)) can prolong the stop. systemd therefore runs this check whenever the guard ends.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::ids::UnitName;
+use crate::model::partition;
+use crate::systemd::systemctl::{self, UnitInvocation};
+
+use super::files::{AgentFileError, AgentFiles};
+
+/// Allows for a daemon-reload, during which systemd does not respond.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time between checks before a deadline. `KILL_INTERVAL` applies after it.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const KILL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An invocation of a unit whose lease guard has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct UnguardedRun {
+    invocation: String,
+    group: String,
+    /// Time at which the processes are killed, on systemd's monotonic clock.
+    deadline_us: u64,
+}
+
+impl UnguardedRun {
+    fn time_left(&self) -> Duration {
+        Duration::from_micros(self.deadline_us.saturating_sub(systemctl::monotonic_us()))
+    }
+}
+
+/// Kills unguarded units at their deadlines. Returns when none is left.
+///
+/// # Errors
+/// The agent's directories cannot be read.
+pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
+    let mut orphans: BTreeMap<UnitName, UnguardedRun> = BTreeMap::new();
+    loop {
+        // A slow systemd must not delay a kill.
+        let patience = orphans
+            .values()
+            .map(UnguardedRun::time_left)
+            .min()
+            .unwrap_or(SYSTEMCTL_TIMEOUT)
+            .min(SYSTEMCTL_TIMEOUT);
+        let are_known = !patience.is_zero() && find_unguarded(files, patience, &mut orphans).await?;
+        orphans.retain(|unit, orphan| {
+            // A newer invocation has a guard again.
+            systemctl::invocation(unit).is_none_or(|invocation| invocation == orphan.invocation)
+                && !systemctl::processes(&orphan.group).is_empty()
+        });
+        if are_known && orphans.is_empty() {
+            return Ok(());
+        }
+        for (unit, orphan) in orphans.iter().filter(|(_, orphan)| orphan.time_left().is_zero()) {
+            tracing::warn!(%unit, "stop deadline exceeded after the lease guard ended; killing the unit");
+            systemctl::kill_all(&orphan.group);
+        }
+        let next = orphans.values().map(UnguardedRun::time_left).min().unwrap_or(POLL_INTERVAL);
+        tokio::time::sleep(next.clamp(KILL_INTERVAL, POLL_INTERVAL)).await;
+    }
+}
+
+/// Adds newly found unguarded runs to `orphans`. Returns false if systemd does not respond.
+async fn find_unguarded(
+    files: &AgentFiles,
+    patience: Duration,
+    orphans: &mut BTreeMap<UnitName, UnguardedRun>,
+) -> Result<bool, AgentFileError> {
+    let bounds = files.scan()?.into_iter().filter_map(|(unit, disk)| Some((unit, disk.stop_within?)));
+    let bounds: BTreeMap<UnitName, u64> = bounds.collect();
+    let mut units: Vec<UnitName> = bounds.keys().cloned().collect();
+    units.extend(partition::LEASE_GUARD_SERVICE.parse());
+    let Some(shown) = systemctl::show(&units, patience).await else { return Ok(false) };
+    for (unit, orphan) in without_guard(&shown, &bounds) {
+        // An invocation keeps its deadline, even if another guard has started and ended since.
+        if orphans.get(&unit).is_none_or(|known| known.invocation != orphan.invocation) {
+            orphans.insert(unit, orphan);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the invocations that began before the guard last ended. `bounds` has each unit's stop timeout in seconds.
+fn without_guard(
+    shown: &[UnitInvocation],
+    bounds: &BTreeMap<UnitName, u64>,
+) -> Vec<(UnitName, UnguardedRun)> {
+    let guard = shown
+        .iter()
+        .find(|unit| unit.name == partition::LEASE_GUARD_SERVICE)
+        .map_or(0, |guard| guard.ended_us);
+    let orphan = |unit: &UnitInvocation| {
+        let name: UnitName = unit.name.parse().ok()?;
+        let bound = Duration::from_secs(*bounds.get(&name)?);
+        let due_us = guard.saturating_add(u64::try_from(bound.as_micros()).unwrap_or(u64::MAX));
+        let (invocation, group) = (unit.invocation.clone(), unit.cgroup.clone());
+        (unit.began_us < guard && !group.is_empty())
+            .then_some((name, UnguardedRun { invocation, group, deadline_us: due_us }))
+    };
+    shown.iter().filter_map(orphan).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_began_before_the_guards_end_has_to_go_and_that_in_its_time() {
+        let unit = |name: &str, began_us: u64, ended_us: u64| UnitInvocation {
+            name: name.into(),
+            invocation: "1f".into(),
+            cgroup: format!("/system.slice/{name}"),
+            began_us,
+            ended_us,
+        };
+        let bounds = ["old.service", "new.service"].map(|name| (name.parse().unwrap(), 4)).into();
+        let guard = |ended_us: u64| unit(partition::LEASE_GUARD_SERVICE, 1, ended_us);
+        let shown = [unit("old.service", 5, 0), unit("new.service", 11, 0), unit("other.service", 5, 0)];
+        let found = without_guard(&[&shown[..], &[guard(10)]].concat(), &bounds);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert_eq!((found[0].0.as_str(), found[0].1.deadline_us), ("old.service", 4_000_010));
+        assert_eq!(without_guard(&[&shown[..], &[guard(0)]].concat(), &bounds), [], "it has never ended");
+    }
+}

@@ -1,0 +1,55 @@
+//! Formats audit events as one JSON document per line, for logs that do not go to the journal.
+
+use std::fmt;
+
+use serde_json::{Map, Value};
+use tracing::field::{Field, Visit};
+use tracing::{Event, Subscriber};
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::registry::LookupSpan;
+
+use crate::clock::wall_time;
+
+/// Writes an event's fields under the same names as in the journal.
+pub(super) struct JsonAuditFormat;
+
+impl<S, N> FormatEvent<S, N> for JsonAuditFormat
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(&self, _: &FmtContext<'_, S, N>, mut to: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        let mut fields = JsonFieldVisitor(Map::new());
+        fields.0.insert("TIME".into(), format!("{:.3}", wall_time()).into());
+        event.record(&mut fields);
+        writeln!(to, "{}", Value::Object(fields.0))
+    }
+}
+
+struct JsonFieldVisitor(Map<String, Value>);
+
+impl JsonFieldVisitor {
+    fn put(&mut self, field: &Field, value: impl Into<Value>) {
+        let name = if field.name() == "message" { "MESSAGE" } else { field.name() };
+        self.0.insert(name.into(), value.into());
+    }
+}
+
+impl Visit for JsonFieldVisitor {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.put(field, value);
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.put(field, value);
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.put(field, value);
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.put(field, format!("{value:?}"));
+    }
+}

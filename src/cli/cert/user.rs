@@ -1,0 +1,68 @@
+//! `muster user cert`: issues user certificates.
+
+use std::path::Path;
+
+use super::list::put_certificate_record;
+use crate::cli::Failure;
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::enrollment::{EnrollmentDir, EnrollmentFile};
+use crate::model::RecordTime;
+use crate::model::certificate::{self, AdmissionRecord, HeldAuthorities};
+use crate::trust::authority::{
+    CERTIFICATE_LIFETIME, CertificateSubject, PrivateKey, SigningRequest, is_cluster_ca, new_admission_id,
+};
+
+/// Signs a user certificate with the local copy of the CA key. Writes it to `out` with its key and the CA certificate.
+pub(in crate::cli) async fn issue_user_certificate(
+    client: &Client,
+    name: &str,
+    out: &Path,
+) -> Result<(), Failure> {
+    let subject = CertificateSubject::user(name).map_err(Failure::usage)?;
+    let folder = EnrollmentDir::system().map_err(Failure::new)?;
+    let authority = folder.authority().map_err(Failure::new)?.ok_or_else(|| {
+        Failure::new("the authority's key is not here: run this on a member of the store, as root")
+    })?;
+    if out.exists() && !out.is_dir() {
+        return Err(Failure::usage(format!("--out: {} is no folder", out.display())));
+    }
+    let ca_file = out.join("ca.crt");
+    if std::fs::read_to_string(&ca_file).is_ok_and(|text| !is_cluster_ca(&text)) {
+        return Err(Failure::new(format!(
+            "{} is of another authority, and would be replaced: name another folder with --out",
+            ca_file.display()
+        )));
+    }
+    let (now, admission) = (wall_time(), new_admission_id().map_err(Failure::new)?);
+    let key = PrivateKey::generate().map_err(Failure::new)?;
+    let request =
+        key.signing_request(&[]).and_then(|request| SigningRequest::read(&request)).map_err(Failure::new)?;
+    let signed = authority.sign(&request, &subject, &admission, now).map_err(Failure::new)?;
+    let admitted = AdmissionRecord {
+        names: vec![name.into()],
+        keys: None,
+        machine: None,
+        hostname: String::new(),
+        since: RecordTime::new(now),
+        until: RecordTime::new(now + CERTIFICATE_LIFETIME),
+        holds: HeldAuthorities {
+            signed_by: Some(vec![authority.fingerprint().to_string()]),
+            ..HeldAuthorities::default()
+        },
+    };
+    put_certificate_record(client, &certificate::admission_record_key(&admission), &admitted).await?;
+    client.ensure_user(name, &[]).await.map_err(Failure::new)?;
+    let (cert_file, key_file) = (out.join(format!("{name}.crt")), out.join(format!("{name}.key")));
+    EnrollmentDir::export(&key_file, &key.pem(), 0o600).map_err(Failure::new)?;
+    EnrollmentDir::export(&cert_file, &signed, 0o644).map_err(Failure::new)?;
+    let trusted = folder.read(EnrollmentFile::Authority).map_err(Failure::new)?.unwrap_or_default();
+    EnrollmentDir::export(&ca_file, &trusted, 0o644).map_err(Failure::new)?;
+    outln!(
+        "{} and {} are {name}'s for 30 days; muster cert revoke {admission} takes them back",
+        cert_file.display(),
+        key_file.display()
+    );
+    outln!("{} says whom to trust", ca_file.display());
+    Ok(())
+}

@@ -1,0 +1,133 @@
+//! Promotes new members as the store grows from one member to three. Two voters are less available than one, because a
+//! quorum needs both. The second member therefore stays a read replica until the third joins.
+
+use std::time::{Duration, Instant};
+
+use super::progress;
+use crate::cli::Failure;
+use crate::client::{Client, ClientError, MemberStatus, ReportedMemberRole};
+use crate::model::token::AUTO_STORE_MEMBERS;
+
+/// Time allowed for new members to catch up with the leader's log.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Promotes read replicas to voters once the store has three members and the replicas have caught up.
+pub(super) async fn promote_replicas(client: &Client, me: &str) -> Result<(), Failure> {
+    let until = Instant::now() + CATCH_UP_TIMEOUT;
+    let mut told = false;
+    loop {
+        let statuses = client.member_statuses().await.ok().flatten();
+        let members = statuses.map(|statuses| statuses.members).unwrap_or_default();
+        match next_step(&members, me) {
+            PromotionStep::Promote(ids) => {
+                let voters = members.iter().filter(|member| member.role == ReportedMemberRole::Voter).count()
+                    + ids.len();
+                for id in ids {
+                    match client.promote_member(&id).await {
+                        // Status 409 is harmless: another joining machine may promote the same member.
+                        Ok(()) | Err(ClientError::Http { status: 409, .. }) => {}
+                        Err(error) => {
+                            return Err(Failure::new(format!("member {id} does not vote: {error}")));
+                        }
+                    }
+                }
+                progress!("the store has {voters} members that vote");
+                return Ok(());
+            }
+            PromotionStep::TooFewMembers => {
+                progress!("this member has a copy of everything, and votes once there is a third one");
+                return Ok(());
+            }
+            PromotionStep::Done => return Ok(()),
+            PromotionStep::Wait if Instant::now() < until => {
+                if !std::mem::replace(&mut told, true) {
+                    progress!("waiting until the new members have everything");
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            PromotionStep::Wait => {
+                return Err(Failure::new(
+                    "the new members have not got everything yet: muster member ls shows how far they are; run the same \
+                     command again to let them vote",
+                ));
+            }
+        }
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum PromotionStep {
+    /// No member needs promotion.
+    Done,
+    /// The store has fewer than three members.
+    TooFewMembers,
+    /// A replica has not caught up, or the member list is unavailable.
+    Wait,
+    /// IDs of the members to promote.
+    Promote(Vec<String>),
+}
+
+fn next_step(members: &[MemberStatus], me: &str) -> PromotionStep {
+    let voters = members.iter().filter(|member| member.role != ReportedMemberRole::Replica).count();
+    // With enough voters, promote only this member: other read replicas are intentional.
+    let follows = |member: &&MemberStatus| {
+        member.role == ReportedMemberRole::Replica
+            && (voters < AUTO_STORE_MEMBERS || member.member.name == me)
+    };
+    let followers: Vec<&MemberStatus> = members.iter().filter(follows).collect();
+    let ready =
+        |member: &&MemberStatus| member.running == Some(true) && member.lag.is_some_and(|lag| lag < 1000);
+    match followers.as_slice() {
+        _ if members.is_empty() => PromotionStep::Wait,
+        [] => PromotionStep::Done,
+        _ if members.len() < AUTO_STORE_MEMBERS => PromotionStep::TooFewMembers,
+        followers if followers.iter().all(ready) => {
+            PromotionStep::Promote(followers.iter().map(|member| member.member.id.clone()).collect())
+        }
+        _ => PromotionStep::Wait,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::MemberInfo;
+
+    fn member(id: &str, role: ReportedMemberRole, lag: u64) -> MemberStatus {
+        let member = MemberInfo { id: id.into(), name: id.into(), ..MemberInfo::default() };
+        MemberStatus {
+            member,
+            leader: false,
+            role,
+            running: Some(true),
+            lag: Some(lag),
+            version: None,
+            reachability: None,
+            round_trip_ms: None,
+        }
+    }
+
+    #[test]
+    fn the_second_member_votes_together_with_the_third() {
+        let one = member("1", ReportedMemberRole::Voter, 0);
+        let (two, three) =
+            (member("2", ReportedMemberRole::Replica, 5), member("3", ReportedMemberRole::Replica, 5));
+        assert_eq!(next_step(&[], "1"), PromotionStep::Wait);
+        assert_eq!(next_step(std::slice::from_ref(&one), "1"), PromotionStep::Done);
+        assert_eq!(next_step(&[one.clone(), two.clone()], "2"), PromotionStep::TooFewMembers);
+        let late = MemberStatus { lag: Some(100_000), ..three.clone() };
+        assert_eq!(next_step(&[one.clone(), two.clone(), late], "3"), PromotionStep::Wait);
+        assert_eq!(next_step(&[one, two, three], "3"), PromotionStep::Promote(vec!["2".into(), "3".into()]));
+    }
+
+    #[test]
+    fn a_fourth_member_leaves_others_that_only_follow_alone() {
+        let voters = ["1", "2", "3"].map(|id| member(id, ReportedMemberRole::Voter, 0));
+        let follows = |id| member(id, ReportedMemberRole::Replica, 0);
+        let members = [&voters[..], &[follows("4"), follows("5")]].concat();
+        assert_eq!(next_step(&members, "5"), PromotionStep::Promote(vec!["5".into()]));
+        assert_eq!(next_step(&members, "1"), PromotionStep::Done);
+    }
+}

@@ -1,0 +1,235 @@
+//! Parses arguments like Go's `flag` package, and environment variables like etcd.
+
+use std::fmt;
+
+use super::EtcdStartError;
+use super::flags::{self, EtcdFlag, EtcdFlagType};
+use crate::config::parse_bool;
+
+#[derive(Debug)]
+pub(super) enum EtcdInvocation {
+    Help,
+    Version,
+    /// Runs the store. Holds the last occurrence of each flag.
+    Serve(Vec<FlagSetting>),
+}
+
+/// A flag with its value.
+#[derive(Clone, Debug)]
+pub(super) struct FlagSetting {
+    pub flag: &'static EtcdFlag,
+    /// The flag's value; `true` or `false` for a boolean flag.
+    pub text: String,
+    pub source: FlagSource,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum FlagSource {
+    CommandLine(&'static str),
+    /// Name of an environment variable.
+    Variable(String),
+}
+
+impl fmt::Display for FlagSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::CommandLine(name) => write!(f, "--{name}"),
+            Self::Variable(name) => write!(f, "environment variable {name}"),
+        }
+    }
+}
+
+/// Parses the arguments after the program name.
+///
+/// # Errors
+/// Fails with status 2 on a syntax error, and with status 1 on a positional argument.
+pub(super) fn parse(words: &[String]) -> Result<EtcdInvocation, EtcdStartError> {
+    if let Some(command @ ("gateway" | "grpc-proxy")) = words.first().map(String::as_str) {
+        return Err(EtcdStartError::prefixed(format!("there is no {command}: only the server is here")));
+    }
+    let mut given: Vec<FlagSetting> = Vec::new();
+    let mut words = words.iter();
+    while let Some(word) = words.next() {
+        let Some(name) = word.strip_prefix('-').filter(|name| !name.is_empty()) else {
+            return Err(not_a_flag(word));
+        };
+        let name = name.strip_prefix('-').unwrap_or(name);
+        if name.is_empty() {
+            // `--` ends the flags, and etcd accepts no positional arguments.
+            match words.next() {
+                Some(rest) => return Err(not_a_flag(rest)),
+                None => break,
+            }
+        }
+        if name.starts_with(['-', '=']) {
+            return Err(EtcdStartError::usage(format!("bad flag syntax: {word}")));
+        }
+        let (name, value) = match name.split_once('=') {
+            Some((name, value)) => (name, Some(value.to_string())),
+            None => (name, None),
+        };
+        let Some(flag) = flags::find(name) else {
+            if matches!(name, "h" | "help") {
+                return Ok(EtcdInvocation::Help);
+            }
+            return Err(EtcdStartError::usage(format!("flag provided but not defined: -{name}")));
+        };
+        let text = match value {
+            Some(value) => value,
+            None if flag.is_switch() => "true".into(),
+            None => {
+                let next = words.next();
+                next.cloned()
+                    .ok_or_else(|| EtcdStartError::usage(format!("flag needs an argument: -{name}")))?
+            }
+        };
+        let text = parse_value(flag, &text).map_err(|why| {
+            // Go uses a different message for boolean flags.
+            let (kind, of) = if flag.is_switch() { ("boolean value", "") } else { ("value", "flag ") };
+            EtcdStartError::usage(format!("invalid {kind} \"{text}\" for {of}-{name}: {why}"))
+        })?;
+        given.retain(|earlier| earlier.flag.name != flag.name);
+        given.push(FlagSetting { flag, text, source: FlagSource::CommandLine(flag.name) });
+    }
+    let version = given.iter().any(|given| given.flag.name == "version" && given.text == "true");
+    Ok(if version { EtcdInvocation::Version } else { EtcdInvocation::Serve(given) })
+}
+
+fn not_a_flag(word: &str) -> EtcdStartError {
+    EtcdStartError::invalid_flags(format!(
+        "error verifying flags, '{word}' is not a valid flag. See 'etcd --help'."
+    ))
+}
+
+/// Returns the flags set only by `ETCD_*` variables, and warnings about unknown or shadowed variables.
+///
+/// # Errors
+/// Fails with status 1 on an invalid value, as etcd does.
+pub(super) fn from_environment(
+    environment: &[(String, String)],
+    line: &[FlagSetting],
+) -> Result<(Vec<FlagSetting>, Vec<String>), EtcdStartError> {
+    let (mut given, mut notes) = (Vec::new(), Vec::new());
+    for (name, text) in environment {
+        let Some(flag_name) = name.strip_prefix("ETCD_") else { continue };
+        if text.is_empty() || name == "ETCD_UNSUPPORTED_ARCH" {
+            continue;
+        }
+        let Some(flag) = flags::find(&flag_name.to_lowercase().replace('_', "-")) else {
+            notes.push(format!("unrecognized environment variable {name}={text}"));
+            continue;
+        };
+        if line.iter().any(|other| other.flag.name == flag.name) {
+            notes.push(format!("environment variable {name} is shadowed by --{}", flag.name));
+            continue;
+        }
+        let text = parse_value(flag, text).map_err(|why| {
+            EtcdStartError::invalid_flags(format!("invalid value \"{text}\" for {name}: {why}"))
+        })?;
+        given.push(FlagSetting { flag, text, source: FlagSource::Variable(name.clone()) });
+    }
+    Ok((given, notes))
+}
+
+/// Validates `text` against the flag's type and normalizes booleans.
+fn parse_value(flag: &EtcdFlag, text: &str) -> Result<String, String> {
+    match flag.kind {
+        EtcdFlagType::Switch(_) => {
+            parse_bool(text).map(|on| on.to_string()).map_err(|_| "parse error".into())
+        }
+        EtcdFlagType::Number(_) => match text.parse::<u64>() {
+            Ok(_) => Ok(text.into()),
+            Err(_) => Err("parse error".into()),
+        },
+        EtcdFlagType::Choice(values, _) if !values.contains(&text) => Err("invalid value".into()),
+        EtcdFlagType::Urls(_) => {
+            for url in text.split(',').map(str::trim).filter(|url| !url.is_empty()) {
+                crate::config::parse_url(url).map_err(|error| format!("parse \"{url}\": {error}"))?;
+                if !url.contains("://") {
+                    return Err(format!("parse \"{url}\": it must start with http://"));
+                }
+            }
+            Ok(text.into())
+        }
+        EtcdFlagType::Choice(..) | EtcdFlagType::Text(_) => Ok(text.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(line: &str) -> Result<Vec<(String, String)>, EtcdStartError> {
+        let words: Vec<String> = line.split_whitespace().map(str::to_string).collect();
+        match parse(&words)? {
+            EtcdInvocation::Serve(given) => {
+                Ok(given.into_iter().map(|g| (g.flag.name.to_string(), g.text)).collect())
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn pair(name: &str, text: &str) -> (String, String) {
+        (name.into(), text.into())
+    }
+
+    #[test]
+    fn one_dash_or_two_with_a_space_or_an_equals_sign() {
+        for line in ["--name a", "-name a", "--name=a", "-name=a", "--name x --name a"] {
+            assert_eq!(read(line).unwrap(), [pair("name", "a")], "{line}");
+        }
+        assert_eq!(read("--name=").unwrap(), [pair("name", "")]);
+        assert_eq!(read("--enable-v2 --name a").unwrap()[0], pair("enable-v2", "true"));
+        assert_eq!(read("-enable-v2=F").unwrap(), [pair("enable-v2", "false")]);
+    }
+
+    #[test]
+    fn of_a_flag_that_is_given_twice_the_last_counts() {
+        for flag in flags::GROUPS.iter().flat_map(|(_, flags)| *flags).filter(|flag| flag.name != "version") {
+            let (first, last) = match flag.kind {
+                EtcdFlagType::Switch(_) => ("true", "false"),
+                EtcdFlagType::Number(_) => ("1", "2"),
+                EtcdFlagType::Urls(_) => ("http://a:1,http://b:1", "http://c:1"),
+                EtcdFlagType::Choice(values, _) => (values[0], *values.last().unwrap()),
+                EtcdFlagType::Text(_) => ("a=http://h:1,b=http://h:2", "c=http://h:3"),
+            };
+            let line = format!("-{0}={first} --name n --{0}={last}", flag.name);
+            let read = read(&line).unwrap();
+            let of: Vec<&str> =
+                read.iter().filter(|(name, _)| name == flag.name).map(|(_, t)| t.as_str()).collect();
+            assert_eq!(of, [last], "{line}");
+        }
+        assert_eq!(read("--pre-vote=false --pre-vote").unwrap(), [pair("pre-vote", "true")]);
+        assert_eq!(read("--version --version=false").unwrap(), [pair("version", "false")]);
+    }
+
+    #[test]
+    fn lines_that_cannot_be_read_end_with_gos_words_and_status() {
+        for (line, code, words) in [
+            ("--nosuch", 2, "flag provided but not defined: -nosuch"),
+            ("--name", 2, "flag needs an argument: -name"),
+            ("---name a", 2, "bad flag syntax: ---name"),
+            ("--snapshot-count x", 2, "invalid value \"x\" for flag -snapshot-count: parse error"),
+            ("--force-new-cluster=x", 2, "invalid boolean value \"x\" for -force-new-cluster"),
+            ("--initial-cluster-state old", 2, "invalid value \"old\" for flag -initial-cluster-state"),
+            ("--listen-client-urls 127.0.0.1:2379", 2, "invalid value"),
+            ("extra", 1, "'extra' is not a valid flag"),
+            ("--enable-v2 true", 1, "'true' is not a valid flag"),
+            ("gateway start", 1, "gateway"),
+        ] {
+            let refusal = read(line).unwrap_err();
+            assert!(refusal.code == code && refusal.message.contains(words), "{line}: {refusal:?}");
+        }
+    }
+
+    #[test]
+    fn help_and_version_are_answered() {
+        let words = |word: &str| [word.to_string()];
+        for word in ["-h", "--help", "-help"] {
+            assert!(matches!(parse(&words(word)), Ok(EtcdInvocation::Help)), "{word}");
+        }
+        for word in ["-version", "--version"] {
+            assert!(matches!(parse(&words(word)), Ok(EtcdInvocation::Version)), "{word}");
+        }
+    }
+}

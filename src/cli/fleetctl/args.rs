@@ -1,0 +1,167 @@
+//! Parses fleetctl's command line. Flags have one or two dashes and may precede or follow the command.
+
+use std::collections::BTreeMap;
+
+use crate::cli::Failure;
+
+const VALUE_FLAGS: [&str; 24] = [
+    "block-attempts",
+    "ca-file",
+    "cert-file",
+    "driver",
+    "endpoint",
+    "etcd-cafile",
+    "etcd-certfile",
+    "etcd-key-prefix",
+    "etcd-keyfile",
+    "fields",
+    "key-file",
+    "known-hosts-file",
+    "lines",
+    "machine",
+    "n",
+    "o",
+    "output",
+    "request-timeout",
+    "ssh-port",
+    "ssh-timeout",
+    "ssh-username",
+    "tunnel",
+    "u",
+    "unit",
+];
+
+const BOOLEAN_FLAGS: [&str; 17] = [
+    "A",
+    "debug",
+    "experimental-api",
+    "f",
+    "follow",
+    "forward-agent",
+    "full",
+    "h",
+    "help",
+    "l",
+    "no-block",
+    "no-legend",
+    "replace",
+    "sign",
+    "strict-host-key-checking",
+    "sudo",
+    "version",
+];
+
+const SHORT_FLAGS: [(&str, &str); 7] = [
+    ("A", "forward-agent"),
+    ("f", "follow"),
+    ("h", "help"),
+    ("l", "full"),
+    ("n", "lines"),
+    ("o", "output"),
+    ("u", "unit"),
+];
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct FleetctlArgs {
+    flags: BTreeMap<String, String>,
+    /// The command and its positional arguments.
+    pub positional: Vec<String>,
+}
+
+impl FleetctlArgs {
+    /// Parses a command line. Everything after the target of `ssh` is the remote command.
+    pub(super) fn parse(words: &[String]) -> Result<Self, Failure> {
+        let mut line = Self::default();
+        let mut rest = words.iter();
+        while let Some(word) = rest.next() {
+            let is_remote = line.positional.first().is_some_and(|command| command == "ssh")
+                && line.positional.len()
+                    > usize::from(line.flag("machine").is_none() && line.flag("unit").is_none());
+            if is_remote || word == "--" || word == "-" || !word.starts_with('-') {
+                if word != "--" || is_remote {
+                    line.positional.push(word.clone());
+                }
+                if is_remote || word == "--" {
+                    line.positional.extend(rest.cloned());
+                    break;
+                }
+                continue;
+            }
+            let flag = word.strip_prefix("--").unwrap_or(&word[1..]);
+            let (name, value) = match flag.split_once('=') {
+                Some((name, value)) => (name, Some(value.to_string())),
+                None => (flag, None),
+            };
+            let unknown = || Failure::new(format!("unknown flag: {word}\nRun 'fleetctl help' for usage."));
+            let value = match value {
+                Some(value) if VALUE_FLAGS.contains(&name) || BOOLEAN_FLAGS.contains(&name) => value,
+                None if BOOLEAN_FLAGS.contains(&name) => "true".into(),
+                None if VALUE_FLAGS.contains(&name) => rest
+                    .next()
+                    .cloned()
+                    .ok_or_else(|| Failure::new(format!("flag needs an argument: {word}")))?,
+                _ => return Err(unknown()),
+            };
+            let name = SHORT_FLAGS.iter().find(|(short, _)| *short == name).map_or(name, |(_, long)| long);
+            line.flags.insert(name.into(), value);
+        }
+        Ok(line)
+    }
+
+    /// Returns a flag's value, falling back to its `FLEETCTL_…` environment variable.
+    pub(super) fn flag(&self, name: &str) -> Option<String> {
+        let variable = format!("FLEETCTL_{}", name.to_uppercase().replace('-', "_"));
+        let given = self.flags.get(name).cloned().or_else(|| std::env::var(variable).ok());
+        given.filter(|value| !value.is_empty())
+    }
+
+    pub(super) fn is_on(&self, name: &str) -> bool {
+        self.flag(name)
+            .is_some_and(|value| !matches!(value.as_str(), "0" | "f" | "F" | "false" | "FALSE" | "False"))
+    }
+
+    /// Parses a numeric flag; `usual` is the default.
+    pub(super) fn number(&self, name: &str, usual: u32) -> Result<u32, Failure> {
+        match self.flag(name) {
+            None => Ok(usual),
+            Some(text) => {
+                text.parse().map_err(|_| Failure::new(format!("invalid argument \"{text}\" for --{name}")))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(text: &str) -> Result<FleetctlArgs, Failure> {
+        FleetctlArgs::parse(&text.split_whitespace().map(str::to_string).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn flags_stand_anywhere_with_one_dash_or_two() {
+        let line = parsed("--endpoint http://h list-units -fields=unit,hash --no-legend -l").unwrap();
+        assert_eq!(line.positional, ["list-units"]);
+        assert_eq!(line.flag("endpoint").as_deref(), Some("http://h"));
+        assert_eq!(line.flag("fields").as_deref(), Some("unit,hash"));
+        assert!(line.is_on("no-legend") && line.is_on("full") && !line.is_on("debug"));
+        assert!(!parsed("x --full=false").unwrap().is_on("full"));
+        assert_eq!(parsed("start --block-attempts 3 a b").unwrap().number("block-attempts", 0).unwrap(), 3);
+    }
+
+    #[test]
+    fn what_is_unknown_or_lacks_its_value_is_refused() {
+        for bad in ["--nope", "start --fields", "start -x=1"] {
+            assert!(parsed(bad).is_err(), "{bad}");
+        }
+        assert!(parsed("start --block-attempts=x").unwrap().number("block-attempts", 0).is_err());
+    }
+
+    #[test]
+    fn a_command_for_another_machine_keeps_its_flags() {
+        assert_eq!(parsed("ssh -A m1 ls -l /").unwrap().positional, ["ssh", "m1", "ls", "-l", "/"]);
+        assert_eq!(parsed("ssh --unit=a.service ls -l").unwrap().positional, ["ssh", "ls", "-l"]);
+        assert_eq!(parsed("ssh m1 -- ls -l").unwrap().positional, ["ssh", "m1", "--", "ls", "-l"]);
+    }
+}

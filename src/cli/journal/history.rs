@@ -1,0 +1,124 @@
+//! Reads existing journal entries from several machines in time order.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::sync::Arc;
+
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
+
+use super::{JournalEntry, JournalReadError, JournalResponse, LogQuery};
+use crate::cli::Failure;
+use crate::client::AgentClient;
+use crate::ids::MachineId;
+
+const MAX_CONCURRENT_REQUESTS: usize = 64;
+
+/// Entries buffered per machine for the merge.
+const CHANNEL_CAPACITY: usize = 64;
+
+#[derive(Debug, Default)]
+pub(in crate::cli) struct JournalHistory {
+    /// Cursor to resume from, per machine.
+    pub positions: BTreeMap<MachineId, Option<String>>,
+    /// Errors of machines that were unreachable or rejected the query.
+    pub errors: BTreeMap<MachineId, String>,
+}
+
+/// Queries all machines and passes their entries to `take`, oldest first. Buffers only a few entries per machine.
+///
+/// # Errors
+/// Fails only if `take` fails.
+pub(in crate::cli) async fn read_history(
+    agents: &AgentClient,
+    machines: &[MachineId],
+    question: &LogQuery,
+    take: impl FnMut(JournalEntry) -> Result<(), Failure>,
+) -> Result<JournalHistory, Failure> {
+    let (calls, mut asking, mut sources) =
+        (Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)), JoinSet::new(), Vec::new());
+    for machine in machines {
+        let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
+        sources.push(receiver);
+        let (agents, machine, question, calls) =
+            (agents.clone(), machine.clone(), question.clone(), calls.clone());
+        asking.spawn(async move {
+            let told = read_machine(&agents, machine.clone(), &question, &calls, &sender).await;
+            (machine, told)
+        });
+    }
+    merge(sources, take).await?;
+    let mut past = JournalHistory::default();
+    while let Some(Ok((machine, told))) = asking.join_next().await {
+        match told {
+            Ok(position) => drop(past.positions.insert(machine, position)),
+            Err(JournalReadError::Refused(why) | JournalReadError::Unreachable(why)) => {
+                drop(past.errors.insert(machine, why))
+            }
+        }
+    }
+    Ok(past)
+}
+
+/// Sends one machine's entries to `entries`. Returns the cursor to resume from.
+async fn read_machine(
+    agents: &AgentClient,
+    machine: MachineId,
+    question: &LogQuery,
+    calls: &Semaphore,
+    entries: &mpsc::Sender<JournalEntry>,
+) -> Result<Option<String>, JournalReadError> {
+    // Release the permit once the response starts. The merge needs an entry from every machine, so holding it could
+    // deadlock.
+    let call = calls.acquire().await;
+    let mut answer = JournalResponse::open(agents, machine, &question.parameters()).await?;
+    drop(call);
+    while let Some(entry) = answer.next().await? {
+        if entries.send(entry).await.is_err() {
+            break;
+        }
+    }
+    Ok(answer.position)
+}
+
+/// Merges sorted sources and passes the items to `take` in order.
+async fn merge<T: Ord>(
+    mut sources: Vec<mpsc::Receiver<T>>,
+    mut take: impl FnMut(T) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut heads = BinaryHeap::new();
+    for (place, source) in sources.iter_mut().enumerate() {
+        heads.extend(source.recv().await.map(|head| Reverse((head, place))));
+    }
+    while let Some(Reverse((first, place))) = heads.pop() {
+        take(first)?;
+        heads.extend(sources[place].recv().await.map(|head| Reverse((head, place))));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn what_is_in_order_by_itself_is_in_order_together() {
+        let sources = [vec![1, 4, 9], vec![], vec![2, 3, 10, 11]].map(|all| {
+            let (sender, receiver) = mpsc::channel(1);
+            tokio::spawn(async move {
+                for one in all {
+                    sender.send(one).await.unwrap();
+                }
+            });
+            receiver
+        });
+        let mut merged = Vec::new();
+        merge(sources.into(), |one| {
+            merged.push(one);
+            Ok(())
+        })
+        .await
+        .unwrap();
+        assert_eq!(merged, [1, 2, 3, 4, 9, 10, 11]);
+    }
+}

@@ -1,0 +1,183 @@
+//! Parses etcd 0.4 snapshots, which come in two formats (etcd 2.0, `migrate/snapshot.go` and `store/store.go`).
+//!
+//! - `GET /v2/migration/snapshot` of etcd 0.4.7 and later returns the store as JSON:
+//!   `{"Root":{"Path","CreatedIndex","ModifiedIndex","ExpireTime","Value","Children":{NAME:{…}}},"CurrentIndex":…}`.
+//! - The file `snapshot/TERM_INDEX.ss` in the data directory starts with a line of eight hexadecimal digits, the CRC-32
+//!   (IEEE) of the rest. The rest is a JSON object whose `state` field holds the store's JSON in Base64.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use serde::Deserialize;
+
+/// Length of a snapshot file's first line, excluding the line feed.
+const CHECKSUM_DIGITS: usize = 8;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Etcd04SnapshotError {
+    #[error("its checksum does not match: the file is damaged")]
+    ChecksumMismatch,
+    #[error("it is not a snapshot of etcd 0.4: {0}")]
+    NotASnapshot(String),
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Etcd04Snapshot {
+    root: Etcd04Node,
+    #[serde(default)]
+    current_index: u64,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Etcd04Node {
+    #[serde(default)]
+    path: String,
+    #[serde(default)]
+    expire_time: Option<String>,
+    #[serde(default)]
+    value: Option<String>,
+    /// `null` for files.
+    #[serde(default)]
+    children: Option<BTreeMap<String, Etcd04Node>>,
+}
+
+/// One step of an import, in traversal order.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ImportStep {
+    /// Only logs the directory's path; writes nothing.
+    EnterDirectory(String),
+    Write {
+        key: String,
+        value: String,
+        /// Seconds until the key expires, rounded up. `None` if it has no TTL; zero or negative if it has expired.
+        ttl: Option<i64>,
+    },
+}
+
+/// Outer JSON object of a snapshot file.
+#[derive(Deserialize)]
+struct SnapshotEnvelope {
+    state: String,
+}
+
+impl Etcd04Snapshot {
+    /// Parses a snapshot file or the response of `/v2/migration/snapshot`.
+    pub fn parse(bytes: &[u8]) -> Result<Self, Etcd04SnapshotError> {
+        let foreign =
+            |problem: &dyn std::fmt::Display| Etcd04SnapshotError::NotASnapshot(problem.to_string());
+        let Some((sum, rest)) = split_checksum(bytes) else {
+            return serde_json::from_slice(bytes).map_err(|error| foreign(&error));
+        };
+        if crc32fast::hash(rest) != sum {
+            return Err(Etcd04SnapshotError::ChecksumMismatch);
+        }
+        let wrapping: SnapshotEnvelope = serde_json::from_slice(rest).map_err(|error| foreign(&error))?;
+        let state = STANDARD.decode(wrapping.state).map_err(|error| foreign(&error))?;
+        serde_json::from_slice(&state).map_err(|error| foreign(&error))
+    }
+
+    /// Returns the store index at which the snapshot was taken.
+    pub fn index(&self) -> u64 {
+        self.current_index
+    }
+
+    /// Returns the steps that import the tree at `path`, in key order and without hidden descendants. Returns `None` if
+    /// `path` does not exist.
+    pub fn steps(&self, path: &str, now: Timestamp) -> Option<Vec<ImportStep>> {
+        let mut node = &self.root;
+        for name in path.split('/').filter(|name| !name.is_empty()) {
+            node = node.children.as_ref()?.get(name)?;
+        }
+        let mut steps = Vec::new();
+        collect(node, now, &mut steps);
+        Some(steps)
+    }
+}
+
+fn split_checksum(bytes: &[u8]) -> Option<(u32, &[u8])> {
+    let (first, rest) = bytes.split_at_checked(CHECKSUM_DIGITS)?;
+    let rest = rest.strip_prefix(b"\n")?;
+    let sum = u32::from_str_radix(std::str::from_utf8(first).ok()?, 16).ok()?;
+    Some((sum, rest))
+}
+
+fn collect(node: &Etcd04Node, now: Timestamp, steps: &mut Vec<ImportStep>) {
+    let Some(children) = &node.children else {
+        let (key, value) = (node.path.clone(), node.value.clone().unwrap_or_default());
+        return steps.push(ImportStep::Write { key, value, ttl: node.ttl(now) });
+    };
+    steps.push(ImportStep::EnterDirectory(node.path.clone()));
+    let shown = children.iter().filter(|(name, _)| !name.starts_with('_'));
+    shown.for_each(|(_, child)| collect(child, now, steps));
+}
+
+impl Etcd04Node {
+    /// Returns the remaining seconds, rounded up. Go's zero time (year 1) means no TTL.
+    fn ttl(&self, now: Timestamp) -> Option<i64> {
+        let text = self.expire_time.as_deref().filter(|text| !text.starts_with("0001-"))?;
+        let expires: Timestamp = text.parse().ok()?;
+        let left = expires.as_nanosecond() - now.as_nanosecond();
+        i64::try_from(left.div_euclid(1_000_000_000) + i128::from(left.rem_euclid(1_000_000_000) > 0)).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STORE: &str = r#"{"Root":{"Path":"/","CreatedIndex":0,"ModifiedIndex":0,"ExpireTime":"0001-01-01T00:00:00Z","ACL":"","Value":"","Children":{
+        "b":{"Path":"/b","CreatedIndex":3,"ModifiedIndex":3,"ExpireTime":"2030-01-01T00:00:10.5Z","ACL":"","Value":"2","Children":null},
+        "a":{"Path":"/a","ExpireTime":"0001-01-01T00:00:00Z","Value":"","Children":{
+            "x":{"Path":"/a/x","ExpireTime":"0001-01-01T00:00:00Z","Value":"1","Children":null}}},
+        "_h":{"Path":"/_h","ExpireTime":"0001-01-01T00:00:00Z","Value":"","Children":{
+            "y":{"Path":"/_h/y","ExpireTime":"0001-01-01T00:00:00Z","Value":"3","Children":null}}}}},
+        "WatcherHub":{},"CurrentIndex":7,"Stats":{},"CurrentVersion":2}"#;
+
+    fn now() -> Timestamp {
+        "2030-01-01T00:00:00Z".parse().expect("a time")
+    }
+
+    fn write(key: &str, value: &str, ttl: Option<i64>) -> ImportStep {
+        ImportStep::Write { key: key.into(), value: value.into(), ttl }
+    }
+
+    #[test]
+    fn keys_come_in_order_without_hidden_ones_and_with_the_seconds_they_have_left() {
+        let snapshot = Etcd04Snapshot::parse(STORE.as_bytes()).expect("a snapshot");
+        assert_eq!(
+            snapshot.steps("/", now()).expect("the root"),
+            [
+                ImportStep::EnterDirectory("/".into()),
+                ImportStep::EnterDirectory("/a".into()),
+                write("/a/x", "1", None),
+                write("/b", "2", Some(11))
+            ]
+        );
+        assert_eq!(snapshot.index(), 7);
+    }
+
+    #[test]
+    fn hidden_trees_are_found_by_name() {
+        let snapshot = Etcd04Snapshot::parse(STORE.as_bytes()).expect("a snapshot");
+        let steps = snapshot.steps("/_h", now()).expect("it is there");
+        assert_eq!(steps, [ImportStep::EnterDirectory("/_h".into()), write("/_h/y", "3", None)]);
+        assert!(snapshot.steps("/_none", now()).is_none());
+    }
+
+    #[test]
+    fn a_file_of_the_data_folder_is_unwrapped_and_damage_is_noticed() {
+        let inner =
+            format!(r#"{{"state":"{}","lastIndex":7,"lastTerm":1,"peers":[]}}"#, STANDARD.encode(STORE));
+        let mut file = format!("{:08x}\n{inner}", crc32fast::hash(inner.as_bytes())).into_bytes();
+        assert_eq!(Etcd04Snapshot::parse(&file).expect("a snapshot").index(), 7);
+        let last = file.len() - 1;
+        file[last] ^= 1;
+        assert_eq!(Etcd04Snapshot::parse(&file).expect_err("damage"), Etcd04SnapshotError::ChecksumMismatch);
+        assert!(matches!(Etcd04Snapshot::parse(b"{}"), Err(Etcd04SnapshotError::NotASnapshot(_))));
+        assert!(matches!(Etcd04Snapshot::parse(b""), Err(Etcd04SnapshotError::NotASnapshot(_))));
+    }
+}

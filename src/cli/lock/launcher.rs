@@ -1,0 +1,114 @@
+//! Runs the lock holder and its command in one transient systemd unit, so that neither outlives the other.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::Stdio;
+
+use tokio::process::Command;
+
+use super::LockRequest;
+use crate::cli::failure::propagate_status;
+use crate::cli::terminal::signals::ShutdownSignals;
+use crate::cli::{Failure, block_on};
+
+/// Exists if the machine was booted with systemd (sd_booted(3)).
+const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
+
+/// Re-executes this command line with `--inside` in a transient unit and propagates its exit status.
+pub(super) fn run(wanted: &LockRequest) -> Result<(), Failure> {
+    if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
+        return Err(Failure::usage(
+            "systemd does not run here, and nothing else ends the command for certain when the lock is lost; --unguarded runs it all the same",
+        ));
+    }
+    let program = std::env::current_exe().map_err(Failure::new)?;
+    let unit = format!("muster-lock-{}-{}.service", wanted.name.replace([':', '@'], "-"), std::process::id());
+    let third = wanted.options.ttl.as_secs() / 3;
+    let mut command = Command::new("systemd-run");
+    command.args(["--quiet", "--pipe", "--wait", "--collect", "--same-dir", "--service-type=notify"]);
+    command.arg(format!("--unit={unit}")).arg(format!("--description=muster lock {}", wanted.name));
+    for property in [
+        "NotifyAccess=main".to_string(),
+        // The watchdog is notified only when the lock is refreshed.
+        format!("WatchdogSec={third}"),
+        "WatchdogSignal=SIGTERM".into(),
+        format!("TimeoutAbortSec={third}"),
+        format!("TimeoutStopSec={third}"),
+        // The unit is ready once it holds the lock, which can take arbitrarily long.
+        "TimeoutStartSec=infinity".into(),
+    ] {
+        command.args(["--property", &property]);
+    }
+    for (name, _) in std::env::vars_os() {
+        // Pass only the name, which keeps the value out of the process list. systemd rejects names such as those of
+        // exported shell functions.
+        if name.to_str().is_some_and(is_variable_name) {
+            command.arg("--setenv").arg(name);
+        }
+    }
+    command.arg("--").arg(program);
+    // Insert `--inside` before the first `--`, where the command starts.
+    let words: Vec<_> = std::env::args_os().skip(1).collect();
+    let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
+    command
+        .args(words[..end].iter().map(escape_dollar))
+        .arg("--inside")
+        .args(words[end..].iter().map(escape_dollar));
+    // Keep Ctrl-C away from systemd-run: this process stops the unit. Only for root, because other users may need the
+    // terminal for a password prompt.
+    if nix::unistd::geteuid().is_root() {
+        command.process_group(0);
+    }
+    let status = block_on(async {
+        let mut ending = ShutdownSignals::with_terminal_signals()?;
+        let stop = async || {
+            // The unit does not end with systemd-run.
+            let stopped = Command::new("systemctl").args(["stop", &unit]).status().await;
+            stopped.map(drop).map_err(|error| Failure::new(format!("cannot stop {unit}: {error}")))
+        };
+        let mut child = command
+            .stdin(Stdio::inherit())
+            .spawn()
+            .map_err(|error| Failure::with_code(127, format!("cannot run systemd-run: {error}")))?;
+        loop {
+            tokio::select! {
+                status = child.wait() => {
+                    let status = status.map_err(Failure::new)?;
+                    if status.signal().is_some() {
+                        stop().await?;
+                    }
+                    return Ok(status);
+                }
+                _ = ending.recv() => stop().await?,
+            }
+        }
+    })?;
+    propagate_status(status)
+}
+
+/// Doubles each `$` so that systemd does not expand variables (systemd.service(5)).
+fn escape_dollar(word: &OsString) -> OsString {
+    let double = |byte: &u8| std::iter::repeat_n(*byte, if *byte == b'$' { 2 } else { 1 });
+    OsString::from_vec(OsStr::as_bytes(word).iter().flat_map(double).collect())
+}
+
+/// Whether systemd accepts `name` in `Environment=`.
+fn is_variable_name(name: &str) -> bool {
+    let is_good = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    !name.is_empty() && name.bytes().all(is_good) && !name.starts_with(|first: char| first.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_gets_its_words_as_they_are() {
+        assert_eq!(escape_dollar(&"rm ${d}/* $$".into()), "rm $${d}/* $$$$");
+        assert!(
+            is_variable_name("PATH_2") && !is_variable_name("BASH_FUNC_module%%") && !is_variable_name("2X")
+        );
+    }
+}

@@ -1,0 +1,18 @@
+//! Multi-call dispatch: when invoked through a link named after another program, Muster emulates that program.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use super::{etcd, etcdctl, fleetctl, locksmithctl};
+
+/// Runs the program named by `argv[0]`. Returns `None` if it is not an emulated program.
+pub(super) fn run() -> Option<ExitCode> {
+    let called = std::env::args_os().next()?;
+    match Path::new(&called).file_name()?.to_str()? {
+        "etcd" | "etcd2" => Some(etcd::main()),
+        "etcdctl" => Some(etcdctl::main()),
+        "fleetctl" => Some(fleetctl::main()),
+        "locksmithctl" => Some(locksmithctl::main()),
+        _ => None,
+    }
+}

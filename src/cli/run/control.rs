@@ -1,0 +1,255 @@
+//! Creates, retries and stops runs.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::NewRunArgs;
+use crate::cli::Failure;
+use crate::cli::unit::ClusterView;
+use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
+use crate::clock::wall_time;
+use crate::ids::MachineId;
+use crate::model::budget::{self, Budget, MaxUnavailable};
+use crate::model::machine::effective_metadata;
+use crate::model::run::{RUN_TTL_SECONDS, RunId, RunProgress, RunRecord};
+use crate::model::tree::DirectoryTree;
+use crate::model::{RecordTime, machine_info_key};
+use crate::schedule::budget as books;
+
+/// Time that a returning machine gets to report its result.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Writes a new run's record, which starts the run.
+pub(super) async fn create_run(client: &Client, new: &NewRunArgs) -> Result<RunId, Failure> {
+    if new.max_away == Some(MaxUnavailable::Count(0)) {
+        return Err(Failure::usage("--max-away 0: nobody could ever begin"));
+    }
+    if new.limit.is_some_and(|limit| limit < Duration::from_secs(1)) {
+        return Err(Failure::usage("--limit: at least 1s"));
+    }
+    let view = ClusterView::load(client).await?;
+    let machines = select_machines(&view, new)?;
+    // Absent machines have no metadata to match, so they are included only if there is no filter.
+    let all_are_meant = new.machines.is_empty() && new.on.is_empty();
+    let absent = if all_are_meant { view.absent.keys().cloned().collect() } else { BTreeSet::new() };
+    if let Some(name) = &new.budget {
+        require_relevant_budget(client, name, &machines).await?;
+    }
+    let id =
+        RunId::new(getrandom::u32().map_err(|error| Failure::new(format!("no random numbers: {error}")))?);
+    let run = RunRecord {
+        command: new.command.clone(),
+        since: RecordTime::new(wall_time()),
+        by: caller_name(),
+        careful: new.max_away.is_some() || new.budget.is_some(),
+        max_away: new.max_away,
+        fail_fast: new.fail_fast,
+        limit: new.limit.map(|limit| limit.as_secs()),
+        user: new.as_user.clone(),
+        stopped: false,
+        machines,
+        absent,
+    };
+    let folder =
+        PutOptions { dir: true, ttl: Some(RUN_TTL_SECONDS), prev_exist: Some(false), ..Default::default() };
+    client.put(&id.dir(), &folder).await.map_err(Failure::new)?;
+    create_key(client, &id.key(), serde_json::to_string(&run).map_err(Failure::new)?).await?;
+    Ok(id)
+}
+
+/// Creates a key that has no other writer. Resolves a lost response by retrying and comparing the value: a false failure
+/// would make the user run the command twice.
+async fn create_key(client: &Client, key: &str, value: String) -> Result<(), Failure> {
+    let put = PutOptions { value: Some(value.clone()), prev_exist: Some(false), ..Default::default() };
+    loop {
+        match client.put(key, &put).await {
+            Ok(_) => return Ok(()),
+            Err(ClientError::UnknownOutcome { .. }) => {}
+            Err(error) if error.is_exists() => {
+                let found = client.get(key, &GetOptions::linearizable()).await.map_err(Failure::new)?;
+                let is_ours = found.node.value.as_ref() == Some(&value);
+                return if is_ours { Ok(()) } else { Err(Failure::new(error)) };
+            }
+            Err(error) => return Err(Failure::new(error)),
+        }
+    }
+}
+
+fn select_machines(view: &ClusterView, new: &NewRunArgs) -> Result<BTreeSet<MachineId>, Failure> {
+    let mut chosen: BTreeSet<MachineId> = match new.machines.as_slice() {
+        [] => view.machines.keys().cloned().collect(),
+        named => named.iter().map(|name| view.find(name)).collect::<Result<_, _>>()?,
+    };
+    for text in &new.on {
+        let pair = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
+        let (key, value) = pair.ok_or_else(|| Failure::usage(format!("\"{text}\" is no KEY=VALUE")))?;
+        let has = |id: &MachineId| {
+            let settings = view.settings.get(id).cloned().unwrap_or_default();
+            view.machines.get(id).is_some_and(|info| {
+                effective_metadata(info, &settings).get(key).is_some_and(|has| has == value)
+            })
+        };
+        chosen.retain(has);
+    }
+    if chosen.is_empty() {
+        return Err(Failure::new(
+            "there is no such machine: muster machine ls lists all, with their metadata",
+        ));
+    }
+    Ok(chosen)
+}
+
+/// Fails if the budget does not exist or covers neither the machines nor their units.
+async fn require_relevant_budget(
+    client: &Client,
+    name: &str,
+    machines: &BTreeSet<MachineId>,
+) -> Result<(), Failure> {
+    let unknown =
+        || Failure::new(format!("there is no budget called \"{name}\": muster budget ls lists all"));
+    if !budget::is_name(name) {
+        return Err(unknown());
+    }
+    let text = match client.get(&budget::record_key(name), &GetOptions::linearizable()).await {
+        Err(error) if error.is_not_found() => return Err(unknown()),
+        found => found.map_err(Failure::new)?.node.value.unwrap_or_default(),
+    };
+    let budget: Budget = serde_json::from_str(&text)
+        .map_err(|cause| Failure::new(books::BudgetError::Unreadable { name: name.into(), cause }))?;
+    let cluster = books::read_cluster(client).await.map_err(Failure::new)?;
+    let counted = books::budget_members(&cluster, name, &budget).members;
+    let runs_there = |unit: &String| {
+        let unit = unit.parse().ok();
+        let homes = unit.and_then(|unit| cluster.running.get(&unit));
+        homes.is_some_and(|homes| homes.iter().any(|home| machines.contains(home)))
+    };
+    if counted.iter().any(|what| machines.iter().any(|id| id.as_str() == what) || runs_there(what)) {
+        return Ok(());
+    }
+    Err(Failure::new(format!("budget {name} counts none of these machines, and nothing that runs there")))
+}
+
+/// Returns `user@host` of the caller.
+fn caller_name() -> String {
+    let user = nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten();
+    let user = user.map_or_else(|| nix::unistd::getuid().to_string(), |user| user.name);
+    let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
+    format!("{user}@{host}")
+}
+
+pub(super) async fn read_progress(client: &Client, id: &RunId) -> Result<RunProgress, Failure> {
+    parse_progress(&client.tree(&id.dir()).await.map_err(Failure::new)?, id)
+}
+
+fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, Failure> {
+    let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
+    RunProgress::read(files)
+        .remove(id)
+        .ok_or_else(|| Failure::new(format!("there is no run {id}: muster run ls lists all")))
+}
+
+/// Retries the run on machines where it failed or has an unknown result, and starts it on machines that are no longer
+/// absent.
+pub(super) async fn retry_unsuccessful(client: &Client, id: &RunId) -> Result<(), Failure> {
+    let (progress, tree) = wait_for_results(client, id).await?;
+    let unsuccessful = |outcome: &crate::model::run::ExecutionOutcome| !outcome.is_success();
+    let anew = progress.executions.iter().filter(|(machine, turn)| {
+        // The command may still be running on a lost machine.
+        turn.outcome.as_ref().is_some_and(unsuccessful) && !progress.abandoned_but_running.contains(*machine)
+    });
+    let anew: Vec<&MachineId> = anew.map(|(machine, _)| machine).collect();
+    let mut back = BTreeSet::new();
+    for machine in &progress.run.absent {
+        if is_present(client, machine).await? {
+            back.insert(machine.clone());
+        }
+    }
+    if anew.is_empty() && back.is_empty() && !progress.run.stopped {
+        let away = if progress.abandoned_but_running.is_empty() {
+            ""
+        } else {
+            " now: who was lost in the middle has to be back first"
+        };
+        return Err(Failure::new(format!("{id}: there is nobody who would begin anew{away}")));
+    }
+    update_run(client, id, |run| {
+        run.stopped = false;
+        run.absent.retain(|machine| !back.contains(machine));
+        run.machines.extend(back.iter().cloned());
+    })
+    .await?;
+    for key in
+        anew.into_iter().flat_map(|machine| [id.execution_key(machine), id.abandoned_execution_key(machine)])
+    {
+        // A newer record belongs to a concurrent retry; deleting it would run the command once more.
+        let Some(file) = tree.files.get(&key) else { continue };
+        let unchanged = DeleteOptions { prev_index: Some(file.modified_index), ..Default::default() };
+        match client.delete(&key, &unchanged).await {
+            Err(error) if error.is_compare_failed() => {
+                errln!("muster: {key} has just changed; not retrying it")
+            }
+            Err(error) if !error.is_not_found() => return Err(Failure::new(error)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+async fn is_present(client: &Client, machine: &MachineId) -> Result<bool, Failure> {
+    match client.get(&machine_info_key(machine), &GetOptions::linearizable()).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.is_not_found() => Ok(false),
+        Err(error) => Err(Failure::new(error)),
+    }
+}
+
+/// Waits until machines that were lost mid-run and have returned report their results. Returns the run's state.
+async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, DirectoryTree), Failure> {
+    let until = Instant::now() + RESULT_TIMEOUT;
+    loop {
+        let tree = client.tree(&id.dir()).await.map_err(Failure::new)?;
+        let progress = parse_progress(&tree, id)?;
+        let mut waits = false;
+        for machine in &progress.abandoned_but_running {
+            waits |= is_present(client, machine).await?;
+        }
+        if !waits {
+            return Ok((progress, tree));
+        }
+        if Instant::now() > until {
+            return Err(Failure::new(format!("{id}: it runs still on a machine that was lost for a while")));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Prevents further starts and terminates the running commands.
+pub(super) async fn stop(client: &Client, id: &RunId) -> Result<(), Failure> {
+    let progress = read_progress(client, id).await?;
+    if progress.is_finished() && progress.abandoned_but_running.is_empty() {
+        return Err(Failure::new(format!("{id} is over already")));
+    }
+    update_run(client, id, |run| run.stopped = true).await
+}
+
+async fn update_run(client: &Client, id: &RunId, how: impl Fn(&mut RunRecord)) -> Result<(), Failure> {
+    loop {
+        let found = client.get(&id.key(), &GetOptions::linearizable()).await.map_err(Failure::new)?.node;
+        let text = found.value.unwrap_or_default();
+        let mut run: RunRecord = serde_json::from_str(&text)
+            .map_err(|error| Failure::new(format!("{} cannot be read: {error}", id.key())))?;
+        how(&mut run);
+        let value = Some(serde_json::to_string(&run).map_err(Failure::new)?);
+        let put = PutOptions { value, prev_index: Some(found.modified_index), ..Default::default() };
+        match client.put(&id.key(), &put).await {
+            Ok(_) => return Ok(()),
+            Err(error) if error.is_compare_failed() => {}
+            // The change is idempotent, so retry.
+            Err(ClientError::UnknownOutcome { .. }) => {}
+            Err(error) => return Err(Failure::new(error)),
+        }
+    }
+}

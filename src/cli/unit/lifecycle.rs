@@ -1,0 +1,99 @@
+//! `muster unit restart`, `reload`, `load` and `unload`.
+
+use super::change::{create_if_new, run_all, split_results, wait_and_report};
+use super::failures::aborted;
+use super::progress::UnitGoal;
+use super::verify::verify_new_files;
+use super::view::ClusterView;
+use super::{WaitArgs, names, source};
+use crate::cli::{Failure, budget};
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::model::unit::{DesiredUnitState, UnitJobType, UnitRecord};
+use crate::registry::{self, change, change_all};
+
+/// Restarts units, or starts them if they do not run.
+pub(super) async fn restart(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
+    let abort = aborted("restarted", arguments);
+    let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
+    let view = ClusterView::load_units(client).await.map_err(abort)?;
+    for unit in &units {
+        source::parse_runnable(unit.as_str(), &view)?;
+    }
+    budget::reserve_slots(
+        client,
+        &names::instances(client, &units).await.map_err(abort)?,
+        "restarted by hand",
+        how.force,
+    )
+    .await
+    .map_err(abort)?;
+    let again = |record: &mut UnitRecord| {
+        (record.desired, record.verb) = (DesiredUnitState::Launched, UnitJobType::Restart)
+    };
+    let asked = change_all(client, &units, &records, again).await;
+    let (goals, failures) = split_results(asked, UnitGoal::Started);
+    wait_and_report(client, goals, failures, how).await
+}
+
+/// Reloads the configuration of started units.
+pub(super) async fn reload(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
+    let abort = aborted("reloaded", arguments);
+    let units = names::resolve(client, arguments).await.map_err(abort)?;
+    let ask = async |unit: &UnitName| {
+        let stored = registry::read_record(client, unit).await?;
+        if stored.is_some_and(|stored| stored.record.desired != DesiredUnitState::Launched) {
+            return Err(Failure::new(format!("{unit} is not started, so it cannot reload anything")));
+        }
+        let reload = |record: &mut UnitRecord| record.verb = UnitJobType::Reload;
+        Ok((unit.clone(), UnitGoal::Started(change(client, unit, reload).await?)))
+    };
+    let (goals, failures) = run_all(&units, ask).await;
+    wait_and_report(client, goals, failures, how).await
+}
+
+/// Places units and loads them into systemd without starting them. Started units keep running.
+pub(super) async fn load(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
+    let abort = aborted("loaded", arguments);
+    let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
+    let view = ClusterView::load_units(client).await.map_err(abort)?;
+    for argument in arguments {
+        source::parse_runnable(argument, &view)?;
+    }
+    verify_new_files(arguments, &view, false).await.map_err(abort)?;
+    let ask = async |argument: &String| {
+        let unit = create_if_new(client, argument).await?;
+        if registry::read_record(client, &unit)
+            .await?
+            .is_some_and(|s| s.record.desired == DesiredUnitState::Launched)
+        {
+            return Ok((unit, UnitGoal::Started(0)));
+        }
+        let load = |record: &mut UnitRecord| record.desired = record.desired.max(DesiredUnitState::Loaded);
+        let generation = change(client, &unit, load).await?;
+        Ok((unit, UnitGoal::Loaded(generation)))
+    };
+    let (goals, failures) = run_all(arguments, ask).await;
+    wait_and_report(client, goals, failures, how).await
+}
+
+/// Stops units and removes them from their machines. Their records stay in the store.
+pub(super) async fn unload(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
+    let abort = aborted("unloaded", arguments);
+    let units = names::resolve(client, arguments).await.map_err(abort)?;
+    budget::reserve_slots(
+        client,
+        &names::instances(client, &units).await.map_err(abort)?,
+        "unloaded by hand",
+        how.force,
+    )
+    .await
+    .map_err(abort)?;
+    let ask = async |unit: &UnitName| {
+        let unload = |record: &mut UnitRecord| record.desired = DesiredUnitState::Inactive;
+        change(client, unit, unload).await?;
+        Ok((unit.clone(), UnitGoal::Removed("unloaded")))
+    };
+    let (goals, failures) = run_all(&units, ask).await;
+    wait_and_report(client, goals, failures, how).await
+}

@@ -1,0 +1,91 @@
+//! Turns 401 responses into errors that name the user, the operation and a fix.
+
+use std::sync::Arc;
+
+use reqwest::Method;
+use url::Url;
+
+use super::Client;
+use super::error::ClientError;
+use super::request::{EndpointRequest, HttpReply, percent_decode};
+use crate::config::ClientSettings;
+use crate::trust;
+
+const KEYS_PATH: &str = "/v2/keys";
+const UNAUTHORIZED: u16 = 401;
+
+/// Returns the user as which the store will see this client, or `None` if it is anonymous.
+pub(super) fn requesting_user(settings: &ClientSettings, tls: &trust::TlsClient) -> Option<Arc<str>> {
+    let by_name = settings.credentials.as_ref().map(|credentials| credentials.username.clone());
+    let by_name = settings.on_behalf_of.clone().or(by_name);
+    let by_certificate = || {
+        let shown = settings.endpoints.iter().any(|url| url.scheme() == "https");
+        shown.then(|| tls.client_certificate()?.common_name)?
+    };
+    by_name.or_else(by_certificate).map(Into::into)
+}
+
+/// Converts a TLS setup error, with a dedicated variant for a non-root user that cannot read the TLS files.
+pub(super) fn tls_setup_error(error: trust::TrustError) -> ClientError {
+    match error {
+        trust::TrustError::Read { path, cause }
+            if cause.kind() == std::io::ErrorKind::PermissionDenied && !nix::unistd::geteuid().is_root() =>
+        {
+            ClientError::CredentialsUnreadable { path: path.display().to_string() }
+        }
+        error => ClientError::Setup { problem: error.to_string() },
+    }
+}
+
+impl Client {
+    /// Passes a reply and its endpoint through unless the status is 401. Denials are logged at most once a minute per
+    /// method and path.
+    pub(super) fn require_authorized(
+        &self,
+        request: &EndpointRequest,
+        reply: HttpReply,
+        from: &Url,
+    ) -> Result<(HttpReply, Url), ClientError> {
+        if reply.status != UNAUTHORIZED {
+            return Ok((reply, from.clone()));
+        }
+        let error = self.access_denied(request, reply.to_error(from));
+        if let Some(before) = self.denials.should_log(&format!("{} {}", request.method, request.path)) {
+            tracing::warn!(before, %error, "the store denied a request");
+        }
+        Err(error)
+    }
+
+    /// Adds the user, the operation and advice to the server's error.
+    fn access_denied(&self, request: &EndpointRequest, refusal: ClientError) -> ClientError {
+        let reads = matches!(request.method, Method::GET | Method::HEAD);
+        let what = match request.path.strip_prefix(KEYS_PATH) {
+            Some(key) if reads => format!("read {}", percent_decode(key)),
+            Some(key) => format!("write {}", percent_decode(key)),
+            None => format!("{} {}, which takes the role root", request.method, request.path),
+        };
+        let (who, advice) = match &self.user_name {
+            // A machine authenticates by certificate and has no password.
+            Some(name) if name.starts_with(crate::model::builtin_roles::MACHINE_USER_PREFIX) => (
+                format!("user {name}"),
+                format!(
+                    "; `muster doctor` checks the machine's ID, `muster user get {name}` shows the roles, `muster role setup` repairs them"
+                ),
+            ),
+            Some(name) => (
+                format!("user {name}"),
+                format!(
+                    ", or the password is wrong; `muster user get {name}` shows the roles, `muster role setup` mends Muster's"
+                ),
+            ),
+            None => (
+                "whoever does not say who they are".into(),
+                ": give a user (-u, [client] username) or a certificate that names one, which `muster user cert` makes on a member of the \
+                 store"
+                    .into(),
+            ),
+        };
+        let text = format!("Insufficient credentials: {who} may not {what}{advice}").into();
+        ClientError::AccessDenied { text, refusal: Box::new(refusal) }
+    }
+}

@@ -1,0 +1,210 @@
+//! Bulk writes: batched requests to Muster, concurrent single requests to other servers.
+
+use std::sync::atomic::Ordering;
+
+use futures_util::{StreamExt, stream};
+use reqwest::Method;
+use reqwest::header::{HeaderMap, HeaderValue};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use url::Url;
+
+use crate::client::error::ClientError;
+use crate::client::request::{EndpointRequest, HttpReply};
+use crate::client::response::KeyResponse;
+use crate::client::{Client, DeleteOptions, PutOptions};
+
+const BATCH_PATH: &str = "/muster/v1/writes";
+
+/// Batch limits, both below the store's own. The byte limit is approximate.
+const MAX_BATCH_WRITES: usize = 256;
+const MAX_BATCH_BYTES: usize = 512 << 10;
+
+const MAX_CONCURRENT_REQUESTS: usize = 16;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WriteOp {
+    Put(String, PutOptions),
+    Delete(String, DeleteOptions),
+}
+
+impl WriteOp {
+    fn key(&self) -> &str {
+        match self {
+            Self::Put(key, _) | Self::Delete(key, _) => key,
+        }
+    }
+
+    fn method(&self) -> Method {
+        match self {
+            Self::Put(..) => Method::PUT,
+            Self::Delete(..) => Method::DELETE,
+        }
+    }
+
+    /// Encodes the query and form parameters of this write as one string.
+    fn form(&self) -> String {
+        match self {
+            Self::Put(_, options) => {
+                let parts = [options.query(), options.form()];
+                parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("&")
+            }
+            Self::Delete(_, options) => options.query(),
+        }
+    }
+
+    /// Converts this write's entry in a batch response. Batch responses omit values, so the value is copied from the
+    /// request.
+    fn outcome(
+        &self,
+        client: &Client,
+        result: &WriteOpResult,
+        from: &Url,
+    ) -> Result<KeyResponse, ClientError> {
+        let mut headers = HeaderMap::new();
+        headers.insert("x-etcd-index", HeaderValue::from(result.index));
+        let body = serde_json::to_vec(&result.body).unwrap_or_default();
+        let reply = HttpReply { status: result.status, headers, body };
+        if reply.status >= 500 {
+            let problem = reply.to_failure();
+            let sent = problem.sent;
+            let attempt = problem.into_attempt(from);
+            return Err(match sent {
+                true => ClientError::UnknownOutcome { attempt },
+                false => ClientError::Unavailable { attempts: vec![attempt] },
+            });
+        }
+        let request = EndpointRequest::key(self.method(), self.key(), String::new(), None);
+        let (reply, from) = client.require_authorized(&request, reply, from)?;
+        let mut answer = reply.key_response(&from)?;
+        if let Self::Put(_, PutOptions { value: Some(value), dir: false, .. }) = self {
+            answer.node.value = Some(value.clone());
+        }
+        Ok(answer)
+    }
+}
+
+#[derive(Deserialize)]
+struct WriteOpResults {
+    results: Vec<WriteOpResult>,
+}
+
+#[derive(Deserialize)]
+struct WriteOpResult {
+    status: u16,
+    index: u64,
+    body: Value,
+}
+
+impl Client {
+    /// Applies `writes` in no particular order and returns one result per write. Results are like those of
+    /// [`Client::put`] and [`Client::delete`], but may lack `prev_node`.
+    pub async fn write_all(&self, writes: &[WriteOp]) -> Vec<Result<KeyResponse, ClientError>> {
+        let parts = split_batches(writes).into_iter().map(|part| async move {
+            match self.write_batch(part).await {
+                Some(outcomes) => outcomes,
+                None => self.write_individually(part).await,
+            }
+        });
+        // Collected first because the compiler cannot prove that a stream holding the closure is `Send`.
+        let parts: Vec<_> = parts.collect();
+        let outcomes: Vec<Vec<_>> = stream::iter(parts).buffered(MAX_CONCURRENT_REQUESTS).collect().await;
+        outcomes.into_iter().flatten().collect()
+    }
+
+    /// Sends `writes` in one request. Returns `None`, having written nothing, if there are fewer than two or the store
+    /// has no batch API.
+    async fn write_batch(&self, writes: &[WriteOp]) -> Option<Vec<Result<KeyResponse, ClientError>>> {
+        if writes.len() < 2 || self.batch_unsupported.load(Ordering::Relaxed) {
+            return None;
+        }
+        let all: Vec<Value> = writes
+            .iter()
+            .map(|write| json!({ "method": write.method().as_str(), "key": write.key(), "form": write.form() }))
+            .collect();
+        let request = EndpointRequest::json(Method::POST, BATCH_PATH, json!({ "writes": all }).to_string());
+        let same = |error: ClientError| writes.iter().map(|_| Err(error.clone())).collect();
+        // After a lost response, only an idempotent batch may be resent to another member.
+        let is_repeatable =
+            |write: &WriteOp| matches!(write, WriteOp::Put(_, options) if options.is_idempotent());
+        let told = match writes.iter().all(is_repeatable) {
+            true => self.send_idempotent(&request).await,
+            false => self.send_once(&request).await,
+        };
+        let (reply, from) = match told {
+            Ok((reply, _)) if matches!(reply.status, 404 | 405) => {
+                self.batch_unsupported.store(true, Ordering::Relaxed);
+                return None;
+            }
+            Ok(answered) => answered,
+            Err(error) => return Some(same(error)),
+        };
+        match reply.parse::<WriteOpResults>(&from) {
+            Ok(WriteOpResults { results }) if results.len() == writes.len() => {
+                let outcomes = writes.iter().zip(&results);
+                Some(outcomes.map(|(write, result)| write.outcome(self, result, &from)).collect())
+            }
+            Ok(_) => Some(same(reply.malformed(&from, "not an answer for each write"))),
+            Err(error) => Some(same(error)),
+        }
+    }
+
+    async fn write_individually(&self, writes: &[WriteOp]) -> Vec<Result<KeyResponse, ClientError>> {
+        let all = writes.iter().map(|write| async move {
+            match write {
+                WriteOp::Put(key, options) => self.put(key, options).await,
+                WriteOp::Delete(key, options) => self.delete(key, options).await,
+            }
+        });
+        let all: Vec<_> = all.collect();
+        stream::iter(all).buffered(MAX_CONCURRENT_REQUESTS).collect().await
+    }
+}
+
+fn split_batches(writes: &[WriteOp]) -> Vec<&[WriteOp]> {
+    let mut parts = Vec::new();
+    let (mut from, mut bytes) = (0, 0);
+    for (at, write) in writes.iter().enumerate() {
+        let size = match write {
+            WriteOp::Put(key, options) => key.len() + options.value.as_ref().map_or(0, String::len),
+            WriteOp::Delete(key, _) => key.len(),
+        };
+        if at > from && (at - from == MAX_BATCH_WRITES || bytes + size > MAX_BATCH_BYTES) {
+            parts.push(&writes[from..at]);
+            (from, bytes) = (at, 0);
+        }
+        bytes += size;
+    }
+    if from < writes.len() {
+        parts.push(&writes[from..]);
+    }
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(bytes: usize) -> WriteOp {
+        let value = Some("x".repeat(bytes));
+        WriteOp::Put("/k".into(), PutOptions { value, prev_index: Some(7), ..PutOptions::default() })
+    }
+
+    #[test]
+    fn requests_have_limits_and_leave_out_nothing() {
+        let lengths =
+            |writes: &[WriteOp]| split_batches(writes).iter().map(|part| part.len()).collect::<Vec<_>>();
+        assert_eq!(lengths(&[]), Vec::<usize>::new());
+        assert_eq!(lengths(&vec![put(1); 600]), [256, 256, 88]);
+        assert_eq!(lengths(&[put(1), put(MAX_BATCH_BYTES), put(1)]), [1, 1, 1]);
+    }
+
+    #[test]
+    fn a_write_has_the_parameters_of_a_request_for_it_alone() {
+        assert_eq!(put(1).form(), "prevIndex=7&value=x");
+        let delete =
+            WriteOp::Delete("/k".into(), DeleteOptions { prev_index: Some(7), ..Default::default() });
+        assert_eq!(delete.form(), "prevIndex=7");
+        assert_eq!(WriteOp::Put("/k".into(), PutOptions::default()).form(), "value=");
+    }
+}

@@ -1,0 +1,83 @@
+//! Requests to the cluster's built-in CA: join, renew and leave. Muster extension.
+
+use reqwest::Method;
+use serde::Serialize;
+
+use crate::client::Client;
+use crate::client::error::ClientError;
+use crate::client::request::EndpointRequest;
+use crate::model::certificate::{HeldAuthorities, JoinRequest, JoinResponse, RenewRequest, RenewResponse};
+
+impl Client {
+    /// Returns the CA certificates that the server advertises, as PEM. Over an unverified connection, the caller must
+    /// check them against a known fingerprint.
+    ///
+    /// # Errors
+    /// [`ClientError::Http`] if the store has no built-in CA.
+    pub async fn trusted_certificates(&self) -> Result<String, ClientError> {
+        self.pem("/muster/v1/authority").await
+    }
+
+    /// Returns the CA's private key as PEM; two keys during a CA rotation.
+    ///
+    /// # Errors
+    /// 401 or 403 unless the client presents the certificate of a store node.
+    pub async fn authority_key(&self) -> Result<String, ClientError> {
+        self.pem("/muster/v1/authority/key").await
+    }
+
+    /// Exchanges a join token for certificates. Idempotent.
+    ///
+    /// # Errors
+    /// 403 if the token is rejected, 409 if a live machine has the same id, 400 if the clocks differ.
+    pub async fn join(&self, asked: &JoinRequest) -> Result<JoinResponse, ClientError> {
+        let (reply, from) =
+            self.send_idempotent(&secret_request(Method::POST, "/muster/v1/join", asked)).await?;
+        reply.parse(&from)
+    }
+
+    /// Requests a replacement for the client's certificate. Idempotent.
+    ///
+    /// # Errors
+    /// 403 if the certificate is revoked.
+    pub async fn renew(&self, asked: &RenewRequest) -> Result<RenewResponse, ClientError> {
+        let (reply, from) =
+            self.send_idempotent(&secret_request(Method::POST, "/muster/v1/renew", asked)).await?;
+        reply.parse(&from)
+    }
+
+    /// Reports the CA state of the machine that the client's certificate identifies. Idempotent.
+    ///
+    /// # Errors
+    /// 403 if the certificate is revoked.
+    pub async fn report_authorities(&self, holds: &HeldAuthorities) -> Result<(), ClientError> {
+        let (reply, from) =
+            self.send_idempotent(&secret_request(Method::POST, "/muster/v1/certificates", holds)).await?;
+        if reply.status < 300 { Ok(()) } else { Err(reply.to_error(&from)) }
+    }
+
+    /// Revokes the client's certificate and all others of the same admission. Safe to retry.
+    ///
+    /// # Errors
+    /// 403 if the certificate is revoked.
+    pub async fn leave(&self) -> Result<(), ClientError> {
+        let (reply, from) =
+            self.send_idempotent(&EndpointRequest::bare(Method::POST, "/muster/v1/leave")).await?;
+        if reply.status < 300 { Ok(()) } else { Err(reply.to_error(&from)) }
+    }
+
+    async fn pem(&self, path: &str) -> Result<String, ClientError> {
+        let (reply, from) = self.send_idempotent(&EndpointRequest::get(path)).await?;
+        if reply.status >= 300 {
+            return Err(reply.to_error(&from));
+        }
+        Ok(String::from_utf8_lossy(&reply.body).into_owned())
+    }
+}
+
+/// Builds a request whose body never appears in the curl debug log.
+fn secret_request(method: Method, path: &str, body: &impl Serialize) -> EndpointRequest {
+    // Serializing a struct of strings cannot fail.
+    let octets = Some(serde_json::to_vec(body).unwrap_or_default().into());
+    EndpointRequest { raw_body: octets, ..EndpointRequest::bare(method, path) }
+}

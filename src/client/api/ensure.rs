@@ -1,0 +1,120 @@
+//! Creates or repairs the users and roles that Muster needs. All operations are idempotent and may run concurrently.
+
+use url::form_urlencoded;
+
+use crate::client::request::EndpointRequest;
+use crate::client::{Client, ClientError};
+use crate::ids::{MachineId, UnitName};
+use crate::model::builtin_roles::{self, BuiltinRole, UnitPermissions};
+
+/// Limit on attempts when a change conflicts with a concurrent one.
+const MAX_ATTEMPTS: u32 = 8;
+
+/// Length of a random password. In hex, it is just below bcrypt's input limit.
+const PASSWORD_BYTES: usize = 32;
+
+impl Client {
+    /// Returns a user's permissions on a unit, or `None` if the store is etcd, which lacks this route.
+    pub async fn unit_permissions(
+        &self,
+        user: &str,
+        unit: &UnitName,
+    ) -> Result<Option<UnitPermissions>, ClientError> {
+        let query = form_urlencoded::Serializer::new(String::new())
+            .append_pair("user", user)
+            .append_pair("unit", unit.as_str())
+            .finish();
+        let (reply, from) = self
+            .send_idempotent(&EndpointRequest { query, ..EndpointRequest::get("/muster/v1/rights") })
+            .await?;
+        if reply.status == 404 { Ok(None) } else { reply.parse(&from).map(Some) }
+    }
+
+    /// Creates or repairs the roles `machine`, `operator` and `viewer`. Returns the names of the roles that changed.
+    ///
+    /// Guests have full access while the guest role is missing. To lock them out, pass `guest_role()` to
+    /// [`Client::ensure_role`] before enabling access control.
+    pub async fn ensure_shared_roles(&self) -> Result<Vec<String>, ClientError> {
+        let mut changed = Vec::new();
+        for role in builtin_roles::shared_roles() {
+            if self.ensure_role(&role).await? {
+                changed.push(role.name);
+            }
+        }
+        Ok(changed)
+    }
+
+    /// Ensures that a machine's role and user exist. The user authenticates by certificate and has a random password.
+    /// Returns whether anything changed.
+    pub async fn ensure_machine(&self, id: &MachineId) -> Result<bool, ClientError> {
+        let role = self.ensure_role(&builtin_roles::machine_role(id)).await?;
+        let user = self
+            .ensure_user(&builtin_roles::machine_user_name(id), &builtin_roles::roles_of_machine(id))
+            .await?;
+        Ok(role || user)
+    }
+
+    /// Ensures that the user of a machine's store node exists and has the root role. The user authenticates by
+    /// certificate. Returns whether anything changed.
+    pub async fn ensure_store_node(&self, id: &MachineId) -> Result<bool, ClientError> {
+        self.ensure_user(&builtin_roles::store_user_name(id), &[builtin_roles::ROOT.into()]).await
+    }
+
+    /// Ensures that a role exists with exactly the wanted permissions. Returns whether anything changed.
+    pub async fn ensure_role(&self, wanted: &BuiltinRole) -> Result<bool, ClientError> {
+        let BuiltinRole { name, permissions: rights } = wanted;
+        retry_on_conflict(async || {
+            let present = match self.role(name).await {
+                Ok(role) => role.permissions,
+                Err(ClientError::Http { status: 404, .. }) => {
+                    return self.create_role(name, rights).await.map(|()| true);
+                }
+                Err(error) => return Err(error),
+            };
+            let (grant, revoke) = (rights.without(&present), present.without(rights));
+            if grant.is_empty() && revoke.is_empty() {
+                return Ok(false);
+            }
+            self.change_permissions(name, &grant, &revoke).await.map(|()| true)
+        })
+        .await
+    }
+
+    /// Ensures that a user exists and has at least `roles`, which must exist. A new user gets a random password. Returns
+    /// whether anything changed.
+    pub async fn ensure_user(&self, name: &str, roles: &[String]) -> Result<bool, ClientError> {
+        retry_on_conflict(async || {
+            let present = match self.user(name).await {
+                Ok(user) => user.roles,
+                Err(ClientError::Http { status: 404, .. }) => {
+                    return self.create_user(name, &random_password()?, roles).await.map(|()| true);
+                }
+                Err(error) => return Err(error),
+            };
+            let missing: Vec<String> = roles.iter().filter(|role| !present.contains(role)).cloned().collect();
+            if missing.is_empty() {
+                return Ok(false);
+            }
+            self.grant_roles(name, &missing).await.map(|()| true)
+        })
+        .await
+    }
+}
+
+/// Repeats a read-modify-write `step` while a concurrent change makes it fail with 404 or 409.
+async fn retry_on_conflict(step: impl AsyncFn() -> Result<bool, ClientError>) -> Result<bool, ClientError> {
+    let mut tries = 1;
+    loop {
+        match step().await {
+            Err(ClientError::Http { status: 404 | 409, .. }) if tries < MAX_ATTEMPTS => tries += 1,
+            outcome => return outcome,
+        }
+    }
+}
+
+fn random_password() -> Result<String, ClientError> {
+    let mut bytes = [0; PASSWORD_BYTES];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| ClientError::Setup { problem: format!("no random numbers: {error}") })?;
+    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}

@@ -1,0 +1,40 @@
+//! One-off requests to servers other than the store, such as fleet's API.
+
+use std::path::Path;
+use std::time::Duration;
+
+use reqwest::Method;
+use reqwest::header::CONTENT_TYPE;
+use url::Url;
+
+use crate::client::request::RequestFailure;
+use crate::config::ClientTls;
+use crate::trust;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Sends one request with a JSON body, through the Unix `socket` if given. Returns the status and body, or a
+/// human-readable error.
+pub async fn exchange(
+    method: Method,
+    url: &Url,
+    socket: Option<&Path>,
+    tls: &ClientTls,
+    body: String,
+) -> Result<(u16, String), String> {
+    let tls = trust::TlsClient::new(tls).map_err(|error| error.to_string())?;
+    let mut client = crate::client::http::builder(&tls, url.scheme() == "https").timeout(REQUEST_TIMEOUT);
+    if let Some(socket) = socket {
+        client = client.unix_socket(socket);
+    }
+    let told = |error: reqwest::Error| {
+        let at = socket.map_or(url.to_string(), |socket| socket.display().to_string());
+        format!("{at}: {}", RequestFailure::from_http(error).text)
+    };
+    let mut request = client.build().map_err(told)?.request(method, url.clone());
+    if !body.is_empty() {
+        request = request.header(CONTENT_TYPE, "application/json").body(body);
+    }
+    let answer = request.send().await.map_err(told)?;
+    Ok((answer.status().as_u16(), answer.text().await.map_err(told)?))
+}

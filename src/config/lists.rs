@@ -1,0 +1,67 @@
+//! Deserializers for lists that may also be given as one string, as in flags and environment variables.
+
+use serde::{Deserialize, Deserializer};
+
+/// Deserializes a list from `["a", "b"]` or `"a,b"`.
+pub fn string_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a text or a list of texts")]
+    enum Either {
+        One(String),
+        Many(Vec<String>),
+    }
+    Ok(Some(match Either::deserialize(deserializer)? {
+        Either::One(text) => text.split(',').map(|part| part.trim().to_string()).collect(),
+        Either::Many(all) => all,
+    }))
+}
+
+/// Deserializes a command from `["/bin/true", "a b"]`, or from `"/bin/true a"`, which is split at white space. No shell
+/// is involved.
+pub fn command_words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a command: a text or a list of texts")]
+    enum Either {
+        One(String),
+        Many(Vec<String>),
+    }
+    Ok(Some(match Either::deserialize(deserializer)? {
+        Either::One(text) => text.split_whitespace().map(Into::into).collect(),
+        Either::Many(all) => all,
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Deserialize)]
+    struct Lists {
+        #[serde(default, deserialize_with = "string_list")]
+        list: Option<Vec<String>>,
+    }
+
+    #[derive(Deserialize)]
+    struct Commands {
+        #[serde(deserialize_with = "command_words")]
+        command: Option<Vec<String>>,
+    }
+
+    #[test]
+    fn a_command_is_words_between_blanks_or_a_list_of_any() {
+        let read = |text: &str| toml::from_str::<Commands>(text).unwrap().command.unwrap();
+        assert_eq!(read("command = '/bin/a  b,c'"), ["/bin/a", "b,c"]);
+        assert_eq!(read("command = ['/bin/a', 'b c']"), ["/bin/a", "b c"]);
+    }
+
+    #[test]
+    fn a_text_is_a_list_as_well() {
+        let read = |text: &str| toml::from_str::<Lists>(text).map(|lists| lists.list);
+        let ab = Some(vec!["a".to_string(), "b".to_string()]);
+        assert_eq!(read("list = ['a', 'b']").unwrap(), ab);
+        assert_eq!(read("list = 'a, b'").unwrap(), ab);
+        assert_eq!(read("").unwrap(), None);
+        let error = read("list = 5").map(drop).unwrap_err();
+        assert!(error.message().contains("a text or a list of texts"), "{error}");
+    }
+}

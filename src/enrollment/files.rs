@@ -1,0 +1,307 @@
+//! Paths, permissions and atomic replacement of a machine's enrollment files.
+
+use std::fs::{self, OpenOptions, Permissions, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::unistd::{Group, User};
+
+use super::EnrollmentError;
+use crate::trust::authority::{AuthorityError, PrivateKey, is_cluster_ca};
+
+const CONFIG_DIR: &str = "/etc/muster";
+
+/// User that the store node and heartbeat senders run as.
+pub const DAEMON_USER: &str = "muster";
+
+/// Group that may read the daemons' keys. It is separate from the `muster` group, whose members may only restart
+/// services.
+const KEYS_GROUP: &str = "muster-keys";
+
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A certificate, key or configuration file written by `muster init` or `muster join`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EnrollmentFile {
+    /// The trusted CA certificates.
+    Authority,
+    /// The CA key, on store members where systemd cannot seal it. Holds two keys during a CA rotation.
+    AuthorityKey,
+    /// The CA key, sealed by systemd-creds.
+    SealedKey,
+    /// Certificate of the agent, rebootd and heartbeat senders.
+    Machine,
+    MachineKey,
+    /// The certificate of the store's node.
+    Store,
+    StoreKey,
+    /// Certificate for commands run by root.
+    Root,
+    RootKey,
+    Config,
+}
+
+/// Users that may read a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FileAccess {
+    All,
+    /// root and the unprivileged daemons.
+    Daemons,
+    /// Only the daemon user, which owns the file.
+    Store,
+    Root,
+}
+
+/// Directory of the enrollment files, normally `/etc/muster`.
+#[derive(Clone, Debug)]
+pub struct EnrollmentDir {
+    etc: PathBuf,
+    /// uid of the daemon user and gid of the keys group. `None` in tests, where the caller owns all files.
+    daemons: Option<(u32, u32)>,
+}
+
+impl EnrollmentFile {
+    /// All files, in the order in which they are removed on leaving the cluster. The files needed to resume after a
+    /// failure come last.
+    pub const ALL: [Self; 10] = [
+        Self::AuthorityKey,
+        Self::SealedKey,
+        Self::Root,
+        Self::RootKey,
+        Self::Store,
+        Self::StoreKey,
+        Self::MachineKey,
+        Self::Machine,
+        Self::Authority,
+        Self::Config,
+    ];
+
+    /// Returns the key file for a certificate, or `self` for other files.
+    pub fn key(self) -> Self {
+        match self {
+            Self::Authority => Self::AuthorityKey,
+            Self::Machine => Self::MachineKey,
+            Self::Store => Self::StoreKey,
+            Self::Root => Self::RootKey,
+            other => other,
+        }
+    }
+
+    fn path_and_access(self) -> (&'static str, FileAccess) {
+        match self {
+            Self::Authority => ("tls/ca.crt", FileAccess::All),
+            Self::AuthorityKey => ("tls/authority.key", FileAccess::Store),
+            // systemd's search path for encrypted credentials.
+            Self::SealedKey => ("../credstore.encrypted/muster-authority.key", FileAccess::Root),
+            Self::Machine => ("tls/machine.crt", FileAccess::All),
+            Self::MachineKey => ("tls/machine.key", FileAccess::Daemons),
+            Self::Store => ("tls/store.crt", FileAccess::All),
+            Self::StoreKey => ("tls/store.key", FileAccess::Daemons),
+            Self::Root => ("tls/root.crt", FileAccess::All),
+            Self::RootKey => ("tls/root.key", FileAccess::Root),
+            Self::Config => ("muster.toml", FileAccess::All),
+        }
+    }
+}
+
+impl EnrollmentDir {
+    /// Returns `/etc/muster`. Fails if the daemon user or the keys group is missing.
+    pub fn system() -> Result<Self, EnrollmentError> {
+        let user = User::from_name(DAEMON_USER).ok().flatten().ok_or(EnrollmentError::NoUser)?;
+        let group = Group::from_name(KEYS_GROUP).ok().flatten().ok_or(EnrollmentError::NoUser)?;
+        Ok(Self { etc: CONFIG_DIR.into(), daemons: Some((user.uid.as_raw(), group.gid.as_raw())) })
+    }
+
+    /// Uses the directory `etc`, with all files owned by the caller.
+    pub fn at(etc: impl Into<PathBuf>) -> Self {
+        Self { etc: etc.into(), daemons: None }
+    }
+
+    pub fn path(&self, file: EnrollmentFile) -> PathBuf {
+        match (file.path_and_access().0.strip_prefix("../"), self.etc.parent()) {
+            (Some(beside), Some(parent)) => parent.join(beside),
+            _ => self.etc.join(file.path_and_access().0),
+        }
+    }
+
+    /// Returns whether `file` exists. Fails if it exists but is unreadable.
+    pub fn has(&self, file: EnrollmentFile) -> Result<bool, EnrollmentError> {
+        self.read(file).map(|text| text.is_some())
+    }
+
+    /// Returns whether this machine has any certificate from a cluster.
+    pub fn is_admitted(&self) -> Result<bool, EnrollmentError> {
+        Ok(self.has(EnrollmentFile::Machine)?
+            || self.has(EnrollmentFile::Store)?
+            || self.has(EnrollmentFile::Root)?)
+    }
+
+    /// Returns whether the directory holds at most the leftovers of a failed join.
+    pub fn is_unused(&self) -> Result<bool, EnrollmentError> {
+        let has_key = self.has(EnrollmentFile::AuthorityKey)? || self.has(EnrollmentFile::SealedKey)?;
+        let has_more = has_key || self.is_admitted()? || self.has(EnrollmentFile::Config)?;
+        // The CA file may belong to an external CA that the operator installed.
+        Ok(!has_more && self.read(EnrollmentFile::Authority)?.is_none_or(|text| is_cluster_ca(&text)))
+    }
+
+    /// Returns the contents of `file`, or `None` if it does not exist.
+    pub fn read(&self, file: EnrollmentFile) -> Result<Option<String>, EnrollmentError> {
+        let path = self.path(file);
+        match fs::read_to_string(&path) {
+            Ok(text) => Ok(Some(text)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(cause) => Err(EnrollmentError::Read { path, cause }),
+        }
+    }
+
+    /// Replaces `file` atomically and durably.
+    pub fn write(&self, file: EnrollmentFile, text: &str) -> Result<(), EnrollmentError> {
+        let path = self.path(file);
+        let (_, readers) = file.path_and_access();
+        replace(&path, text.as_bytes(), self.mode(readers), self.owner(readers))
+            .map_err(|cause| EnrollmentError::Write { path, cause })
+    }
+
+    /// Removes `file` if it exists.
+    pub fn remove(&self, file: EnrollmentFile) -> Result<(), EnrollmentError> {
+        let path = self.path(file);
+        match fs::remove_file(&path) {
+            Err(cause) if cause.kind() != ErrorKind::NotFound => Err(EnrollmentError::Write { path, cause }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Loads the key in `file`, or generates and saves one, so that a retried certificate request uses the same key.
+    pub fn load_or_create_key(&self, file: EnrollmentFile) -> Result<PrivateKey, EnrollmentError> {
+        // During a renewal the file holds two keys; the first belongs to the current certificate.
+        if let Some(text) = self.read(file)? {
+            return Ok(PrivateKey::read_all(&text)?.into_iter().next().ok_or(AuthorityError::NoKeyFound)?);
+        }
+        let key = PrivateKey::generate()?;
+        self.write(file, &key.pem())?;
+        Ok(key)
+    }
+
+    /// Atomically writes a file outside the enrollment directory, such as a user's key.
+    pub fn export(path: &Path, text: &str, mode: u32) -> Result<(), EnrollmentError> {
+        replace(path, text.as_bytes(), mode, None)
+            .map_err(|cause| EnrollmentError::Write { path: path.into(), cause })
+    }
+
+    /// Blocks until it holds the exclusive lock on the local CA keys. Dropping the returned file releases the lock.
+    pub fn lock_keys(&self) -> Result<fs::File, EnrollmentError> {
+        let path = self.path(EnrollmentFile::Authority).parent().unwrap_or(&self.etc).to_path_buf();
+        let locked = fs::File::open(&path).and_then(|folder| folder.lock().map(|()| folder));
+        locked.map_err(|cause| EnrollmentError::Read { path, cause })
+    }
+
+    /// Waits for the exclusive lock on certificate renewal. Dropping the returned file releases the lock.
+    pub(super) async fn lock_certificates(&self) -> Result<fs::File, EnrollmentError> {
+        let failed = |cause| EnrollmentError::Read { path: self.etc.clone(), cause };
+        let folder = fs::File::open(&self.etc).map_err(failed)?;
+        loop {
+            match folder.try_lock() {
+                Ok(()) => return Ok(folder),
+                // Poll instead of blocking, because the holder may be waiting for the store.
+                Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
+                Err(TryLockError::Error(cause)) => return Err(failed(cause)),
+            }
+        }
+    }
+
+    /// Writes a secret to `path`, readable only by the store node's user.
+    pub(super) fn write_for_store(&self, path: &Path, text: &str) -> Result<(), EnrollmentError> {
+        let readers = FileAccess::Store;
+        replace(path, text.as_bytes(), self.mode(readers), self.owner(readers))
+            .map_err(|cause| EnrollmentError::Write { path: path.into(), cause })
+    }
+
+    /// Returns whether this is the machine's real directory and not a test directory.
+    pub(super) fn is_system(&self) -> bool {
+        self.daemons.is_some()
+    }
+
+    fn mode(&self, readers: FileAccess) -> u32 {
+        match readers {
+            FileAccess::All => 0o644,
+            FileAccess::Daemons => 0o640,
+            FileAccess::Store | FileAccess::Root => 0o600,
+        }
+    }
+
+    fn owner(&self, readers: FileAccess) -> Option<(u32, u32)> {
+        let (user, group) = self.daemons?;
+        Some(match readers {
+            // No chown is needed: the writer is root, and the group has no extra permissions.
+            FileAccess::All | FileAccess::Root => return None,
+            FileAccess::Daemons => (0, group),
+            FileAccess::Store => (user, group),
+        })
+    }
+}
+
+/// Replaces a file atomically by writing and renaming a temporary file.
+fn replace(path: &Path, bytes: &[u8], mode: u32, owner: Option<(u32, u32)>) -> io::Result<()> {
+    let folder = path.parent().ok_or(ErrorKind::InvalidInput)?;
+    fs::create_dir_all(folder)?;
+    let mut name = path.file_name().unwrap_or_default().to_os_string();
+    name.push(".new");
+    let new = folder.join(name);
+    // A temporary file left by a crash may have the wrong permissions.
+    let _ = fs::remove_file(&new);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+    let own = file.metadata()?;
+    // Skip a redundant chown: the agent also renews certificates and is not allowed to call it.
+    if let Some((user, group)) = owner.filter(|owner| *owner != (own.uid(), own.gid())) {
+        fchown(&file, Some(user), Some(group))?;
+    }
+    file.set_permissions(Permissions::from_mode(mode))?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&new, path)?;
+    fs::File::open(folder)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_replaced_as_a_whole_and_read_by_whom_they_are_for() {
+        let place = tempfile::tempdir().unwrap();
+        let folder = EnrollmentDir::at(place.path());
+        for (file, mode) in [
+            (EnrollmentFile::Authority, 0o644),
+            (EnrollmentFile::AuthorityKey, 0o600),
+            (EnrollmentFile::StoreKey, 0o640),
+            (EnrollmentFile::RootKey, 0o600),
+            (EnrollmentFile::Config, 0o644),
+        ] {
+            assert_eq!(folder.read(file).unwrap(), None);
+            for text in ["one", "two"] {
+                folder.write(file, text).unwrap();
+                assert_eq!(folder.read(file).unwrap().as_deref(), Some(text));
+            }
+            let path = folder.path(file);
+            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, mode, "{file:?}");
+            folder.remove(file).unwrap();
+            folder.remove(file).unwrap();
+        }
+        assert_eq!(fs::read_dir(place.path().join("tls")).unwrap().count(), 0, "nothing is left over");
+    }
+
+    #[test]
+    fn a_key_is_made_once() {
+        let place = tempfile::tempdir().unwrap();
+        let folder = EnrollmentDir::at(place.path());
+        let first = folder.load_or_create_key(EnrollmentFile::MachineKey).unwrap().pem();
+        assert_eq!(folder.load_or_create_key(EnrollmentFile::MachineKey).unwrap().pem(), first);
+        folder.write(EnrollmentFile::MachineKey, "nonsense").unwrap();
+        assert!(matches!(
+            folder.load_or_create_key(EnrollmentFile::MachineKey),
+            Err(EnrollmentError::Authority(_))
+        ));
+    }
+}

@@ -1,0 +1,148 @@
+//! The first line of a file: file kind, format number and minimum reader version.
+
+use super::next_version::max_supported_version;
+use super::version::{MIN_VERSION, Version};
+
+/// Includes the line feed.
+const MAX_HEADER_BYTES: usize = 64;
+
+/// The first line of a file, such as `muster snapshot 2 0.1`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileHeader {
+    pub kind: &'static str,
+    /// Format number of the file's layout.
+    pub form: u16,
+    /// Oldest version that can read the contents.
+    pub version: Version,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FileFormatError {
+    /// The file is of another kind, or corrupt.
+    #[error("it does not begin as a {what} of Muster does")]
+    WrongKind {
+        /// Expected file kind.
+        what: &'static str,
+    },
+    #[error(
+        "it was written by an earlier version (form {form}), which this one does not read: it reads form {read}"
+    )]
+    OldFormat {
+        /// Format number of the file.
+        form: u16,
+        /// Format number that this build reads.
+        read: u16,
+    },
+    #[error(
+        "it was written by a later version of Muster: its form is {form}, and this one reads form {read}; use that version"
+    )]
+    NewFormat {
+        /// Format number of the file.
+        form: u16,
+        /// Format number that this build reads.
+        read: u16,
+    },
+    /// The contents require a newer version.
+    #[error("it needs Muster {needed} or later, and this one does {can}")]
+    TooNew {
+        needed: Version,
+        /// Newest version that this process supports.
+        can: Version,
+    },
+    /// The contents are older than [`MIN_VERSION`].
+    #[error("it is of Muster {found}, and this one reads {lowest} and later: upgrade one version at a time")]
+    TooOld { found: Version, lowest: Version },
+}
+
+impl FileFormatError {
+    /// Checks that this process can read data of `version`.
+    pub fn check(version: Version) -> Result<(), Self> {
+        if version > max_supported_version() {
+            return Err(Self::TooNew { needed: version, can: max_supported_version() });
+        }
+        if version < MIN_VERSION {
+            return Err(Self::TooOld { found: version, lowest: MIN_VERSION });
+        }
+        Ok(())
+    }
+}
+
+impl FileHeader {
+    /// Encodes the header, including its line feed.
+    pub fn to_bytes(self) -> Vec<u8> {
+        format!("muster {} {} {}\n", self.kind, self.form, self.version).into_bytes()
+    }
+
+    /// Parses the header at the start of `bytes` and returns it with its length; `None` if the line is incomplete.
+    pub fn parse(
+        what: &'static str,
+        form: u16,
+        bytes: &[u8],
+    ) -> Result<Option<(Self, usize)>, FileFormatError> {
+        let foreign = FileFormatError::WrongKind { what };
+        let begin = format!("muster {what} ");
+        let known = bytes.len().min(begin.len());
+        if bytes[..known] != begin.as_bytes()[..known] {
+            return Err(foreign);
+        }
+        let line = &bytes[..bytes.len().min(MAX_HEADER_BYTES)];
+        let Some(end) = line.iter().position(|byte| *byte == b'\n') else {
+            return if line.len() < MAX_HEADER_BYTES { Ok(None) } else { Err(foreign) };
+        };
+        let words = std::str::from_utf8(&line[begin.len()..end]).map_err(|_| foreign)?;
+        let mut words = words.split(' ');
+        let found: u16 = words.next().and_then(|word| word.parse().ok()).ok_or(foreign)?;
+        // Check the format first: the rest of the line may differ in other formats.
+        match found.cmp(&form) {
+            std::cmp::Ordering::Less => return Err(FileFormatError::OldFormat { form: found, read: form }),
+            std::cmp::Ordering::Greater => {
+                return Err(FileFormatError::NewFormat { form: found, read: form });
+            }
+            std::cmp::Ordering::Equal => {}
+        }
+        let version = words.next().and_then(Version::parse).ok_or(foreign)?;
+        if words.next().is_some() {
+            return Err(foreign);
+        }
+        FileFormatError::check(version)?;
+        Ok(Some((Self { kind: what, form, version }, end + 1)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Option<(FileHeader, usize)>, FileFormatError> {
+        FileHeader::parse("thing", 2, text.as_bytes())
+    }
+
+    #[test]
+    fn a_line_is_read_as_it_was_written_and_not_before_its_end() {
+        let line = FileHeader { kind: "thing", form: 2, version: MIN_VERSION };
+        let text = String::from_utf8(line.to_bytes()).unwrap();
+        for length in 0..text.len() {
+            assert_eq!(parse(&text[..length]), Ok(None), "{length} bytes");
+        }
+        assert_eq!(parse(&(text.clone() + "more")), Ok(Some((line, text.len()))));
+    }
+
+    #[test]
+    fn what_cannot_be_read_is_refused_by_name() {
+        assert_eq!(parse("muster thing 1\n"), Err(FileFormatError::OldFormat { form: 1, read: 2 }));
+        assert_eq!(parse("muster thing 3 and more\n"), Err(FileFormatError::NewFormat { form: 3, read: 2 }));
+        let can = max_supported_version();
+        assert_eq!(
+            parse("muster thing 2 9.9\n"),
+            Err(FileFormatError::TooNew { needed: Version::new(9, 9), can })
+        );
+        assert!(matches!(parse("muster thing 2 0.0\n"), Err(FileFormatError::TooOld { .. })));
+        let foreign = Err(FileFormatError::WrongKind { what: "thing" });
+        for text in
+            ["x", "muster think 2 0.1\n", "muster thing x 0.1\n", "muster thing 2\n", "muster thing 2 0.1 \n"]
+        {
+            assert_eq!(parse(text), foreign, "{text}");
+        }
+        assert_eq!(parse(&format!("muster thing 2 {}", "0".repeat(99))), foreign);
+    }
+}

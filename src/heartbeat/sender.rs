@@ -1,0 +1,183 @@
+//! Creates, refreshes and deletes a heartbeat key.
+
+use std::time::Duration;
+
+use tokio_util::task::AbortOnDropHandle;
+
+use super::HeartbeatError;
+use crate::client::{Client, DeleteOptions, GetOptions, PutOptions};
+use crate::clock::wall_time;
+use crate::ids::MachineId;
+use crate::model::RecordTime;
+use crate::model::heartbeat_record::{
+    HeartbeatCounters, HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key,
+};
+use crate::model::machine_info_key;
+
+const MAX_CREATE_ATTEMPTS: u32 = 5;
+
+/// Writes the heartbeat of one service on one machine.
+#[derive(Clone, Debug)]
+pub struct HeartbeatSender {
+    client: Client,
+    machine: MachineId,
+    key: String,
+    ttl: u64,
+    source: HeartbeatSource,
+    pid: Option<u32>,
+    place: ServiceInfo,
+    counts: HeartbeatCounters,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeartbeatOutcome {
+    Refreshed,
+    /// The first beat, or the first after the key expired.
+    Created,
+}
+
+impl HeartbeatSender {
+    /// `ttl` is in seconds and must be at least 1.
+    pub fn new(
+        client: Client,
+        name: &HeartbeatName,
+        id: &MachineId,
+        ttl: u64,
+        source: HeartbeatSource,
+    ) -> Self {
+        Self {
+            client,
+            machine: id.clone(),
+            key: heartbeat_key(name, id),
+            ttl,
+            source,
+            pid: None,
+            place: ServiceInfo::default(),
+            counts: HeartbeatCounters::default(),
+        }
+    }
+
+    pub fn with_pid(self, pid: Option<u32>) -> Self {
+        Self { pid, ..self }
+    }
+
+    /// Sets the PID that later beats report, for example after a restart.
+    pub fn set_pid(&mut self, pid: Option<u32>) {
+        self.pid = pid;
+    }
+
+    /// See [`Client::keep_learning`].
+    pub fn keep_learning(&self) -> AbortOnDropHandle<()> {
+        self.client.spawn_endpoint_refresh()
+    }
+
+    /// Sets the address and other service details that beats report.
+    pub fn with_service_info(self, place: ServiceInfo) -> Self {
+        Self { place, ..self }
+    }
+
+    /// Sets the counters and status text that later beats report.
+    pub fn set_status(&mut self, counts: HeartbeatCounters, status: Option<String>) {
+        (self.counts, self.place.status) = (counts, status);
+    }
+
+    /// Returns the time between beats: a third of the TTL, so that late beats do not let the key expire.
+    pub fn interval(&self) -> Duration {
+        Duration::from_secs(self.ttl) / 3
+    }
+
+    /// Refreshes or creates the key. Normally takes one request.
+    pub async fn beat(&self) -> Result<HeartbeatOutcome, HeartbeatError> {
+        for _ in 0..MAX_CREATE_ATTEMPTS {
+            match self.client.put(&self.key, &refresh_options(self.ttl)).await {
+                Ok(answer) => {
+                    if let Some(value) = answer.node.value.filter(|value| !self.matches_value(value)) {
+                        self.replace_value(&value).await?;
+                    }
+                    return Ok(HeartbeatOutcome::Refreshed);
+                }
+                Err(error) if error.is_not_found() => {}
+                Err(cause) => return Err(HeartbeatError::store("send the heartbeat")(cause)),
+            }
+            let creation = PutOptions { prev_exist: Some(false), ..self.value()? };
+            match self.client.put(&self.key, &creation).await {
+                Ok(_) => return Ok(HeartbeatOutcome::Created),
+                // Another process sends heartbeats under the same name.
+                Err(error) if error.is_exists() => {}
+                Err(cause) => return Err(HeartbeatError::store("begin the heartbeat")(cause)),
+            }
+        }
+        Err(HeartbeatError::KeyVanished(MAX_CREATE_ATTEMPTS))
+    }
+
+    /// Shortens the TTL by `silent`, so that it counts from when the service was last healthy.
+    pub async fn shorten_ttl(&self, silent: Duration) -> Result<(), HeartbeatError> {
+        let left = self.ttl.saturating_sub(silent.as_secs()).max(1);
+        match self.client.put(&self.key, &refresh_options(left)).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.is_not_found() => Ok(()),
+            Err(cause) => Err(HeartbeatError::store("shorten the heartbeat")(cause)),
+        }
+    }
+
+    /// Returns whether the service has its own address or a registered machine. Returns true if the store is
+    /// unreachable.
+    pub async fn has_address(&self) -> bool {
+        if self.place.address.is_some() {
+            return true;
+        }
+        let found = self.client.get(&machine_info_key(&self.machine), &GetOptions::default()).await;
+        !found.is_err_and(|error| error.is_not_found())
+    }
+
+    /// Deletes the key, so that watchers see the heartbeat as stopped rather than lost.
+    pub async fn stop(&self) -> Result<(), HeartbeatError> {
+        match self.client.delete(&self.key, &DeleteOptions::default()).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.is_not_found() => Ok(()),
+            Err(cause) => Err(HeartbeatError::store("end the heartbeat")(cause)),
+        }
+    }
+
+    fn value(&self) -> Result<PutOptions, HeartbeatError> {
+        let since = RecordTime::new(wall_time());
+        let beat = HeartbeatRecord {
+            since,
+            ttl: self.ttl,
+            source: self.source,
+            pid: self.pid,
+            place: self.place.clone(),
+            counts: self.counts,
+        };
+        Ok(PutOptions {
+            value: Some(serde_json::to_string(&beat)?),
+            ttl: Some(self.ttl),
+            ..PutOptions::default()
+        })
+    }
+
+    /// Returns whether `value` equals this sender's record, ignoring the start time.
+    fn matches_value(&self, value: &str) -> bool {
+        let ours = (self.ttl, self.source, self.pid, &self.place, self.counts);
+        serde_json::from_str::<HeartbeatRecord>(value)
+            .is_ok_and(|beat| (beat.ttl, beat.source, beat.pid, &beat.place, beat.counts) == ours)
+    }
+
+    /// Replaces the stored record with this sender's, if it still equals `old`.
+    async fn replace_value(&self, old: &str) -> Result<(), HeartbeatError> {
+        let options = PutOptions {
+            prev_value: (!old.is_empty()).then(|| old.to_string()),
+            prev_exist: Some(true),
+            ..self.value()?
+        };
+        match self.client.put(&self.key, &options).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.is_compare_failed() || error.is_not_found() => Ok(()),
+            Err(cause) => Err(HeartbeatError::store("describe the heartbeat")(cause)),
+        }
+    }
+}
+
+fn refresh_options(ttl: u64) -> PutOptions {
+    PutOptions { ttl: Some(ttl), refresh: true, prev_exist: Some(true), ..PutOptions::default() }
+}

@@ -1,0 +1,83 @@
+//! Counts a service's late beats, losses and restarts, and limits how often they are published. Does no I/O.
+
+use std::time::Duration;
+
+use crate::model::heartbeat_record::HeartbeatCounters;
+
+/// Minimum time between updates of counters and status text. Each update is a write that wakes all watchers.
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Counters of one service. Times are offsets on a monotonic clock.
+#[derive(Debug, Default)]
+pub struct HeartbeatStatistics {
+    counts: HeartbeatCounters,
+    /// The counters and status text last published, and the time of that.
+    published: Option<(HeartbeatCounters, Option<String>, Duration)>,
+    unhealthy_since: Option<Duration>,
+    process: Option<u32>,
+}
+
+impl HeartbeatStatistics {
+    /// Records the service's health and main PID at `now`.
+    pub fn observe(&mut self, is_well: bool, process: Option<u32>, ttl: Duration, now: Duration) {
+        if let (Some(before), Some(process)) = (self.process, process) {
+            self.counts.restarts += u64::from(before != process);
+        }
+        self.process = process.or(self.process);
+        if !is_well {
+            self.unhealthy_since.get_or_insert(now);
+        } else if let Some(since) = self.unhealthy_since.take() {
+            let silence = now.saturating_sub(since);
+            // A gap of up to one beat interval does not count as late.
+            self.counts.late += u64::from(silence > ttl / 3 && silence < ttl);
+            self.counts.lost += u64::from(silence >= ttl);
+        }
+    }
+
+    /// Returns whether [`Self::values_to_publish`] would accept a new status text at `now`.
+    pub fn is_due(&self, now: Duration) -> bool {
+        self.published.as_ref().is_none_or(|(_, _, at)| now.saturating_sub(*at) >= PUBLISH_INTERVAL)
+    }
+
+    /// Returns the counters and status text for the next beat. They change at most once per [`PUBLISH_INTERVAL`].
+    pub fn values_to_publish(
+        &mut self,
+        says: Option<String>,
+        now: Duration,
+    ) -> (HeartbeatCounters, Option<String>) {
+        match &self.published {
+            Some((counts, said, _)) if !self.is_due(now) => (*counts, said.clone()),
+            _ => {
+                self.published = Some((self.counts, says.clone(), now));
+                (self.counts, says)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_and_lost_beats_and_restarts_are_counted_and_told_once_a_minute() {
+        let (mut tally, ttl) = (HeartbeatStatistics::default(), Duration::from_secs(9));
+        let at = Duration::from_secs;
+        let looks = [
+            (0, true, 1),
+            (3, false, 1),
+            (5, true, 1),
+            (10, false, 1),
+            (15, true, 1),
+            (20, false, 1),
+            (40, true, 2),
+        ];
+        for (second, is_well, process) in looks {
+            tally.observe(is_well, Some(process), ttl, at(second));
+            let (counts, says) = tally.values_to_publish(Some(second.to_string()), at(second));
+            assert_eq!((counts, says.as_deref()), (HeartbeatCounters::default(), Some("0")), "{second}");
+        }
+        let counts = HeartbeatCounters { late: 1, lost: 1, restarts: 1 };
+        assert_eq!(tally.values_to_publish(Some("now".into()), at(60)), (counts, Some("now".into())));
+    }
+}

@@ -1,0 +1,112 @@
+//! JSON that encodes long values on demand. Until then it shares them with their nodes and uses little memory.
+
+use std::collections::VecDeque;
+use std::mem;
+
+use super::json::{self, JsonSink};
+use super::mismatch::{CausePart, CompareMismatch};
+use super::{Blob, KeyspaceEvent};
+
+/// Shorter values are encoded immediately.
+const MIN_LAZY_BYTES: usize = 4 << 10;
+
+/// Bytes of a value that are encoded per step. Escaping can expand them sixfold.
+const STEP_BYTES: usize = 16 << 10;
+
+/// A JSON document that is consumed in chunks.
+#[derive(Debug, Default)]
+pub struct LazyJson {
+    /// Pairs of encoded text and the unencoded value that follows it.
+    parts: VecDeque<(Vec<u8>, Blob)>,
+    /// Bytes of the first value that have been consumed.
+    offset: usize,
+    /// Encoded text after the last value.
+    end: Vec<u8>,
+}
+
+impl JsonSink for LazyJson {
+    fn text(&mut self) -> &mut Vec<u8> {
+        &mut self.end
+    }
+
+    fn value(&mut self, value: &Blob) {
+        self.end.push(b'"');
+        self.escaped(value);
+        self.end.push(b'"');
+    }
+}
+
+impl LazyJson {
+    /// Appends text without escaping it.
+    pub fn push(&mut self, text: &[u8]) {
+        self.end.extend_from_slice(text);
+    }
+
+    /// Appends the cause of a failed comparison as a JSON string.
+    pub fn push_mismatch(&mut self, mismatch: &CompareMismatch) {
+        self.end.push(b'"');
+        for part in mismatch.parts() {
+            match part {
+                CausePart::Text(words) => json::escaped(&mut self.end, words.as_bytes()),
+                CausePart::Value(value) => self.escaped(value),
+            }
+        }
+        self.end.push(b'"');
+    }
+
+    fn escaped(&mut self, value: &Blob) {
+        if value.len() < MIN_LAZY_BYTES {
+            json::escaped(&mut self.end, value);
+        } else {
+            self.parts.push_back((mem::take(&mut self.end), value.clone()));
+        }
+    }
+
+    /// Returns a lower bound on the remaining output, in bytes.
+    pub fn len(&self) -> usize {
+        let parts = self.parts.iter().map(|(text, value)| text.len() + value.len());
+        parts.sum::<usize>() - self.offset + self.end.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.parts.is_empty() && self.end.is_empty()
+    }
+
+    /// Encodes the whole document at once. Use only for small documents.
+    pub fn into_bytes(mut self) -> Vec<u8> {
+        self.next_chunk(usize::MAX)
+    }
+
+    /// Returns about `bytes` of output, exceeding that by up to roughly 100 KiB.
+    pub fn next_chunk(&mut self, bytes: usize) -> Vec<u8> {
+        let mut out = Vec::new();
+        while out.len() < bytes {
+            let Some((text, value)) = self.parts.front_mut() else {
+                out.append(&mut self.end);
+                break;
+            };
+            out.append(text);
+            let to = json::floor_char_boundary(value, self.offset + STEP_BYTES);
+            json::escaped(&mut out, &value[self.offset..to]);
+            self.offset = to;
+            if to == value.len() {
+                self.offset = 0;
+                self.parts.pop_front();
+            }
+        }
+        out
+    }
+}
+
+impl KeyspaceEvent {
+    /// Returns the same JSON as [`Self::encoded`], for output in chunks.
+    pub fn lazy_json(&self) -> LazyJson {
+        let mut out = LazyJson::default();
+        json::event(&mut out, self);
+        out
+    }
+}
+
+#[cfg(test)]
+#[path = "lazy_json_test.rs"]
+mod tests;

@@ -1,0 +1,336 @@
+//! The replicated member list: current members with their peer URLs, and permanently removed ids.
+//!
+//! The Raft configuration follows this list (see `raft`): listed members are added, promoted to voters once they have
+//! caught up, and dropped when they leave the list.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// Limit on the total size of all peer URLs, because the member list is a single snapshot record.
+pub const MAX_PEER_URLS_BYTES: usize = 1 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct MemberEntry {
+    /// Peer URLs in display order.
+    pub peer_urls: Vec<String>,
+    /// Whether the member is a read replica, which receives the log but does not vote.
+    pub replica: bool,
+    /// Id of the data directory bound to the member; 0 if none is bound yet.
+    pub folder: u64,
+    /// Highest start epoch that the member has reported; 0 before its first start.
+    pub run: u64,
+}
+
+impl MemberEntry {
+    fn unstarted(peer_urls: Vec<String>, replica: bool) -> Self {
+        Self { peer_urls, replica, folder: 0, run: 0 }
+    }
+}
+
+crate::format::extendable!(MemberEntry);
+
+/// Reason for rejecting a membership change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MemberError {
+    #[error("a member with this id exists")]
+    IdExists,
+    #[error("another member has one of these peer URLs")]
+    UrlExists,
+    #[error("the peer URLs of all members take more than {} MiB", MAX_PEER_URLS_BYTES >> 20)]
+    TooLarge,
+    #[error("there is no such member")]
+    NoSuchMember,
+    /// The member was removed; ids are never used again.
+    #[error("the member was removed for good")]
+    Removed,
+    #[error("the member is a voter already")]
+    AlreadyVoter,
+    #[error("it is the last member that votes")]
+    LastVoter,
+    /// The member list no longer has the version that the caller expected.
+    #[error("the members have changed meanwhile")]
+    ListChanged,
+    /// The member is bound to a different data directory.
+    #[error("the member has run before with another data folder")]
+    OtherDataDir,
+}
+
+/// Current members and permanently removed member ids.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberList {
+    members: BTreeMap<u64, MemberEntry>,
+    removed: BTreeSet<u64>,
+    version: u64,
+    incarnation: u64,
+}
+
+impl MemberList {
+    pub fn members(&self) -> &BTreeMap<u64, MemberEntry> {
+        &self.members
+    }
+
+    pub fn get(&self, id: u64) -> Option<&MemberEntry> {
+        self.members.get(&id)
+    }
+
+    /// Whether any member was ever removed.
+    pub fn has_removed(&self) -> bool {
+        !self.removed.is_empty()
+    }
+
+    /// Whether `id` was a member and was removed.
+    pub fn is_removed(&self, id: u64) -> bool {
+        self.removed.contains(&id)
+    }
+
+    /// Returns a counter of membership changes, for use as a precondition.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Returns the random id of the cluster's bootstrap; 0 until it is recorded.
+    pub fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
+    /// Returns the data directory ids by member id, omitting members with no bound directory.
+    pub fn data_dir_ids(&self) -> BTreeMap<u64, u64> {
+        let introduced = self.members.iter().filter(|(_, seat)| seat.folder != 0);
+        introduced.map(|(id, seat)| (*id, seat.folder)).collect()
+    }
+
+    /// Fills an empty list with the initial members, or with the members of data that predates the list.
+    pub(in crate::keyspace) fn seed(&mut self, members: impl IntoIterator<Item = (u64, Vec<String>)>) {
+        assert!(self.members.is_empty(), "only an empty roster is seeded");
+        let seat = |(id, peer_urls)| (id, MemberEntry::unstarted(peer_urls, false));
+        self.members = members.into_iter().map(seat).collect();
+        self.version += 1;
+    }
+
+    pub(in crate::keyspace) fn add(
+        &mut self,
+        id: u64,
+        peer_urls: &[String],
+        replica: bool,
+    ) -> Result<(), MemberError> {
+        if self.removed.contains(&id) {
+            return Err(MemberError::Removed);
+        }
+        if self.members.contains_key(&id) {
+            return Err(MemberError::IdExists);
+        }
+        self.check_urls(id, peer_urls)?;
+        self.members.insert(id, MemberEntry::unstarted(peer_urls.to_vec(), replica));
+        self.version += 1;
+        Ok(())
+    }
+
+    pub(in crate::keyspace) fn update(&mut self, id: u64, peer_urls: &[String]) -> Result<(), MemberError> {
+        self.require_member(id)?;
+        self.check_urls(id, peer_urls)?;
+        if let Some(seat) = self.members.get_mut(&id) {
+            seat.peer_urls = peer_urls.to_vec();
+        }
+        self.version += 1;
+        Ok(())
+    }
+
+    /// Removes `id` permanently. If `seen` is set, the list must still have that version.
+    pub(in crate::keyspace) fn remove(&mut self, id: u64, seen: Option<u64>) -> Result<(), MemberError> {
+        self.require_member(id)?;
+        if seen.is_some_and(|seen| seen != self.version) {
+            return Err(MemberError::ListChanged);
+        }
+        if !self.members.iter().any(|(other, seat)| *other != id && !seat.replica) {
+            return Err(MemberError::LastVoter);
+        }
+        self.members.remove(&id);
+        self.removed.insert(id);
+        self.version += 1;
+        Ok(())
+    }
+
+    pub(in crate::keyspace) fn promote(&mut self, id: u64) -> Result<(), MemberError> {
+        self.require_member(id)?;
+        match self.members.get_mut(&id) {
+            Some(seat) if seat.replica => seat.replica = false,
+            _ => return Err(MemberError::AlreadyVoter),
+        }
+        self.version += 1;
+        Ok(())
+    }
+
+    /// Makes `id` the only member and a voter, even if it was a read replica or removed. Returns the ids of the other
+    /// members.
+    pub(in crate::keyspace) fn keep_only(&mut self, id: u64, peer_urls: &[String]) -> Vec<u64> {
+        let gone: Vec<u64> = self.members.keys().copied().filter(|other| *other != id).collect();
+        self.removed.extend(&gone);
+        self.removed.remove(&id);
+        self.members = BTreeMap::from([(id, MemberEntry::unstarted(peer_urls.to_vec(), false))]);
+        self.version += 1;
+        gone
+    }
+
+    /// Records a new bootstrap id and replaces all data directory bindings. Keeps the list version, because pending
+    /// membership changes stay valid.
+    pub(in crate::keyspace) fn record_bootstrap(&mut self, incarnation: u64, folders: &BTreeMap<u64, u64>) {
+        self.incarnation = incarnation;
+        for (id, seat) in &mut self.members {
+            let folder = folders.get(id).copied().unwrap_or_default();
+            if seat.folder != folder {
+                (seat.folder, seat.run) = (folder, 0);
+            }
+        }
+    }
+
+    /// Binds a member to a data directory and records its start epoch. The first binding holds until the member is
+    /// removed.
+    pub(in crate::keyspace) fn bind_data_dir(
+        &mut self,
+        id: u64,
+        folder: u64,
+        run: u64,
+    ) -> Result<(), MemberError> {
+        self.require_member(id)?;
+        match self.members.get_mut(&id) {
+            Some(seat) if seat.folder == 0 || seat.folder == folder => {
+                (seat.folder, seat.run) = (folder, seat.run.max(run));
+                Ok(())
+            }
+            _ => Err(MemberError::OtherDataDir),
+        }
+    }
+
+    fn require_member(&self, id: u64) -> Result<(), MemberError> {
+        if self.removed.contains(&id) {
+            return Err(MemberError::Removed);
+        }
+        if self.members.contains_key(&id) { Ok(()) } else { Err(MemberError::NoSuchMember) }
+    }
+
+    fn check_urls(&self, id: u64, peer_urls: &[String]) -> Result<(), MemberError> {
+        let others = self.members.iter().filter(|(other, _)| **other != id);
+        let mut others = others.flat_map(|(_, seat)| &seat.peer_urls);
+        if others.clone().chain(peer_urls).map(String::len).sum::<usize>() > MAX_PEER_URLS_BYTES {
+            return Err(MemberError::TooLarge);
+        }
+        if others.any(|url| peer_urls.contains(url)) { Err(MemberError::UrlExists) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn urls(n: u64) -> Vec<String> {
+        vec![format!("http://10.0.0.{n}:2380")]
+    }
+
+    fn two() -> MemberList {
+        let mut roster = MemberList::default();
+        roster.seed([(1, urls(1)), (2, urls(2))]);
+        roster
+    }
+
+    #[test]
+    fn an_id_is_used_once_for_ever() {
+        let mut roster = two();
+        assert_eq!(roster.add(2, &urls(9), false), Err(MemberError::IdExists));
+        roster.remove(2, None).unwrap();
+        assert!(roster.is_removed(2) && roster.get(2).is_none());
+        assert_eq!(roster.add(2, &urls(9), false), Err(MemberError::Removed));
+        assert_eq!(roster.remove(2, None), Err(MemberError::Removed));
+        assert_eq!(roster.update(2, &urls(9)), Err(MemberError::Removed));
+        assert_eq!(roster.remove(7, None), Err(MemberError::NoSuchMember));
+    }
+
+    #[test]
+    fn a_url_belongs_to_one_member() {
+        let mut roster = two();
+        assert_eq!(roster.add(3, &urls(1), false), Err(MemberError::UrlExists));
+        assert_eq!(roster.update(2, &urls(1)), Err(MemberError::UrlExists));
+        roster.update(2, &urls(2)).unwrap();
+        roster.remove(1, None).unwrap();
+        roster.add(3, &urls(1), false).unwrap();
+    }
+
+    #[test]
+    fn the_urls_of_all_members_fit_into_a_record() {
+        let mut roster = two();
+        let long = |id: u64| vec![format!("http://{}{id}", "x".repeat(MAX_PEER_URLS_BYTES / 3))];
+        roster.add(3, &long(3), false).unwrap();
+        roster.update(2, &long(2)).unwrap();
+        let before = roster.clone();
+        assert_eq!(roster.add(4, &long(4), true), Err(MemberError::TooLarge));
+        assert_eq!(roster.update(1, &long(1)), Err(MemberError::TooLarge));
+        assert_eq!(roster, before);
+        roster.update(2, &urls(2)).unwrap();
+        roster.add(4, &long(4), true).unwrap();
+    }
+
+    #[test]
+    fn somebody_must_be_left_who_votes() {
+        let mut roster = two();
+        roster.add(3, &urls(3), true).unwrap();
+        roster.remove(1, None).unwrap();
+        assert_eq!(roster.remove(2, None), Err(MemberError::LastVoter));
+        roster.promote(3).unwrap();
+        assert_eq!(roster.promote(3), Err(MemberError::AlreadyVoter));
+        roster.remove(2, None).unwrap();
+        assert_eq!(roster.members().len(), 1);
+    }
+
+    #[test]
+    fn a_removal_that_rests_on_an_older_list_is_refused() {
+        let mut roster = two();
+        roster.add(3, &urls(3), false).unwrap();
+        let seen = roster.version();
+        roster.remove(1, Some(seen)).unwrap();
+        assert_eq!(roster.remove(2, Some(seen)), Err(MemberError::ListChanged));
+        assert!(roster.get(2).is_some());
+    }
+
+    #[test]
+    fn a_member_is_introduced_once_and_with_another_folder_only_after_it_was_removed_and_added() {
+        let mut roster = two();
+        roster.record_bootstrap(77, &BTreeMap::from([(1, 11)]));
+        assert_eq!((roster.incarnation(), roster.data_dir_ids()), (77, BTreeMap::from([(1, 11)])));
+        roster.bind_data_dir(2, 22, 5).unwrap();
+        roster.bind_data_dir(2, 22, 9).unwrap();
+        roster.bind_data_dir(2, 22, 7).unwrap();
+        assert_eq!(
+            roster.get(2).map(|seat| (seat.folder, seat.run)),
+            Some((22, 9)),
+            "said late, it counts for nothing"
+        );
+        assert_eq!(roster.bind_data_dir(2, 23, 10), Err(MemberError::OtherDataDir));
+        assert_eq!(roster.bind_data_dir(1, 12, 1), Err(MemberError::OtherDataDir));
+        roster.remove(2, None).unwrap();
+        assert_eq!(roster.bind_data_dir(2, 22, 10), Err(MemberError::Removed));
+        assert_eq!(roster.bind_data_dir(3, 23, 10), Err(MemberError::NoSuchMember));
+        roster.add(3, &urls(2), false).unwrap();
+        roster.bind_data_dir(3, 23, 10).unwrap();
+    }
+
+    #[test]
+    fn a_founding_anew_forgets_the_folders_of_the_one_before() {
+        let mut roster = two();
+        roster.record_bootstrap(77, &BTreeMap::from([(1, 11), (2, 22)]));
+        roster.bind_data_dir(1, 11, 4).unwrap();
+        roster.keep_only(1, &urls(1));
+        roster.record_bootstrap(78, &BTreeMap::from([(1, 11)]));
+        assert_eq!(roster.get(1).map(|seat| (seat.folder, seat.run)), Some((11, 0)));
+        assert_eq!(roster.incarnation(), 78);
+    }
+
+    #[test]
+    fn the_one_that_is_kept_votes_even_if_it_was_removed() {
+        let mut roster = two();
+        roster.remove(2, None).unwrap();
+        assert_eq!(roster.keep_only(2, &urls(2)), [1]);
+        assert!(!roster.is_removed(2) && roster.is_removed(1));
+        assert_eq!(roster.members().len(), 1);
+    }
+}

@@ -1,0 +1,182 @@
+//! Cheap point-in-time copies of the keyspace, and their conversion to and from records.
+
+use std::sync::Arc;
+
+use super::auth::AuthState;
+use super::backup::BackupError;
+use super::backup::StagedRestore;
+use super::{
+    Blob, History, HistoryLimits, HistoryState, Key, KeyTree, Keyspace, KeyspaceRecord, MemberAttributeMap,
+    MemberList, OperationCounters, StagingHeader, TreeNode,
+};
+use crate::clock::Stamp;
+use crate::format;
+use crate::format::Version;
+
+/// An immutable copy of the keyspace that shares unchanged data with the live one.
+#[derive(Clone, Debug)]
+pub struct KeyspaceSnapshot {
+    tree: KeyTree,
+    history: History,
+    members: MemberAttributeMap,
+    auth: Arc<AuthState>,
+    counters: OperationCounters,
+    roster: MemberList,
+    index: u64,
+    now: Stamp,
+    past: HistoryState,
+    version: Version,
+    staging: Option<(StagingHeader, Option<Box<KeyspaceSnapshot>>)>,
+}
+
+impl KeyspaceSnapshot {
+    /// Returns the records of a Raft snapshot: the head, nodes in tree order, auth, events from the oldest, then the
+    /// remaining state.
+    pub fn records(&self) -> impl Iterator<Item = KeyspaceRecord> {
+        let past =
+            Some(KeyspaceRecord::Past(self.past.clone())).filter(|_| self.past != HistoryState::default());
+        let staging = self.staging.iter().flat_map(|(head, frozen)| {
+            let head = KeyspaceRecord::Staging(head.clone());
+            let keys = frozen.iter().flat_map(|frozen| frozen.state_records(frozen.now));
+            std::iter::once(head).chain(keys.map(|record| KeyspaceRecord::Staged(encode(&record))))
+        });
+        self.state_records(self.now)
+            .chain(past)
+            .chain(self.history.iter().map(|event| KeyspaceRecord::Event(event.clone())))
+            .chain(std::iter::once(KeyspaceRecord::Counters(self.counters)))
+            .chain(std::iter::once(KeyspaceRecord::Roster(self.roster.clone())))
+            .chain(std::iter::once(KeyspaceRecord::Version(self.version)))
+            .chain(staging)
+    }
+
+    /// Returns the records of a backup taken at cluster time `clock`: only the head, nodes and auth.
+    pub fn backup(&self, clock: i64) -> impl Iterator<Item = KeyspaceRecord> {
+        self.state_records(Stamp { clock: clock.max(self.now.clock), wall: self.now.wall })
+    }
+
+    /// Returns the version needed to read the records.
+    pub fn version(&self) -> Version {
+        self.version
+    }
+
+    /// Drops the oldest events until the rest fit in about `bytes`. A keyspace loaded from this snapshot reports them as
+    /// cleared.
+    pub fn shorten_history(&mut self, bytes: u64) {
+        self.history.shorten(bytes);
+        self.past.cleared = self.history.dropped();
+    }
+
+    pub fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// Returns the empty directories without a TTL directly below `path`. Does not traverse the non-empty ones.
+    pub fn empty_directories<'a>(&'a self, path: &'a str) -> impl Iterator<Item = Key> + use<'a> {
+        let path = path.as_bytes();
+        let next = move |node: &&'a Arc<TreeNode>| {
+            self.tree.following(node.key.as_bytes(), true).next().filter(move |next| next.key.is_below(path))
+        };
+        let folders = std::iter::successors(self.tree.below(path).next(), next);
+        let is_empty = |node: &&Arc<TreeNode>| {
+            node.is_dir() && node.deadline.is_none() && !self.tree.has_children(node.key.as_bytes())
+        };
+        folders.filter(is_empty).map(|node| node.key.clone())
+    }
+
+    /// Returns the head, node and auth records.
+    fn state_records(&self, now: Stamp) -> impl Iterator<Item = KeyspaceRecord> {
+        let head = KeyspaceRecord::Head { index: self.index, now, members: self.members.clone() };
+        std::iter::once(head)
+            .chain(self.tree.iter().map(|node| KeyspaceRecord::Node(node.clone())))
+            .chain(self.auth.is_initialized().then(|| KeyspaceRecord::Auth(self.auth.clone())))
+    }
+}
+
+impl Keyspace {
+    pub fn snapshot(&self) -> KeyspaceSnapshot {
+        KeyspaceSnapshot {
+            history: self.history.clone(),
+            past: HistoryState {
+                cleared: self.history.dropped(),
+                restored: self.restored,
+                base: self.ttl_base,
+            },
+            staging: self
+                .staging
+                .as_ref()
+                .map(|staging| (staging.head.clone(), staged(staging).map(Box::new))),
+            ..self.snapshot_keys()
+        }
+    }
+
+    /// Takes a snapshot for a [backup](KeyspaceSnapshot::backup). Omits the history and any staged restore, to avoid
+    /// pinning their memory.
+    pub fn snapshot_keys(&self) -> KeyspaceSnapshot {
+        KeyspaceSnapshot {
+            tree: self.tree.clone(),
+            history: History::new(HistoryLimits::from(0)),
+            members: self.members.clone(),
+            auth: self.auth.clone(),
+            counters: self.counters,
+            roster: self.member_list.clone(),
+            index: self.index,
+            now: self.now,
+            past: HistoryState::default(),
+            version: self.version,
+            staging: None,
+        }
+    }
+
+    /// Loads the next snapshot record into a keyspace created by [`Keyspace::new`].
+    ///
+    /// # Errors
+    /// A staged record is invalid, or events are out of order.
+    pub fn restore(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
+        match record {
+            KeyspaceRecord::Head { index, now, members } => {
+                self.index = index;
+                self.now = now;
+                self.members = members;
+            }
+            KeyspaceRecord::Roster(roster) => self.member_list = roster,
+            KeyspaceRecord::Node(node) => {
+                self.deadlines.insert(&node);
+                self.tree.insert(node);
+            }
+            KeyspaceRecord::Event(event) => {
+                if event.index > self.index || event.index <= self.history.newest() {
+                    return Err(BackupError::Damaged { what: "its changes are not in order".into() });
+                }
+                if event.index >= self.history.oldest(self.index) {
+                    self.history.push(event);
+                }
+            }
+            KeyspaceRecord::Auth(auth) => self.auth = auth,
+            KeyspaceRecord::Counters(counters) => self.counters = counters,
+            KeyspaceRecord::Past(HistoryState { cleared, restored, base }) => {
+                self.history.clear(cleared);
+                self.restored = restored;
+                self.ttl_base = base;
+            }
+            KeyspaceRecord::Staging(head) => self.staging = Some(StagedRestore::new(head)),
+            KeyspaceRecord::Staged(bytes) => {
+                let damaged = |what: &dyn std::fmt::Display| BackupError::Damaged { what: what.to_string() };
+                let record = format::decode(&bytes).map_err(|e| damaged(&e))?;
+                let staging = self.staging.as_mut().ok_or_else(|| damaged(&"nothing is staged"))?;
+                staging.add_record(record)?;
+            }
+            KeyspaceRecord::Version(version) => self.version = version,
+        }
+        Ok(())
+    }
+}
+
+/// Takes a snapshot of the staged keys; `None` if no record is staged yet.
+fn staged(staging: &StagedRestore) -> Option<KeyspaceSnapshot> {
+    staging.validator.index().map(|_| staging.keyspace.snapshot())
+}
+
+/// Encodes a staged record. Cannot fail, because the record was decoded from the log.
+fn encode(record: &KeyspaceRecord) -> Blob {
+    format::encode(record).unwrap_or_default().into()
+}

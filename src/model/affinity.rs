@@ -1,0 +1,153 @@
+//! Placement preferences in `[X-Muster]`: `MaxPerMachine=`, `Spread=`, `Prefer=` and `Avoid=`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+const DEFAULT_WEIGHT: i64 = 10;
+/// Larger than the number of units on any machine.
+const MAX_WEIGHT: i64 = 100_000;
+
+/// Criteria for choosing among eligible machines.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Affinity {
+    /// Maximum number of instances of the template on one machine.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_per_machine: Option<u32>,
+    /// Metadata keys across whose values instances are spread evenly, the most important first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub spread: Vec<String>,
+    /// `Prefer=` and `Avoid=` rules.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub wishes: Vec<AffinityRule>,
+}
+
+/// Ranks a machine with the metadata `key=value` as if it ran `weight` fewer units.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AffinityRule {
+    pub key: String,
+    pub value: String,
+    /// Positive for `Prefer=`, negative for `Avoid=`.
+    pub weight: i64,
+}
+
+impl Affinity {
+    pub const OPTIONS: [&'static str; 4] = ["MaxPerMachine", "Spread", "Prefer", "Avoid"];
+
+    /// Returns whether no affinity option is set.
+    pub fn is_none(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Applies one of [`Self::OPTIONS`]. An empty value resets the option. Errors are human-readable.
+    pub fn set_option(&mut self, option: &str, value: &str) -> Result<(), String> {
+        match (option, value) {
+            ("MaxPerMachine", "") => self.max_per_machine = None,
+            ("MaxPerMachine", _) => {
+                let count = value.parse().ok().filter(|count| *count > 0);
+                self.max_per_machine = Some(count.ok_or("expected a number from 1 on")?);
+            }
+            ("Spread", "") => self.spread.clear(),
+            ("Spread", key) if is_key(key) => self.spread.push(key.into()),
+            ("Spread", _) => return Err("expected a key of machines' metadata, such as rack".into()),
+            ("Prefer", "") => self.wishes.retain(|wish| wish.weight < 0),
+            ("Avoid", "") => self.wishes.retain(|wish| wish.weight > 0),
+            _ => {
+                let AffinityRule { key, value, weight } = parse_rule(value)?;
+                let weight = if option == "Avoid" { -weight } else { weight };
+                self.wishes.push(AffinityRule { key, value, weight });
+            }
+        }
+        Ok(())
+    }
+
+    /// Formats the options as unit file lines.
+    pub fn lines(&self) -> Vec<String> {
+        let most = self.max_per_machine.map(|count| format!("MaxPerMachine={count}"));
+        let spread = self.spread.iter().map(|key| format!("Spread={key}"));
+        let wishes = self.wishes.iter().map(|AffinityRule { key, value, weight }| {
+            let option = if *weight < 0 { "Avoid" } else { "Prefer" };
+            format!("{option}={key}={value}:{}", weight.abs())
+        });
+        most.into_iter().chain(spread).chain(wishes).collect()
+    }
+
+    /// Returns the amount to add to a machine's unit count when ranking it; negative for preferred machines.
+    pub fn penalty(&self, metadata: &BTreeMap<String, String>) -> i64 {
+        let fits = |wish: &&AffinityRule| metadata.get(&wish.key) == Some(&wish.value);
+        -self.wishes.iter().filter(fits).map(|wish| wish.weight).sum::<i64>()
+    }
+}
+
+fn is_key(text: &str) -> bool {
+    !text.is_empty() && !text.contains(['=', ':', ' '])
+}
+
+/// Parses `KEY=VALUE` or `KEY=VALUE:WEIGHT`.
+fn parse_rule(text: &str) -> Result<AffinityRule, String> {
+    let expected = || format!("expected KEY=VALUE or KEY=VALUE:WEIGHT, the weight from 1 to {MAX_WEIGHT}");
+    let (key, rest) = text.split_once('=').filter(|(key, _)| is_key(key)).ok_or_else(expected)?;
+    let (value, weight) = match rest.rsplit_once(':') {
+        Some((value, weight)) => (value, weight.parse().map_err(|_| expected())?),
+        None => (rest, DEFAULT_WEIGHT),
+    };
+    if value.is_empty() || value.contains('=') || !(1..=MAX_WEIGHT).contains(&weight) {
+        return Err(expected());
+    }
+    Ok(AffinityRule { key: key.into(), value: value.into(), weight })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn taste(lines: &[&str]) -> Result<Affinity, String> {
+        let mut taste = Affinity::default();
+        for line in lines {
+            let (option, value) = line.split_once('=').unwrap();
+            taste.set_option(option, value)?;
+        }
+        Ok(taste)
+    }
+
+    #[test]
+    fn what_was_read_can_be_told_again_and_taken_back() {
+        let lines =
+            ["MaxPerMachine=2", "Spread=zone", "Spread=rack", "Prefer=disk=ssd:5", "Avoid=spot=yes:20"];
+        let all = taste(&lines).unwrap();
+        assert_eq!(all.lines(), lines);
+        assert_eq!(taste(&["Prefer=a=b"]).unwrap().lines(), ["Prefer=a=b:10"]);
+        let back = [&lines[..], &["MaxPerMachine=", "Spread=", "Prefer="]].concat();
+        assert_eq!(taste(&back).unwrap().lines(), ["Avoid=spot=yes:20"]);
+    }
+
+    #[test]
+    fn wishes_add_up_as_units() {
+        let taste = taste(&["Prefer=disk=ssd:5", "Avoid=spot=yes:20"]).unwrap();
+        let on = |pairs: &[(&str, &str)]| {
+            taste.penalty(&pairs.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect())
+        };
+        assert_eq!(on(&[]), 0);
+        assert_eq!(on(&[("disk", "ssd")]), -5);
+        assert_eq!(on(&[("disk", "ssd"), ("spot", "yes")]), 15);
+    }
+
+    #[test]
+    fn nonsense_is_refused() {
+        for bad in [
+            "MaxPerMachine=0",
+            "MaxPerMachine=x",
+            "Spread=a=b",
+            "Prefer=rack",
+            "Prefer==7",
+            "Prefer=rack=",
+            "Prefer=rack=7:0",
+            "Prefer=rack=7:x",
+            "Avoid=rack=7:-1",
+            "Avoid=rack=7=8",
+        ] {
+            assert!(taste(&[bad]).is_err(), "{bad}");
+        }
+    }
+}

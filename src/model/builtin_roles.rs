@@ -1,0 +1,298 @@
+//! Muster's built-in roles. They grant exactly the keys that the daemons and commands use, so any newly used key must be
+//! added here.
+//!
+//! A trailing `*` matches a key prefix and is required to read or watch a whole directory. A `*` component in the middle
+//! matches any one name, but only below `/muster/`.
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ASSIGNMENTS, AUTHORITY, BALANCE, BALANCE_REQUEST, CERTIFICATES, ENGINE_LEASE, HEARTBEATS, LEASE_GUARDS,
+    LOCKSMITH_DIR, MACHINE_SETTINGS, MACHINES, REBOOT, REFUSED_MACHINES, REVOCATIONS, SCHEDULE, UNIT_FILES,
+    UNITS,
+};
+use crate::ids::MachineId;
+use crate::model::budget::BUDGETS;
+use crate::model::run::RUNS;
+
+/// Prefix of a machine's user and role name, followed by the machine id.
+pub const MACHINE_USER_PREFIX: &str = "machine:";
+
+/// Prefix of a store node's user name, followed by the machine id.
+pub const STORE_USER_PREFIX: &str = "store:";
+
+/// The store's predefined role with full access.
+pub const ROOT: &str = "root";
+
+/// Role for managing units and reboots. A cluster with a built-in CA also has a user of this name.
+pub const OPERATOR: &str = "operator";
+
+/// Name of the read-only role and its user.
+pub const VIEWER: &str = "viewer";
+
+/// Header with which a root client impersonates a user. Agents set it for callers that present a certificate.
+pub const ON_BEHALF_OF_HEADER: &str = "muster-on-behalf-of";
+
+/// A user's access to a unit record: the response to `GET /muster/v1/rights?user=ann&unit=web.service`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitPermissions {
+    pub read: bool,
+    pub write: bool,
+}
+
+/// Key patterns that a role may read and write.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RolePermissions {
+    pub read: Vec<String>,
+    pub write: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BuiltinRole {
+    pub name: String,
+    pub permissions: RolePermissions,
+}
+
+impl RolePermissions {
+    /// Returns the patterns that are not in `others`.
+    pub fn without(&self, others: &Self) -> Self {
+        let rest = |mine: &[String], others: &[String]| {
+            mine.iter().filter(|pattern| !others.contains(pattern)).cloned().collect()
+        };
+        Self { read: rest(&self.read, &others.read), write: rest(&self.write, &others.write) }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.read.is_empty() && self.write.is_empty()
+    }
+}
+
+impl BuiltinRole {
+    fn new(
+        name: impl Into<String>,
+        read: impl IntoIterator<Item = String>,
+        write: impl IntoIterator<Item = String>,
+    ) -> Self {
+        let rights = RolePermissions { read: read.into_iter().collect(), write: write.into_iter().collect() };
+        Self { name: name.into(), permissions: rights }
+    }
+}
+
+/// Returns the name of a machine's user, which is also the name of its own role.
+pub fn machine_user_name(id: &MachineId) -> String {
+    format!("{MACHINE_USER_PREFIX}{id}")
+}
+
+pub fn store_user_name(id: &MachineId) -> String {
+    format!("{STORE_USER_PREFIX}{id}")
+}
+
+pub fn parse_machine_user(name: &str) -> Option<MachineId> {
+    name.strip_prefix(MACHINE_USER_PREFIX)?.parse().ok()
+}
+
+/// Returns the machine id in the user name of a machine or a store node.
+pub fn parse_machine_or_store_user(name: &str) -> Option<MachineId> {
+    parse_machine_user(name).or_else(|| name.strip_prefix(STORE_USER_PREFIX)?.parse().ok())
+}
+
+pub fn roles_of_machine(id: &MachineId) -> [String; 2] {
+    ["machine".into(), machine_user_name(id)]
+}
+
+/// Returns the roles `machine`, `operator` and `viewer`.
+pub fn shared_roles() -> [BuiltinRole; 3] {
+    [all_machines_role(), operator_role(), viewer_role()]
+}
+
+/// Returns the role of anonymous clients, which has no permissions.
+pub fn guest_role() -> BuiltinRole {
+    BuiltinRole::new("guest", [], [])
+}
+
+/// Returns the role common to all machines. It includes the engine's keys, because any machine may run the engine.
+fn all_machines_role() -> BuiltinRole {
+    let read = [
+        MACHINES,
+        MACHINE_SETTINGS,
+        UNITS,
+        SCHEDULE,
+        ASSIGNMENTS,
+        LEASE_GUARDS,
+        BALANCE,
+        REBOOT,
+        BUDGETS,
+        HEARTBEATS,
+        RUNS,
+        // Agents enforce the same revocations as the store.
+        REVOCATIONS,
+    ]
+    .map(subtree);
+    // Machines cannot write run records, so one compromised machine cannot run commands on the others.
+    let runs = ["given-up/*", "obstacle"].map(|what| format!("{RUNS}/*/{what}"));
+    // Machines watch the CA record to notice a rotation at once.
+    let more = [below(UNIT_FILES), ENGINE_LEASE.into(), AUTHORITY.into(), subtree(LOCKSMITH_DIR)];
+    BuiltinRole::new(
+        "machine",
+        read.into_iter().chain(more),
+        [below(SCHEDULE), below(ASSIGNMENTS), below(BUDGETS), BALANCE_REQUEST.into(), ENGINE_LEASE.into()]
+            .into_iter()
+            .chain(runs)
+            .chain(reboot_locks()),
+    )
+}
+
+/// Returns the role that may write one machine's own keys.
+pub fn machine_role(id: &MachineId) -> BuiltinRole {
+    let reboots =
+        ["holders", "requests", "answered", "members"].map(|what| format!("{REBOOT}/*/{what}/{id}"));
+    let presence = [format!("{MACHINES}/{id}"), format!("{MACHINES}/{id}/*")];
+    let more = [
+        format!("{REFUSED_MACHINES}/{id}/*"),
+        format!("{HEARTBEATS}/*/{id}"),
+        format!("{LEASE_GUARDS}/{id}"),
+        format!("{RUNS}/*/machines/{id}"),
+    ];
+    // Read access comes from the role common to all machines.
+    BuiltinRole::new(machine_user_name(id), [], presence.into_iter().chain(more).chain(reboots))
+}
+
+fn operator_role() -> BuiltinRole {
+    let own = [
+        below(UNITS),
+        below(UNIT_FILES),
+        below(MACHINE_SETTINGS),
+        below(BUDGETS),
+        below(RUNS),
+        BALANCE_REQUEST.into(),
+        format!("{REBOOT}/*/requests/*"),
+        format!("{REBOOT}/*/share"),
+        format!("{REBOOT}/*/pause"),
+        format!("{REBOOT}/*/pauses/*"),
+        // Lets operators clear the reboot records of machines that will not return.
+        format!("{REBOOT}/*/holders/*"),
+    ];
+    BuiltinRole::new(OPERATOR, viewer_role().permissions.read, own.into_iter().chain(reboot_locks()))
+}
+
+fn viewer_role() -> BuiltinRole {
+    let whole = [
+        MACHINES,
+        MACHINE_SETTINGS,
+        REFUSED_MACHINES,
+        UNITS,
+        SCHEDULE,
+        ASSIGNMENTS,
+        LEASE_GUARDS,
+        BALANCE,
+        HEARTBEATS,
+        REBOOT,
+        BUDGETS,
+        CERTIFICATES,
+        RUNS,
+    ]
+    .map(subtree);
+    let more = [below(UNIT_FILES), ENGINE_LEASE.into()];
+    BuiltinRole::new(VIEWER, whole.into_iter().chain(more).chain(reboot_locks()), [])
+}
+
+/// Returns the patterns for locksmith's semaphores.
+fn reboot_locks() -> [String; 2] {
+    [format!("{LOCKSMITH_DIR}/semaphore"), format!("{LOCKSMITH_DIR}/groups/*")]
+}
+
+/// Returns a pattern for a directory and its contents, as recursive reads and watches require.
+fn subtree(directory: &str) -> String {
+    format!("{directory}*")
+}
+
+/// Returns a pattern for the contents of a directory.
+fn below(directory: &str) -> String {
+    format!("{directory}/*")
+}
+
+/// Returns a human-readable description of a built-in role.
+pub fn purpose(role: &str) -> Option<String> {
+    let known = match role {
+        "root" => "may do everything",
+        "guest" => "whoever does not say who they are",
+        "machine" => "what the agent and rebootd of every machine need",
+        "operator" => "people who start units, reboot machines and change settings",
+        "viewer" => "people and programs that only look",
+        _ => return parse_machine_user(role).map(|id| format!("what is machine {id}'s own")),
+    };
+    Some(known.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model;
+    use crate::model::reboot::RebootGroup;
+
+    fn id() -> MachineId {
+        "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap()
+    }
+
+    #[test]
+    fn names_of_machines_users_lead_back_to_the_machine() {
+        assert_eq!(machine_user_name(&id()), "machine:8cd4acaff41c4de68c0a81e5d0070daa");
+        assert_eq!(parse_machine_user(&machine_user_name(&id())), Some(id()));
+        assert_eq!(store_user_name(&id()), "store:8cd4acaff41c4de68c0a81e5d0070daa");
+        for other in ["machine", "machine:", "machine:a/b", "store:8cd4", "operator"] {
+            assert_eq!(parse_machine_user(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn a_machines_own_role_names_it_in_every_pattern() {
+        let RolePermissions { read, write } = machine_role(&id()).permissions;
+        assert!(read.iter().chain(&write).all(|pattern| pattern.contains(id().as_str())));
+        let exact = [
+            model::machine_dir(&id()),
+            model::heartbeat_record::heartbeat_key(&"web".parse().unwrap(), &id()).replace("/web/", "/*/"),
+            RebootGroup::default().record_key(&id()).replace("/default/", "/*/"),
+        ];
+        for key in exact {
+            assert!(write.contains(&key), "{key}: {write:?}");
+        }
+    }
+
+    #[test]
+    fn no_pattern_is_named_twice_or_covered_by_another() {
+        for role in shared_roles().into_iter().chain([machine_role(&id())]) {
+            for list in [&role.permissions.read, &role.permissions.write] {
+                for (place, pattern) in list.iter().enumerate() {
+                    let others = list.iter().enumerate().filter(|(other, _)| *other != place);
+                    let covered = others.filter_map(|(_, other)| other.strip_suffix('*'));
+                    assert!(
+                        covered.clone().all(|begin| !pattern.starts_with(begin)),
+                        "{}: {pattern}",
+                        role.name
+                    );
+                    assert_eq!(list.iter().filter(|other| *other == pattern).count(), 1, "{pattern}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn every_role_says_what_it_is_for_and_others_are_unknown() {
+        for role in shared_roles().into_iter().chain([machine_role(&id()), guest_role()]) {
+            assert!(purpose(&role.name).is_some(), "{}", role.name);
+        }
+        assert!(purpose(ROOT).is_some());
+        assert_eq!(purpose("somebody's"), None);
+    }
+
+    #[test]
+    fn a_difference_of_rights_is_taken_list_by_list() {
+        let rights = |read: &[&str], write: &[&str]| {
+            let texts = |list: &[&str]| list.iter().map(|text| text.to_string()).collect();
+            RolePermissions { read: texts(read), write: texts(write) }
+        };
+        let rest = rights(&["/a", "/b"], &["/a"]).without(&rights(&["/a"], &["/b"]));
+        assert_eq!(rest, rights(&["/b"], &["/a"]));
+        assert!(rights(&["/a"], &[]).without(&rights(&["/a"], &[])).is_empty());
+    }
+}

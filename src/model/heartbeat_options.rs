@@ -1,0 +1,196 @@
+//! `Heartbeat=`, `HealthCheck=` and related options of `[X-Muster]`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use url::Url;
+
+use super::heartbeat_record::{ServiceInfo, validate_tag};
+use super::options::{HEARTBEAT_OPTIONS, MUSTER_SECTION, ON_HEARTBEAT_LOST, expand_specifiers};
+use super::partition;
+use super::unitfile::{self, UnitFileEntry, UnitFileError};
+use crate::ids::UnitName;
+
+/// A check that must pass in addition to the unit being active.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HealthCheck {
+    /// The service feeds systemd's watchdog (`WATCHDOG=1` of sd_notify(3)) as often as its `WatchdogSec=` says.
+    Watchdog,
+    /// A TCP connection to this host and port succeeds.
+    Tcp(String, u16),
+    /// A `GET` of this URL is answered with a status from 200 to 399.
+    Http(Url),
+    /// This command exits with status 0. The program is an absolute path and runs without a shell.
+    Command(Vec<String>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "\"{0}\" is no check: expected watchdog, tcp:PORT, tcp:HOST:PORT, http://…, or /program with its arguments"
+)]
+pub struct ParseHealthCheckError(String);
+
+impl FromStr for HealthCheck {
+    type Err = ParseHealthCheckError;
+
+    fn from_str(text: &str) -> Result<Self, ParseHealthCheckError> {
+        let bad = || ParseHealthCheckError(text.into());
+        if text == "watchdog" {
+            return Ok(Self::Watchdog);
+        }
+        if text.starts_with('/') {
+            return Ok(Self::Command(text.split_whitespace().map(Into::into).collect()));
+        }
+        if let Some(place) = text.strip_prefix("tcp:") {
+            let (host, port) = place.rsplit_once(':').unwrap_or(("127.0.0.1", place));
+            let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(bad)?;
+            let host = host.trim_matches(['[', ']']);
+            return if host.is_empty() { Err(bad()) } else { Ok(Self::Tcp(host.into(), port)) };
+        }
+        let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        url.map(Self::Http).ok_or_else(bad)
+    }
+}
+
+impl fmt::Display for HealthCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Watchdog => f.write_str("the watchdog"),
+            Self::Tcp(host, port) => write!(f, "{host}:{port}"),
+            Self::Http(url) => write!(f, "{url}"),
+            Self::Command(words) => f.write_str(&words.join(" ")),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HeartbeatOptions {
+    pub service_info: ServiceInfo,
+    /// Seconds without a heartbeat after which the unit counts as lost. With `None`, the heartbeat expires with the
+    /// machine's presence.
+    pub ttl: Option<u64>,
+    pub checks: Vec<HealthCheck>,
+}
+
+/// Parses the heartbeat options of a unit file. Returns `None` if the unit has no heartbeat.
+pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOptions>, UnitFileError> {
+    let entries = unitfile::parse(text)?;
+    let is_own = |key: &str| HEARTBEAT_OPTIONS.contains(&key) || key == ON_HEARTBEAT_LOST;
+    let own = entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION && is_own(&entry.key));
+    let refuse = |entry: &UnitFileEntry, problem: String| UnitFileError::Value {
+        line: entry.line,
+        key: entry.key.clone(),
+        value: entry.value.clone(),
+        problem,
+    };
+    let (mut wish, mut beats, mut companion) = (HeartbeatOptions::default(), None, None);
+    for entry in own {
+        let value = expand_specifiers(unit, &entry.value);
+        // A template's value with `%i` can be validated only for an instance.
+        let is_open = unit.is_template() && entry.value.contains("%i");
+        if entry.key == "Heartbeat" && is_open {
+            beats = Some(true);
+            continue;
+        }
+        if entry.key == "Heartbeat" {
+            beats = Some(unitfile::parse_bool(&value).unwrap_or(true));
+            wish.service_info.service = unitfile::parse_bool(&value).is_none().then_some(value);
+            if wish.service_info.service.as_deref().is_some_and(|name| !is_dns_label(name)) {
+                return Err(refuse(entry, "expected yes, no, or a name of letters, digits and -".into()));
+            }
+            continue;
+        }
+        companion.get_or_insert(entry);
+        // `UnitOptions` parses `OnHeartbeatLost=`.
+        if entry.key == ON_HEARTBEAT_LOST || is_open {
+            continue;
+        }
+        set_option(&mut wish, &entry.key, &value).map_err(|problem| refuse(entry, problem))?;
+    }
+    match (beats, companion) {
+        (None, Some(entry)) => Err(refuse(entry, "needs Heartbeat=yes beside it".into())),
+        (Some(true), _) => Ok(Some(wish)),
+        _ => Ok(None),
+    }
+}
+
+fn set_option(wish: &mut HeartbeatOptions, key: &str, value: &str) -> Result<(), String> {
+    match key {
+        "HeartbeatTTL" => {
+            let span = partition::parse_time_span(value)
+                .filter(|span| span.as_secs() > 0 && span.subsec_nanos() == 0);
+            wish.ttl = Some(span.ok_or("expected whole seconds, at least 1")?.as_secs());
+        }
+        "Port" => {
+            let port = value.parse().ok().filter(|port| *port > 0);
+            wish.service_info.port = Some(port.ok_or("expected a port from 1 to 65535")?);
+        }
+        "Tag" => {
+            value.split_whitespace().try_for_each(validate_tag)?;
+            wish.service_info.tags.extend(value.split_whitespace().map(Into::into));
+        }
+        _ => wish.checks.push(value.parse().map_err(|bad: ParseHealthCheckError| bad.to_string())?),
+    }
+    Ok(())
+}
+
+/// Returns whether `name` is a valid DNS label (RFC 1123).
+fn is_dns_label(name: &str) -> bool {
+    let is_good = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    (1..=63).contains(&name.len())
+        && name.bytes().all(is_good)
+        && !name.starts_with('-')
+        && !name.ends_with('-')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(lines: &str) -> Result<Option<HeartbeatOptions>, UnitFileError> {
+        parse_options(
+            &"web@8080.service".parse().unwrap(),
+            &format!("[Service]\nExecStart=/bin/x\n[X-Muster]\n{lines}"),
+        )
+    }
+
+    #[test]
+    fn a_unit_says_how_it_beats() {
+        let text = "Heartbeat=%p\nHeartbeatTTL=5s\nPort=%i\nTag=primary rack=7\nHealthCheck=tcp:%i\nHealthCheck=watchdog";
+        let wish = read(text).unwrap().unwrap();
+        assert_eq!(
+            (wish.ttl, wish.service_info.port, wish.service_info.service.as_deref()),
+            (Some(5), Some(8080), Some("web"))
+        );
+        assert_eq!(wish.service_info.tags, ["primary", "rack=7"]);
+        assert_eq!(wish.checks, [HealthCheck::Tcp("127.0.0.1".into(), 8080), HealthCheck::Watchdog]);
+        assert_eq!(read("Heartbeat=yes").unwrap(), Some(HeartbeatOptions::default()));
+        assert_eq!((read("Heartbeat=no\nPort=1").unwrap(), read("Budget=db").unwrap()), (None, None));
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_named() {
+        for (lines, says) in [
+            ("Port=80", "needs Heartbeat=yes"),
+            ("OnHeartbeatLost=restart", "needs Heartbeat=yes"),
+            ("Heartbeat=a b", "expected yes, no"),
+            ("Heartbeat=yes\nPort=0", "a port"),
+            ("Heartbeat=yes\nHeartbeatTTL=500ms", "whole seconds"),
+            ("Heartbeat=yes\nHealthCheck=ping", "is no check"),
+        ] {
+            let error = read(lines).unwrap_err().to_string();
+            assert!(error.contains(says), "{lines}: {error}");
+        }
+    }
+
+    #[test]
+    fn checks_are_told_by_their_beginning() {
+        let check = |text: &str| text.parse::<HealthCheck>().map(|check| check.to_string()).ok();
+        assert_eq!(check("tcp:[::1]:80").as_deref(), Some("::1:80"));
+        assert_eq!(check("http://127.0.0.1:8080/health").as_deref(), Some("http://127.0.0.1:8080/health"));
+        assert_eq!(check("/usr/bin/check  -v").as_deref(), Some("/usr/bin/check -v"));
+        for bad in ["", "tcp:", "tcp:0", "tcp::80", "ftp://x", "check"] {
+            assert_eq!(check(bad), None, "{bad}");
+        }
+    }
+}

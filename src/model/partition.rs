@@ -1,0 +1,178 @@
+//! Timing and validation for units that must never run twice (`[X-Muster] OnPartition=stop`).
+//!
+//! The machine of such a unit runs a *lease guard*: a service that stays active only while it can refresh its lease key
+//! in the store. When the guard ends, systemd stops the unit without help from any other process. That takes a bounded
+//! time, which other machines wait out.
+//!
+//! Let `s` be the send time of the last confirmed refresh. The guard's last watchdog ping is no later than `s` +
+//! [`WATCHDOG_TIMEOUT`], and systemd kills the guard one [`WATCHDOG_TIMEOUT`] after that. Within [`STOP_GRACE_PERIOD`],
+//! systemd begins to stop the unit, which ends within the timeouts in its file. The key expires no earlier than `s` +
+//! [`LEASE_TTL`], and the engine waits for the remaining time from then.
+
+use std::time::Duration;
+
+use super::options::{self, UnitOptions};
+use super::unit::PartitionPolicy;
+use super::unitfile::{self, UnitFileEntry, UnitFileError};
+use crate::ids::UnitName;
+
+pub const LEASE_GUARD_SERVICE: &str = "muster-guard.service";
+
+pub const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Maximum age of the last confirmed refresh, and the guard's `WatchdogSec=`. A store outage shorter than this minus
+/// [`REFRESH_INTERVAL`] stops no unit.
+pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub const LEASE_TTL: Duration = Duration::from_secs(20);
+
+/// Allowance for clock drift and for systemd's delay in stopping a unit after its guard ends, for example during a
+/// `daemon-reload`.
+pub const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+/// Largest accepted `TimeoutStopSec=`.
+const MAX_STOP_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Parses `OnPartition=`. For `stop`, also returns the maximum number of seconds that the unit takes to stop.
+///
+/// # Errors
+/// The file is invalid, or the unit cannot be guaranteed to stop in bounded time.
+pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Option<u64>), UnitFileError> {
+    let entries = unitfile::parse(text)?;
+    let asked = entries
+        .iter()
+        .rfind(|entry| &*entry.section == options::MUSTER_SECTION && entry.key == "OnPartition");
+    let Some(asked) = asked else { return Ok((PartitionPolicy::Keep, None)) };
+    let refuse = UnitFileEntry::error;
+    match asked.value.as_str() {
+        "keep" => return Ok((PartitionPolicy::Keep, None)),
+        "stop" => {}
+        _ => return Err(refuse(asked, "expected keep or stop".into())),
+    }
+    if unit.suffix() != "service" {
+        return Err(refuse(asked, "only services can be stopped for certain".into()));
+    }
+    if UnitOptions::parse(unit, text)?.global {
+        return Err(refuse(asked, "a unit with Global=true runs on every machine".into()));
+    }
+    let service = |key: &'static str| {
+        entries.iter().filter(move |entry| &*entry.section == "Service" && entry.key == key)
+    };
+    // systemd ignores an invalid value, so the previous assignment stays in effect.
+    let is_valid = |entry: &&UnitFileEntry| match entry.key.as_str() {
+        "KillMode" => ["", "control-group", "mixed", "process", "none"].contains(&entry.value.as_str()),
+        "SendSIGKILL" => unitfile::parse_bool(&entry.value).is_some(),
+        _ => !entry.value.is_empty(),
+    };
+    let is_endless = |entry: &&UnitFileEntry| match (entry.key.as_str(), entry.value.as_str()) {
+        ("KillMode", mode) => matches!(mode, "none" | "process"),
+        ("SendSIGKILL", sends) => unitfile::parse_bool(sends) == Some(false),
+        (_, signal) => !matches!(signal, "KILL" | "SIGKILL" | "9"),
+    };
+    for key in ["KillMode", "SendSIGKILL", "FinalKillSignal"] {
+        if let Some(entry) = service(key).rfind(is_valid).filter(is_endless) {
+            return Err(refuse(
+                entry,
+                "with OnPartition=stop, something of the unit could go on for ever".into(),
+            ));
+        }
+    }
+    let mut limits = entries.iter().filter(|entry| {
+        &*entry.section == "Service" && matches!(entry.key.as_str(), "TimeoutStopSec" | "TimeoutSec")
+    });
+    let Some(limit) = limits.next_back() else {
+        let problem =
+            "needs a TimeoutStopSec= in [Service]: other machines wait as long as the unit may take to stop";
+        return Err(refuse(asked, problem.into()));
+    };
+    let span = parse_time_span(&limit.value).filter(|span| !span.is_zero() && *span <= MAX_STOP_TIMEOUT);
+    let Some(span) = span else {
+        let problem =
+            format!("with OnPartition=stop, expected a time of at most {} s", MAX_STOP_TIMEOUT.as_secs());
+        return Err(refuse(limit, problem));
+    };
+    let whole = span.checked_mul(stop_phase_count(&entries)).unwrap_or(Duration::MAX);
+    Ok((PartitionPolicy::Stop, Some(whole.as_secs() + u64::from(whole.subsec_nanos() > 0))))
+}
+
+/// Returns how many times the stop timeout can elapse (systemd.service(5)): once per `ExecStop=` and `ExecStopPost=`
+/// command, plus SIGTERM and SIGKILL after each of the two groups.
+fn stop_phase_count(entries: &[UnitFileEntry]) -> u32 {
+    let is_command = |entry: &&UnitFileEntry| {
+        &*entry.section == "Service"
+            && matches!(entry.key.as_str(), "ExecStop" | "ExecStopPost")
+            && !entry.value.is_empty()
+    };
+    // A standalone semicolon separates commands on one line.
+    let count =
+        |entry: &UnitFileEntry| 1 + entry.value.split_whitespace().filter(|word| *word == ";").count();
+    let commands: usize = entries.iter().filter(is_command).map(count).sum();
+    u32::try_from(commands + 4).unwrap_or(u32::MAX)
+}
+
+/// Parses a time span as in systemd.time(7). A bare number means seconds.
+pub(super) fn parse_time_span(text: &str) -> Option<Duration> {
+    match text.parse::<f64>() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => humantime::parse_duration(text).ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(service: &str) -> Result<(PartitionPolicy, Option<u64>), UnitFileError> {
+        let text = format!("[Service]\nExecStart=/x\n{service}\n[X-Muster]\nOnPartition=stop");
+        parse_policy(&"a.service".parse().unwrap(), &text)
+    }
+
+    #[test]
+    fn a_unit_stops_within_all_of_its_phases() {
+        assert_eq!(of("TimeoutStopSec=5").unwrap(), (PartitionPolicy::Stop, Some(20)));
+        assert_eq!(
+            of("ExecStop=/a\nExecStop=/b\nExecStopPost=/c\nTimeoutSec=1min 30s").unwrap().1,
+            Some(630)
+        );
+        assert_eq!(of("TimeoutStopSec=1\nPrivateNetwork=off").unwrap().1, Some(4));
+        assert_eq!(of("TimeoutStopSec=0.3").unwrap().1, Some(2));
+        assert_eq!(of("TimeoutStopSec=1\nExecStop=/a 1 ; /b 2 ; /c").unwrap().1, Some(7));
+    }
+
+    #[test]
+    fn what_could_go_on_for_ever_is_refused() {
+        for bad in [
+            "",
+            "TimeoutStopSec=infinity",
+            "TimeoutStopSec=0",
+            "TimeoutStopSec=2h",
+            "TimeoutStopSec=5\nKillMode=none",
+            "TimeoutStopSec=5\nKillMode=process",
+            "TimeoutStopSec=5\nSendSIGKILL=no",
+            "TimeoutStopSec=5\nFinalKillSignal=SIGCONT",
+            "TimeoutStopSec=5\nSendSIGKILL=Off\nSendSIGKILL=yse",
+            "TimeoutStopSec=5\nKillMode=none\nKillMode=Mixed",
+            "TimeoutStopSec=5\n[X-Fleet]\nGlobal=true",
+        ] {
+            assert!(of(bad).is_err(), "{bad:?} was taken");
+        }
+        let text = "[Timer]\n[X-Muster]\nOnPartition=stop";
+        assert!(parse_policy(&"a.timer".parse().unwrap(), text).is_err());
+        assert!(parse_policy(&"a.service".parse().unwrap(), "[X-Muster]\nOnPartition=maybe").is_err());
+    }
+
+    #[test]
+    fn without_a_word_a_unit_goes_on() {
+        for text in ["[Service]", "[X-Muster]\nOnPartition=keep"] {
+            assert_eq!(
+                parse_policy(&"a.service".parse().unwrap(), text).unwrap(),
+                (PartitionPolicy::Keep, None)
+            );
+        }
+    }
+
+    #[test]
+    fn the_key_outlives_the_guard() {
+        assert!(LEASE_TTL >= 2 * WATCHDOG_TIMEOUT && WATCHDOG_TIMEOUT > 2 * REFRESH_INTERVAL);
+    }
+}

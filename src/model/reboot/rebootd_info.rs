@@ -1,0 +1,115 @@
+//! The record in which each rebootd publishes its settings and its machine's need for a reboot.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use serde::{Deserialize, Serialize};
+
+use crate::model::RecordTime;
+use crate::model::calendar::CalendarSpec;
+use crate::model::window::TimeWindow;
+
+/// `/muster/reboot/GROUP/members/ID`: settings and state that a machine's rebootd publishes, used to forecast reboots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebootdInfo {
+    pub hostname: String,
+    /// `off`, `lock` or `reboot`.
+    pub strategy: String,
+    /// Times at which reboots are allowed; empty means always.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub windows: Vec<RebootWindowRecord>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<RebootSchedule>,
+    /// Other programs on the machine that can reboot it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rivals: Vec<String>,
+    /// Duration of the last reboot until the machine was healthy, in seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub took: Option<u64>,
+    /// Dates without reboots: calendar expressions that end in their time zone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blackout_dates: Vec<String>,
+    /// The setting `keep_quorum`; false in records of older versions.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_quorum: bool,
+    /// Set while a trigger asks for a reboot that `strategy = "off"` does not start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub required: Option<RequiredReboot>,
+}
+
+/// A reboot that a machine needs and that only an operator can start.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequiredReboot {
+    /// When rebootd first saw the trigger.
+    pub since: RecordTime,
+    /// Description of the trigger.
+    pub reason: String,
+}
+
+/// Schedule of periodic reboots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebootSchedule {
+    /// A systemd calendar expression.
+    pub calendar: String,
+    pub time_zone: String,
+    /// Time at which the schedule was configured. Earlier occurrences are ignored.
+    pub since: RecordTime,
+}
+
+impl RebootSchedule {
+    pub fn new(calendar: &CalendarSpec, now: RecordTime) -> Self {
+        Self { calendar: calendar.to_string(), time_zone: zone_name(calendar), since: now }
+    }
+
+    /// Returns the first occurrence after `after`.
+    pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
+        calendar(&self.calendar, &self.time_zone)?.next(after.max(self.since.into()))
+    }
+}
+
+/// Parses another machine's calendar expression. An unknown `time_zone` falls back to UTC.
+fn calendar(text: &str, time_zone: &str) -> Option<CalendarSpec> {
+    let zone = TimeZone::get(time_zone).unwrap_or(TimeZone::UTC);
+    CalendarSpec::parse(text, zone, |name| TimeZone::get(name).ok()).ok()
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebootWindowRecord {
+    /// A systemd calendar expression.
+    pub start: String,
+    /// Length in seconds.
+    pub length: u64,
+    pub time_zone: String,
+}
+
+impl RebootdInfo {
+    /// Parses `blackout_dates`, skipping entries that this version or machine cannot read.
+    pub fn blackouts(&self) -> Vec<CalendarSpec> {
+        self.blackout_dates.iter().filter_map(|text| calendar(text, "UTC")).collect()
+    }
+
+    /// Parses the windows, skipping entries that this version or machine cannot read.
+    pub fn windows(&self) -> Vec<TimeWindow> {
+        let window = |window: &RebootWindowRecord| {
+            let start = calendar(&window.start, &window.time_zone)?;
+            Some(TimeWindow { start, length: Duration::from_secs(window.length) })
+        };
+        self.windows.iter().filter_map(window).collect()
+    }
+}
+
+/// Returns the IANA name of the calendar's time zone, or `UTC` if it has none.
+fn zone_name(calendar: &CalendarSpec) -> String {
+    calendar.zone().iana_name().unwrap_or("UTC").into()
+}
+
+impl From<&TimeWindow> for RebootWindowRecord {
+    fn from(window: &TimeWindow) -> Self {
+        Self {
+            start: window.start.to_string(),
+            length: window.length.as_secs(),
+            time_zone: zone_name(&window.start),
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Unit names that are reserved on every machine and that cluster units must not replace. Agents detect other host units
+//! themselves.
+
+use crate::ids::UnitName;
+
+/// Unit types that systemd creates itself, never from a file.
+const SYSTEMD_CREATED_TYPES: [&str; 2] = ["scope", "device"];
+
+/// Name prefixes of units for systemd, D-Bus, logins, boot and shutdown.
+const RESERVED_PREFIXES: [&str; 17] = [
+    "systemd-",
+    "dbus-org.",
+    "dbus-broker.",
+    "dbus.",
+    "polkit.",
+    "initrd-",
+    "user@",
+    "user-runtime-dir@",
+    "getty@",
+    "serial-getty@",
+    "container-getty@",
+    "console-getty.",
+    "autovt@",
+    "modprobe@",
+    "emergency.",
+    "rescue.",
+    "debug-shell.",
+];
+
+/// Services and sockets for SSH and networking, without their suffix. The prefixes below cover per-connection SSH
+/// instances.
+const REMOTE_ACCESS_UNITS: [&str; 7] =
+    ["ssh", "sshd", "networking", "NetworkManager", "NetworkManager-dispatcher", "wpa_supplicant", "wickedd"];
+const REMOTE_ACCESS_PREFIXES: [&str; 2] = ["ssh@", "sshd@"];
+
+/// Top-level slices (systemd.special(7)). The prefixes below cover the slices that systemd generates.
+const SLICES: [&str; 4] = ["-.slice", "system.slice", "user.slice", "machine.slice"];
+const RESERVED_SLICE_PREFIXES: [&str; 2] = ["system-", "user-"];
+
+/// Essential mounts (file-hierarchy(7)). For the API file systems in `MOUNT_TREES`, all nested mounts are reserved too.
+const MOUNTS: [&str; 17] = [
+    "-", "bin", "boot", "boot-efi", "efi", "etc", "home", "lib", "lib64", "root", "sbin", "sysroot", "tmp",
+    "usr", "var", "var-lib", "var-tmp",
+];
+const MOUNT_TREES: [&str; 4] = ["dev", "proc", "run", "sys"];
+
+/// systemd's standard targets (systemd.special(7)), without their suffix.
+const TARGETS: [&str; 80] = [
+    "basic",
+    "bluetooth",
+    "boot-complete",
+    "cryptsetup",
+    "cryptsetup-pre",
+    "ctrl-alt-del",
+    "default",
+    "emergency",
+    "exit",
+    "factory-reset",
+    "final",
+    "first-boot-complete",
+    "getty",
+    "getty-pre",
+    "graphical",
+    "halt",
+    "hibernate",
+    "hybrid-sleep",
+    "initrd",
+    "initrd-fs",
+    "initrd-root-device",
+    "initrd-root-fs",
+    "initrd-switch-root",
+    "initrd-usr-fs",
+    "integritysetup",
+    "integritysetup-pre",
+    "kbrequest",
+    "kexec",
+    "local-fs",
+    "local-fs-pre",
+    "machines",
+    "multi-user",
+    "network",
+    "network-online",
+    "network-pre",
+    "nss-lookup",
+    "nss-user-lookup",
+    "paths",
+    "poweroff",
+    "printer",
+    "reboot",
+    "remote-cryptsetup",
+    "remote-fs",
+    "remote-fs-pre",
+    "remote-veritysetup",
+    "rescue",
+    "rpcbind",
+    "runlevel0",
+    "runlevel1",
+    "runlevel2",
+    "runlevel3",
+    "runlevel4",
+    "runlevel5",
+    "runlevel6",
+    "shutdown",
+    "sigpwr",
+    "sleep",
+    "slices",
+    "smartcard",
+    "sockets",
+    "soft-reboot",
+    "sound",
+    "ssh-access",
+    "storage-target-mode",
+    "suspend",
+    "suspend-then-hibernate",
+    "swap",
+    "sysinit",
+    "system-update",
+    "system-update-pre",
+    "time-set",
+    "time-sync",
+    "timers",
+    "tpm2",
+    "umount",
+    "usb-gadget",
+    "veritysetup",
+    "veritysetup-pre",
+    "virtual-console",
+    "hibernate-resume",
+];
+
+/// Returns why a unit name is reserved, or `None` if it is not.
+pub fn reserved_reason(unit: &UnitName) -> Option<String> {
+    let (name, stem, kind) = (unit.as_str(), unit.stem(), unit.suffix());
+    let begins = |beginnings: &[&str], text: &str| beginnings.iter().any(|begin| text.starts_with(begin));
+    if SYSTEMD_CREATED_TYPES.contains(&kind) {
+        return Some(format!("systemd makes every .{kind} unit itself"));
+    }
+    if name.starts_with("muster-") {
+        return Some("it is Muster's own".into());
+    }
+    let needed = match kind {
+        "target" => TARGETS.contains(&stem),
+        "slice" => SLICES.contains(&name) || begins(&RESERVED_SLICE_PREFIXES, name),
+        "mount" | "automount" => {
+            let tree = stem.split('-').next().unwrap_or(stem);
+            MOUNTS.contains(&stem) || MOUNT_TREES.contains(&tree)
+        }
+        "service" | "socket" => REMOTE_ACCESS_UNITS.contains(&stem) || begins(&REMOTE_ACCESS_PREFIXES, name),
+        _ => false,
+    };
+    (needed || begins(&RESERVED_PREFIXES, name)).then(|| "every machine needs its own".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_vital(name: &str) -> bool {
+        reserved_reason(&name.parse().unwrap()).is_some()
+    }
+
+    #[test]
+    fn what_a_machine_needs_is_no_name_for_a_unit_of_the_cluster() {
+        for name in [
+            "dbus.service",
+            "dbus.socket",
+            "dbus-org.freedesktop.login1.service",
+            "systemd-logind.service",
+            "muster-agent.service",
+            "muster-heartbeat@a.service",
+            "multi-user.target",
+            "network-online.target",
+            "-.slice",
+            "system.slice",
+            "user-1000.slice",
+            "init.scope",
+            "session-1.scope",
+            "dev-sda.device",
+            "-.mount",
+            "dev-hugepages.mount",
+            "proc-sys-fs-binfmt_misc.automount",
+            "getty@tty1.service",
+            "user@1000.service",
+            "ssh.service",
+            "sshd.socket",
+            "ssh@1-10.0.0.1:22-10.0.0.2:40000.service",
+            "sshd@.service",
+            "proc.mount",
+            "sys.mount",
+            "sys-kernel-debug.mount",
+            "dev.mount",
+            "dev-shm.mount",
+            "run.mount",
+            "run-lock.mount",
+            "run-user-1000.mount",
+            "tmp.mount",
+            "tmp.automount",
+            "usr.mount",
+            "user-runtime-dir@1000.service",
+            "serial-getty@ttyS0.service",
+        ] {
+            assert!(is_vital(name), "{name} was let through");
+        }
+    }
+
+    #[test]
+    fn what_people_run_is_let_through() {
+        for name in [
+            "web.service",
+            "web@1.service",
+            "muster.service",
+            "dbusy.service",
+            "app.target",
+            "app.slice",
+            "srv-data.mount",
+            "devices.mount",
+            "runs-1.mount",
+            "var-lib-app.mount",
+            "mnt-proc.mount",
+            "sshx.service",
+            "ssh.timer",
+            "backup.timer",
+            "user.service",
+            "network.service",
+        ] {
+            assert!(!is_vital(name), "{name} was refused");
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Record of the machines that were admitted as store members. Machines may join concurrently through different nodes,
+//! so it is updated by compare-and-swap.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::token::JoinRole;
+use crate::ids::{AdmissionId, MachineId};
+
+/// Key of the [`StoreNodes`] record.
+pub const STORE_NODES: &str = "/muster/certificates/members";
+
+/// `/muster/certificates/members`: the machines that run a store node or are about to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct StoreNodes(pub BTreeMap<MachineId, StoreNodeEntry>);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreNodeEntry {
+    pub admission: AdmissionId,
+    /// Identifies the node in the member list, where names need not be unique.
+    pub peer_url: String,
+}
+
+/// The machine already has a store node under another admission. This is an error because a token holder can claim any
+/// machine id, and a node has root access.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreNodeExists;
+
+impl StoreNodes {
+    /// Assigns a store node to `machine` if its join role calls for one. Returns the number of other nodes, or `None` if
+    /// the machine gets no node. Entries with a revoked (`barred`) admission are dropped first.
+    ///
+    /// # Errors
+    /// See [`StoreNodeExists`]. A token with the role `store` may replace the existing node.
+    pub fn assign_node(
+        &mut self,
+        part: JoinRole,
+        machine: &MachineId,
+        seat: StoreNodeEntry,
+        barred: &BTreeSet<AdmissionId>,
+    ) -> Result<Option<usize>, StoreNodeExists> {
+        self.0.retain(|_, seat| !barred.contains(&seat.admission));
+        let known = self.0.get(machine);
+        let others = self.0.len() - usize::from(known.is_some());
+        // The same admission means a retry after a lost response.
+        let has_one = known.is_some_and(|known| known.admission == seat.admission);
+        if !has_one {
+            if !part.becomes_store_member(others) {
+                return Ok(None);
+            }
+            if !part.becomes_store_member(self.0.len()) {
+                return Err(StoreNodeExists);
+            }
+        }
+        self.0.insert(machine.clone(), seat);
+        Ok(Some(others))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_three_get_a_node_and_whoever_is_barred_makes_room() {
+        let (mut seats, mut barred) = (StoreNodes::default(), BTreeSet::new());
+        let seat = |number| StoreNodeEntry {
+            admission: AdmissionId::new(number),
+            peer_url: format!("https://m{number}:2380"),
+        };
+        let machine = |number: u64| format!("m{number}").parse::<MachineId>().unwrap();
+        let mut take =
+            |number, part, barred: &_| seats.assign_node(part, &machine(number), seat(number), barred);
+        let given = [1, 2, 3, 4].map(|n| take(n, JoinRole::Auto, &barred));
+        assert_eq!(given, [Some(0), Some(1), Some(2), None].map(Ok));
+        assert_eq!(take(2, JoinRole::Auto, &barred), Ok(Some(2)), "it asks again");
+        assert_eq!(take(5, JoinRole::Store, &barred), Ok(Some(3)));
+        assert_eq!(take(6, JoinRole::Helper, &barred), Ok(None));
+        barred.extend([AdmissionId::new(1), AdmissionId::new(5)]);
+        assert_eq!(take(4, JoinRole::Auto, &barred), Ok(Some(2)));
+    }
+
+    #[test]
+    fn nobody_gets_the_node_of_a_machine_by_saying_its_id() {
+        let (mut seats, mut barred) = (StoreNodes::default(), BTreeSet::new());
+        let seat = |number| StoreNodeEntry {
+            admission: AdmissionId::new(number),
+            peer_url: "https://m:2380".into(),
+        };
+        let machine = |name: &str| name.parse::<MachineId>().unwrap();
+        let mut take =
+            |name, number, part, barred: &_| seats.assign_node(part, &machine(name), seat(number), barred);
+        assert_eq!(take("a", 1, JoinRole::Auto, &barred), Ok(Some(0)));
+        assert_eq!(
+            take("a", 2, JoinRole::Auto, &barred),
+            Ok(Some(0)),
+            "the store is not full, and anybody gets one"
+        );
+        assert_eq!(take("b", 3, JoinRole::Auto, &barred), Ok(Some(1)));
+        assert_eq!(take("c", 4, JoinRole::Auto, &barred), Ok(Some(2)));
+        assert_eq!(take("c", 5, JoinRole::Auto, &barred), Err(StoreNodeExists));
+        assert_eq!(take("c", 5, JoinRole::Helper, &barred), Ok(None));
+        assert_eq!(take("d", 6, JoinRole::Auto, &barred), Ok(None), "c has not lost its node by that");
+        assert_eq!(take("c", 5, JoinRole::Store, &barred), Ok(Some(2)));
+        barred.insert(AdmissionId::new(5));
+        assert_eq!(take("c", 7, JoinRole::Auto, &barred), Ok(Some(2)), "its old node was taken out");
+    }
+}

@@ -1,0 +1,66 @@
+//! Tracks the cluster version and detects that this member is too old for it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use tokio::sync::watch;
+
+use crate::format::{MIN_VERSION, Version, max_supported_version};
+
+/// The cluster version known to this member. Clones share it.
+#[derive(Clone, Debug)]
+pub struct ClusterVersion(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    current: AtomicU16,
+    /// Version that a peer requires and this build does not support.
+    needed: watch::Sender<Option<Version>>,
+}
+
+impl ClusterVersion {
+    pub fn new(reached: Version) -> Self {
+        let (reached, needed) = (AtomicU16::new(reached.number()), watch::Sender::new(None));
+        Self(Arc::new(Inner { current: reached, needed }))
+    }
+
+    /// Assumes the oldest supported version, for a node that has not joined yet.
+    pub fn unknown() -> Self {
+        Self::new(MIN_VERSION)
+    }
+
+    /// Returns the cluster version in the locally applied state.
+    pub fn current(&self) -> Version {
+        Version::from_number(self.0.current.load(Ordering::Acquire))
+    }
+
+    pub fn set(&self, version: Version) {
+        self.0.current.store(version.number(), Ordering::Release);
+    }
+
+    /// Records a cluster version reported by a peer, if this build is too old for it.
+    pub fn record_required(&self, needed: Version) {
+        if needed > max_supported_version() {
+            self.0.needed.send_replace(Some(needed));
+        }
+    }
+
+    /// Returns the cluster version reported by a peer, if this build is too old for it.
+    pub fn unsupported_version(&self) -> Option<Version> {
+        *self.0.needed.borrow()
+    }
+
+    /// Waits until a peer reports a cluster version that this build does not support, and returns it.
+    pub async fn wait_until_unsupported(&self) -> Version {
+        let mut needed = self.0.needed.subscribe();
+        loop {
+            if let Some(needed) = *needed.borrow_and_update() {
+                return needed;
+            }
+            if needed.changed().await.is_err() {
+                // Unreachable: `self` keeps the sender alive.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The disk budget: decides when to take a snapshot, how much log to keep and when to block writes. Does no I/O.
+//!
+//! Log and snapshots together may use three times the live data plus a fixed base. Two snapshots exist while one
+//! replaces the other, and three while an older one is being sent to a slow member. The log gets the rest. Event history
+//! in a snapshot is limited to a fraction of the base, so frequently overwritten keys cannot inflate it.
+
+/// Part of the budget that does not depend on the amount of data.
+const BASE_BYTES: u64 = 512 << 20;
+
+/// Approximate snapshot bytes per key, excluding its name and value.
+const KEY_OVERHEAD_BYTES: u64 = 16;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskBudget {
+    base: u64,
+}
+
+impl Default for DiskBudget {
+    fn default() -> Self {
+        Self { base: super::faults::disk_base().unwrap_or(BASE_BYTES) }
+    }
+}
+
+/// Disk usage of a node. All fields are in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Current keys and values.
+    pub live: u64,
+    pub complete_snapshots: u64,
+    /// Snapshots being written or received.
+    pub partial_snapshots: u64,
+    pub newest_snapshot: u64,
+    /// Total size of the log segments.
+    pub log: u64,
+    /// Log entries included in the newest snapshot.
+    pub covered: u64,
+    /// Log entries that are applied but not yet in a snapshot.
+    pub uncovered: u64,
+    /// Log entries not yet applied.
+    pub unapplied: u64,
+    /// Size of one log segment.
+    pub segment: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CompactionPlan {
+    /// Whether to start a snapshot.
+    pub snapshot: bool,
+    /// The log is nearly full, so snapshots must run at normal priority.
+    pub is_urgent: bool,
+    /// Bytes of already snapshotted log entries to keep; `None` keeps all.
+    pub keep: Option<u64>,
+    /// Log size in bytes at which writes block.
+    pub limit: u64,
+    /// Whether to abort transfers of older snapshots to free their disk space.
+    pub cancel_old_transfers: bool,
+}
+
+impl DiskBudget {
+    /// Estimates the snapshot size of `keys` keys whose names and values total `bytes`.
+    pub fn live_bytes(keys: u64, bytes: u64) -> u64 {
+        bytes + keys * KEY_OVERHEAD_BYTES
+    }
+
+    /// Returns the combined limit for log and snapshots, given `live` bytes of live data.
+    pub fn total_bytes(self, live: u64) -> u64 {
+        3 * live + self.base
+    }
+
+    /// Returns the limit for event history in a snapshot.
+    pub fn history_bytes(self) -> u64 {
+        self.base / 8
+    }
+
+    pub fn plan_compaction(self, standing: &DiskUsage) -> CompactionPlan {
+        let DiskUsage {
+            live,
+            complete_snapshots: whole,
+            partial_snapshots: unfinished,
+            newest_snapshot: newest,
+            log,
+            covered,
+            uncovered,
+            unapplied,
+            segment,
+        } = *standing;
+        let snapshot = live + self.history_bytes();
+        // Always reserve space for the next snapshot, and for at least two in total.
+        let reserved = (whole + unfinished.max(snapshot)).max(2 * snapshot);
+        // Allow for the preallocated segment and for writes that arrive before the limit takes effect.
+        let margin = segment + self.base / 16;
+        let left = self.total_bytes(live).saturating_sub(reserved + margin);
+        // The log cannot shrink below this: unapplied entries stay, and only whole segments are purged.
+        let least = unapplied + 2 * segment + self.base / 8;
+        let limit = left.max(least);
+        let due = self.base / 4 + live / 2;
+        let full = log >= limit;
+        // The newest snapshot is mostly data that has since been deleted.
+        let outgrown = newest > 2 * snapshot + self.base / 8;
+        let kept = self.base / 8;
+        CompactionPlan {
+            snapshot: uncovered > 0 && (uncovered >= due || full || outgrown),
+            is_urgent: log >= limit - limit / 4,
+            keep: if full { Some(0) } else { Some(kept / 2).filter(|_| covered > kept) },
+            limit,
+            cancel_old_transfers: full && left < least + due,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    const BUDGET: DiskBudget = DiskBudget { base: 512 * MIB };
+
+    fn standing(live: u64) -> DiskUsage {
+        DiskUsage { live, segment: 16 * MIB, ..DiskUsage::default() }
+    }
+
+    /// Simulates `rate` bytes of writes and `snapshot_rate` bytes of snapshot output per poll. Returns the peak disk
+    /// usage and whether writes ever blocked.
+    fn play(live: u64, rate: u64, snapshot_rate: u64) -> (u64, bool) {
+        let mut now = standing(live);
+        let (mut most, mut waited) = (0, false);
+        // Progress of the snapshot being written.
+        let mut building: Option<(u64, u64)> = None;
+        for _ in 0..5000 {
+            let verdict = BUDGET.plan_compaction(&now);
+            if let Some(keep) = verdict.keep {
+                now.covered = now.covered.min(keep);
+            }
+            if building.is_none() && verdict.snapshot {
+                building = Some((now.uncovered, 0));
+            }
+            now.log = (now.covered + now.uncovered).next_multiple_of(now.segment) + now.segment;
+            if now.log < BUDGET.plan_compaction(&now).limit {
+                now.uncovered += rate;
+            } else {
+                waited = true;
+            }
+            let size = live + BUDGET.history_bytes();
+            if let Some((covers, written)) = &mut building {
+                *written += snapshot_rate;
+                now.partial_snapshots = (*written).min(size);
+                if *written >= size {
+                    now.covered += *covers;
+                    now.uncovered -= *covers;
+                    (now.newest_snapshot, now.complete_snapshots, now.partial_snapshots) = (size, size, 0);
+                    building = None;
+                }
+            }
+            now.log = (now.covered + now.uncovered).next_multiple_of(now.segment) + now.segment;
+            // Include the preallocated segment.
+            most = most.max(now.log + now.segment + now.complete_snapshots + now.partial_snapshots);
+        }
+        (most, waited)
+    }
+
+    #[test]
+    fn whatever_is_written_however_fast_the_bound_holds() {
+        for live in [0, 4 * MIB, 100 * MIB, 1000 * MIB, 10_000 * MIB] {
+            for rate in [MIB / 10, MIB, 10 * MIB, 30 * MIB] {
+                for snapshot_rate in [MIB / 2, 5 * MIB, 100 * MIB] {
+                    let (most, _) = play(live, rate, snapshot_rate);
+                    let bound = BUDGET.total_bytes(live);
+                    assert!(most <= bound, "{most} of {bound} for {live} live, {rate}, {snapshot_rate}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn writers_wait_only_when_snapshots_are_far_slower_than_they_are() {
+        assert!(!play(4 * MIB, 10 * MIB, 10 * MIB).1);
+        assert!(!play(4000 * MIB, 10 * MIB, 30 * MIB).1);
+        assert!(play(4000 * MIB, 30 * MIB, MIB).1);
+    }
+
+    #[test]
+    fn what_cannot_be_purged_is_never_waited_for() {
+        // Two cases: data that was just deleted, and a backlog of unapplied entries.
+        let now = DiskUsage {
+            newest_snapshot: 5000 * MIB,
+            complete_snapshots: 5000 * MIB,
+            uncovered: 1,
+            ..standing(0)
+        };
+        let verdict = BUDGET.plan_compaction(&now);
+        assert!(verdict.snapshot && verdict.limit >= 96 * MIB, "{verdict:?}");
+        let now = DiskUsage { unapplied: 900 * MIB, log: 960 * MIB, ..standing(0) };
+        assert!(BUDGET.plan_compaction(&now).limit > now.log);
+    }
+
+    #[test]
+    fn an_idle_log_is_left_alone() {
+        let (newest, log, covered) = (80 * MIB, 64 * MIB, 40 * MIB);
+        let now = DiskUsage {
+            newest_snapshot: newest,
+            complete_snapshots: newest,
+            log,
+            covered,
+            ..standing(8 * MIB)
+        };
+        let verdict = BUDGET.plan_compaction(&now);
+        assert_eq!((verdict.snapshot, verdict.is_urgent, verdict.keep), (false, false, None));
+    }
+}

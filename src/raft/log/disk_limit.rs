@@ -1,0 +1,96 @@
+//! Backpressure for a full log: the leader accepts no proposals and a follower accepts no entries.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use prometheus::IntCounter;
+use tokio::sync::watch;
+
+/// Current and maximum size of the log on disk, in bytes.
+pub struct LogDiskLimit {
+    bytes: AtomicU64,
+    limit: AtomicU64,
+    full: watch::Sender<bool>,
+    full_count: IntCounter,
+}
+
+impl LogDiskLimit {
+    /// Starts without a limit. `times` counts how often the log becomes full.
+    pub fn new(times: IntCounter) -> Self {
+        let (bytes, limit) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
+        Self { bytes, limit, full: watch::Sender::new(false), full_count: times }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Acquire)
+    }
+
+    /// Accounts for a new segment file.
+    pub fn add(&self, bytes: u64) {
+        self.bytes.fetch_add(bytes, Ordering::AcqRel);
+        self.update_full();
+    }
+
+    /// Accounts for a deleted segment file.
+    pub fn subtract(&self, bytes: u64) {
+        self.bytes.fetch_sub(bytes, Ordering::AcqRel);
+        self.update_full();
+    }
+
+    /// Sets the size at which the log counts as full.
+    pub fn limit(&self, bytes: u64) {
+        self.limit.store(bytes, Ordering::Release);
+        self.update_full();
+    }
+
+    pub async fn wait_below_limit(&self) {
+        // Cannot fail: `self` keeps the sender alive.
+        let _ = self.full.subscribe().wait_for(|full| !full).await;
+    }
+
+    fn update_full(&self) {
+        let mut seen = (0, 0);
+        let changed = self.full.send_if_modified(|known| {
+            // Read under the sender's lock, so the later of two concurrent updates wins.
+            seen = (self.bytes(), self.limit.load(Ordering::Acquire));
+            let full = seen.0 >= seen.1;
+            std::mem::replace(known, full) != full
+        });
+        let (bytes, limit) = seen;
+        match (changed, bytes >= limit) {
+            (true, true) => {
+                self.full_count.inc();
+                tracing::warn!(
+                    bytes,
+                    limit,
+                    "Raft log is at its disk limit; writes block until a snapshot completes"
+                );
+            }
+            (true, false) => tracing::info!(bytes, limit, "Raft log is below its disk limit; writes resume"),
+            (false, _) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn who_comes_while_there_is_no_room_waits_until_there_is() {
+        let room = LogDiskLimit::new(IntCounter::new("times", "times").unwrap());
+        assert!(room.wait_below_limit().now_or_never().is_some());
+        room.add(10);
+        room.limit(10);
+        let mut first = Box::pin(room.wait_below_limit());
+        assert!((&mut first).now_or_never().is_none());
+        room.add(1);
+        assert!(room.wait_below_limit().now_or_never().is_none());
+        room.subtract(2);
+        assert!(first.now_or_never().is_some());
+        room.limit(9);
+        assert!(room.wait_below_limit().now_or_never().is_none());
+        assert_eq!(room.full_count.get(), 2, "it was full twice");
+    }
+}

@@ -1,0 +1,179 @@
+//! File system abstraction for the log, so tests can trace each operation and drop unflushed writes.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use nix::fcntl::OFlag;
+
+/// A root directory with one level of subdirectories. Names are relative to the root; the empty name is the root.
+///
+/// Data is durable only after its file is synced. Creating, renaming or removing a file is durable only after its
+/// directory is synced.
+pub trait Filesystem: Send + Sync {
+    /// Returns the full path of `name`, for messages.
+    fn path(&self, name: &str) -> PathBuf;
+
+    fn exists(&self, name: &str) -> io::Result<bool>;
+
+    /// Creates a directory unless it exists.
+    fn create_dir(&self, name: &str) -> io::Result<()>;
+
+    /// Returns the base names of the files in `folder`, unordered. Fails on a name that is not UTF-8.
+    fn list(&self, folder: &str) -> io::Result<Vec<String>>;
+
+    /// Creates an empty file for reading and writing. Fails if it exists.
+    fn create(&self, name: &str) -> io::Result<SharedLogFile>;
+
+    /// Opens an existing file for reading and writing.
+    fn open(&self, name: &str) -> io::Result<SharedLogFile>;
+
+    /// Opens an existing file with `O_DIRECT`; `None` if the file system does not support that.
+    fn open_direct(&self, name: &str) -> io::Result<Option<SharedLogFile>>;
+
+    /// Renames a file, replacing `to` if it exists.
+    fn rename(&self, from: &str, to: &str) -> io::Result<()>;
+
+    fn remove(&self, name: &str) -> io::Result<()>;
+
+    fn sync_dir(&self, name: &str) -> io::Result<()>;
+}
+
+pub type SharedLogFile = Arc<dyn LogFile>;
+
+pub trait LogFile: Send + Sync {
+    fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
+
+    /// Writes all of `bytes` at `offset`. With direct I/O, a misaligned offset or buffer fails with `InvalidInput`.
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+
+    fn length(&self) -> io::Result<u64>;
+
+    fn sync_data(&self) -> io::Result<()>;
+
+    /// Makes content and metadata durable, but not the directory entry.
+    fn sync_all(&self) -> io::Result<()>;
+}
+
+pub fn read(medium: &dyn Filesystem, name: &str) -> io::Result<Vec<u8>> {
+    let file = medium.open(name)?;
+    let mut bytes = vec![0; usize::try_from(file.length()?).map_err(io::Error::other)?];
+    file.read_exact_at(&mut bytes, 0)?;
+    Ok(bytes)
+}
+
+/// A directory on the real file system. Its errors include the file's path.
+pub struct OsFilesystem {
+    path: PathBuf,
+    is_writable: bool,
+}
+
+impl OsFilesystem {
+    /// The directory at `path` must exist.
+    pub fn new(path: &Path) -> Self {
+        Self { path: path.to_path_buf(), is_writable: true }
+    }
+
+    /// Like [`OsFilesystem::new`], but [`Filesystem::open`] opens files read-only.
+    pub fn read_only(path: &Path) -> Self {
+        Self { path: path.to_path_buf(), is_writable: false }
+    }
+
+    fn open_with(&self, name: &str, options: &OpenOptions) -> io::Result<SharedLogFile> {
+        let path = self.path.join(name);
+        let file = options.open(&path).map_err(|e| with_path(&path, &e))?;
+        Ok(Arc::new(SystemFile { path, file }))
+    }
+}
+
+struct SystemFile {
+    path: PathBuf,
+    file: File,
+}
+
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+impl Filesystem for OsFilesystem {
+    fn path(&self, name: &str) -> PathBuf {
+        if name.is_empty() { self.path.clone() } else { self.path.join(name) }
+    }
+
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        let path = self.path(name);
+        path.try_exists().map_err(|e| with_path(&path, &e))
+    }
+
+    fn create_dir(&self, name: &str) -> io::Result<()> {
+        let path = self.path(name);
+        std::fs::create_dir_all(&path).map_err(|e| with_path(&path, &e))
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+        let path = self.path(folder);
+        let name = |entry: io::Result<std::fs::DirEntry>| {
+            let name = entry?.file_name();
+            let unread =
+                |name: std::ffi::OsString| io::Error::other(format!("{} is no text", name.display()));
+            name.into_string().map_err(unread)
+        };
+        let entries = std::fs::read_dir(&path).map_err(|e| with_path(&path, &e))?;
+        entries.map(name).collect::<io::Result<_>>().map_err(|e| with_path(&path, &e))
+    }
+
+    fn create(&self, name: &str) -> io::Result<SharedLogFile> {
+        self.open_with(name, OpenOptions::new().read(true).write(true).create_new(true))
+    }
+
+    fn open(&self, name: &str) -> io::Result<SharedLogFile> {
+        self.open_with(name, OpenOptions::new().read(true).write(self.is_writable))
+    }
+
+    fn open_direct(&self, name: &str) -> io::Result<Option<SharedLogFile>> {
+        let flags = OFlag::O_DIRECT.bits();
+        match self.open_with(name, OpenOptions::new().read(true).write(true).custom_flags(flags)) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(None),
+            opened => opened.map(Some),
+        }
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let to = self.path(to);
+        std::fs::rename(self.path(from), &to).map_err(|e| with_path(&to, &e))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let path = self.path(name);
+        std::fs::remove_file(&path).map_err(|e| with_path(&path, &e))
+    }
+
+    fn sync_dir(&self, name: &str) -> io::Result<()> {
+        let path = self.path(name);
+        File::open(&path).and_then(|folder| folder.sync_all()).map_err(|e| with_path(&path, &e))
+    }
+}
+
+impl LogFile for SystemFile {
+    fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(bytes, offset).map_err(|e| with_path(&self.path, &e))
+    }
+
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.file.write_all_at(bytes, offset).map_err(|e| with_path(&self.path, &e))
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        self.file.metadata().map(|meta| meta.len()).map_err(|e| with_path(&self.path, &e))
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data().map_err(|e| with_path(&self.path, &e))
+    }
+
+    fn sync_all(&self) -> io::Result<()> {
+        self.file.sync_all().map_err(|e| with_path(&self.path, &e))
+    }
+}

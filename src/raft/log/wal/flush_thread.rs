@@ -1,0 +1,218 @@
+//! The log's flush thread. It writes all queued jobs, flushes them together and runs their callbacks (group commit).
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Instant;
+
+use super::segment;
+use super::segment::{Segment, SegmentPreallocator, file_name};
+use super::{DurableCallback, SegmentFiles};
+use crate::raft::log::disk_limit::LogDiskLimit;
+use crate::raft::log::faults;
+use crate::raft::log::filesystem::Filesystem;
+use crate::raft::log::watermark::Watermark;
+use crate::raft::metrics::{RaftLayerMetrics, observe};
+
+/// Size at which a group commit is closed. Remaining jobs wait for the next flush.
+const MAX_FLUSH_BYTES: usize = 8 << 20;
+
+#[derive(Clone)]
+pub struct SegmentWrite {
+    /// Segment number. A write at offset 0 creates the segment.
+    pub segment: u64,
+    pub offset: u64,
+    /// Total size of the segment in bytes.
+    pub size: u64,
+    pub bytes: Vec<u8>,
+}
+
+pub struct WriteJob {
+    pub writes: Vec<SegmentWrite>,
+    /// Sequence number of the job's last record.
+    pub last_record: u64,
+    /// Index after the job's last entry; 0 if it has no entries.
+    pub next_entry: u64,
+    /// Segments to delete once the job is durable, before `on_durable` runs.
+    pub purged_segments: Vec<u64>,
+    pub on_durable: DurableCallback,
+}
+
+pub struct FlushThread {
+    pub filesystem: Arc<dyn Filesystem>,
+    pub files: SegmentFiles,
+    pub preallocator: SegmentPreallocator,
+    /// The most recently written segment.
+    pub newest: Option<Segment>,
+    /// Fully purged segments awaiting deletion, oldest first.
+    pub obsolete: VecDeque<u64>,
+    pub disk_limit: Arc<LogDiskLimit>,
+    /// Sequence number of the last durable record.
+    pub durable: Arc<AtomicU64>,
+    /// Index after the last durable entry.
+    pub durable_until: Arc<AtomicU64>,
+    pub watermark: Watermark,
+    pub metrics: Arc<RaftLayerMetrics>,
+}
+
+impl FlushThread {
+    /// Starts the thread, which exits when the returned sender is dropped.
+    pub fn start(self) -> io::Result<mpsc::Sender<WriteJob>> {
+        let (jobs, queue) = mpsc::channel();
+        let run = if faults::acknowledges_early() { Self::run_early } else { Self::run };
+        crate::raft::tasks::spawn_essential_thread("log-flush", move || run(self, &queue))?;
+        Ok(jobs)
+    }
+
+    /// Fault injection: acknowledges jobs before writing them, to prove that the tests detect lost writes.
+    fn run_early(mut self, queue: &mpsc::Receiver<WriteJob>) {
+        let mut held: Vec<WriteJob> = Vec::new();
+        while let Ok(mut job) = queue.recv() {
+            let told = std::mem::replace(&mut job.on_durable, Box::new(drop));
+            held.push(job);
+            if held.iter().map(job_bytes).sum::<usize>() >= MAX_FLUSH_BYTES {
+                let held = std::mem::take(&mut held);
+                told(self.write(&held).map(|()| self.advance(&held)));
+            } else {
+                told(Ok(()));
+            }
+        }
+    }
+
+    fn run(mut self, queue: &mpsc::Receiver<WriteJob>) {
+        let mut failed: Option<io::Error> = None;
+        self.remove_obsolete();
+        while let Ok(first) = queue.recv() {
+            let mut bytes = job_bytes(&first);
+            let mut jobs = vec![first];
+            while bytes < MAX_FLUSH_BYTES
+                && let Ok(job) = queue.try_recv()
+            {
+                bytes += job_bytes(&job);
+                jobs.push(job);
+            }
+            // After an error the disk contents are unknown. Never retry: the node must stop.
+            if failed.is_none() {
+                failed = self.write(&jobs).err();
+            }
+            if failed.is_none() {
+                self.advance(&jobs);
+            }
+            let tell = |job: WriteJob| {
+                (job.on_durable)(failed.as_ref().map_or(Ok(()), |error| Err(write_error(error))))
+            };
+            let (purges, others): (Vec<_>, Vec<_>) =
+                jobs.into_iter().partition(|job| !job.purged_segments.is_empty());
+            others.into_iter().for_each(tell);
+            for job in purges {
+                if failed.is_none() {
+                    self.obsolete.extend(&job.purged_segments);
+                    self.remove_obsolete();
+                }
+                tell(job);
+            }
+        }
+    }
+
+    fn advance(&self, jobs: &[WriteJob]) {
+        for job in jobs {
+            self.durable.fetch_max(job.last_record, Ordering::AcqRel);
+            self.durable_until.fetch_max(job.next_entry, Ordering::AcqRel);
+        }
+    }
+
+    fn write(&mut self, jobs: &[WriteJob]) -> io::Result<()> {
+        let pieces = || jobs.iter().flat_map(|job| &job.writes);
+        // Create new segments first: a `SegmentEnd` record guarantees that the next segment exists.
+        for piece in pieces().filter(|piece| piece.offset == 0) {
+            segment::create(&mut self.preallocator, &self.files, piece.segment, piece.size, &piece.bytes)?;
+            self.disk_limit.add(piece.size);
+        }
+        for piece in merge_adjacent(pieces().filter(|piece| piece.offset > 0)) {
+            let began = Instant::now();
+            let mut newest = match self.newest.take() {
+                Some(newest) if newest.number == piece.segment => newest,
+                _ => Segment::open(&*self.filesystem, &self.files, piece.segment, piece.size, piece.offset)?,
+            };
+            newest.write(&piece.bytes, piece.offset)?;
+            faults::hold_flushes();
+            newest.flush()?;
+            observe(&self.metrics.flush, began.elapsed());
+            self.newest = Some(newest);
+            if piece.offset > piece.size / 2
+                && let Err(error) = self.preallocator.prepare()
+            {
+                tracing::debug!(%error, "cannot preallocate the next log segment; creating it on demand");
+            }
+        }
+        let appends = jobs.iter().filter(|job| job.next_entry > 0).count();
+        if appends > 0 {
+            self.metrics.flush_appends.observe(appends as f64);
+        }
+        let last = jobs.iter().map(|job| job.last_record).max();
+        last.map_or(Ok(()), |last| self.watermark.set_flushed(last))
+    }
+
+    /// Deletes purged segments. Failures are retried at the next purge or start; [`recover`](super::recover) recognizes
+    /// leftover segments from the purge record.
+    fn remove_obsolete(&mut self) {
+        while let Some(number) = self.obsolete.front() {
+            match self.filesystem.remove(&file_name(*number)) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    tracing::warn!(%error, "cannot delete a purged log segment; retrying at the next purge");
+                    return;
+                }
+            }
+            let file = self.files.lock().expect("open segments lock poisoned").remove(number);
+            // Segments left over from an earlier start were never counted.
+            if let Some(length) = file.and_then(|file| file.length().ok()) {
+                self.disk_limit.subtract(length);
+            }
+            self.obsolete.pop_front();
+        }
+    }
+}
+
+/// Merges contiguous writes to the same segment, to save disk writes.
+fn merge_adjacent<'a>(pieces: impl Iterator<Item = &'a SegmentWrite>) -> Vec<Cow<'a, SegmentWrite>> {
+    let mut all: Vec<Cow<'a, SegmentWrite>> = Vec::new();
+    for piece in pieces {
+        match all.last_mut() {
+            Some(last)
+                if last.segment == piece.segment && last.offset + last.bytes.len() as u64 == piece.offset =>
+            {
+                last.to_mut().bytes.extend_from_slice(&piece.bytes);
+            }
+            _ => all.push(Cow::Borrowed(piece)),
+        }
+    }
+    all
+}
+
+fn job_bytes(job: &WriteJob) -> usize {
+    job.writes.iter().map(|piece| piece.bytes.len()).sum()
+}
+
+fn write_error(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot write the log: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_that_follow_each_other_in_a_segment_are_one_write() {
+        let piece =
+            |segment, offset, text: &str| SegmentWrite { segment, offset, size: 4096, bytes: text.into() };
+        let pieces =
+            [piece(1, 8, "ab"), piece(1, 10, "cd"), piece(1, 13, "e"), piece(2, 14, "f"), piece(2, 15, "g")];
+        let joined: Vec<_> = merge_adjacent(pieces.iter()).into_iter().map(Cow::into_owned).collect();
+        let found: Vec<_> = joined.iter().map(|p| (p.segment, p.offset, p.bytes.as_slice())).collect();
+        assert_eq!(found, [(1, 8, &b"abcd"[..]), (1, 13, b"e"), (2, 14, b"fg")]);
+    }
+}

@@ -1,0 +1,100 @@
+//! Answers bootstrap probes on a running member, and binds the data directories of joining members.
+
+use std::time::{Duration, Instant};
+
+use super::bootstrap_decision::{BootstrapProposal, BootstrapState, DataDirStatus};
+use crate::keyspace::{Command, MemberList, batch};
+use crate::raft::node::{NodeError, RaftNode};
+use crate::raft::peer::wire::{BootstrapInfo, PeerResponse};
+use crate::raft::types::BatchId;
+
+const BINDING_TIMEOUT: Duration = Duration::from_secs(7);
+
+impl RaftNode {
+    /// Whether this node has applied its cluster's bootstrap record.
+    pub(in crate::raft) fn is_bootstrapped(&self) -> bool {
+        self.state().read().keyspace.member_list().incarnation() == self.join_record.incarnation
+    }
+
+    /// Answers a probe from a node with id `member`, data directory id `folder` and the given peer URLs.
+    pub(in crate::raft) fn bootstrap_state(
+        &self,
+        member: u64,
+        folder: u64,
+        peer_urls: &[String],
+    ) -> BootstrapState {
+        let replica = self.state().read();
+        let roster = replica.keyspace.member_list();
+        let incarnation = self.join_record.incarnation;
+        if roster.incarnation() == incarnation {
+            let seat = roster
+                .members()
+                .iter()
+                .find(|(_, seat)| seat.peer_urls.iter().any(|url| peer_urls.contains(url)));
+            return BootstrapState::Founded {
+                incarnation,
+                you: data_dir_status(roster, member, folder),
+                seat: seat.map(|(id, _)| *id),
+            };
+        }
+        if self.join_record.founds {
+            // Proposer 0 has the highest priority, so no proposal can replace one under which Raft runs.
+            let charter = BootstrapProposal { incarnation, by: 0, folders: self.join_record.folders.clone() };
+            return BootstrapState::Bound { charter, begun: true };
+        }
+        let you = match self.join_record.folders.get(&member) {
+            None => DataDirStatus::Unintroduced,
+            Some(known) if *known == folder => DataDirStatus::Same,
+            Some(_) => DataDirStatus::Other,
+        };
+        BootstrapState::Founded { incarnation, you, seat: None }
+    }
+
+    /// Commits a log entry that binds `member` to the data directory id `folder`.
+    pub(in crate::raft) async fn bind_data_dir(
+        &self,
+        member: u64,
+        folder: u64,
+        run: u64,
+        ticket: BatchId,
+    ) -> PeerResponse {
+        if !self.is_bootstrapped() {
+            return PeerResponse::Failed("the member that was asked has not caught up".into());
+        }
+        let deadline = Instant::now() + BINDING_TIMEOUT;
+        let command = Command::Introduce { id: member, folder, run };
+        let commands = match batch::encode(&[command], self.state().cluster_version().current()) {
+            Ok(commands) => commands.into(),
+            Err(error) => return PeerResponse::Failed(error.to_string()),
+        };
+        let written = async {
+            self.propose(ticket, commands, deadline).await?;
+            self.read_barrier(deadline).await
+        };
+        if let Err(error) = written.await {
+            let error: NodeError = error;
+            return PeerResponse::Failed(error.to_string());
+        }
+        let replica = self.state().read();
+        let roster = replica.keyspace.member_list();
+        match data_dir_status(roster, member, folder) {
+            DataDirStatus::Same => PeerResponse::Entered(BootstrapInfo {
+                incarnation: roster.incarnation(),
+                folders: roster.data_dir_ids(),
+            }),
+            // An abandoned attempt used up this batch id. The joining node gets a new one when it restarts.
+            DataDirStatus::Unintroduced => PeerResponse::Failed("the introduction did not come about".into()),
+            known => PeerResponse::NotEntered(known),
+        }
+    }
+}
+
+fn data_dir_status(roster: &MemberList, member: u64, folder: u64) -> DataDirStatus {
+    match roster.get(member) {
+        _ if roster.is_removed(member) => DataDirStatus::Removed,
+        None => DataDirStatus::Stranger,
+        Some(seat) if seat.folder == 0 => DataDirStatus::Unintroduced,
+        Some(seat) if seat.folder == folder => DataDirStatus::Same,
+        Some(_) => DataDirStatus::Other,
+    }
+}

@@ -1,0 +1,58 @@
+//! Durable bootstrap state of a member: its data directory id, accepted proposal and join record.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use super::bootstrap_decision::BootstrapProposal;
+use crate::raft::metadata_store::{MemberIdentity, MetadataStore};
+use crate::raft::types::Peer;
+
+const DATA_DIR_ID_KEY: &str = "folder";
+
+const ACCEPTED_PROPOSAL_KEY: &str = "charter";
+
+const JOIN_RECORD_KEY: &str = "admission";
+
+/// Records that a member may participate in Raft. Written before Raft first starts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinRecord {
+    pub identity: MemberIdentity,
+    /// Bootstrap id of the cluster.
+    pub incarnation: u64,
+    /// Data directory ids by member at the time of joining. Used until the new member has caught up with the log.
+    pub folders: BTreeMap<u64, u64>,
+    /// Whether this member took part in bootstrapping the cluster.
+    pub founds: bool,
+    /// Initial Raft membership; empty if a membership already exists.
+    pub founders: BTreeMap<u64, Peer>,
+}
+
+/// Returns the data directory's random id, generating and durably storing it on first use.
+pub fn data_dir_id(store: &MetadataStore) -> io::Result<u64> {
+    if let Some(folder) = store.read(DATA_DIR_ID_KEY)? {
+        return Ok(folder);
+    }
+    let folder = crate::raft::random_id()?;
+    store.write(DATA_DIR_ID_KEY, &folder)?;
+    Ok(folder)
+}
+
+pub fn accepted_proposal(store: &MetadataStore) -> io::Result<Option<BootstrapProposal>> {
+    Ok(store.read::<Option<BootstrapProposal>>(ACCEPTED_PROPOSAL_KEY)?.flatten())
+}
+
+/// Durably stores the accepted proposal; `None` withdraws the acceptance.
+pub fn save_accepted_proposal(store: &MetadataStore, charter: Option<&BootstrapProposal>) -> io::Result<()> {
+    store.write(ACCEPTED_PROPOSAL_KEY, &charter)
+}
+
+pub fn read(store: &MetadataStore) -> io::Result<Option<JoinRecord>> {
+    store.read(JOIN_RECORD_KEY)
+}
+
+/// Durably stores the join record.
+pub fn write(store: &MetadataStore, admission: &JoinRecord) -> io::Result<()> {
+    store.write(JOIN_RECORD_KEY, admission)
+}

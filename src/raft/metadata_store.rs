@@ -1,0 +1,112 @@
+//! Durable member metadata outside the Raft log, such as the identity and the start epoch. Stored in sled.
+
+use std::fs::File;
+use std::io;
+use std::panic::{self, AssertUnwindSafe};
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::clock::wall_nanos;
+use crate::format;
+
+/// First byte of each stored value. The fields follow, encoded for the oldest supported version (see [`crate::format`]).
+const FORMAT_VERSION: u8 = 1;
+
+const START_EPOCH_KEY: &str = "run";
+
+/// Ids of the member and cluster that own a data directory. Written once. New fields must be appended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberIdentity {
+    pub member: u64,
+    pub cluster: u64,
+}
+
+/// Upper bound of the random increment between two start epochs.
+const START_EPOCH_JITTER: u64 = 1 << 20;
+
+/// Durable key-value store for small values. Clones share the database.
+#[derive(Clone)]
+pub struct MetadataStore {
+    db: sled::Db,
+    file: std::sync::Arc<File>,
+}
+
+impl MetadataStore {
+    /// Opens or creates the database in `folder`.
+    ///
+    /// # Errors
+    /// The directory is inaccessible, corrupt or locked by another process.
+    pub fn open(folder: &Path) -> io::Result<Self> {
+        let open = || {
+            let config = sled::Config::new().path(folder).flush_every_ms(None).cache_capacity(1 << 20);
+            config.mode(sled::Mode::LowSpace).open()
+        };
+        // sled panics on some kinds of corruption.
+        let opened = panic::catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|payload| {
+            let text = payload.downcast_ref::<String>().map(String::as_str);
+            let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or_default();
+            Err(sled::Error::ReportableBug(text.to_string()))
+        });
+        let db = opened.map_err(|error| open_error(folder, error))?;
+        // Kept for fsync: sled flushes with sync_file_range(2), which does not survive a power loss.
+        let file = File::open(folder.join("db"))?.into();
+        Ok(Self { db, file })
+    }
+
+    /// Durably allocates a start epoch above all earlier ones, so delayed batches of an earlier start are not mistaken
+    /// for new ones. `applied` is the newest epoch in the state machine. The epoch is at least the wall time in
+    /// nanoseconds, which keeps it increasing if the data directory is replaced.
+    pub fn next_start_epoch(&self, applied: u64) -> io::Result<u64> {
+        let earlier = self.last_start_epoch()?.max(applied);
+        // If the wall clock is behind, the jitter still gives two copies of a data directory different epochs.
+        let next = earlier + 1 + crate::raft::random_id()? % START_EPOCH_JITTER;
+        let run = u64::try_from(wall_nanos()).unwrap_or_default().max(next);
+        self.write(START_EPOCH_KEY, &run)?;
+        Ok(run)
+    }
+
+    /// Returns 0 if the node has never started.
+    pub fn last_start_epoch(&self) -> io::Result<u64> {
+        Ok(self.read(START_EPOCH_KEY)?.unwrap_or_default())
+    }
+
+    pub fn read<T: DeserializeOwned>(&self, key: &str) -> io::Result<Option<T>> {
+        self.db.get(key)?.map(|bytes| decode_value(key, &bytes)).transpose()
+    }
+
+    /// Writes a value and blocks until it is durable.
+    pub fn write<T: Serialize>(&self, key: &str, value: &T) -> io::Result<()> {
+        let value = postcard::to_extend(value, vec![FORMAT_VERSION]).map_err(io::Error::other)?;
+        self.db.insert(key, value)?;
+        self.db.flush()?;
+        self.file.sync_all()
+    }
+}
+
+pub(super) fn decode_value<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> io::Result<T> {
+    let unusable = |what| io::Error::new(io::ErrorKind::InvalidData, format!("{key} beside the log: {what}"));
+    let Some((&FORMAT_VERSION, fields)) = bytes.split_first() else {
+        let form = bytes.first().copied().unwrap_or_default();
+        return Err(unusable(format!(
+            "damaged: its form is {form}, and this one reads form {FORMAT_VERSION}"
+        )));
+    };
+    format::decode(fields).map_err(|error| unusable(format!("damaged: {error}")))
+}
+
+/// Converts a sled error into a readable one; sled prints OS errors in `Debug` format.
+fn open_error(folder: &Path, error: sled::Error) -> io::Error {
+    let folder = folder.display();
+    match error {
+        sled::Error::Io(error) if error.to_string().contains("could not acquire lock") => {
+            io::Error::new(io::ErrorKind::WouldBlock, format!("{folder}: another process is using it"))
+        }
+        sled::Error::Io(error) => io::Error::new(error.kind(), format!("{folder}: {error}")),
+        other => io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("damaged {folder}: sled cannot read it: {other}"),
+        ),
+    }
+}

@@ -1,0 +1,85 @@
+//! Creates a data directory from a keyspace, and reads the keyspace of a stopped node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use openraft::{EntryPayload, Membership};
+
+use super::identity_copy;
+use crate::keyspace::auth::AuthState;
+use crate::keyspace::{Keyspace, KeyspaceSnapshot};
+use crate::raft::data_version;
+use crate::raft::log::{self, filesystem::OsFilesystem};
+use crate::raft::metadata_store::MemberIdentity;
+use crate::raft::metrics::RaftLayerMetrics;
+use crate::raft::state::batch_dedup::BatchDeduplicator;
+use crate::raft::state::machine::{AppliedBatch, ApplyObserver, StateMachine};
+use crate::raft::state::snapshot;
+use crate::raft::state::snapshot::{SnapshotDir, SnapshotHeader};
+use crate::raft::storage::{IDENTITY_KEY, Storage, create_dir_durably};
+use crate::raft::types::{CommittedLeader, Peer, RaftEntry, RaftLogId, RaftMembership};
+
+/// Creates the data directory of one initial member of a new cluster. All `members` must get the same `keyspace`.
+///
+/// # Errors
+/// The directory is not empty or not writable.
+pub fn create_data_dir(
+    data_dir: &Path,
+    identity: &MemberIdentity,
+    members: BTreeMap<u64, Peer>,
+    keyspace: &Keyspace,
+) -> io::Result<()> {
+    create_dir_durably(data_dir)?;
+    if std::fs::read_dir(data_dir)?.next().is_some() {
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "it is not empty"));
+    }
+    // The id of Raft's first entry, the initial membership.
+    let last = RaftLogId::new(CommittedLeader::new(0), 0);
+    let voters: BTreeSet<u64> = members.keys().copied().collect();
+    let membership = Membership::new(vec![voters], members).map_err(io::Error::other)?;
+    let membership = RaftMembership::new(Some(last), membership);
+    let meta = SnapshotHeader { last: Some(last), membership, sessions: BatchDeduplicator::default() };
+    // Write the snapshot last, so no node can start from an incomplete directory.
+    let Storage { metadata: identity_store, snapshot_dir: folder, .. } = Storage::open(data_dir)?;
+    folder.record_version(keyspace.version())?;
+    identity_store.write(IDENTITY_KEY, identity)?;
+    snapshot::write(&folder.path_for(meta.last), &meta, &keyspace.snapshot())
+}
+
+/// Reads a stopped node's keyspace: the newest snapshot plus all later log entries, including uncommitted ones. Writes
+/// nothing to `data_dir`, so the disk may be full or read-only.
+///
+/// # Errors
+/// The directory has no node data, is in use or is unreadable.
+pub fn read(data_dir: &Path) -> io::Result<(MemberIdentity, KeyspaceSnapshot)> {
+    if !data_dir.join("log").try_exists()? {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "it holds no data of a node"));
+    }
+    // Only reads, because the directory has a log.
+    data_version::open(data_dir)?;
+    let (_lock, identity) = identity_copy::lock_and_read(&data_dir.join("state"))?;
+    let folder = SnapshotDir::at(data_dir.join("snapshots"));
+    // A copy of the data directory may lack empty directories.
+    let newest = if folder.path().try_exists()? { folder.newest()? } else { None };
+    let metrics = RaftLayerMetrics::new().map_err(io::Error::other)?;
+    let state = StateMachine::load(newest, folder, u64::MAX.into(), Arc::new(NoopObserver), metrics)?;
+    let next = state.read().applied.map_or(0, |id| id.index + 1);
+    for bytes in log::read_offline(&OsFilesystem::read_only(data_dir), next)? {
+        let entry: RaftEntry = log::store::decode(&bytes?, "entry")?;
+        if let EntryPayload::Normal(proposal) = entry.payload {
+            state.apply_batch(entry.log_id, &proposal)?;
+        }
+    }
+    let frozen = state.read().keyspace.snapshot();
+    Ok((identity, frozen))
+}
+
+pub(in crate::raft) struct NoopObserver;
+
+impl ApplyObserver for NoopObserver {
+    fn applied(&self, _: AppliedBatch) {}
+
+    fn replaced(&self, _: Arc<AuthState>, _: u64) {}
+}

@@ -1,0 +1,83 @@
+//! Handles incoming AppendEntries in arrival order per connection. Requests with entries wait while the log is full.
+//! Heartbeats do not, so the leader keeps its quorum.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use tokio::sync::Mutex;
+use tokio::task::unconstrained;
+
+use super::network::APPEND_TIMEOUT;
+use super::wire::PeerResponse;
+use crate::raft::node::RaftNode;
+use crate::raft::types::TypeConfig;
+
+/// Maximum wait while the log is full. Shorter than [`APPEND_TIMEOUT`], so the leader learns the reason.
+const LOG_SPACE_TIMEOUT: Duration = Duration::from_secs(4);
+
+const _: () = assert!(LOG_SPACE_TIMEOUT.as_millis() < APPEND_TIMEOUT.as_millis());
+
+/// FIFO lock that keeps the AppendEntries of one connection in order.
+#[derive(Clone, Debug, Default)]
+pub struct AppendOrder(Arc<Mutex<()>>);
+
+/// Passes an AppendEntries to openraft and adopts `clock`, the leader's cluster clock. Requests are ordered by their
+/// first poll.
+pub async fn handle(
+    node: &RaftNode,
+    order: &AppendOrder,
+    clock: i64,
+    entries: AppendEntriesRequest<TypeConfig>,
+) -> PeerResponse {
+    // On arrival, so that a slow disk here is not taken for a silent leader.
+    if entries.vote >= node.vote() {
+        node.statistics().record_leader_contact();
+    }
+    // `unconstrained`: once a task has spent its budget, tokio's locks and channels return `Pending` without queueing the
+    // caller, and a later request would overtake this one.
+    let turn = async {
+        let turn = unconstrained(order.0.lock()).await;
+        if !entries.entries.is_empty() {
+            node.log.disk_limit().wait_below_limit().await;
+        }
+        turn
+    };
+    let Ok(turn) = tokio::time::timeout(LOG_SPACE_TIMEOUT, turn).await else {
+        return PeerResponse::Failed("its log has no room until a snapshot is finished".into());
+    };
+    let term = entries.vote.leader_id.term;
+    let mut answer = pin!(node.raft().append_entries(entries));
+    // The first poll queues the request in openraft, so the lock can be released after it.
+    let taken = unconstrained(poll_fn(|context| Poll::Ready(answer.as_mut().poll(context)))).await;
+    drop(turn);
+    let answer = match taken {
+        Poll::Ready(answer) => answer,
+        Poll::Pending => answer.await,
+    };
+    if answer.as_ref().is_ok_and(is_from_current_leader) {
+        node.state().adopt_clock(term, clock);
+    }
+    answer.map_or_else(|error| PeerResponse::Failed(error.to_string()), PeerResponse::Append)
+}
+
+/// A log conflict also counts: a deposed leader must adopt the new leader's clock even while it waits for a snapshot.
+fn is_from_current_leader(answer: &AppendEntriesResponse<TypeConfig>) -> bool {
+    !matches!(answer, AppendEntriesResponse::HigherVote(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::RaftVote;
+
+    #[test]
+    fn a_leader_whose_entries_do_not_fit_yet_tells_the_time_and_a_deposed_one_does_not() {
+        assert!(is_from_current_leader(&AppendEntriesResponse::Success));
+        assert!(is_from_current_leader(&AppendEntriesResponse::Conflict));
+        assert!(!is_from_current_leader(&AppendEntriesResponse::HigherVote(RaftVote::new(2, 1))));
+    }
+}

@@ -1,0 +1,228 @@
+//! Serves the peer port until the node has joined Raft. Answers bootstrap probes and rejects all other requests.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures_util::{SinkExt, StreamExt};
+use tokio::task::JoinSet;
+use tokio_util::codec::{FramedRead, FramedWrite};
+
+use super::connection_limits::PeerConnections;
+use super::handshake;
+use super::handshake::{Hello, HelloResponse};
+use super::identity::{PeerIdentity, PeerRejection, RejectionReason};
+use super::listener::{HELLO_TIMEOUT, PeerListener};
+use super::server::ANONYMOUS_CONNECTION_TIMEOUT;
+use super::wire;
+use super::wire::{PeerRequest, PeerResponse};
+use crate::format::MIN_VERSION;
+use crate::raft::cluster_version::ClusterVersion;
+use crate::raft::membership::bootstrap_decision::BootstrapState;
+use crate::trust::MaybeTlsStream;
+
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Time for which a member's connection attempt is remembered.
+const CALLER_TTL: Duration = Duration::from_secs(10);
+
+/// Maximum number of remembered callers. Their member ids are not verified; a false one can only prevent a bootstrap.
+const MAX_CALLERS: usize = 64;
+
+pub struct BootstrapServer {
+    identity: PeerIdentity,
+    state: Mutex<BootstrapState>,
+    /// For each member that connected: the member id it expected here, and the time.
+    recent_callers: Mutex<BTreeMap<u64, (u64, Instant)>>,
+    callers: PeerConnections,
+}
+
+impl BootstrapServer {
+    pub fn new(card: PeerIdentity, word: BootstrapState) -> Self {
+        Self {
+            identity: card,
+            state: Mutex::new(word),
+            recent_callers: Mutex::default(),
+            callers: PeerConnections::default(),
+        }
+    }
+
+    pub fn set_state(&self, word: BootstrapState) {
+        *self.state.lock().expect("the lobby's lock poisoned") = word;
+    }
+
+    /// Returns the running members with this cluster id that connected recently, each with the member id it expected
+    /// here.
+    pub fn callers(&self) -> BTreeMap<u64, u64> {
+        let mut called = self.recent_callers.lock().expect("the lobby's lock poisoned");
+        called.retain(|_, (_, at)| at.elapsed() < CALLER_TTL);
+        called.iter().map(|(caller, (sought, _))| (*caller, *sought)).collect()
+    }
+
+    fn record_caller(&self, caller: u64, sought: u64) {
+        let mut called = self.recent_callers.lock().expect("the lobby's lock poisoned");
+        if called.len() < MAX_CALLERS || called.contains_key(&caller) {
+            called.insert(caller, (sought, Instant::now()));
+        }
+    }
+
+    /// Serves `listener` until the future is dropped.
+    pub async fn serve(self: Arc<Self>, listener: Arc<PeerListener>) {
+        let mut open = JoinSet::new();
+        loop {
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                Some(_) = open.join_next() => continue,
+            };
+            match accepted {
+                Ok((stream, from)) => {
+                    let seat = match self.callers.acquire(from.ip()) {
+                        Ok(seat) => seat,
+                        Err(crowded) => {
+                            if let Some(before) = self.callers.should_log(from.ip(), &crowded) {
+                                tracing::warn!(from = %from.ip(), why = %crowded, before, "peer refused during bootstrap: too many connections");
+                            }
+                            continue;
+                        }
+                    };
+                    let (lobby, listener) = (self.clone(), listener.clone());
+                    open.spawn(async move {
+                        let _seat = seat;
+                        let talk = async {
+                            let stream = listener.read_preface(stream, from.ip()).await?;
+                            lobby.handle_connection(stream).await
+                        };
+                        let talk = tokio::time::timeout(ANONYMOUS_CONNECTION_TIMEOUT, talk).await;
+                        let Ok(Err(error)) = talk else { return };
+                        tracing::debug!(%from, %error, "peer connection failed during bootstrap");
+                        if error.kind() == io::ErrorKind::InvalidData
+                            && let Some(before) = lobby.callers.should_log(from.ip(), &error)
+                        {
+                            tracing::warn!(from = %from.ip(), why = %error, before, "peer refused during bootstrap: invalid handshake");
+                        }
+                    });
+                }
+                Err(error) => {
+                    if let Some(before) = self.callers.accept_errors.should_log(&error.raw_os_error()) {
+                        tracing::warn!(%error, before, "cannot accept a peer connection during bootstrap; retrying");
+                    }
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    async fn handle_connection(&self, stream: MaybeTlsStream) -> io::Result<()> {
+        let (read, write) = stream.into_split();
+        let mut source = FramedRead::new(read, wire::handshake_codec());
+        let mut sink = FramedWrite::new(write, wire::codec());
+        let Some(hello) = tokio::time::timeout(HELLO_TIMEOUT, source.next()).await? else { return Ok(()) };
+        let hello = wire::decode::<Hello>(hello?)?.1.map_err(io::Error::other)?;
+        if !hello.is_anonymous() {
+            if hello.card.cluster == self.identity.cluster && hello.card.incarnation != 0 {
+                self.record_caller(hello.card.member, hello.to);
+            }
+            return sink
+                .send(wire::encode(0, &HelloResponse::Unwelcome(self.rejection()), MIN_VERSION)?)
+                .await;
+        }
+        let version = match handshake::negotiate_version(&hello, &ClusterVersion::unknown()) {
+            Ok(version) => version,
+            Err(handshake::HandshakeError { why, needed }) => {
+                return sink
+                    .send(wire::encode(0, &HelloResponse::Refused { why, needed }, MIN_VERSION)?)
+                    .await;
+            }
+        };
+        sink.send(wire::encode(
+            0,
+            &HelloResponse::Agreed { version, card: self.identity.clone() },
+            MIN_VERSION,
+        )?)
+        .await?;
+        while let Some(frame) = tokio::time::timeout(HELLO_TIMEOUT, source.next()).await? {
+            let (number, request) = wire::decode::<PeerRequest>(frame?)?;
+            let answer = match request {
+                Ok(PeerRequest::Inquire { .. }) => {
+                    let word = self.state.lock().expect("the lobby's lock poisoned").clone();
+                    PeerResponse::Word { cluster: self.identity.cluster, word }
+                }
+                Ok(_) => PeerResponse::Dismissed(self.rejection()),
+                Err(error) => wire::decode_error_response(&error),
+            };
+            sink.send(wire::encode(number, &answer, version)?).await?;
+        }
+        Ok(())
+    }
+
+    fn rejection(&self) -> PeerRejection {
+        PeerRejection { refusal: RejectionReason::Blank, by: self.identity.member, leading: false }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::super::channel::PeerChannel;
+    use super::handshake::PREFACE;
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(30);
+
+    fn card(member: u64, incarnation: u64) -> PeerIdentity {
+        PeerIdentity { cluster: 1, member, incarnation, folder: member * 11, run: 1, previous: 0 }
+    }
+
+    /// Starts a bootstrap server and returns it with its address and tasks.
+    async fn waiting() -> (Arc<BootstrapServer>, String, JoinSet<()>) {
+        let lobby = Arc::new(BootstrapServer::new(card(1, 0), BootstrapState::Blank { folder: 11 }));
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(lobby.clone().serve(Arc::new(PeerListener::new(listener, None))));
+        (lobby, address, tasks)
+    }
+
+    #[tokio::test]
+    async fn it_is_remembered_which_members_of_the_cluster_called_and_for_whom() {
+        let (lobby, address, _tasks) = waiting().await;
+        let call = async |card: PeerIdentity, to: u64| {
+            let hello = Hello::new(card, to);
+            let channel = PeerChannel::with_hello(hello, vec![address.clone()], ClusterVersion::unknown());
+            assert!(channel.call(&PeerRequest::Belong, LIMIT).await.is_err());
+        };
+        call(PeerIdentity { cluster: 9, ..card(2, 5) }, 1).await;
+        call(card(3, 0), 1).await;
+        assert!(lobby.callers().is_empty(), "another cluster's, and one that waits itself");
+        call(card(2, 5), 1).await;
+        call(card(4, 5), 8).await;
+        assert_eq!(lobby.callers(), BTreeMap::from([(2, 1), (4, 8)]));
+        for member in 100..300 {
+            lobby.record_caller(member, 1);
+        }
+        assert_eq!(lobby.callers().len(), MAX_CALLERS);
+    }
+
+    #[tokio::test]
+    async fn strangers_get_as_little_of_it_as_of_any_peer_port() {
+        let (_lobby, address, _tasks) = waiting().await;
+        let mut large = TcpStream::connect(&address).await.unwrap();
+        large.write_all(PREFACE).await.unwrap();
+        large
+            .write_all(&u32::try_from(wire::MAX_HANDSHAKE_FRAME_BYTES + 1).unwrap().to_be_bytes())
+            .await
+            .unwrap();
+        let mut silent = Vec::new();
+        for _ in 0..40 {
+            silent.push(TcpStream::connect(&address).await.unwrap());
+        }
+        for mut stream in silent.into_iter().chain([large]) {
+            // The connection may be closed or reset.
+            let end = tokio::time::timeout(LIMIT, stream.read(&mut [0])).await.expect("it ends");
+            assert!(!matches!(end, Ok(1)));
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Connection limits of the peer port. Anonymous peers have a separate quota, and no single address or member can
+//! exhaust a quota.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
+use super::snapshot_receiver::IncomingTransfers;
+use crate::repeats::LogThrottle;
+
+/// Limit on connections from one IP address that have not identified as a member.
+const MAX_ANONYMOUS_PER_ADDRESS: usize = 32;
+const MAX_ANONYMOUS_CONNECTIONS: usize = 128;
+
+/// Allows one connection per traffic class, plus broken connections that are not yet detected.
+const MAX_CONNECTIONS_PER_MEMBER: usize = 16;
+
+/// Limit for all members together.
+const MAX_MEMBER_CONNECTIONS: usize = 192;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub enum PeerLimitError {
+    #[error("{MAX_ANONYMOUS_PER_ADDRESS} connections from its address have not said who they are")]
+    Address,
+    #[error("{MAX_ANONYMOUS_CONNECTIONS} connections have not said who they are")]
+    Unknown,
+    #[error("the member has {MAX_CONNECTIONS_PER_MEMBER} connections already")]
+    Member,
+    #[error("there are {MAX_MEMBER_CONNECTIONS} connections of members already")]
+    All,
+}
+
+/// State shared by all incoming peer connections of a node.
+#[derive(Clone, Debug, Default)]
+pub struct PeerConnections {
+    counts: Arc<Mutex<PeerConnectionCounts>>,
+    pub transfers: IncomingTransfers,
+    refusal_log: Arc<LogThrottle<(IpAddr, String)>>,
+    /// Throttles the logging of accept errors, by errno.
+    pub accept_errors: Arc<LogThrottle<Option<i32>>>,
+    /// Throttles the logging of invalid received snapshots.
+    pub install_errors: Arc<LogThrottle<ErrorKind>>,
+}
+
+#[derive(Debug, Default)]
+struct PeerConnectionCounts {
+    unknown: BTreeMap<IpAddr, usize>,
+    members: BTreeMap<u64, usize>,
+}
+
+/// Counts one peer connection against the limits until dropped.
+#[derive(Debug)]
+pub struct PeerPermit {
+    counts: Arc<Mutex<PeerConnectionCounts>>,
+    holder: PermitOwner,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PermitOwner {
+    Unknown(IpAddr),
+    Member(u64),
+}
+
+impl PeerConnections {
+    /// Acquires a permit for a new, still anonymous connection. On error, close the connection.
+    pub fn acquire(&self, from: IpAddr) -> Result<PeerPermit, PeerLimitError> {
+        let mut counts = self.counts.lock().expect("peer callers lock poisoned");
+        if counts.unknown.values().sum::<usize>() >= MAX_ANONYMOUS_CONNECTIONS {
+            return Err(PeerLimitError::Unknown);
+        }
+        if counts.unknown.get(&from).is_some_and(|count| *count >= MAX_ANONYMOUS_PER_ADDRESS) {
+            return Err(PeerLimitError::Address);
+        }
+        *counts.unknown.entry(from).or_default() += 1;
+        Ok(PeerPermit { counts: self.counts.clone(), holder: PermitOwner::Unknown(from) })
+    }
+
+    /// Throttles logging per address and reason. Returns the number of suppressed messages if this one should be logged.
+    pub fn should_log(&self, from: IpAddr, what: &dyn std::fmt::Display) -> Option<u64> {
+        self.refusal_log.should_log(&(from, what.to_string()))
+    }
+}
+
+impl PeerPermit {
+    /// Moves the permit from the anonymous quota to that of `member`. On error, close the connection.
+    pub fn assign_to_member(&mut self, member: u64) -> Result<(), PeerLimitError> {
+        let mut counts = self.counts.lock().expect("peer callers lock poisoned");
+        if counts.members.values().sum::<usize>() >= MAX_MEMBER_CONNECTIONS {
+            return Err(PeerLimitError::All);
+        }
+        if counts.members.get(&member).is_some_and(|count| *count >= MAX_CONNECTIONS_PER_MEMBER) {
+            return Err(PeerLimitError::Member);
+        }
+        *counts.members.entry(member).or_default() += 1;
+        counts.release(self.holder);
+        self.holder = PermitOwner::Member(member);
+        Ok(())
+    }
+}
+
+impl Drop for PeerPermit {
+    fn drop(&mut self) {
+        // Skip a poisoned lock: panicking during an unwind would abort the process.
+        if let Ok(mut counts) = self.counts.lock() {
+            counts.release(self.holder);
+        }
+    }
+}
+
+impl PeerConnectionCounts {
+    fn release(&mut self, holder: PermitOwner) {
+        fn less<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
+            if let Some(count) = counts.get_mut(&key) {
+                *count -= 1;
+                if *count == 0 {
+                    counts.remove(&key);
+                }
+            }
+        }
+        match holder {
+            PermitOwner::Unknown(from) => less(&mut self.unknown, from),
+            PermitOwner::Member(id) => less(&mut self.members, id),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(last: u8) -> IpAddr {
+        IpAddr::from([10, 0, 0, last])
+    }
+
+    #[test]
+    fn one_address_cannot_crowd_out_the_others_and_a_place_is_free_again() {
+        let callers = PeerConnections::default();
+        let mut seats: Vec<PeerPermit> =
+            (0..MAX_ANONYMOUS_PER_ADDRESS).map(|_| callers.acquire(address(1)).unwrap()).collect();
+        assert_eq!(callers.acquire(address(1)).unwrap_err(), PeerLimitError::Address);
+        seats.push(callers.acquire(address(2)).unwrap());
+        seats.remove(0);
+        assert!(callers.acquire(address(1)).is_ok());
+        drop(seats);
+        assert!(callers.counts.lock().unwrap().unknown.is_empty());
+    }
+
+    #[test]
+    fn those_that_do_not_say_who_they_are_take_no_place_of_a_member() {
+        let callers = PeerConnections::default();
+        let seat = |number: usize| callers.acquire(address(u8::try_from(number % 9).unwrap()));
+        let seats: Vec<PeerPermit> =
+            (0..MAX_ANONYMOUS_CONNECTIONS).map(|number| seat(number).unwrap()).collect();
+        assert_eq!(seat(8).unwrap_err(), PeerLimitError::Unknown);
+        drop(seats);
+        let mut known = Vec::new();
+        for _ in 0..MAX_CONNECTIONS_PER_MEMBER {
+            let mut seat = seat(0).unwrap();
+            seat.assign_to_member(7).unwrap();
+            known.push(seat);
+        }
+        let mut more = seat(0).unwrap();
+        assert_eq!(more.assign_to_member(7).unwrap_err(), PeerLimitError::Member);
+        more.assign_to_member(8).unwrap();
+        assert_eq!(callers.counts.lock().unwrap().members, BTreeMap::from([(7, 16), (8, 1)]));
+        assert!(callers.counts.lock().unwrap().unknown.is_empty());
+        for id in 100..100 + (MAX_MEMBER_CONNECTIONS - known.len() - 1) as u64 {
+            let mut seat = seat(0).unwrap();
+            seat.assign_to_member(id).unwrap();
+            known.push(seat);
+        }
+        assert_eq!(seat(0).unwrap().assign_to_member(99).unwrap_err(), PeerLimitError::All);
+    }
+}

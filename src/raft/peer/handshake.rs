@@ -1,0 +1,219 @@
+//! The peer handshake: a preface line that names the protocol, a [`Hello`] and a [`HelloResponse`].
+
+use std::fmt;
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+use super::identity::{PeerIdentity, PeerRejection};
+use crate::format::{MIN_VERSION, Version, max_supported_version};
+use crate::raft::cluster_version::ClusterVersion;
+use crate::trust::TLS_HANDSHAKE_RECORD;
+
+/// The preface without the protocol version. No HTTP request starts with these bytes.
+const PREFACE_PREFIX: &[u8; 12] = b"MUSTER-PEER/";
+
+/// Version of the framing and the handshake, as an ASCII digit.
+const PROTOCOL_VERSION: u8 = b'2';
+
+/// The first bytes of every peer connection.
+pub const PREFACE: &[u8; 14] = b"MUSTER-PEER/2\n";
+
+/// Checks the peer's preface. The error distinguishes another protocol version, TLS and unrelated traffic.
+pub fn check_preface(preface: &[u8; PREFACE.len()]) -> io::Result<()> {
+    if preface == PREFACE {
+        return Ok(());
+    }
+    let what = match preface.strip_prefix(PREFACE_PREFIX) {
+        Some([number, _]) if number.is_ascii_digit() => {
+            let whose = if *number < PROTOCOL_VERSION { "an earlier version" } else { "a later version" };
+            let (number, mine) = (char::from(*number), char::from(PROTOCOL_VERSION));
+            format!("a member of {whose} calls: its protocol is {number}, and this one's is {mine}")
+        }
+        _ if preface[0] == TLS_HANDSHAKE_RECORD => {
+            "whoever calls speaks TLS, and this port speaks none".into()
+        }
+        _ => "whoever calls is no member".into(),
+    };
+    Err(io::Error::new(io::ErrorKind::InvalidData, what))
+}
+
+/// Handshake request. New fields must be appended, and must be safe for older versions to ignore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    /// Identity of the connecting node.
+    pub card: PeerIdentity,
+    /// Member id that the caller expects to reach.
+    pub to: u64,
+    /// Oldest version that the caller supports.
+    pub lowest: Version,
+    /// Newest version that the caller supports.
+    pub highest: Version,
+    /// Cluster version known to the caller.
+    pub reached: Version,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HelloResponse {
+    /// The connection is accepted and uses `version`.
+    Agreed {
+        version: Version,
+        /// Identity of the responding node.
+        card: PeerIdentity,
+    },
+    /// The versions are incompatible or a connection limit is reached. The connection closes.
+    Refused {
+        why: String,
+        /// The cluster version, if the caller is too old for it.
+        needed: Option<Version>,
+    },
+    /// The caller's identity is rejected. The connection closes.
+    Unwelcome(PeerRejection),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("refused: {why}")]
+pub struct HandshakeError {
+    pub why: String,
+    /// The cluster version, if the caller is too old for it.
+    pub needed: Option<Version>,
+}
+
+impl From<HandshakeError> for io::Error {
+    fn from(refused: HandshakeError) -> Self {
+        Self::new(io::ErrorKind::PermissionDenied, refused)
+    }
+}
+
+impl Hello {
+    /// Creates a request to member `to`. Call [`Hello::with_cluster_version`] before sending it.
+    pub fn new(card: PeerIdentity, to: u64) -> Self {
+        Self { card, to, lowest: MIN_VERSION, highest: max_supported_version(), reached: MIN_VERSION }
+    }
+
+    /// Creates the request of a node that has not joined Raft. Such a connection allows only bootstrap and join
+    /// requests.
+    pub fn anonymous() -> Self {
+        Self::new(PeerIdentity::default(), 0)
+    }
+
+    pub fn is_anonymous(&self) -> bool {
+        self.card.member == 0
+    }
+
+    pub fn with_cluster_version(&self, versions: &ClusterVersion) -> Self {
+        Self { reached: versions.current(), ..self.clone() }
+    }
+}
+
+/// Server side: picks the newest version that both sides support, which must not be below the cluster version. If this
+/// node is too old, records that in `versions`.
+pub fn negotiate_version(hello: &Hello, versions: &ClusterVersion) -> Result<Version, HandshakeError> {
+    let (mine, reached) = (max_supported_version(), versions.current());
+    let refused = |why: fmt::Arguments<'_>, needed| Err(HandshakeError { why: why.to_string(), needed });
+    if hello.highest < reached {
+        let theirs = hello.highest;
+        let why = format_args!(
+            "the cluster is at version {reached}, and this member does up to {theirs}: it needs Muster {reached} or later"
+        );
+        return refused(why, Some(reached));
+    }
+    if hello.reached > mine {
+        versions.record_required(hello.reached);
+        return refused(format_args!("the member that was called only does versions up to {mine}"), None);
+    }
+    let version = hello.highest.min(mine);
+    if version < hello.lowest.max(MIN_VERSION) {
+        let why = format_args!(
+            "there is no version that both speak: this member does {} to {}, the other {MIN_VERSION} to {mine}; upgrade one \
+             version at a time",
+            hello.lowest, hello.highest
+        );
+        return refused(why, None);
+    }
+    Ok(version)
+}
+
+/// Client side: returns the negotiated version. If this node is too old, records that in `versions`.
+///
+/// # Errors
+/// The peer refused, or chose a version that is unsupported or below the cluster version.
+pub fn accept(welcome: HelloResponse, versions: &ClusterVersion) -> Result<Version, HandshakeError> {
+    match welcome {
+        HelloResponse::Agreed { version, .. }
+            if version < versions.current() || version > max_supported_version() =>
+        {
+            let reached = versions.current();
+            let why = format!("that member speaks version {version}, and the cluster is at {reached}");
+            Err(HandshakeError { why, needed: None })
+        }
+        HelloResponse::Agreed { version, .. } => Ok(version),
+        HelloResponse::Unwelcome(dismissal) => {
+            Err(HandshakeError { why: dismissal.to_string(), needed: None })
+        }
+        HelloResponse::Refused { why, needed } => {
+            if let Some(needed) = needed {
+                versions.record_required(needed);
+            }
+            Err(HandshakeError { why, needed })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NEXT: Version = Version::new(9, 9);
+
+    #[test]
+    fn the_highest_version_that_both_know_is_spoken() {
+        let versions = ClusterVersion::unknown();
+        let hello = Hello::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3)
+            .with_cluster_version(&versions);
+        assert_eq!(negotiate_version(&hello, &versions), Ok(max_supported_version()));
+        let newer = Hello { highest: NEXT, ..hello.clone() };
+        assert_eq!(negotiate_version(&newer, &versions), Ok(max_supported_version()));
+        let far = Hello { highest: NEXT, lowest: NEXT, ..hello };
+        let why = negotiate_version(&far, &versions).unwrap_err().why;
+        assert!(why.contains("no version that both speak"), "{why}");
+    }
+
+    #[test]
+    fn who_is_too_old_for_the_cluster_is_told_what_it_needs() {
+        let versions = ClusterVersion::new(NEXT);
+        let refused = negotiate_version(
+            &Hello::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3),
+            &versions,
+        )
+        .unwrap_err();
+        assert!(refused.why.contains("needs Muster 9.9 or later"), "{refused}");
+        let caller = ClusterVersion::unknown();
+        let HandshakeError { why, needed } = refused.clone();
+        assert_eq!(accept(HelloResponse::Refused { why, needed }, &caller), Err(refused));
+        assert_eq!(caller.unsupported_version(), Some(NEXT));
+    }
+
+    #[test]
+    fn who_is_called_by_a_cluster_that_has_gone_on_takes_note_and_a_newer_caller_alone_changes_nothing() {
+        let versions = ClusterVersion::unknown();
+        let hello = Hello {
+            lowest: NEXT,
+            highest: NEXT,
+            ..Hello::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3)
+        };
+        assert!(negotiate_version(&hello, &versions).is_err());
+        assert_eq!(versions.unsupported_version(), None);
+        assert!(negotiate_version(&Hello { reached: NEXT, ..hello }, &versions).is_err());
+        assert_eq!(versions.unsupported_version(), Some(NEXT));
+    }
+
+    #[test]
+    fn other_protocols_are_refused_by_name() {
+        let said = |preface: &[u8; 14]| check_preface(preface).map_err(|error| error.to_string());
+        assert_eq!(said(PREFACE), Ok(()));
+        assert!(said(b"MUSTER-PEER/1\n").unwrap_err().contains("an earlier version"));
+        assert!(said(b"MUSTER-PEER/3\n").unwrap_err().contains("a later version"));
+        assert!(said(b"GET / HTTP/1.1").unwrap_err().contains("no member"));
+    }
+}

@@ -1,0 +1,249 @@
+//! Peer identities and the rules for rejecting a peer. Does no I/O.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::raft::membership::bootstrap_decision::majority;
+
+/// Identity that each side sends in the peer handshake.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct PeerIdentity {
+    pub cluster: u64,
+    pub member: u64,
+    /// Bootstrap id of the cluster.
+    pub incarnation: u64,
+    /// Data directory id.
+    pub folder: u64,
+    /// Start epoch, which increases with each start of the member.
+    pub run: u64,
+    /// Previous start epoch stored in the data directory; 0 if none.
+    pub previous: u64,
+}
+crate::format::extendable!(PeerIdentity);
+
+/// Reason why one member rejects another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
+pub enum RejectionReason {
+    #[error("it was removed from the cluster")]
+    Removed,
+    #[error("it belongs to another cluster")]
+    OtherCluster,
+    /// The address belongs to a different member. Holds the expected member id.
+    #[error("member {0:x} is looked for there, and another one answers")]
+    OtherMember(u64),
+    /// The bootstrap ids differ. Holds the rejecting member's bootstrap id.
+    #[error("it belongs to another founding of the cluster, {0:x}")]
+    OtherFounding(u64),
+    /// The member is bound to a different data directory.
+    #[error("its data folder is another than the one that it was introduced with")]
+    OtherFolder,
+    /// The data directory is a stale copy: it predates this start epoch, which peers have seen.
+    #[error("its data folder is an older copy: it has forgotten its run {0:x}")]
+    OlderCopy(u64),
+    #[error("it has lost entries of the log that it had acknowledged: its data folder is older than that")]
+    LostEntries,
+    /// The responding node has not joined Raft yet.
+    #[error("its data folder is empty, and it has not been introduced yet")]
+    Blank,
+    /// The member was excluded by `--force-new-cluster`.
+    #[error("the cluster was forced to go on without it")]
+    LeftBehind,
+    /// Another node runs at the member's address with the same data directory id.
+    #[error("another node with the same data runs at the address of this member")]
+    Twice,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("member {by:x} has nothing to do with this one: {refusal}")]
+#[serde(remote = "Self")]
+pub struct PeerRejection {
+    pub refusal: RejectionReason,
+    /// Id of the rejecting member.
+    pub by: u64,
+    /// Whether the rejecting member is a leader with a quorum.
+    pub leading: bool,
+}
+crate::format::extendable!(PeerRejection);
+
+/// Recorded facts against which a peer's identity is checked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KnownPeer {
+    /// `None` if the peer is not bound to a data directory yet.
+    pub data_dir_id: Option<u64>,
+    /// Newest start epoch seen in a handshake, and newest one in the log.
+    pub start_epochs: [u64; 2],
+    pub has_lost_entries: bool,
+}
+
+impl PeerIdentity {
+    /// Checks the peer identity `other` against this member's identity and the recorded facts `known`.
+    pub fn accepts(&self, other: &Self, known: KnownPeer) -> Result<(), RejectionReason> {
+        if other.cluster != self.cluster {
+            return Err(RejectionReason::OtherCluster);
+        }
+        if other.incarnation != self.incarnation {
+            return Err(RejectionReason::OtherFounding(self.incarnation));
+        }
+        if known.data_dir_id.is_some_and(|folder| folder != other.folder) {
+            return Err(RejectionReason::OtherFolder);
+        }
+        // Check both epochs, not their maximum: the log may already hold the current epoch, which would hide a forgotten
+        // one.
+        if let Some(forgotten) =
+            known.start_epochs.iter().find(|run| **run > other.previous && **run != other.run)
+        {
+            return Err(RejectionReason::OlderCopy(*forgotten));
+        }
+        if known.has_lost_entries { Err(RejectionReason::LostEntries) } else { Ok(()) }
+    }
+}
+
+/// Decides from the peers' rejections `told` whether this member must stop.
+///
+/// - `Removed` and `OtherMember` are certain, so one peer suffices.
+/// - A different bootstrap needs a majority of all members, because a single node can bootstrap an unrelated cluster
+///   with the same id. After long isolation (`for_long`), one `LeftBehind` suffices.
+/// - A wrong, stale or duplicated data directory needs the acting leader, a majority, or all other members.
+pub fn decide_rejection(
+    me: u64,
+    members: &[u64],
+    told: &BTreeMap<u64, PeerRejection>,
+    for_long: bool,
+) -> Option<RejectionReason> {
+    let all = || told.values().map(|refused| refused.refusal);
+    let certain = |refusal: &RejectionReason| {
+        matches!(refusal, RejectionReason::Removed | RejectionReason::OtherMember(_))
+    };
+    if let Some(refusal) = all().filter(certain).min() {
+        return Some(refusal);
+    }
+    let elsewhere = |refusal: &RejectionReason| {
+        matches!(refusal, RejectionReason::OtherFounding(_) | RejectionReason::LeftBehind)
+    };
+    if all().filter(elsewhere).count() >= majority(members.len()) {
+        return all().find(elsewhere);
+    }
+    if for_long && all().any(|refusal| refusal == RejectionReason::LeftBehind) {
+        return Some(RejectionReason::LeftBehind);
+    }
+    let folder = |refused: &&PeerRejection| {
+        use RejectionReason::{LostEntries, OlderCopy, OtherFolder, Twice};
+        matches!(refused.refusal, OtherFolder | OlderCopy(_) | LostEntries | Twice)
+    };
+    let told: Vec<&PeerRejection> = told.values().filter(folder).collect();
+    let others = members.iter().filter(|id| **id != me).count();
+    let needed = majority(members.len()).min(others).max(1);
+    let enough = told.iter().any(|refused| refused.leading) || told.len() >= needed;
+    let first = told.iter().find(|refused| refused.leading).or_else(|| told.first());
+    first.filter(|_| enough).map(|refused| refused.refusal)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn card() -> PeerIdentity {
+        PeerIdentity { cluster: 1, member: 2, incarnation: 5, folder: 22, run: 30, previous: 20 }
+    }
+
+    fn mine() -> PeerIdentity {
+        PeerIdentity { member: 1, folder: 11, ..card() }
+    }
+
+    #[test]
+    fn a_member_is_known_by_its_cluster_its_founding_and_its_folder() {
+        let known = KnownPeer { data_dir_id: Some(22), start_epochs: [20, 0], has_lost_entries: false };
+        assert_eq!(mine().accepts(&card(), known), Ok(()));
+        assert_eq!(
+            mine().accepts(&card(), KnownPeer::default()),
+            Ok(()),
+            "whoever has the number was introduced"
+        );
+        let other = |change: fn(&mut PeerIdentity)| {
+            let mut other = card();
+            change(&mut other);
+            mine().accepts(&other, known)
+        };
+        assert_eq!(other(|card| card.cluster = 9), Err(RejectionReason::OtherCluster));
+        assert_eq!(other(|card| card.incarnation = 4), Err(RejectionReason::OtherFounding(5)));
+        assert_eq!(other(|card| card.folder = 23), Err(RejectionReason::OtherFolder));
+        let lost = KnownPeer { has_lost_entries: true, ..known };
+        assert_eq!(mine().accepts(&card(), lost), Err(RejectionReason::LostEntries));
+    }
+
+    #[test]
+    fn a_folder_that_has_forgotten_a_run_is_an_older_copy() {
+        let seen = |run| KnownPeer { data_dir_id: Some(22), start_epochs: [run, 0], has_lost_entries: false };
+        assert_eq!(mine().accepts(&card(), seen(30)), Ok(()), "the run of now was heard of already");
+        assert_eq!(
+            mine().accepts(&card(), seen(10)),
+            Ok(()),
+            "it ran in between without speaking to anybody"
+        );
+        assert_eq!(mine().accepts(&card(), seen(25)), Err(RejectionReason::OlderCopy(25)));
+        assert_eq!(
+            mine().accepts(&card(), seen(31)),
+            Err(RejectionReason::OlderCopy(31)),
+            "a newer one runs elsewhere"
+        );
+        let noted = KnownPeer { data_dir_id: Some(22), start_epochs: [25, 30], has_lost_entries: false };
+        assert_eq!(
+            mine().accepts(&card(), noted),
+            Err(RejectionReason::OlderCopy(25)),
+            "the log knows the run of now"
+        );
+    }
+
+    fn told(by: &[(u64, RejectionReason, bool)]) -> BTreeMap<u64, PeerRejection> {
+        let refused = |(by, refusal, leading): &(u64, RejectionReason, bool)| {
+            (*by, PeerRejection { refusal: *refusal, by: *by, leading: *leading })
+        };
+        by.iter().map(refused).collect()
+    }
+
+    #[test]
+    fn a_member_ends_when_a_majority_or_the_acting_leader_has_nothing_to_do_with_it_and_not_for_a_minority() {
+        let other = RejectionReason::OtherFolder;
+        let three = [1, 2, 3];
+        let ends = |members: &[u64], by: &[_]| decide_rejection(1, members, &told(by), true);
+        assert_eq!(ends(&three, &[(2, other, false)]), None);
+        assert_eq!(ends(&three, &[(2, other, true)]), Some(other));
+        assert_eq!(ends(&three, &[(2, other, false), (3, other, false)]), Some(other));
+        assert_eq!(ends(&[1, 2], &[(2, other, false)]), Some(other), "the only other one");
+        let five = [1, 2, 3, 4, 5];
+        assert_eq!(ends(&five, &[(2, other, false), (3, other, false)]), None);
+        let most = [(2, other, false), (3, other, false), (4, other, false)];
+        assert_eq!(ends(&five, &most), Some(other));
+        assert_eq!(ends(&three, &[]), None);
+    }
+
+    #[test]
+    fn one_that_founded_another_cluster_alone_ends_nobody_even_if_it_leads_there() {
+        let other = RejectionReason::OtherFounding(7);
+        let ends = |members: &[u64], by: &[_]| decide_rejection(1, members, &told(by), true);
+        assert_eq!(ends(&[1, 2, 3], &[(2, other, true)]), None);
+        assert_eq!(ends(&[1, 2], &[(2, other, true)]), None, "each would end the other");
+        assert_eq!(ends(&[1, 2, 3], &[(2, other, true), (3, other, false)]), Some(other));
+        let grown = [1, 2, 3, 4, 5];
+        assert_eq!(ends(&grown, &[(2, other, true), (3, other, false)]), None);
+    }
+
+    #[test]
+    fn one_that_was_forced_to_go_on_alone_ends_only_who_has_had_nobody_else_for_long() {
+        let by = told(&[(2, RejectionReason::LeftBehind, true)]);
+        assert_eq!(decide_rejection(1, &[1, 2, 3], &by, false), None);
+        assert_eq!(decide_rejection(1, &[1, 2, 3], &by, true), Some(RejectionReason::LeftBehind));
+    }
+
+    #[test]
+    fn that_it_was_removed_or_is_taken_for_another_one_voice_may_say() {
+        let three = [1, 2, 3];
+        let ends = |by: &[_]| decide_rejection(1, &three, &told(by), false);
+        assert_eq!(ends(&[(2, RejectionReason::Removed, false)]), Some(RejectionReason::Removed));
+        let astray = RejectionReason::OtherMember(3);
+        assert_eq!(ends(&[(2, astray, false)]), Some(astray));
+        assert_eq!(ends(&[(2, RejectionReason::Blank, true), (3, RejectionReason::Blank, false)]), None);
+    }
+}

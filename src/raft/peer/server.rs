@@ -1,0 +1,654 @@
+//! The peer server: checks incoming connections and dispatches their requests.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, SinkExt, StreamExt};
+use tokio::net::TcpStream;
+use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::append_entries;
+use super::append_entries::AppendOrder;
+use super::connection_limits::{PeerLimitError, PeerPermit};
+use super::dial::CONNECT_TIMEOUT;
+use super::handshake::{self, HandshakeError, Hello, HelloResponse};
+use super::identity::{PeerIdentity, PeerRejection, RejectionReason};
+use super::listener::{HELLO_TIMEOUT, PeerListener};
+use super::snapshot_receiver::{PartialSnapshot, SnapshotReceiver};
+use super::wire;
+use super::wire::{PeerRequest, PeerResponse};
+use crate::format::{MIN_VERSION, Version};
+use crate::raft::leader::election::{VoteRound, answer_candidate};
+use crate::raft::membership::peer_query;
+use crate::raft::node::RaftNode;
+use crate::raft::state::machine::SnapshotFile;
+use crate::raft::state::snapshot;
+use crate::raft::types::{RaftVote, TypeConfig};
+use crate::trust::{MaybeTlsStream, ReadHalf, WriteHalf};
+use openraft::alias::SnapshotOf;
+
+/// Maximum concurrent requests per connection.
+const MAX_OPEN_REQUESTS: usize = 1024;
+
+/// A connection reads no further request while its open requests total this size.
+const MAX_OPEN_BYTES: usize = 16 << 20;
+
+/// Time limit for checking whether a second node runs at a restarted peer's address.
+const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Maximum lifetime of a connection that has not identified as a member.
+pub(super) const ANONYMOUS_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+const REVOKED_MESSAGE: &str = "its certificate is barred";
+
+type PeerFrameReader = FramedRead<ReadHalf, LengthDelimitedCodec>;
+type PeerFrameWriter = FramedWrite<WriteHalf, LengthDelimitedCodec>;
+
+/// Serves `listener` until `stop` is cancelled, then waits for all connections to close.
+pub async fn serve(node: Arc<RaftNode>, listener: Arc<PeerListener>, stop: CancellationToken) {
+    let _guard = node.state().panic_signal().guard("the peer listener");
+    let connections = TaskTracker::new();
+    accept(&node, &listener, &stop, &connections).await;
+    connections.close();
+    connections.wait().await;
+}
+
+async fn accept(
+    node: &Arc<RaftNode>,
+    listener: &Arc<PeerListener>,
+    stop: &CancellationToken,
+    connections: &TaskTracker,
+) {
+    loop {
+        let accepted = tokio::select! {
+            () = stop.cancelled() => return,
+            accepted = listener.accept() => accepted,
+        };
+        match accepted {
+            Ok((stream, from)) => {
+                let from = from.ip();
+                let seat = match node.connections.acquire(from) {
+                    Ok(seat) => seat,
+                    Err(crowded) => {
+                        log_refusal(node, from, None, &crowded);
+                        continue;
+                    }
+                };
+                let (node, listener, stop) = (node.clone(), listener.clone(), stop.clone());
+                connections.spawn(async move {
+                    let talk =
+                        stop.run_until_cancelled(handle_connection(node, &listener, stream, from, seat));
+                    if let Some(Err(error)) = talk.await {
+                        tracing::debug!(%from, %error, "peer connection ended");
+                    }
+                });
+            }
+            Err(error) => {
+                if let Some(before) = node.connections.accept_errors.should_log(&error.raw_os_error()) {
+                    tracing::warn!(%error, before, "cannot accept a peer connection; retrying");
+                }
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+/// Logs a refused connection, at most once a minute per address and reason.
+fn log_refusal(node: &RaftNode, from: IpAddr, member: Option<u64>, why: &dyn std::fmt::Display) {
+    if let Some(before) = node.connections.should_log(from, why) {
+        let member = member.map(|id| format!("{id:x}"));
+        tracing::warn!(%from, member, %why, before, "peer refused");
+    }
+}
+
+async fn handle_connection(
+    node: Arc<RaftNode>,
+    listener: &PeerListener,
+    stream: TcpStream,
+    address: IpAddr,
+    mut seat: PeerPermit,
+) -> io::Result<()> {
+    let greeted = listener.read_preface(stream, address).await.inspect_err(|error| {
+        if error.kind() == io::ErrorKind::InvalidData {
+            log_refusal(&node, address, None, error);
+        }
+    });
+    let stream = greeted?;
+    let shown = stream.certificate().cloned();
+    if node.revocations().is_revoked(shown.as_deref()) {
+        log_refusal(&node, address, None, &REVOKED_MESSAGE);
+        return notify_if_removed(&node, stream).await;
+    }
+    tokio::select! {
+        // Check revocation before serving further requests.
+        biased;
+        () = node.revocations().wait_until_revoked(shown.as_deref()) => {
+            log_refusal(&node, address, None, &REVOKED_MESSAGE);
+            Ok(())
+        }
+        () = node.revocations().wait_until_ca_removed(shown.as_deref()) => {
+            log_refusal(&node, address, None, &"the authority of its certificate was replaced");
+            Ok(())
+        }
+        ended = handshake_and_serve(&node, stream, address, &mut seat) => ended,
+    }
+}
+
+/// Returns `None` if the peer closes the connection first.
+async fn read_hello(source: &mut PeerFrameReader) -> io::Result<Option<Hello>> {
+    let Some(frame) = tokio::time::timeout(HELLO_TIMEOUT, source.next()).await? else { return Ok(None) };
+    wire::decode::<Hello>(frame?)?.1.map(Some).map_err(io::Error::other)
+}
+
+/// Tells a peer with a revoked certificate if its member was removed, so that it stops retrying. Others get no response.
+async fn notify_if_removed(node: &RaftNode, stream: MaybeTlsStream) -> io::Result<()> {
+    let (read, write) = stream.into_split();
+    let hello = read_hello(&mut FramedRead::new(read, wire::handshake_codec())).await?;
+    let Some(hello) = hello else { return Ok(()) };
+    if !hello.is_anonymous() && node.is_fully_removed(hello.card.member) {
+        let told = HelloResponse::Unwelcome(rejection(node, RejectionReason::Removed));
+        FramedWrite::new(write, wire::codec()).send(wire::encode(0, &told, MIN_VERSION)?).await?;
+    }
+    Ok(())
+}
+
+async fn handshake_and_serve(
+    node: &Arc<RaftNode>,
+    stream: MaybeTlsStream,
+    address: IpAddr,
+    seat: &mut PeerPermit,
+) -> io::Result<()> {
+    let (read, write) = stream.into_split();
+    let mut source = FramedRead::new(read, wire::handshake_codec());
+    let mut sink = FramedWrite::new(write, wire::codec());
+    let Some(hello) = read_hello(&mut source).await? else { return Ok(()) };
+    let (welcome, version) = respond_to_hello(node, &hello, address, seat).await;
+    sink.send(wire::encode(0, &welcome, MIN_VERSION)?).await?;
+    let version = version?;
+    if hello.is_anonymous() {
+        let talk = serve_requests(node, &hello, version, source, sink);
+        return tokio::time::timeout(ANONYMOUS_CONNECTION_TIMEOUT, talk).await?;
+    }
+    source.decoder_mut().set_max_frame_length(wire::MAX_FRAME_BYTES);
+    serve_requests(node, &hello, version, source, sink).await
+}
+
+async fn serve_requests(
+    node: &Arc<RaftNode>,
+    hello: &Hello,
+    version: Version,
+    mut source: PeerFrameReader,
+    mut sink: PeerFrameWriter,
+) -> io::Result<()> {
+    let encode = |number: u64, response: &PeerResponse| wire::encode(number, response, version);
+    let mut incoming = SnapshotReceiver::new(
+        node.connections.transfers.clone(),
+        hello.card.member,
+        node.state().snapshot_dir().clone(),
+    );
+    // Futures are first polled in push order, which keeps concurrent appends ordered.
+    let order = AppendOrder::default();
+    let mut open = FuturesUnordered::new();
+    let mut open_bytes = 0;
+    loop {
+        tokio::select! {
+            frame = source.next(), if open.len() < MAX_OPEN_REQUESTS && open_bytes < MAX_OPEN_BYTES => {
+                let Some(frame) = frame else { return Ok(()) };
+                let frame = frame?;
+                let bytes = frame.len();
+                let (number, request) = wire::decode::<PeerRequest>(frame)?;
+                let request = match request {
+                    Ok(request) => request,
+                    Err(error) => {
+                        tracing::debug!(from = format!("{:x}", hello.card.member), %error, "cannot decode a peer request");
+                        sink.send(encode(number, &wire::decode_error_response(&error))?).await?;
+                        continue;
+                    }
+                };
+                if let Some(refusal) = refusal_response(node, hello, &request) {
+                    sink.send(encode(number, &refusal)?).await?;
+                    continue;
+                }
+                if matches!(request, PeerRequest::Append { .. }) {
+                    node.statistics().received(bytes);
+                }
+                match request {
+                    PeerRequest::Chunk { id, offset, data } => {
+                        let response = match incoming.chunk(id, offset, &data).await {
+                            Ok(()) => PeerResponse::Chunk,
+                            Err(error) => PeerResponse::Failed(error.to_string()),
+                        };
+                        sink.send(encode(number, &response)?).await?;
+                    }
+                    PeerRequest::Install { id, vote, length } => {
+                        let response = match incoming.finish(id, length).await {
+                            Ok(part) => install(node, vote, &part).await,
+                            Err(error) => PeerResponse::Failed(error.to_string()),
+                        };
+                        sink.send(encode(number, &response)?).await?;
+                    }
+                    request => {
+                        let (node, order) = (node.clone(), order.clone());
+                        open_bytes += bytes;
+                        open.push(async move { (number, bytes, handle_request(&node, &order, request).await) });
+                    }
+                }
+            }
+            Some((number, bytes, response)) = open.next() => {
+                open_bytes -= bytes;
+                sink.feed(encode(number, &response)?).await?;
+                while let Some(Some((number, bytes, response))) = open.next().now_or_never() {
+                    open_bytes -= bytes;
+                    sink.feed(encode(number, &response)?).await?;
+                }
+                SinkExt::<Bytes>::flush(&mut sink).await?;
+            }
+        }
+    }
+}
+
+/// Returns the handshake response, and the negotiated version if the peer is accepted.
+async fn respond_to_hello(
+    node: &RaftNode,
+    hello: &Hello,
+    address: IpAddr,
+    seat: &mut PeerPermit,
+) -> (HelloResponse, io::Result<Version>) {
+    let from = hello.card.member;
+    if let Err(refusal) = check_caller(node, hello).await {
+        log_refusal(node, address, Some(from), &refusal);
+        return (HelloResponse::Unwelcome(rejection(node, refusal)), Err(io::Error::other(refusal)));
+    }
+    let seated = |version| {
+        if !hello.is_anonymous() {
+            let crowded = |crowded: PeerLimitError| HandshakeError { why: crowded.to_string(), needed: None };
+            seat.assign_to_member(from).map_err(crowded)?;
+        }
+        Ok(version)
+    };
+    match handshake::negotiate_version(hello, node.state().cluster_version()).and_then(seated) {
+        Ok(version) => {
+            (HelloResponse::Agreed { version, card: node.peers.registry().identity().clone() }, Ok(version))
+        }
+        Err(refused) => {
+            let HandshakeError { why, needed } = refused.clone();
+            log_refusal(node, address, Some(from), &why);
+            (HelloResponse::Refused { why, needed }, Err(refused.into()))
+        }
+    }
+}
+
+async fn check_caller(node: &RaftNode, hello: &Hello) -> Result<(), RejectionReason> {
+    if hello.is_anonymous() {
+        return Ok(());
+    }
+    let (gate, Hello { card, to, .. }) = (node.peers.registry(), hello);
+    if *to == node.identity.member {
+        // Checked once per start epoch. Otherwise a copy of a data directory would be accepted, and the real member
+        // rejected as stale.
+        if gate.is_new_epoch(card).await && is_duplicate(node, card).await {
+            return Err(RejectionReason::Twice);
+        }
+        return gate.accept(card).await;
+    }
+    if card.cluster == gate.identity().cluster && card.incarnation != gate.identity().incarnation {
+        // The caller is from another bootstrap, so the member id it expects is irrelevant.
+        return Err(RejectionReason::OtherFounding(gate.identity().incarnation));
+    }
+    let refusal = RejectionReason::OtherMember(*to);
+    // Ignore stale views: the caller may expect a removed member that this one replaced, or the local member list may
+    // predate this member.
+    let is_listed = |id: u64| node.state().read().keyspace.member_list().get(id).is_some();
+    let sought = is_listed(node.identity.member) && is_listed(*to);
+    if sought && card.cluster == gate.identity().cluster {
+        // A member of this cluster, possibly this one, expects a different member at this address.
+        gate.record_rejection(PeerRejection { refusal, by: card.member, leading: false });
+    }
+    Err(refusal)
+}
+
+/// Whether another process with the caller's data directory id responds at the caller's registered address.
+async fn is_duplicate(node: &RaftNode, caller: &PeerIdentity) -> bool {
+    let Some(peer) = node.members().remove(&caller.member) else { return false };
+    let there = tokio::time::timeout(
+        node.timeouts().extend(DUPLICATE_CHECK_TIMEOUT).min(CONNECT_TIMEOUT / 2),
+        peer_query::fetch_peer_identity(node.peers.dialer(), &peer.peer_urls),
+    )
+    .await;
+    there.ok().flatten().is_some_and(|there| {
+        (there.member, there.incarnation, there.folder) == (caller.member, caller.incarnation, caller.folder)
+            && there.run != caller.run
+    })
+}
+
+fn rejection(node: &RaftNode, refusal: RejectionReason) -> PeerRejection {
+    let me = node.identity.member;
+    let leading = node.is_leader() && node.acting_leader() == Some(me);
+    PeerRejection { refusal, by: me, leading }
+}
+
+/// Returns a refusal if the request is not allowed. Anonymous peers may send only bootstrap and join requests. Members
+/// that were removed or lost entries may send none.
+fn refusal_response(node: &RaftNode, hello: &Hello, request: &PeerRequest) -> Option<PeerResponse> {
+    if hello.is_anonymous() {
+        let allowed = matches!(
+            request,
+            PeerRequest::Introduce { .. } | PeerRequest::Inquire { .. } | PeerRequest::Enter { .. }
+        );
+        return (!allowed).then(|| PeerResponse::Failed("introduce yourself first".into()));
+    }
+    let member = hello.card.member;
+    if node.is_fully_removed(member) {
+        return Some(PeerResponse::Dismissed(rejection(node, RejectionReason::Removed)));
+    }
+    node.peers
+        .registry()
+        .has_lost_entries(member)
+        .then(|| PeerResponse::Dismissed(rejection(node, RejectionReason::LostEntries)))
+}
+
+async fn handle_request(node: &RaftNode, order: &AppendOrder, request: PeerRequest) -> PeerResponse {
+    let failed = |error: &dyn std::fmt::Display| PeerResponse::Failed(error.to_string());
+    match request {
+        PeerRequest::Append { clock, entries } => append_entries::handle(node, order, clock, entries).await,
+        PeerRequest::Vote(request) => answer_candidate(node, VoteRound::Vote, request)
+            .await
+            .map_or_else(|e| failed(&e), PeerResponse::Vote),
+        PeerRequest::PreVote(request) => answer_candidate(node, VoteRound::PreVote, request)
+            .await
+            .map_or_else(|e| failed(&e), PeerResponse::Vote),
+        PeerRequest::Transfer(request) => match node.raft().handle_transfer_leader(request).await {
+            Ok(Ok(())) => PeerResponse::Transfer(Ok(())),
+            Ok(Err(why)) => PeerResponse::Transfer(Err(why.to_string())),
+            Err(error) => failed(&error),
+        },
+        PeerRequest::Propose { ticket, commands } => node.propose_as_leader(ticket, commands).await,
+        PeerRequest::ReadIndex => {
+            node.peers.follower_reads().record();
+            node.read_index_as_leader().await
+        }
+        PeerRequest::Introduce { peer_urls } => PeerResponse::Introduced(node.cluster_info(&peer_urls)),
+        PeerRequest::Inquire { member, folder, peer_urls, .. } => PeerResponse::Word {
+            cluster: node.identity.cluster,
+            word: node.bootstrap_state(member, folder, &peer_urls),
+        },
+        PeerRequest::Enter { member, folder, run, ticket } => {
+            node.bind_data_dir(member, folder, run, ticket).await
+        }
+        PeerRequest::Belong => PeerResponse::Belongs,
+        PeerRequest::Progress => node.progress_response(),
+        PeerRequest::MoveLeader { to } => node.transfer_leadership(to).await,
+        PeerRequest::Chunk { .. } | PeerRequest::Install { .. } => {
+            failed(&"snapshots have a connection of their own")
+        }
+    }
+}
+
+/// Verifies and installs a received snapshot, which renames its file. A snapshot that is corrupt, outdated or from a
+/// deposed leader is deleted when `part` is dropped.
+async fn install(node: &RaftNode, vote: RaftVote, part: &PartialSnapshot) -> PeerResponse {
+    let file = part.path().to_path_buf();
+    // Verify first: openraft stops the node if installation fails, and a sender's bad disk must not cause that.
+    let received = file.clone();
+    let checked = tokio::task::spawn_blocking(move || snapshot::check(&received)).await;
+    let meta = match checked.map_err(io::Error::other).and_then(|checked| checked) {
+        Ok(meta) => crate::raft::state::machine::to_openraft(&meta),
+        Err(error) => {
+            if let Some(before) = node.connections.install_errors.should_log(&error.kind()) {
+                tracing::warn!(%error, before, "cannot verify a snapshot from the leader; discarding it");
+            }
+            return PeerResponse::Failed(error.to_string());
+        }
+    };
+    let snapshot = SnapshotOf::<TypeConfig, SnapshotFile> { meta, snapshot: SnapshotFile(file) };
+    node.statistics().record_leader_contact();
+    match node.raft().install_full_snapshot(vote, snapshot).await {
+        Ok(answer) => PeerResponse::Installed(answer),
+        Err(error) => PeerResponse::Failed(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+
+    use openraft::EntryPayload;
+    use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+
+    use super::super::channel::PeerChannel;
+    use super::super::handshake::PREFACE;
+    use super::super::identity::PeerIdentity;
+    use super::*;
+    use crate::raft::node_test::{among, tuning};
+    use crate::raft::offline::data_dir::NoopObserver;
+    use crate::raft::settings::RaftSettings;
+    use crate::raft::types::{CommittedLeader, RaftEntry, RaftLogId};
+
+    /// A node that serves its peer port until the test ends.
+    struct Served {
+        node: Arc<RaftNode>,
+        address: String,
+        stop: CancellationToken,
+        serving: tokio::task::JoinHandle<()>,
+        folder: tempfile::TempDir,
+    }
+
+    impl Served {
+        async fn start() -> Self {
+            Self::start_among(1, &tuning()).await
+        }
+
+        async fn start_among(members: u64, tuning: &RaftSettings) -> Self {
+            let folder = tempfile::tempdir().unwrap();
+            let node = among(members, folder.path(), Arc::new(NoopObserver), tuning).await;
+            let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            let stop = CancellationToken::new();
+            let serving =
+                tokio::spawn(serve(node.clone(), Arc::new(PeerListener::new(listener, None)), stop.clone()));
+            Self { node, address, stop, serving, folder }
+        }
+
+        /// Returns a channel to the node that identifies itself with `hello`.
+        fn channel(&self, hello: Hello) -> PeerChannel {
+            PeerChannel::with_hello(
+                hello,
+                vec![self.address.clone()],
+                self.node.state().cluster_version().clone(),
+            )
+        }
+
+        fn parts(&self) -> usize {
+            let files = std::fs::read_dir(self.folder.path().join("snapshots")).unwrap();
+            files
+                .filter(|file| file.as_ref().unwrap().path().extension().is_some_and(|e| e == "part"))
+                .count()
+        }
+
+        async fn wait_for_parts(&self, count: usize) {
+            let until = std::time::Instant::now() + LIMIT;
+            while self.parts() != count {
+                assert!(std::time::Instant::now() < until, "{} files", self.parts());
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        }
+
+        async fn end(self) {
+            self.stop.cancel();
+            self.serving.await.unwrap();
+            self.node.stop().await;
+        }
+    }
+
+    const LIMIT: Duration = Duration::from_secs(30);
+
+    fn member() -> Hello {
+        Hello::new(PeerIdentity { cluster: 1, member: 2, incarnation: 7, folder: 22, run: 1, previous: 0 }, 1)
+    }
+
+    /// Whether the peer closes the connection within `LIMIT`.
+    async fn is_closed(stream: &mut TcpStream) -> bool {
+        let mut sink = tokio::io::sink();
+        // A reset also counts as closed.
+        tokio::time::timeout(LIMIT, tokio::io::copy(stream, &mut sink)).await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn who_is_not_known_yet_sends_nothing_large() {
+        let served = Served::start().await;
+        // An oversized length is refused before a buffer is allocated.
+        let mut stream = TcpStream::connect(&served.address).await.unwrap();
+        stream.write_all(PREFACE).await.unwrap();
+        stream
+            .write_all(&u32::try_from(wire::MAX_HANDSHAKE_FRAME_BYTES + 1).unwrap().to_be_bytes())
+            .await
+            .unwrap();
+        assert!(is_closed(&mut stream).await);
+        let large =
+            || PeerRequest::Introduce { peer_urls: vec!["x".repeat(wire::MAX_HANDSHAKE_FRAME_BYTES)] };
+        assert!(served.channel(Hello::anonymous()).call(&large(), LIMIT).await.is_err());
+        let answer = served.channel(member()).call(&large(), LIMIT).await.unwrap();
+        assert!(matches!(answer, PeerResponse::Introduced(_)), "a member may");
+        served.end().await;
+    }
+
+    #[tokio::test]
+    async fn connections_that_say_nothing_do_not_keep_members_out() {
+        let served = Served::start().await;
+        let mut silent = Vec::new();
+        for _ in 0..40 {
+            silent.push(TcpStream::connect(&served.address).await.unwrap());
+        }
+        // Connections above the limit close immediately, the others after the handshake timeout.
+        for stream in &mut silent {
+            assert!(is_closed(stream).await);
+        }
+        let answer = served.channel(member()).call(&PeerRequest::Belong, LIMIT).await.unwrap();
+        assert!(matches!(answer, PeerResponse::Belongs));
+        served.end().await;
+    }
+
+    #[tokio::test]
+    async fn whoever_looks_here_for_a_member_that_is_none_any_more_has_old_news() {
+        let served = Served::start().await;
+        let old = Hello { to: 77, ..member() };
+        assert!(served.channel(old).call(&PeerRequest::Belong, LIMIT).await.is_err());
+        assert!(served.node.peers.registry().recent_rejections().is_empty(), "it is where it should be");
+        served.end().await;
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_that_is_broken_off_leaves_no_file() {
+        let served = Served::start().await;
+        let piece = |id| PeerRequest::Chunk { id, offset: 0, data: Bytes::from_static(b"abc") };
+        let first = served.channel(member());
+        assert!(matches!(first.call(&piece(1), LIMIT).await.unwrap(), PeerResponse::Chunk));
+        served.wait_for_parts(1).await;
+        let second = served.channel(member());
+        assert!(matches!(second.call(&piece(2), LIMIT).await.unwrap(), PeerResponse::Chunk));
+        served.wait_for_parts(1).await;
+        let more = PeerRequest::Chunk { id: 1, offset: 3, data: Bytes::from_static(b"d") };
+        assert!(matches!(first.call(&more, LIMIT).await.unwrap(), PeerResponse::Failed(_)));
+        drop((first, second));
+        served.wait_for_parts(0).await;
+        served.end().await;
+    }
+
+    #[tokio::test]
+    async fn no_connection_outlives_the_peer_port() {
+        let served = Served::start().await;
+        let channel = served.channel(member());
+        channel.call(&PeerRequest::Belong, LIMIT).await.unwrap();
+        let node = served.node.clone();
+        served.end().await;
+        assert_eq!(Arc::strong_count(&node), 1, "a connection has the node still");
+    }
+
+    /// Builds an AppendEntries from member 2 as leader of `term`.
+    fn append(term: u64, prev: Option<RaftLogId>, indexes: std::ops::Range<u64>) -> PeerRequest {
+        let entry = |index| RaftEntry {
+            log_id: RaftLogId::new(CommittedLeader::new(term), index),
+            payload: EntryPayload::Blank,
+        };
+        let entries = AppendEntriesRequest {
+            vote: RaftVote::new_committed(term, 2),
+            prev_log_id: prev,
+            entries: indexes.map(entry).collect(),
+            leader_commit: None,
+        };
+        PeerRequest::Append { clock: 0, entries }
+    }
+
+    #[tokio::test]
+    async fn entries_wait_in_their_order_while_the_log_has_no_room_and_heartbeats_do_not() {
+        const TERM: u64 = 1000;
+        // The node cannot win an election, and starts none once it follows member 2.
+        let served =
+            Served::start_among(2, &RaftSettings { election_timeout: LIMIT * 100, ..tuning() }).await;
+        let (entries, heartbeats) = (served.channel(member()), served.channel(member()));
+        let answer = heartbeats.call(&append(TERM, None, 0..0), LIMIT).await.unwrap();
+        assert!(matches!(answer, PeerResponse::Append(AppendEntriesResponse::Success)), "{answer:?}");
+        let last = served.node.log.last_id().unwrap().unwrap();
+        let heartbeat = || append(TERM, Some(last), 0..0);
+        let room = served.node.log.disk_limit();
+        // Exceeds any limit that compaction may set concurrently.
+        let fill = || {
+            room.add(1 << 60);
+            room.limit(0);
+        };
+        fill();
+        let next = RaftLogId::new(CommittedLeader::new(TERM), last.index + 1);
+        let connection = entries.connection().await.unwrap();
+        let first = connection.send(&append(TERM, Some(last), next.index..next.index + 1)).unwrap().1;
+        let behind = append(TERM, Some(next), next.index + 1..next.index + 2);
+        let second = connection.send(&behind).unwrap().1;
+        let (mut first, mut second) = (Box::pin(first), Box::pin(second));
+        for _ in 0..50 {
+            let answer = heartbeats.call(&heartbeat(), LIMIT).await.unwrap();
+            assert!(matches!(answer, PeerResponse::Append(AppendEntriesResponse::Success)), "{answer:?}");
+            assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+        }
+        assert_eq!(served.node.log.last_id().unwrap(), Some(last), "nothing is written meanwhile");
+        room.subtract(1 << 60);
+        room.limit(u64::MAX);
+        for answer in [first.await.unwrap(), second.await.unwrap()] {
+            assert!(matches!(answer, PeerResponse::Append(AppendEntriesResponse::Success)), "{answer:?}");
+        }
+        // The sender gets an error before its own timeout.
+        fill();
+        let answer = entries.call(&behind, LIMIT).await.unwrap();
+        assert!(matches!(&answer, PeerResponse::Failed(why) if why.contains("no room")), "{answer:?}");
+        served.end().await;
+    }
+
+    #[tokio::test]
+    async fn a_burst_of_appends_reaches_raft_in_order() {
+        const TERM: u64 = 1000;
+        let served =
+            Served::start_among(2, &RaftSettings { election_timeout: LIMIT * 100, ..tuning() }).await;
+        let channel = served.channel(member());
+        channel.call(&append(TERM, None, 0..0), LIMIT).await.unwrap();
+        let connection = channel.connection().await.unwrap();
+        let mut prev = served.node.log.last_id().unwrap().unwrap();
+        // Many times tokio's budget of 128 operations per poll.
+        for _ in 0..5 {
+            let send = |_| {
+                let request = append(TERM, Some(prev), prev.index + 1..prev.index + 2);
+                prev = RaftLogId::new(CommittedLeader::new(TERM), prev.index + 1);
+                connection.send(&request).unwrap().1
+            };
+            for reply in (0..500).map(send).collect::<Vec<_>>() {
+                let reply = reply.await.unwrap();
+                assert!(matches!(reply, PeerResponse::Append(AppendEntriesResponse::Success)), "{reply:?}");
+            }
+        }
+        served.end().await;
+    }
+}

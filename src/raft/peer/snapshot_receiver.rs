@@ -1,0 +1,268 @@
+//! Receives snapshots from peers. A partial file is deleted as soon as its connection closes, its sender starts another
+//! transfer, or an error occurs.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use tokio::fs::File;
+use tokio::io::{AsyncSeekExt, AsyncWriteExt};
+
+use crate::raft::state::background;
+use crate::raft::state::snapshot::SnapshotDir;
+
+/// Maximum concurrent senders. More than one is allowed because a deposed leader may still be sending.
+const MAX_TRANSFERS: usize = 4;
+
+/// Sanity limit; the keyspace in a snapshot must fit in memory.
+const MAX_SNAPSHOT_BYTES: u64 = 64 << 30;
+
+/// Snapshots being received, at most one per sender. Clones share the state.
+#[derive(Clone, Debug, Default)]
+pub struct IncomingTransfers(Arc<Mutex<OpenTransfers>>);
+
+#[derive(Debug, Default)]
+struct OpenTransfers {
+    started_count: u64,
+    /// Transfer number and file, by sending member.
+    members: BTreeMap<u64, (u64, PathBuf)>,
+}
+
+impl IncomingTransfers {
+    /// Starts a transfer from `member` into `path`, aborting that member's previous transfer.
+    fn begin(&self, member: u64, path: &Path) -> io::Result<PartialSnapshot> {
+        let mut open = self.0.lock().expect("transfers lock poisoned");
+        if !open.members.contains_key(&member) && open.members.len() >= MAX_TRANSFERS {
+            return Err(io::Error::other("other members send snapshots already"));
+        }
+        open.started_count += 1;
+        let number = open.started_count;
+        let earlier = open.members.insert(member, (number, path.to_path_buf()));
+        drop(open);
+        if let Some((_, earlier)) = earlier {
+            remove(earlier);
+        }
+        Ok(PartialSnapshot { transfers: self.clone(), member, number, path: path.to_path_buf() })
+    }
+
+    /// Marks a transfer as complete, so a later one does not delete its file. Returns `false` if it was already
+    /// superseded.
+    fn complete(&self, member: u64, number: u64) -> bool {
+        let mut open = self.0.lock().expect("transfers lock poisoned");
+        let known = open.members.get(&member).is_some_and(|(known, _)| *known == number);
+        if known {
+            open.members.remove(&member);
+        }
+        known
+    }
+
+    /// Whether `number` is still the member's current transfer.
+    fn is_open(&self, member: u64, number: u64) -> bool {
+        let open = self.0.lock().expect("transfers lock poisoned");
+        open.members.get(&member).is_some_and(|(known, _)| *known == number)
+    }
+}
+
+/// Temporary file of an incoming snapshot. Deleted on drop unless it has been renamed.
+#[derive(Debug)]
+pub struct PartialSnapshot {
+    transfers: IncomingTransfers,
+    member: u64,
+    number: u64,
+    path: PathBuf,
+}
+
+impl PartialSnapshot {
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for PartialSnapshot {
+    fn drop(&mut self) {
+        if let Ok(mut open) = self.transfers.0.lock()
+            && open.members.get(&self.member).is_some_and(|(number, _)| *number == self.number)
+        {
+            open.members.remove(&self.member);
+        }
+        remove(std::mem::take(&mut self.path));
+    }
+}
+
+/// Deletes a file in the background, because deleting a large file is slow.
+fn remove(path: PathBuf) {
+    background::run_detached(move || match std::fs::remove_file(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            tracing::warn!(%error, file = %path.display(), "cannot delete an unused incoming snapshot");
+        }
+        _ => {}
+    });
+}
+
+/// Receives the snapshots of one connection, one at a time.
+pub struct SnapshotReceiver {
+    transfers: IncomingTransfers,
+    member: u64,
+    folder: SnapshotDir,
+    current: Option<CurrentTransfer>,
+}
+
+struct CurrentTransfer {
+    /// Transfer id chosen by the sender.
+    id: u64,
+    file: File,
+    length: u64,
+    part: PartialSnapshot,
+}
+
+impl SnapshotReceiver {
+    pub fn new(transfers: IncomingTransfers, member: u64, folder: SnapshotDir) -> Self {
+        Self { transfers, member, folder, current: None }
+    }
+
+    /// Stores a chunk of transfer `id`. Offset 0 starts a new transfer.
+    ///
+    /// # Errors
+    /// The chunk is out of order, the snapshot is too large, or the disk fails. Any error aborts the transfer.
+    pub async fn chunk(&mut self, id: u64, offset: u64, data: &[u8]) -> io::Result<()> {
+        let taken = self.write_chunk(id, offset, data).await;
+        if taken.is_err() {
+            self.current = None;
+        }
+        taken
+    }
+
+    async fn write_chunk(&mut self, id: u64, offset: u64, data: &[u8]) -> io::Result<()> {
+        if offset == 0 {
+            self.current = None;
+            let part =
+                self.transfers.begin(self.member, &self.folder.incoming_path(crate::raft::random_id()?))?;
+            let file = File::create(part.path()).await?;
+            self.current = Some(CurrentTransfer { id, file, length: 0, part });
+        }
+        let current = self.current.as_mut().filter(|current| current.id == id);
+        let current = current.ok_or_else(|| io::Error::other("unknown transfer"))?;
+        if !self.transfers.is_open(self.member, current.part.number) {
+            return Err(io::Error::other("the member has begun another transfer"));
+        }
+        if offset != current.length {
+            return Err(io::Error::other("a piece of the snapshot is missing"));
+        }
+        if current.length + data.len() as u64 > MAX_SNAPSHOT_BYTES {
+            return Err(io::Error::other("the snapshot is too large"));
+        }
+        current.file.seek(io::SeekFrom::Start(offset)).await?;
+        current.file.write_all(data).await?;
+        current.length += data.len() as u64;
+        Ok(())
+    }
+
+    /// Ends transfer `id` and returns its synced file.
+    ///
+    /// # Errors
+    /// The file is not `length` bytes long, the transfer was superseded, or the disk fails.
+    pub async fn finish(&mut self, id: u64, length: u64) -> io::Result<PartialSnapshot> {
+        let current = self.current.take().filter(|current| current.id == id);
+        let CurrentTransfer { file, length: have, part, .. } =
+            current.ok_or_else(|| io::Error::other("unknown transfer"))?;
+        if have != length {
+            return Err(io::Error::other("the snapshot is not complete"));
+        }
+        file.sync_all().await?;
+        if !self.transfers.complete(self.member, part.number) {
+            return Err(io::Error::other("the member has begun another transfer"));
+        }
+        Ok(part)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use super::*;
+
+    /// Waits until `folder` has `count` files, since deletion is asynchronous, and returns them.
+    async fn files(folder: &Path, count: usize) -> Vec<PathBuf> {
+        let until = Instant::now() + Duration::from_secs(30);
+        loop {
+            let all: Vec<_> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+            if all.len() == count {
+                return all;
+            }
+            assert!(Instant::now() < until, "{all:?}");
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn receiver(transfers: &IncomingTransfers, member: u64, folder: &Path) -> SnapshotReceiver {
+        SnapshotReceiver::new(
+            transfers.clone(),
+            member,
+            SnapshotDir::open(folder.join(member.to_string())).unwrap(),
+        )
+    }
+
+    #[tokio::test]
+    async fn what_nobody_will_complete_is_removed_at_once() {
+        let root = tempfile::tempdir().unwrap();
+        let transfers = IncomingTransfers::default();
+        let mut first = receiver(&transfers, 1, root.path());
+        let folder = root.path().join("1");
+        first.chunk(5, 0, b"abc").await.unwrap();
+        files(&folder, 1).await;
+        // A new transfer on the same connection.
+        first.chunk(6, 0, b"abc").await.unwrap();
+        files(&folder, 1).await;
+        assert!(first.chunk(5, 3, b"d").await.is_err());
+        files(&folder, 0).await;
+        // A new transfer on another connection.
+        first.chunk(7, 0, b"abc").await.unwrap();
+        let mut second = SnapshotReceiver::new(transfers.clone(), 1, first.folder.clone());
+        second.chunk(8, 0, b"abcd").await.unwrap();
+        files(&folder, 1).await;
+        assert!(first.chunk(7, 3, b"d").await.is_err());
+        let part = second.finish(8, 4).await.unwrap();
+        assert_eq!(std::fs::read(part.path()).unwrap(), b"abcd");
+        // A new transfer must not delete the file that is being installed.
+        first.chunk(10, 0, b"ab").await.unwrap();
+        files(&folder, 2).await;
+        assert_eq!(std::fs::read(part.path()).unwrap(), b"abcd");
+        assert!(first.finish(10, 3).await.is_err());
+        files(&folder, 1).await;
+        // A file that was not installed is deleted on drop.
+        drop(part);
+        files(&folder, 0).await;
+        // The connection closes.
+        second.chunk(9, 0, b"abc").await.unwrap();
+        files(&folder, 1).await;
+        drop(second);
+        files(&folder, 0).await;
+        assert!(transfers.0.lock().unwrap().members.is_empty());
+    }
+
+    #[tokio::test]
+    async fn pieces_follow_each_other_and_not_too_many_members_send() {
+        let root = tempfile::tempdir().unwrap();
+        let transfers = IncomingTransfers::default();
+        let mut one = receiver(&transfers, 0, root.path());
+        assert!(one.chunk(1, 7, b"x").await.is_err(), "it never began");
+        one.chunk(1, 0, b"ab").await.unwrap();
+        assert!(one.chunk(1, 3, b"x").await.is_err(), "a piece is missing");
+        files(&root.path().join("0"), 0).await;
+        one.chunk(2, 0, b"ab").await.unwrap();
+        assert!(one.finish(2, 3).await.is_err(), "it is too short");
+        files(&root.path().join("0"), 0).await;
+
+        let mut all: Vec<SnapshotReceiver> =
+            (0..MAX_TRANSFERS as u64).map(|member| receiver(&transfers, member, root.path())).collect();
+        for receiver in &mut all {
+            receiver.chunk(1, 0, b"ab").await.unwrap();
+        }
+        let mut late = receiver(&transfers, 9, root.path());
+        assert!(late.chunk(1, 0, b"ab").await.is_err());
+        all.pop();
+        late.chunk(1, 0, b"ab").await.unwrap();
+    }
+}

@@ -1,0 +1,111 @@
+//! Tracks applied batches, so that a resent batch is applied only once.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::raft::types::BatchId;
+
+/// Maximum batches of one node that are tracked after a gap in its sequence. Beyond that the missing batch is abandoned;
+/// its clients have long been told that the outcome is unknown.
+const MAX_OUT_OF_ORDER_BATCHES: usize = 1024;
+
+/// Applied batches by proposing node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchDeduplicator(BTreeMap<u64, NodeBatches>);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+struct NodeBatches {
+    id: u64,
+    /// All sequence numbers up to this one are applied or abandoned.
+    floor: u64,
+    /// Applied sequence numbers above `floor`.
+    above: BTreeSet<u64>,
+}
+
+crate::format::extendable!(NodeBatches);
+
+impl BatchDeduplicator {
+    /// Records a batch and returns whether to apply it. Returns `false` for duplicates, and for batches of an earlier
+    /// start epoch, which may already have been applied.
+    pub fn record_if_new(&mut self, ticket: BatchId) -> bool {
+        let session = self.0.entry(ticket.node).or_default();
+        if ticket.session < session.id {
+            return false;
+        }
+        if session.id != ticket.session {
+            *session = NodeBatches { id: ticket.session, ..NodeBatches::default() };
+        }
+        if ticket.seq <= session.floor || !session.above.insert(ticket.seq) {
+            return false;
+        }
+        if session.above.len() > MAX_OUT_OF_ORDER_BATCHES
+            && let Some(oldest) = session.above.first()
+        {
+            session.floor = oldest - 1;
+        }
+        while session.above.remove(&session.floor.saturating_add(1)) {
+            session.floor += 1;
+        }
+        true
+    }
+
+    /// Returns 0 if no batch of `node` was applied.
+    pub fn newest_start_epoch(&self, node: u64) -> u64 {
+        self.0.get(&node).map_or(0, |session| session.id)
+    }
+
+    /// Forgets the nodes that `keep` rejects. Safe for removed members, whose ids are never reused.
+    pub fn retain(&mut self, keep: impl Fn(u64) -> bool) {
+        self.0.retain(|node, _| keep(*node));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ticket(session: u64, seq: u64) -> BatchId {
+        BatchId { node: 1, session, seq }
+    }
+
+    #[test]
+    fn a_batch_is_admitted_once_in_any_order() {
+        let mut sessions = BatchDeduplicator::default();
+        for seq in [2, 1, 4, 3] {
+            assert!(sessions.record_if_new(ticket(9, seq)));
+        }
+        for seq in 1..=4 {
+            assert!(!sessions.record_if_new(ticket(9, seq)));
+        }
+        assert!(sessions.0[&1].above.is_empty());
+    }
+
+    #[test]
+    fn a_new_session_starts_afresh() {
+        let mut sessions = BatchDeduplicator::default();
+        assert!(sessions.record_if_new(ticket(9, 1)));
+        assert!(sessions.record_if_new(ticket(10, 1)));
+        assert!(!sessions.record_if_new(ticket(10, 1)));
+    }
+
+    #[test]
+    fn a_batch_of_an_earlier_run_that_arrives_late_is_not_applied_again() {
+        let mut sessions = BatchDeduplicator::default();
+        assert!(sessions.record_if_new(ticket(9, 1)));
+        assert!(sessions.record_if_new(ticket(10, 1)));
+        assert!(!sessions.record_if_new(ticket(9, 1)), "sent twice, the second time through a new leader");
+        assert_eq!((sessions.newest_start_epoch(1), sessions.newest_start_epoch(2)), (10, 0));
+    }
+
+    #[test]
+    fn a_batch_that_never_came_does_not_grow_the_window_for_ever() {
+        let mut sessions = BatchDeduplicator::default();
+        for seq in 2..5000 {
+            assert!(sessions.record_if_new(ticket(9, seq)));
+        }
+        assert!(sessions.0[&1].above.len() <= MAX_OUT_OF_ORDER_BATCHES + 1);
+        assert!(!sessions.record_if_new(ticket(9, 1)), "given up");
+    }
+}

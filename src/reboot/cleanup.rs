@@ -1,0 +1,35 @@
+//! Cleans up the reboot state of a machine that leaves the cluster.
+
+use std::collections::BTreeSet;
+
+use super::RebootError;
+use super::lock::RebootLock;
+use crate::client::{Client, DeleteOptions};
+use crate::ids::MachineId;
+use crate::model::REBOOT;
+use crate::model::reboot::{RebootGroup, group_of};
+
+/// Deletes a machine's records and releases its slots in every group.
+pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), RebootError> {
+    let failed = RebootError::store("remove what is left of a machine's reboots");
+    let all = client.tree(REBOOT).await.map_err(RebootError::store("list the records of reboots"))?;
+    let groups: BTreeSet<RebootGroup> = all.files.keys().filter_map(|key| group_of(key)).collect();
+    for group in groups {
+        for key in [
+            group.record_key(id),
+            group.request_key(id),
+            group.handled_triggers_key(id),
+            group.rebootd_info_key(id),
+        ] {
+            if !all.files.contains_key(&key) {
+                continue;
+            }
+            match client.delete(&key, &DeleteOptions::default()).await {
+                Err(error) if !error.is_not_found() => return Err(failed(error)),
+                _ => {}
+            }
+        }
+        RebootLock::new(client.clone(), &group).release(id).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,208 @@
+//! Checks that can block or abort a reboot: windows, pauses, unhealthy machines, runs and configured commands.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{ActiveReboot, RebootCoordinator};
+use tokio::time::Instant;
+
+use crate::client::{GetOptions, prometheus};
+use crate::clock::wall_time;
+use crate::ids::MachineId;
+use crate::model::run::{RunRecord, parse_run_assignment_key};
+use crate::model::{assignments_dir, window};
+use crate::reboot::RebootError;
+use crate::reboot::host::RebootHost;
+use crate::reboot::lifecycle::RebootEvent;
+use crate::reboot::lock::RebootLock;
+use crate::reboot::records::RebootRecords;
+use crate::systemd::transient::TransientOutcome;
+
+/// Recheck delay if the next allowed time is unknown.
+const DEFAULT_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
+
+impl<H: RebootHost> RebootCoordinator<H> {
+    /// Checks pauses and windows. The inner error holds the reason and the delay until the next check.
+    pub(super) async fn check_allowed(
+        &self,
+        way: &ActiveReboot,
+    ) -> Result<Result<(), (String, Duration)>, RebootError> {
+        if let Some(pause) = self.records.pause(&self.id).await? {
+            return Ok(Err((format!("reboots are paused: {}", pause.reason), DEFAULT_RECHECK_DELAY)));
+        }
+        if way.record.now {
+            return Ok(Ok(()));
+        }
+        Ok(self.check_window())
+    }
+
+    /// Checks the windows and blackout dates. The error holds the reason and the delay until the next check.
+    pub(super) fn check_window(&self) -> Result<(), (String, Duration)> {
+        let now = wall_time();
+        let blackouts = &self.settings.blackout_dates;
+        let today = blackouts.iter().find(|dates| dates.end_of_matching_day(now).is_some());
+        let blackout = today.map(|dates| format!("today is a blackout date ({dates}); ")).unwrap_or_default();
+        match window::next_allowed(&self.settings.windows, blackouts, now) {
+            Some(opens) if opens == now => Ok(()),
+            Some(opens) => {
+                let time = Duration::try_from(opens.duration_since(now)).unwrap_or_default();
+                Err((format!("{blackout}the window for reboots opens at {opens:.0}"), time))
+            }
+            None => {
+                Err((format!("{blackout}no window for reboots will open any more"), DEFAULT_RECHECK_DELAY))
+            }
+        }
+    }
+
+    /// Runs the configured Prometheus query and `block_command`. The error says why the reboot is blocked.
+    pub(super) async fn check_blockers(&self, reason: &str) -> Result<(), String> {
+        if let Some((server, query)) = &self.settings.prometheus {
+            // Fail closed: an unreachable Prometheus blocks the reboot.
+            match prometheus::count_series(server, query).await {
+                Ok(0) => {}
+                Ok(count) => return Err(format!("{query} returns {count} series")),
+                Err(error) => return Err(format!("{server} cannot be asked: {error}")),
+            }
+        }
+        match &self.settings.block_command {
+            Some(words) => self.run_configured("block", words, reason).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the event that aborts a lock holder's reboot, if any: the lock is lost, the request is withdrawn, or the
+    /// reboot is now blocked. Releases the lock in the last case. If the shutdown may have begun (`asked`), only a lost
+    /// lock counts.
+    pub(super) async fn abort_event(
+        &self,
+        way: &mut ActiveReboot,
+        asked: bool,
+    ) -> Result<Option<RebootEvent>, RebootError> {
+        if self.needs_lock() && !self.lock.read().await?.semaphore.holds(&self.id) {
+            return Ok(Some(RebootEvent::LockLost));
+        }
+        if asked || !self.is_staying_up().await {
+            return Ok(None);
+        }
+        let (request, _) = self.records.request(&self.id).await?;
+        if request.is_none() && self.active_trigger().await?.is_none() {
+            return Ok(Some(RebootEvent::Withdrawn));
+        }
+        // A `--now` request may have been cancelled while a trigger remains.
+        way.record.now = request.is_some_and(|(request, _)| request.now);
+        let event = if self.check_allowed(way).await?.is_err() {
+            RebootEvent::Closed
+        } else if let Some(why) = self.blocking_run().await? {
+            return self.yield_lock(way, why, self.settings.check_interval).await.map(Some);
+        } else if let Some(why) = rollout_blocker(&self.records, &self.lock, &self.id).await? {
+            return self.yield_lock(way, why, self.settings.check_interval).await.map(Some);
+        } else {
+            return Ok(None);
+        };
+        self.release_lock(way).await?;
+        Ok(Some(event))
+    }
+
+    /// Describes a `muster run` with a budget or `--max-away` on this machine, if there is one.
+    pub(super) async fn blocking_run(&self) -> Result<Option<String>, RebootError> {
+        let failed = RebootError::store("look for commands that run here");
+        let calls = self.client.tree(&assignments_dir(&self.id)).await.map_err(failed)?;
+        for (_, run) in calls.files.keys().filter_map(|key| parse_run_assignment_key(key)) {
+            let found = match self.client.get(&run.key(), &GetOptions::linearizable()).await {
+                Err(error) if error.is_not_found() => continue,
+                found => found.map_err(RebootError::store("read what runs here"))?,
+            };
+            let record = found.node.value.and_then(|text| serde_json::from_str::<RunRecord>(&text).ok());
+            if record.is_some_and(|record| record.careful) {
+                return Ok(Some(format!("a command runs here: muster run attach {run}")));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the machine is known not to be shutting down. A previous coordinator process may have called logind.
+    pub(super) async fn is_staying_up(&self) -> bool {
+        self.host.system_state().await.is_ok_and(|state| state != "stopping")
+    }
+
+    /// Releases the lock and delays the next attempt by `time`.
+    pub(super) async fn yield_lock(
+        &self,
+        way: &mut ActiveReboot,
+        why: String,
+        time: Duration,
+    ) -> Result<RebootEvent, RebootError> {
+        self.release_lock(way).await?;
+        way.backoff = Some((Instant::now() + time, why));
+        Ok(RebootEvent::Inhibited)
+    }
+
+    /// Releases the lock if this coordinator acquired it. If hooks must be undone first,
+    /// [`Self::undo_pre_hooks_if_aborted`] releases it later.
+    pub(super) async fn release_lock(&self, way: &ActiveReboot) -> Result<(), RebootError> {
+        if way.record.took_lock && !way.record.pre_hooks_started {
+            self.lock.release(&self.id).await?;
+        }
+        Ok(())
+    }
+
+    /// Sleeps until `until`, or until the reboot is no longer wanted.
+    pub(super) async fn back_off(&self, until: Instant) {
+        while Instant::now() < until && self.still_wanted().await.unwrap_or(true) {
+            tokio::time::sleep(self.settings.check_interval).await;
+        }
+    }
+
+    /// Runs a configured command with `reason` in its environment. Fails unless it exits with 0.
+    pub(super) async fn run_configured(
+        &self,
+        purpose: &'static str,
+        words: &[String],
+        reason: &str,
+    ) -> Result<(), String> {
+        self.run_command(purpose, words, self.command_environment(reason)).await
+    }
+
+    pub(super) fn command_environment(&self, reason: &str) -> BTreeMap<String, String> {
+        BTreeMap::from([
+            ("MUSTER_REASON".to_string(), reason.to_string()),
+            ("MUSTER_GROUP".to_string(), self.records.group().to_string()),
+            ("MUSTER_MACHINE".to_string(), self.id.to_string()),
+        ])
+    }
+
+    /// Like [`Self::run_configured`], with an explicit environment.
+    pub(super) async fn run_command(
+        &self,
+        purpose: &'static str,
+        words: &[String],
+        environment: BTreeMap<String, String>,
+    ) -> Result<(), String> {
+        let command = words.join(" ");
+        match self.host.run(purpose, words, environment).await {
+            Ok(TransientOutcome::Exited(0)) => Ok(()),
+            Ok(ended) => Err(format!("{command} {ended}")),
+            Err(error) => Err(format!("{command} cannot be run: {error}")),
+        }
+    }
+}
+
+/// Returns a message if a machine other than `id` has stopped the group's roll-out.
+pub(super) async fn rollout_blocker(
+    records: &RebootRecords,
+    lock: &RebootLock,
+    id: &MachineId,
+) -> Result<Option<String>, RebootError> {
+    let mut stuck = records.reboots().await?;
+    stuck.retain(|other, (holder, _)| other != id && holder.stuck);
+    if stuck.is_empty() {
+        return Ok(None);
+    }
+    // A stuck machine no longer blocks once its slot has been released.
+    let semaphore = lock.read().await?.semaphore;
+    stuck.retain(|id, (holder, _)| !holder.took_lock || semaphore.holds(id));
+    Ok(stuck.first_key_value().map(|(id, (holder, _))| {
+        let why = holder.waits_for.as_deref().unwrap_or("it is not well");
+        format!("the roll-out has stopped at {id}: {why}")
+    }))
+}

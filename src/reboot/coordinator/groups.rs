@@ -1,0 +1,63 @@
+//! Migrates a machine's records after its reboot group has changed.
+
+use super::RebootCoordinator;
+use crate::client::DeleteOptions;
+use crate::model::REBOOT;
+use crate::model::reboot::{RebootPhase, RebootRecord, RebootRequest, group_of};
+use crate::reboot::RebootError;
+use crate::reboot::host::RebootHost;
+use crate::reboot::lock::RebootLock;
+use crate::reboot::records::RebootRecords;
+
+impl<H: RebootHost> RebootCoordinator<H> {
+    /// Removes this machine from all other groups, releases its slots there and moves its request to the current group.
+    ///
+    /// # Errors
+    /// `Unfinished` if a reboot in another group is too far along to move.
+    pub(super) async fn leave_other_groups(&self) -> Result<(), RebootError> {
+        let all = self.client.tree(REBOOT).await;
+        let all = all.map_err(RebootError::store("list the records of reboots"))?;
+        let others = all.files.iter().filter_map(|(key, file)| {
+            let group = group_of(key).filter(|group| group != self.records.group())?;
+            Some((key, file, group))
+        });
+        let others: Vec<_> = others.collect();
+        for (key, file, group) in &others {
+            if **key != group.record_key(&self.id) {
+                continue;
+            }
+            let holder = serde_json::from_str::<RebootRecord>(&file.value).ok();
+            if holder
+                .as_ref()
+                .is_some_and(|holder| holder.phase >= RebootPhase::Leaving || holder.pre_hooks_started)
+            {
+                return Err(RebootError::Unfinished(group.clone()));
+            }
+            if holder.is_none_or(|holder| holder.took_lock) {
+                RebootLock::new(self.client.clone(), group).release(&self.id).await?;
+            }
+            RebootRecords::new(self.client.clone(), group.clone()).remove_reboot(&self.id).await?;
+        }
+        for (key, file, group) in others {
+            if *key == group.request_key(&self.id) {
+                let request = RebootRequest::parse(&file.value).unwrap_or_default();
+                self.records.put_request(&self.id, &request).await?;
+            } else if *key == group.handled_triggers_key(&self.id) {
+                // Keep the handled triggers, or they would cause another reboot.
+                if let Ok(answered) = serde_json::from_str(&file.value) {
+                    self.records.put_handled_triggers(&self.id, &answered).await?;
+                }
+            } else if *key != group.rebootd_info_key(&self.id) {
+                continue;
+            }
+            tracing::info!(%group, "removing this machine from its former reboot group");
+            match self.client.delete(key, &DeleteOptions::default()).await {
+                Err(error) if !error.is_not_found() => {
+                    return Err(RebootError::store("leave another group")(error));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,81 @@
+//! Releases the slots of lock holders that do not return.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::RebootCoordinator;
+use crate::client::GetOptions;
+use crate::ids::MachineId;
+use crate::model;
+use crate::reboot::RebootError;
+use crate::reboot::host::RebootHost;
+use crate::reboot::semaphore::RebootSemaphore;
+
+/// A longer gap between checks restarts the absence timer: the machine may have returned in between.
+const MAX_OBSERVATION_GAP: Duration = Duration::from_secs(15 * 60);
+
+/// Period during which a lock holder was observed to be absent.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HolderAbsence {
+    since: Instant,
+    /// Time of the last check.
+    last_checked: Instant,
+}
+
+impl<H: RebootHost> RebootCoordinator<H> {
+    /// Releases the slot of one holder that has been absent for `lost_after`. Returns whether a slot was freed.
+    pub(super) async fn release_lost_holder(&self, semaphore: &RebootSemaphore) -> Result<bool, RebootError> {
+        let Some(patience) = self.settings.lost_after else { return Ok(false) };
+        let mut gone = Vec::new();
+        for id in semaphore.holders().filter(|id| **id != self.id) {
+            if !self.is_present(id).await? {
+                gone.push(id.clone());
+            }
+        }
+        let mut absent = self.absent_holders.lock().await;
+        absent
+            .retain(|id, absence| gone.contains(id) && absence.last_checked.elapsed() < MAX_OBSERVATION_GAP);
+        let now = Instant::now();
+        for id in gone {
+            let absence = absent.entry(id.clone()).or_insert(HolderAbsence { since: now, last_checked: now });
+            absence.last_checked = now;
+            if absence.since.elapsed() >= patience && self.is_certainly_gone(&id).await? {
+                tracing::warn!(
+                    machine = %id, timeout = ?patience, "releasing the reboot slot of a lost machine"
+                );
+                self.lock.release(&id).await?;
+                absent.remove(&id);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Restarts the `lost_after` timers after a store error: no machine can register while the store is unavailable.
+    pub(super) async fn reset_absences(&self) {
+        self.absent_holders.lock().await.clear();
+    }
+
+    async fn is_present(&self, id: &MachineId) -> Result<bool, RebootError> {
+        self.key_exists(&model::machine_info_key(id)).await
+    }
+
+    /// Whether a machine has no agent presence, no lease guard and no healthy store member.
+    async fn is_certainly_gone(&self, id: &MachineId) -> Result<bool, RebootError> {
+        if self.is_present(id).await? || self.key_exists(&model::lease_guard_key(id)).await? {
+            return Ok(false);
+        }
+        let member = self.records.reboot(id).await?.and_then(|(holder, _)| holder.member);
+        let members = self.probe_members().await?;
+        Ok(!members.iter().any(|seen| seen.healthy && Some(&seen.id) == member.as_ref()))
+    }
+
+    async fn key_exists(&self, key: &str) -> Result<bool, RebootError> {
+        match self.client.get(key, &GetOptions::linearizable()).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.is_not_found() => Ok(false),
+            Err(cause) => Err(RebootError::store("look for a machine that holds the lock")(cause)),
+        }
+    }
+}

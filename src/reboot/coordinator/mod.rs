@@ -1,0 +1,388 @@
+//! Drives one machine through the phases of a reboot. Each phase depends only on the record in the store, so the
+//! coordinator can be stopped at any point and resumes in this boot or the next.
+//!
+//! `wait` handles the phases up to acquiring the lock; `drain`, `shutdown` and `post_reboot` handle the rest. `triggers`
+//! detects that a reboot is needed. `checks` and `quorum` decide whether it may proceed.
+
+mod checks;
+mod drain;
+mod fleetlock;
+mod groups;
+mod hooks;
+mod lost_holders;
+mod post_reboot;
+mod quorum;
+mod shutdown;
+mod triggers;
+mod wait;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::RebootError;
+use super::host::RebootHost;
+use super::lifecycle::{self, RebootEvent};
+use super::lock::RebootLock;
+use super::member_probe::probe_members;
+use super::records::RebootRecords;
+use crate::claim;
+use crate::client::{Client, ClientError, KeyWatch};
+use crate::clock::wall_time;
+use crate::config::{RebootStrategy, RebootdSettings};
+use crate::ids::MachineId;
+use crate::model::RecordTime;
+use crate::model::calendar::CalendarSpec;
+use crate::model::duplicate_id::PresenceOwner;
+use crate::model::machine::RefusedMachineRecord;
+use crate::model::reboot::{RebootPhase, RebootRecord, RebootSchedule, RebootdInfo, RequiredReboot};
+use crate::systemd::notify;
+
+/// Delay before retrying after a hook, a blocking check or the shutdown request failed.
+const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Upper bound of the backoff after a failed step.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Interval for refreshing the member record, including its list of other reboot managers.
+const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+pub struct RebootCoordinator<H> {
+    client: Client,
+    lock: RebootLock,
+    records: RebootRecords,
+    host: H,
+    id: MachineId,
+    settings: RebootdSettings,
+    /// Start time of this coordinator; gives a lower bound for the uptime.
+    started_at: Instant,
+    /// Cached exit statuses of the reboot check commands, by purpose, with the time each ran.
+    check_results: Mutex<BTreeMap<&'static str, (Instant, Option<i32>)>>,
+    /// Calendar schedule for periodic reboots.
+    schedule: Mutex<Option<RebootSchedule>>,
+    /// Cache of the known machines, with the time it was loaded.
+    machine_cache: Mutex<Option<(Instant, fleetlock::MachineCache)>>,
+    /// Serializes FleetLock grants to other machines.
+    grant_mutex: Mutex<()>,
+    absent_holders: Mutex<BTreeMap<MachineId, lost_holders::HolderAbsence>>,
+    /// The member record as last written; `None` before the first write.
+    published: Mutex<Option<RebootdInfo>>,
+}
+
+/// A reboot in progress: its record and that record's modified index in the store.
+struct ActiveReboot {
+    record: RebootRecord,
+    index: u64,
+    /// After the lock was released early: when to compete for it again, and the reason.
+    backoff: Option<(Instant, String)>,
+    /// The last write failed, so the stored record may be stale.
+    needs_write: bool,
+    /// This process has requested the shutdown. Kept here so that it survives a step that fails and is retried.
+    is_shutdown_requested: bool,
+}
+
+impl ActiveReboot {
+    fn new(holder: RebootRecord, index: u64) -> Self {
+        Self { record: holder, index, backoff: None, needs_write: false, is_shutdown_requested: false }
+    }
+}
+
+impl<H: RebootHost> RebootCoordinator<H> {
+    pub fn new(client: Client, host: H, id: MachineId, settings: RebootdSettings) -> Self {
+        let lock = RebootLock::new(client.clone(), &settings.group);
+        let records = RebootRecords::new(client.clone(), settings.group.clone());
+        let since = Instant::now();
+        Self {
+            client,
+            lock,
+            records,
+            host,
+            id,
+            settings,
+            started_at: since,
+            check_results: Mutex::default(),
+            schedule: Mutex::default(),
+            machine_cache: Mutex::default(),
+            grant_mutex: Mutex::default(),
+            absent_holders: Mutex::default(),
+            published: Mutex::default(),
+        }
+    }
+
+    /// Runs until dropped. Retries after errors from the store, systemd and logind.
+    ///
+    /// # Errors
+    /// - `Duplicate`: another machine uses this id. Only a note about the conflict is written to the store.
+    /// - `Unfinished`: call [`finish`](Self::finish) on a coordinator for that group first.
+    /// - `Machine`, `InvalidTransition`: unrecoverable local errors.
+    pub async fn run(&self) -> Result<Infallible, RebootError> {
+        let outcome = tokio::select! {
+            ended = async { loop { if let Err(error) = self.coordinate(true).await { break Err(error) } } } => ended,
+            never = self.refresh_info() => match never {},
+        };
+        if let Err(RebootError::Duplicate(_)) = &outcome {
+            let addresses = self.host.addresses()?;
+            let addresses = addresses.iter().filter(|address| !address.is_loopback());
+            let addresses = addresses.map(ToString::to_string).collect();
+            let (hostname, boot_id) = (self.host.hostname(), self.host.boot_id()?);
+            let note =
+                RefusedMachineRecord { hostname, addresses, boot_id, since: RecordTime::new(wall_time()) };
+            claim::record_refusal(&self.client, &self.id, &note).await;
+        }
+        outcome
+    }
+
+    /// Completes a reboot in progress in the machine's former group. Fails like [`run`](Self::run).
+    pub async fn finish(&self) -> Result<(), RebootError> {
+        self.coordinate(false).await
+    }
+
+    /// Runs the phase loop. If `stays` is false, returns once no reboot is in progress.
+    async fn coordinate(&self, stays: bool) -> Result<(), RebootError> {
+        let boot_id = self.host.boot_id()?;
+        // The id may belong to another machine, or the presence from this machine's previous boot may not have expired.
+        claim::resolve_ownership(&self.client, &self.id, &boot_id, false).await?;
+        let mut pause = self.settings.check_interval;
+        let mut begun = false;
+        let mut way = None;
+        loop {
+            let step = if begun {
+                self.step(&mut way, &boot_id).await
+            } else {
+                self.initialize(&boot_id, stays).await
+            };
+            match step {
+                Ok(next) => {
+                    way = next;
+                    begun = true;
+                    pause = self.settings.check_interval;
+                    if way.is_none() && !stays {
+                        return Ok(());
+                    }
+                }
+                Err(
+                    error @ (RebootError::InvalidTransition(_)
+                    | RebootError::Machine { .. }
+                    | RebootError::Unfinished(_)
+                    | RebootError::Duplicate(_)),
+                ) => return Err(error),
+                Err(error) => {
+                    if matches!(error, RebootError::Store { .. }) {
+                        self.reset_absences().await;
+                    }
+                    tracing::warn!(%error, delay = ?pause, "reboot coordinator step failed; retrying");
+                    notify::status(&format!("trying again in {pause:?}: {error}"));
+                    tokio::time::sleep(pause).await;
+                    pause = (2 * pause).min(MAX_RETRY_DELAY);
+                }
+            }
+        }
+    }
+
+    /// Checks that no other machine has claimed this machine's id. Call before any write under that id.
+    async fn verify_id_claim(&self) -> Result<(), RebootError> {
+        let boot_id = self.host.boot_id()?;
+        let found = claim::find_presence(&self.client, &self.id, &boot_id, false).await;
+        let found = found.map_err(RebootError::store("read whose this machine's id is"))?;
+        if found.is_some_and(|found| matches!(found.owner, PresenceOwner::OtherBoot(_))) {
+            claim::resolve_ownership(&self.client, &self.id, &boot_id, false).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the group, publishes the member record and loads any reboot in progress. Detects whether the machine has
+    /// rebooted since that record was written.
+    async fn initialize(&self, boot_id: &str, stays: bool) -> Result<Option<ActiveReboot>, RebootError> {
+        self.lock.create().await?;
+        if stays {
+            self.leave_other_groups().await?;
+        }
+        let known = self.publish_info(None).await?;
+        if !known.rivals.is_empty() {
+            tracing::warn!(
+                managers = %known.rivals.join(", "), "other software also reboots this machine; disable it or rebootd"
+            );
+        }
+        *self.schedule.lock().await = known.schedule;
+        let Some((holder, index)) = self.records.reboot(&self.id).await? else { return Ok(None) };
+        tracing::info!(phase = %holder.phase, reason = %holder.reason, "resuming a reboot");
+        let mut way = ActiveReboot::new(holder, index);
+        let userspace = match way.record.userspace {
+            Some(_) => Some(self.host.userspace_start_us().await?),
+            None => None,
+        };
+        if way.record.boot_id != boot_id || way.record.userspace != userspace {
+            way.record.boot_id = boot_id.to_string();
+            way = self.advance(way, RebootEvent::Booted).await?;
+        }
+        Ok(Some(way))
+    }
+
+    /// Runs the current phase and advances to the next. `way` stays valid after an error.
+    async fn step(
+        &self,
+        way: &mut Option<ActiveReboot>,
+        boot_id: &str,
+    ) -> Result<Option<ActiveReboot>, RebootError> {
+        let Some(present) = way else {
+            notify::status("no reboot is wanted");
+            return Ok(Some(self.wait_for_request(boot_id).await?));
+        };
+        notify::status(&format!("{}: {}", present.record.phase, present.record.reason));
+        self.undo_pre_hooks_if_aborted(present).await?;
+        let event = match present.record.phase {
+            RebootPhase::Idle => RebootEvent::Requested,
+            RebootPhase::WaitingForWindow => self.wait_for_window(present).await?,
+            RebootPhase::WaitingForLock => self.wait_for_lock(present).await?,
+            RebootPhase::Draining => self.drain(present).await?,
+            RebootPhase::Leaving => self.shut_down(present).await?,
+            RebootPhase::Back => self.after_boot(present).await?,
+            RebootPhase::Checking => self.wait_until_healthy(present).await?,
+            RebootPhase::Releasing => {
+                self.release(present).await?;
+                lifecycle::next_phase(present.record.phase, RebootEvent::Released)?;
+                return Ok(None);
+            }
+        };
+        let next = ActiveReboot {
+            backoff: present.backoff.take(),
+            ..ActiveReboot::new(present.record.clone(), present.index)
+        };
+        Ok(Some(self.advance(next, event).await?))
+    }
+
+    /// Applies `event` and stores the new phase before returning.
+    async fn advance(&self, mut way: ActiveReboot, event: RebootEvent) -> Result<ActiveReboot, RebootError> {
+        let from = way.record.phase;
+        let to = lifecycle::next_phase(from, event)?;
+        way.record.phase = to;
+        way.record.leaving_index = None;
+        way.record.waits_for = way.backoff.as_ref().map(|(_, why)| why.clone());
+        way.record.pre_hooks_started &= event != RebootEvent::Booted;
+        // A waiting machine has no slot, except while it undoes its hooks.
+        way.record.took_lock &= to >= RebootPhase::Draining || way.record.pre_hooks_started;
+        (way.record.ready, way.record.stuck) = (false, false);
+        way.record.drains &= to == RebootPhase::Leaving;
+        if to < RebootPhase::Draining || event == RebootEvent::Withdrawn {
+            // No reboot happened, so the triggers remain unhandled.
+            way.record.signs.clear();
+            way.record.left = None;
+        }
+        if to == RebootPhase::Leaving {
+            way.record.left = Some(RecordTime::new(wall_time()));
+        } else {
+            way.record.userspace = None;
+        }
+        self.write_record(&mut way).await?;
+        tracing::info!(%from, to = %way.record.phase, "reboot: {from} -> {} ({})", way.record.phase, way.record.reason);
+        Ok(way)
+    }
+
+    /// Refreshes the member record periodically, and as soon as the need for a manual reboot changes.
+    async fn refresh_info(&self) -> Infallible {
+        let mut refreshed = Instant::now();
+        loop {
+            tokio::time::sleep(self.settings.check_interval).await;
+            let Some(published) = self.published.lock().await.clone() else { continue };
+            let is_current =
+                published.required.map(|required| required.reason) == self.manual_reboot_reason().await;
+            if is_current && refreshed.elapsed() < INFO_REFRESH_INTERVAL {
+                continue;
+            }
+            refreshed = Instant::now();
+            let refresh = async {
+                self.verify_id_claim().await?;
+                self.publish_info(None).await
+            };
+            if let Err(error) = refresh.await {
+                tracing::warn!(%error, "cannot update the member record; reboot status may be stale");
+                tokio::time::sleep(MAX_RETRY_DELAY).await;
+            }
+        }
+    }
+
+    /// Publishes this coordinator's member record. `took` is the duration of the last reboot in seconds.
+    async fn publish_info(&self, took: Option<u64>) -> Result<RebootdInfo, RebootError> {
+        let strategy = match self.settings.strategy {
+            RebootStrategy::Off => "off",
+            RebootStrategy::Lock => "lock",
+            RebootStrategy::Reboot => "reboot",
+        };
+        let mut published = self.published.lock().await;
+        let now = RecordTime::new(wall_time());
+        let member = RebootdInfo {
+            hostname: self.host.hostname(),
+            strategy: strategy.into(),
+            windows: self.settings.windows.iter().map(Into::into).collect(),
+            schedule: self.settings.schedule.as_ref().map(|calendar| RebootSchedule::new(calendar, now)),
+            rivals: self.host.other_reboot_managers().await,
+            took,
+            blackout_dates: self.settings.blackout_dates.iter().map(CalendarSpec::to_zoned_string).collect(),
+            keep_quorum: self.settings.keep_quorum,
+            required: self.manual_reboot_reason().await.map(|reason| RequiredReboot { since: now, reason }),
+        };
+        Ok(published.insert(self.records.put_member(&self.id, &member).await?).clone())
+    }
+
+    /// Stores and logs what the reboot is waiting for, if that has changed.
+    async fn set_waiting(&self, way: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
+        self.report_waiting(way, waits_for, false).await
+    }
+
+    /// Like `set_waiting`, but marks the machine as ready: it waits only for the lock or for its FleetLock client.
+    async fn set_ready_waiting(&self, way: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
+        self.report_waiting(way, waits_for, true).await
+    }
+
+    async fn report_waiting(
+        &self,
+        way: &mut ActiveReboot,
+        waits_for: &str,
+        ready: bool,
+    ) -> Result<(), RebootError> {
+        let is_said = way.record.waits_for.as_deref() == Some(waits_for) && way.record.ready == ready;
+        if is_said && !way.needs_write {
+            return Ok(());
+        }
+        tracing::info!(phase = %way.record.phase, "reboot: {} waits: {waits_for}", way.record.phase);
+        notify::status(&format!("{}: {waits_for}", way.record.phase));
+        way.record.waits_for = Some(waits_for.to_string());
+        way.record.ready = ready;
+        self.write_record(way).await
+    }
+
+    async fn write_record(&self, way: &mut ActiveReboot) -> Result<(), RebootError> {
+        way.needs_write = true;
+        self.verify_id_claim().await?;
+        way.index = self.records.put_reboot(&self.id, &way.record).await?;
+        way.needs_write = false;
+        Ok(())
+    }
+
+    /// Probes the store's members from this machine.
+    async fn probe_members(&self) -> Result<Vec<super::health::StoreMemberHealth>, RebootError> {
+        let addresses = self.host.addresses()?;
+        probe_members(&self.client, &addresses).await.map_err(RebootError::store("ask the store's members"))
+    }
+
+    /// Waits for a watch event or error. The caller must reread the key.
+    async fn wait_for_change(&self, mut watch: KeyWatch) {
+        match watch.next().await {
+            Ok(_) => {}
+            // The delay avoids a busy loop if the history is too short for any watch.
+            Err(ClientError::HistoryCleared { .. }) => tokio::time::sleep(self.settings.check_interval).await,
+            Err(error) => {
+                tracing::warn!(%error, "cannot watch the reboot keys; polling instead");
+                tokio::time::sleep(self.settings.check_interval).await;
+            }
+        }
+    }
+
+    /// Whether a request or an active trigger still exists.
+    async fn still_wanted(&self) -> Result<bool, RebootError> {
+        Ok(self.records.request(&self.id).await?.0.is_some() || self.active_trigger().await?.is_some())
+    }
+}

@@ -1,0 +1,158 @@
+//! The phases after the reboot: runs the hooks, waits until the machine is healthy and releases the lock.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{ActiveReboot, RebootCoordinator};
+use crate::clock::wall_time;
+use crate::model;
+use crate::model::reboot::RebootPhase;
+use crate::model::unit::{AssignmentRecord, DesiredUnitState, UnitState};
+use crate::reboot::host::RebootHost;
+use crate::reboot::lifecycle::RebootEvent;
+use crate::reboot::{RebootError, health};
+
+struct HealthProblem {
+    reason: String,
+    /// The problem will not resolve on its own.
+    is_permanent: bool,
+}
+
+impl From<String> for HealthProblem {
+    fn from(why: String) -> Self {
+        Self { reason: why, is_permanent: false }
+    }
+}
+
+impl<H: RebootHost> RebootCoordinator<H> {
+    /// Runs the `back` phase, which consists of the post-reboot hooks.
+    pub(super) async fn after_boot(&self, way: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
+        self.run_post_hooks(way).await?;
+        Ok(RebootEvent::Settled)
+    }
+
+    /// Waits without a time limit until the machine is as healthy as before the reboot. An unhealthy machine keeps its
+    /// slot and stops the roll-out.
+    pub(super) async fn wait_until_healthy(
+        &self,
+        way: &mut ActiveReboot,
+    ) -> Result<RebootEvent, RebootError> {
+        let began = Instant::now();
+        let mut well_since = None;
+        loop {
+            match self.health_problem(way).await? {
+                None => {
+                    let well_for = well_since.get_or_insert_with(Instant::now).elapsed();
+                    if well_for >= self.settings.settle {
+                        return Ok(RebootEvent::Healthy);
+                    }
+                    let left = self.settings.settle - well_for;
+                    self.set_waiting(way, "it is well, and has to be for a while yet").await?;
+                    tokio::time::sleep(left.min(self.settings.check_interval)).await;
+                }
+                Some(HealthProblem { reason: why, is_permanent: lasts }) => {
+                    well_since = None;
+                    if lasts || began.elapsed() >= self.settings.health_timeout {
+                        self.stop_rollout(way, &why).await?;
+                    } else {
+                        self.set_waiting(way, &why).await?;
+                    }
+                    tokio::time::sleep(self.settings.check_interval).await;
+                }
+            }
+        }
+    }
+
+    /// Marks the machine as stuck, which blocks the group's reboots, and runs `notify_command` once.
+    pub(super) async fn stop_rollout(&self, way: &mut ActiveReboot, why: &str) -> Result<(), RebootError> {
+        if way.record.stuck {
+            return self.set_waiting(way, why).await;
+        }
+        (way.record.stuck, way.record.waits_for) = (true, Some(why.into()));
+        let written = self.write_record(way).await;
+        // Reset the flag after a failed write, so that the retry still notifies.
+        way.record.stuck = written.is_ok();
+        written?;
+        tracing::error!(
+            reason = why,
+            "this machine is unhealthy; the group's reboots are blocked until it recovers"
+        );
+        if let Some(words) = &self.settings.notify_command
+            && let Err(failure) = self.run_configured("notify", words, why).await
+        {
+            tracing::error!(error = %failure, "notify_command failed; the stopped roll-out was not reported");
+        }
+        Ok(())
+    }
+
+    async fn health_problem(&self, way: &ActiveReboot) -> Result<Option<HealthProblem>, RebootError> {
+        let state = match self.host.system_state().await {
+            Ok(state) => state,
+            Err(error) => return Ok(Some(error.to_string().into())),
+        };
+        if let Err(why) = health::check_system_state(way.record.system_before.as_deref(), &state) {
+            return Ok(Some(HealthProblem { reason: why, is_permanent: !health::is_transitional(&state) }));
+        }
+        let mut members = self.probe_members().await?;
+        for member in members.iter_mut().filter(|member| member.unresolved) {
+            member.is_local = way.record.member.as_ref() == Some(&member.id);
+        }
+        if let Err(why) = health::check_local_member(&members) {
+            return Ok(Some(why.into()));
+        }
+        if let Some(why) = self.missing_unit().await? {
+            return Ok(Some(why.into()));
+        }
+        if let Some(words) = &self.settings.health_command
+            && let Err(why) = self.run_configured("health", words, &way.record.reason).await
+        {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            return Ok(Some(why.into()));
+        }
+        Ok(None)
+    }
+
+    /// Describes an assigned unit that has not started yet, if any.
+    async fn missing_unit(&self) -> Result<Option<String>, RebootError> {
+        let failed = RebootError::store;
+        let told = self.client.tree(&model::assignments_dir(&self.id)).await;
+        let told = told.map_err(failed("read what this machine has to do"))?;
+        let says = self.client.tree(&model::unit_states_dir(&self.id)).await;
+        let says = says.map_err(failed("read how this machine's units are"))?;
+        for (key, file) in &told.files {
+            let Some((_, unit)) = model::parse_assignment_key(key) else { continue };
+            let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else { continue };
+            if record.desired != DesiredUnitState::Launched || record.moved_to.is_some() {
+                continue;
+            }
+            let state = says.files.get(&model::unit_state_key(&self.id, &unit));
+            let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
+            match state {
+                // The system state check covers failed units, which may have failed before the reboot too.
+                Some(state) if state.finished || matches!(state.active.as_str(), "active" | "failed") => {}
+                Some(state) => return Ok(Some(format!("{unit} is {} yet", state.active))),
+                None => return Ok(Some(format!("{unit} is yet to start"))),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Records the handled triggers, deletes the request, releases the lock and deletes the record. The record goes
+    /// last, so that an interrupted coordinator can complete the rest.
+    pub(super) async fn release(&self, way: &mut ActiveReboot) -> Result<(), RebootError> {
+        self.verify_id_claim().await?;
+        self.record_handled_triggers(way).await?;
+        if way.record.phase == RebootPhase::Releasing
+            && let Some(left) = way.record.left
+        {
+            let took = Some(left.seconds_until(wall_time()));
+            self.publish_info(took).await?;
+        }
+        if let Some(index) = way.record.request_index {
+            self.records.remove_request(&self.id, Some(index)).await?;
+        }
+        self.release_lock(way).await?;
+        self.records.remove_reboot(&self.id).await
+    }
+}

@@ -1,0 +1,196 @@
+//! The `leaving` phase: final checks and shutdown.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::fleetlock::withdraw;
+use super::{ActiveReboot, RebootCoordinator};
+use crate::ids::MachineId;
+use crate::model::reboot::{RebootMethod, RebootPhase, RebootRecord};
+use crate::reboot::RebootError;
+use crate::reboot::host::RebootHost;
+use crate::reboot::lifecycle::RebootEvent;
+use crate::reboot::method::{self, RebootScope};
+
+/// How long a shutdown may take before it counts as stuck and logind is asked again. systemd gives each unit 90 s to
+/// stop.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time a FleetLock client gets to reboot the machine after the grant.
+const EXTERNAL_REBOOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+impl<H: RebootHost> RebootCoordinator<H> {
+    /// Repeats the checks and shuts the machine down. Returns only on an error, or if the lock is lost or the reboot is
+    /// cancelled or blocked. A blocked reboot releases the lock.
+    pub(super) async fn shut_down(&self, way: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
+        loop {
+            let asked = way.is_shutdown_requested;
+            if way.record.fleetlock
+                && way.record.ready
+                && let Some(event) = self.wait_for_external_reboot(way).await?
+            {
+                return Ok(event);
+            }
+            if let Some(event) = self.abort_event(way, asked).await? {
+                return Ok(event);
+            }
+            if !asked {
+                let before = way.record.clone();
+                self.record_triggers(way).await?;
+                way.record.leaving_index.get_or_insert(way.index);
+                if way.record != before || way.needs_write {
+                    self.write_record(way).await?;
+                }
+                if let Some(inhibitor) = self.inhibitor().await?
+                    && self.is_staying_up().await
+                {
+                    return self.yield_lock(way, inhibitor, self.settings.check_interval).await;
+                }
+            }
+            // Write the method before the quorum check: older versions order machines by their last write.
+            let method = match self.select_method(way).await? {
+                Ok(method) => method,
+                Err(why) => {
+                    return self.yield_lock(way, why.into(), super::BLOCKED_RETRY_DELAY).await;
+                }
+            };
+            let members = self.probe_members().await?;
+            // Two machines must not each assume that the other stays. Each writes its record before checking, so the
+            // later one sees the earlier one and waits.
+            let came_first = |_: &MachineId, other: &RebootRecord, index| leaves_first(other, index, way);
+            if let Err(obstacle) = self.check_quorum(&members, came_first).await? {
+                self.set_waiting(way, &obstacle).await?;
+                tokio::time::sleep(self.settings.check_interval).await;
+                continue;
+            }
+            if way.record.fleetlock {
+                self.set_ready_waiting(way, "for the program that asked through FleetLock to reboot it")
+                    .await?;
+                continue;
+            }
+            self.verify_id_claim().await?;
+            // Check once more: probing the members takes time, and a shutdown cannot be undone.
+            if let Some(event) = self.abort_event(way, asked).await? {
+                return Ok(event);
+            }
+            tracing::info!(%method, reason = %way.record.reason, "shutting down this machine");
+            if let Err(refusal) = self.request_shutdown(method, way).await {
+                // The reply may have been lost because the shutdown already stopped D-Bus.
+                tokio::time::sleep(self.settings.check_interval).await;
+                if self.is_staying_up().await {
+                    // Inhibitors are polled before the lock is taken again, so they need no backoff.
+                    let is_inhibited = matches!(self.inhibitor().await, Ok(Some(_)));
+                    let delay =
+                        if is_inhibited { self.settings.check_interval } else { super::BLOCKED_RETRY_DELAY };
+                    return self.yield_lock(way, refusal, delay).await;
+                }
+            }
+            way.is_shutdown_requested = true;
+            tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+            let minutes = SHUTDOWN_TIMEOUT.as_secs() / 60;
+            self.set_waiting(way, &format!("the machine was to go down {minutes} min ago and still runs"))
+                .await?;
+        }
+    }
+
+    /// Waits for the FleetLock client to reboot the machine. Returns `None` if the request changed or was withdrawn.
+    async fn wait_for_external_reboot(
+        &self,
+        way: &mut ActiveReboot,
+    ) -> Result<Option<RebootEvent>, RebootError> {
+        let until = Instant::now() + EXTERNAL_REBOOT_TIMEOUT;
+        loop {
+            if self.needs_lock() && !self.lock.read().await?.semaphore.holds(&self.id) {
+                return Ok(Some(RebootEvent::LockLost));
+            }
+            let (request, index) = self.records.request(&self.id).await?;
+            if self.is_staying_up().await {
+                if request.map(|(_, index)| index) != way.record.request_index {
+                    (way.record.ready, way.record.waits_for) = (false, None);
+                    return Ok(None);
+                }
+                if Instant::now() >= until {
+                    tracing::warn!(timeout = ?EXTERNAL_REBOOT_TIMEOUT, "the FleetLock client did not reboot this machine in time; withdrawing its request");
+                    withdraw(&self.records, &self.id).await?;
+                    continue;
+                }
+            }
+            let request = self.records.group().request_key(&self.id);
+            tokio::select! {
+                () = self.wait_for_change(self.client.watch(&request, false, Some(index))) => {}
+                () = self.wait_for_change(self.client.watch(self.lock.key(), false, Some(index))) => {}
+                () = tokio::time::sleep(self.settings.check_interval) => {}
+            }
+        }
+    }
+
+    /// Chooses the reboot method and stores it in the record before the shutdown.
+    async fn select_method(
+        &self,
+        way: &mut ActiveReboot,
+    ) -> Result<Result<RebootMethod, &'static str>, RebootError> {
+        // An explicit request does not state what changed, so assume everything.
+        let need = match way.record.request_index {
+            Some(_) => RebootScope::All,
+            None => self.triggers().await.iter().map(|sign| sign.scope).max().unwrap_or_default(),
+        };
+        let (method, why) = match method::choose(self.settings.method, need, self.host.capabilities().await) {
+            Ok(chosen) => chosen,
+            Err(why) => return Ok(Err(why)),
+        };
+        if way.record.method != Some(method) || way.record.userspace.is_none() || way.needs_write {
+            tracing::info!(%method, reason = why, "selected the reboot method");
+            way.record.method = Some(method);
+            // Recorded for every method: a command or a FleetLock client may soft-reboot too, which keeps the boot id.
+            way.record.userspace = Some(self.host.userspace_start_us().await?);
+            self.write_record(way).await?;
+        }
+        Ok(Ok(method))
+    }
+
+    async fn request_shutdown(&self, method: RebootMethod, way: &ActiveReboot) -> Result<(), String> {
+        match method {
+            RebootMethod::Command => {
+                self.run_configured("method", &self.settings.method_command, &way.record.reason).await
+            }
+            _ => self.host.shut_down(method).await.map_err(|refusal| refusal.to_string()),
+        }
+    }
+}
+
+/// Whether the machine with the record `other`, last modified at `other_index`, leaves before this one.
+fn leaves_first(other: &RebootRecord, other_index: u64, own: &ActiveReboot) -> bool {
+    let is_earlier = match (other.leaving_index, own.record.leaving_index) {
+        (Some(other), Some(own)) => other < own,
+        // An older version compares modified indexes, and both sides must agree on the order.
+        _ => other_index < own.index,
+    };
+    other.phase == RebootPhase::Leaving && (is_earlier || other.fleetlock && other.ready)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::RecordTime;
+
+    fn leaving(leaving_index: Option<u64>, modified_index: u64) -> ActiveReboot {
+        let holder =
+            RebootRecord::new(RecordTime::new(jiff::Timestamp::UNIX_EPOCH), "boot".into(), "test".into());
+        ActiveReboot::new(
+            RebootRecord { phase: RebootPhase::Leaving, leaving_index, ..holder },
+            modified_index,
+        )
+    }
+
+    #[test]
+    fn two_machines_agree_on_the_order_in_any_mix_of_versions() {
+        for (first, second) in [
+            (leaving(Some(5), 9), leaving(Some(7), 8)),
+            (leaving(None, 7), leaving(Some(5), 9)),
+            (leaving(Some(5), 6), leaving(None, 7)),
+        ] {
+            assert!(leaves_first(&first.record, first.index, &second));
+            assert!(!leaves_first(&second.record, second.index, &first));
+        }
+    }
+}

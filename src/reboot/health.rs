@@ -1,0 +1,202 @@
+//! Pure checks: quorum before a reboot, and system and store health after it.
+
+use std::collections::BTreeSet;
+
+/// Prefix of every error of [`check_quorum`].
+pub const QUORUM_AT_RISK: &str = "the store would lose its quorum";
+
+/// Result of probing a store member from this machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreMemberHealth {
+    pub id: String,
+    pub name: String,
+    pub is_local: bool,
+    /// The member's host name did not resolve, so it may be local although `is_local` is false.
+    pub unresolved: bool,
+    /// The member's `/health` reported true.
+    pub healthy: bool,
+    /// Index of the member's local keyspace; `None` if it did not respond.
+    pub index: Option<u64>,
+}
+
+impl StoreMemberHealth {
+    /// Whether a reboot of this machine may stop the member.
+    pub fn may_be_local(&self) -> bool {
+        self.is_local || self.unresolved
+    }
+}
+
+/// Tells an operator how to restore the store's redundancy after losing the machine `name`.
+pub fn replacement_advice(name: &str) -> String {
+    format!(
+        "if {name} will not return, run `muster machine remove {name}` and join a new member with `muster token create --store`"
+    )
+}
+
+/// Checks that the store keeps its quorum without this machine. Members in `away` count as down even if they still
+/// respond.
+pub fn check_quorum(members: &[StoreMemberHealth], away: &BTreeSet<String>) -> Result<(), String> {
+    if !members.iter().any(StoreMemberHealth::may_be_local) {
+        return Ok(());
+    }
+    let majority = members.len() / 2 + 1;
+    let staying = members.iter().filter(|m| !m.may_be_local() && m.healthy && !away.contains(&m.id)).count();
+    if staying >= majority {
+        return Ok(());
+    }
+    let missing: Vec<&str> = members
+        .iter()
+        .filter(|m| !m.is_local && (!m.healthy || away.contains(&m.id)))
+        .map(|m| m.name.as_str())
+        .collect();
+    let detail = match members.len() {
+        1 | 2 => "; [rebootd] keep_quorum = false allows that".to_string(),
+        _ if missing.is_empty() => String::new(),
+        _ => format!(" ({} away)", missing.join(", ")),
+    };
+    let unresolved = members.iter().find(|m| m.unresolved);
+    let down =
+        members.iter().find(|m| !m.is_local && !m.healthy && !m.name.is_empty() && !away.contains(&m.id));
+    let advice = match (unresolved, down) {
+        (Some(member), _) => format!("; the host name of member {} does not resolve", member.name),
+        (None, Some(member)) => format!("; {}", replacement_advice(&member.name)),
+        (None, None) => String::new(),
+    };
+    Err(format!(
+        "{QUORUM_AT_RISK}: {staying} of {} members would stay, {majority} are needed{detail}{advice}",
+        members.len()
+    ))
+}
+
+/// Checks that systemd's `SystemState` (org.freedesktop.systemd1(5)) is `running` or the same as before the reboot.
+pub fn check_system_state(before: Option<&str>, now: &str) -> Result<(), String> {
+    match before {
+        _ if now == "running" => Ok(()),
+        Some(before) if before == now && !is_transitional(now) => Ok(()),
+        Some(before) => Err(format!("systemd says {now}, before the reboot it said {before}")),
+        None => Err(format!("systemd says {now}, not running")),
+    }
+}
+
+/// Whether the system is starting or stopping. Such a machine may neither reboot nor count as healthy.
+pub fn is_transitional(state: &str) -> bool {
+    matches!(state, "initializing" | "starting" | "stopping")
+}
+
+/// Checks that the local store member, if any, is healthy and has caught up with the others.
+pub fn check_local_member(members: &[StoreMemberHealth]) -> Result<(), String> {
+    let Some(own) = members.iter().find(|member| member.is_local) else { return Ok(()) };
+    if !own.healthy {
+        return Err(format!("the store's member {} on this machine is not healthy", own.name));
+    }
+    let others = members.iter().filter(|member| !member.is_local);
+    let Some(target) = others.clone().filter_map(|member| member.index).max() else {
+        return if others.count() == 0 {
+            Ok(())
+        } else {
+            Err("no other member of the store says how far it is".into())
+        };
+    };
+    match own.index {
+        Some(index) if index >= target => Ok(()),
+        Some(index) => Err(format!("the store's member {} is at index {index} of {target}", own.name)),
+        None => Err(format!("the store's member {} does not say how far it is", own.name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds members: `a+` is healthy, `a-` is not. The first is local.
+    fn members(texts: &[&str]) -> Vec<StoreMemberHealth> {
+        let seen = |(at, text): (usize, &&str)| {
+            let (name, sign) = text.split_at(text.len() - 1);
+            StoreMemberHealth {
+                id: name.into(),
+                name: name.into(),
+                is_local: at == 0,
+                unresolved: false,
+                healthy: sign == "+",
+                index: (sign == "+").then_some(10),
+            }
+        };
+        texts.iter().enumerate().map(seen).collect()
+    }
+
+    fn away(ids: &[&str]) -> BTreeSet<String> {
+        ids.iter().map(|id| id.to_string()).collect()
+    }
+
+    #[test]
+    fn one_of_three_may_leave_while_both_others_are_healthy() {
+        assert_eq!(check_quorum(&members(&["a+", "b+", "c+"]), &away(&[])), Ok(()));
+        let error = check_quorum(&members(&["a+", "b+", "c-"]), &away(&[])).unwrap_err();
+        assert_eq!(
+            error,
+            "the store would lose its quorum: 1 of 3 members would stay, 2 are needed (c away); if c will not return, \
+             run `muster machine remove c` and join a new member with `muster token create --store`"
+        );
+    }
+
+    #[test]
+    fn a_member_that_is_leaving_counts_as_gone_though_it_still_answers() {
+        assert!(check_quorum(&members(&["a+", "b+", "c+"]), &away(&["c"])).is_err());
+        assert!(check_quorum(&members(&["a+", "b+", "c+", "d+", "e+"]), &away(&["c"])).is_ok());
+    }
+
+    #[test]
+    fn an_own_member_that_is_already_down_takes_nothing_away() {
+        assert_eq!(check_quorum(&members(&["a-", "b+", "c+"]), &away(&[])), Ok(()));
+    }
+
+    #[test]
+    fn one_and_two_members_have_nobody_to_spare() {
+        assert!(check_quorum(&members(&["a+"]), &away(&[])).is_err());
+        assert!(check_quorum(&members(&["a+", "b+"]), &away(&[])).is_err());
+    }
+
+    #[test]
+    fn a_machine_without_a_member_may_always_leave() {
+        let mut elsewhere = members(&["a-", "b-", "c+"]);
+        elsewhere[0].is_local = false;
+        assert_eq!(check_quorum(&elsewhere, &away(&["c"])), Ok(()));
+        assert_eq!(check_quorum(&[], &away(&[])), Ok(()));
+    }
+
+    #[test]
+    fn a_system_is_well_when_it_runs_or_is_as_it_was() {
+        assert!(check_system_state(Some("running"), "running").is_ok());
+        assert!(check_system_state(Some("degraded"), "running").is_ok());
+        assert!(check_system_state(Some("degraded"), "degraded").is_ok());
+        assert!(check_system_state(Some("running"), "degraded").is_err());
+        assert!(check_system_state(None, "degraded").is_err());
+        assert!(check_system_state(Some("starting"), "starting").is_err());
+    }
+
+    #[test]
+    fn a_store_is_well_when_its_copy_has_reached_the_others() {
+        let mut all = members(&["a+", "b+", "c-"]);
+        assert_eq!(check_local_member(&all), Ok(()));
+        all[0].index = Some(9);
+        assert_eq!(check_local_member(&all).unwrap_err(), "the store's member a is at index 9 of 10");
+        all[0].healthy = false;
+        assert!(check_local_member(&all).unwrap_err().contains("not healthy"));
+    }
+
+    #[test]
+    fn a_store_alone_has_nobody_to_catch_up_with() {
+        assert_eq!(check_local_member(&members(&["a+"])), Ok(()));
+        assert!(check_local_member(&members(&["a+", "b-"])).unwrap_err().contains("no other member"));
+        assert_eq!(check_local_member(&[]), Ok(()));
+    }
+
+    #[test]
+    fn a_member_whose_name_does_not_resolve_may_be_on_this_machine() {
+        let mut all = members(&["a+", "b+", "c-"]);
+        (all[0].is_local, all[0].unresolved) = (false, true);
+        assert!(check_quorum(&all, &away(&[])).unwrap_err().ends_with("member a does not resolve"));
+        all[2].healthy = true;
+        assert_eq!(check_quorum(&all, &away(&[])), Ok(()));
+    }
+}

@@ -1,0 +1,143 @@
+//! Probes the health and index of each store member.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use url::{Host, Url};
+
+use super::health::StoreMemberHealth;
+use crate::client::{Client, ClientError, GetOptions, MemberInfo};
+use crate::model::reboot::RebootGroup;
+
+/// Timeout of one probe; a slower member counts as unhealthy. A health check over a new TLS connection takes five round
+/// trips, which is 2 s to the most distant supported member.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Probes every member. A member is local if a client URL points to loopback or to one of `addresses`.
+///
+/// Remote members are probed first, so that a local member that has caught up reports at least their index.
+///
+/// # Errors
+/// The member list cannot be read. An unreachable member is not an error.
+pub async fn probe_members(
+    client: &Client,
+    addresses: &BTreeSet<IpAddr>,
+) -> Result<Vec<StoreMemberHealth>, ClientError> {
+    let members = client.members().await?;
+    let places = join_all(members.iter().map(|member| is_local(member, addresses))).await;
+    let asked = |here: bool| {
+        let chosen = members.iter().zip(&places).filter(move |(_, place)| (**place == Some(true)) == here);
+        join_all(chosen.map(move |(member, place)| probe_member(client, member, *place)))
+    };
+    let mut seen = asked(false).await;
+    seen.extend(asked(true).await);
+    seen.sort_by(|a, b| a.name.cmp(&b.name).then_with(|| a.id.cmp(&b.id)));
+    Ok(seen)
+}
+
+/// Returns the ids of the members at `addresses`, including members whose host names do not resolve.
+pub async fn members_at(members: &[MemberInfo], addresses: &BTreeSet<IpAddr>) -> BTreeSet<String> {
+    let places = join_all(members.iter().map(|member| is_at(member, addresses))).await;
+    members
+        .iter()
+        .zip(places)
+        .filter(|(_, is_at)| is_at.unwrap_or(!addresses.is_empty()))
+        .map(|(member, _)| member.id.clone())
+        .collect()
+}
+
+async fn probe_member(client: &Client, member: &MemberInfo, is_here: Option<bool>) -> StoreMemberHealth {
+    let (here, unresolved) = (is_here == Some(true), is_here.is_none());
+    let mut seen = StoreMemberHealth {
+        id: member.id.clone(),
+        name: member.name.clone(),
+        is_local: here,
+        unresolved,
+        healthy: false,
+        index: None,
+    };
+    for endpoint in member.client_urls.iter().filter_map(|text| Url::parse(text).ok()) {
+        (seen.healthy, seen.index) = tokio::join!(is_healthy(client, &endpoint), index(client, &endpoint));
+        if seen.healthy {
+            break;
+        }
+    }
+    seen
+}
+
+/// Queries `/health`. Accepts `health` as the string `"true"` or as a boolean (etcd 2.3 to 3.5).
+async fn is_healthy(client: &Client, endpoint: &Url) -> bool {
+    let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.get_raw(endpoint, "/health")).await;
+    let Ok(Ok((200, body))) = answer else { return false };
+    let Ok(body) = serde_json::from_str::<serde_json::Value>(&body) else { return false };
+    match body.get("health") {
+        Some(serde_json::Value::String(text)) => text == "true",
+        Some(serde_json::Value::Bool(healthy)) => *healthy,
+        _ => false,
+    }
+}
+
+/// Returns the index of the member's local keyspace.
+async fn index(client: &Client, endpoint: &Url) -> Option<u64> {
+    let client = client.with_endpoint(endpoint.clone());
+    let own_copy = GetOptions { quorum: Some(false), ..GetOptions::default() };
+    // Every coordinator may read this key. A not-found error carries the index too.
+    match tokio::time::timeout(
+        REQUEST_TIMEOUT,
+        client.get(&RebootGroup::default().semaphore_key(), &own_copy),
+    )
+    .await
+    .ok()?
+    {
+        Ok(answer) => Some(answer.index),
+        Err(error) => error.api().map(|api| api.index).filter(|index| *index > 0),
+    }
+}
+
+/// Like [`is_at`], but loopback addresses match too.
+async fn is_local(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
+    resolves_to(&member.client_urls, |address| address.is_loopback() || addresses.contains(address)).await
+}
+
+async fn is_at(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
+    resolves_to(&member.client_urls, |address| !address.is_loopback() && addresses.contains(address)).await
+}
+
+/// Whether any of `urls` resolves to an address that satisfies `such`. Returns `None` if none does and a lookup failed.
+async fn resolves_to(urls: &[String], such: impl Fn(&IpAddr) -> bool) -> Option<bool> {
+    let mut all_resolved = true;
+    for url in urls.iter().filter_map(|text| Url::parse(text).ok()) {
+        let found: Vec<IpAddr> = match url.host() {
+            Some(Host::Ipv4(address)) => vec![address.into()],
+            Some(Host::Ipv6(address)) => vec![address.into()],
+            Some(Host::Domain(name)) => match tokio::net::lookup_host((name, 0)).await {
+                Ok(found) => found.map(|address| address.ip()).collect(),
+                Err(_) => {
+                    all_resolved = false;
+                    continue;
+                }
+            },
+            None => Vec::new(),
+        };
+        if found.iter().any(&such) {
+            return Some(true);
+        }
+    }
+    all_resolved.then_some(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failed_lookup_does_not_place_a_member_elsewhere() {
+        // The label is too long for DNS, so the lookup fails without a query.
+        let urls = [format!("http://{}.invalid:2379", "x".repeat(64)), "http://127.0.0.1:2379".into()];
+        assert_eq!(resolves_to(&urls[..1], IpAddr::is_loopback).await, None);
+        assert_eq!(resolves_to(&urls, IpAddr::is_loopback).await, Some(true));
+        assert_eq!(resolves_to(&urls[1..], IpAddr::is_multicast).await, Some(false));
+    }
+}

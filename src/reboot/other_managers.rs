@@ -1,0 +1,100 @@
+//! Detects other software that reboots this machine. Two independent reboot managers can exceed each other's limits.
+
+use std::collections::BTreeSet;
+
+/// Units that may reboot the machine if active.
+pub const MANAGER_UNITS: [&str; 7] = [
+    LOCKSMITH,
+    ZINCATI,
+    REBOOTMGR,
+    "apt-daily-upgrade.timer",
+    "dnf-automatic.timer",
+    "dnf-automatic-install.timer",
+    "dnf5-automatic.timer",
+];
+const LOCKSMITH: &str = "locksmithd.service";
+const ZINCATI: &str = "zincati.service";
+const REBOOTMGR: &str = "rebootmgr.service";
+
+/// Configuration files and directories of the other reboot managers.
+pub const MANAGER_CONFIGS: [&str; 5] = [
+    "/etc/zincati/config.d",
+    "/etc/rebootmgr.conf",
+    "/etc/apt/apt.conf.d",
+    "/etc/dnf/automatic.conf",
+    "/etc/dnf/dnf5-plugins/automatic.conf",
+];
+
+/// Returns the names of the managers that are set to reboot the machine. `active` is the active subset of
+/// [`MANAGER_UNITS`]; `settings` reads a path from [`MANAGER_CONFIGS`].
+pub fn find(active: &BTreeSet<String>, settings: impl Fn(&str) -> String) -> Vec<String> {
+    let runs = |unit: &str| active.contains(unit);
+    let [zincati, rebootmgr, apt, dnf, dnf5] = MANAGER_CONFIGS.map(settings);
+    // Zincati with FleetLock uses the shared lock, so it does not conflict.
+    let asks = value(&zincati, "strategy").is_some_and(|strategy| strategy == "fleet_lock");
+    let reboots = |text: &str| value(text, "reboot").is_some_and(|when| when.starts_with("when"));
+    let upgrades = MANAGER_UNITS.iter().any(|unit| unit.starts_with("dnf") && runs(unit));
+    let found = [
+        (LOCKSMITH, runs(LOCKSMITH)),
+        (ZINCATI, runs(ZINCATI) && !asks),
+        (
+            REBOOTMGR,
+            runs(REBOOTMGR) && value(&rebootmgr, "strategy").is_none_or(|strategy| strategy != "off"),
+        ),
+        ("unattended-upgrades (Automatic-Reboot)", runs("apt-daily-upgrade.timer") && apt_reboots(&apt)),
+        ("dnf-automatic (reboot)", upgrades && (reboots(&dnf) || reboots(&dnf5))),
+    ];
+    found.into_iter().filter(|(_, reboots)| *reboots).map(|(name, _)| name.into()).collect()
+}
+
+/// The last value of a key in lines such as `key = "value"`.
+fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+    let pair = |line: &'a str| line.trim().split_once('=').filter(|(name, _)| name.trim() == key);
+    text.lines().filter_map(pair).map(|(_, value)| value.trim().trim_matches(['"', '\''])).next_back()
+}
+
+/// Whether the apt.conf(5) text enables reboots by unattended-upgrades. The last setting wins.
+fn apt_reboots(text: &str) -> bool {
+    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with("//") && !line.starts_with('#'));
+    let mut words = lines.filter_map(|line| line.strip_prefix("Unattended-Upgrade::Automatic-Reboot "));
+    let last = words.next_back().map(|word| word.trim().trim_matches([';', '"', ' ']).to_lowercase());
+    last.is_some_and(|word| ["true", "1", "yes", "on", "with", "enable"].contains(&word.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn found(active: &[&str], place: &str, text: &str) -> Vec<String> {
+        let active = active.iter().map(ToString::to_string).collect();
+        find(&active, |asked| if asked == place { text.into() } else { String::new() })
+    }
+
+    #[test]
+    fn who_runs_and_reboots_is_named() {
+        assert_eq!(found(&[], "", ""), Vec::<String>::new());
+        assert_eq!(found(&[LOCKSMITH, ZINCATI, REBOOTMGR], "", ""), [LOCKSMITH, ZINCATI, REBOOTMGR]);
+        let apt = |text| found(&["apt-daily-upgrade.timer"], MANAGER_CONFIGS[2], text);
+        assert_eq!(
+            apt("Unattended-Upgrade::Automatic-Reboot \"true\";"),
+            ["unattended-upgrades (Automatic-Reboot)"]
+        );
+        let dnf = found(&["dnf-automatic.timer"], MANAGER_CONFIGS[3], "[commands]\nreboot = when-needed");
+        assert_eq!(dnf, ["dnf-automatic (reboot)"]);
+    }
+
+    #[test]
+    fn who_runs_and_does_not_reboot_is_not() {
+        let none = Vec::<String>::new();
+        assert_eq!(found(&[ZINCATI], MANAGER_CONFIGS[0], "[updates]\nstrategy = \"fleet_lock\""), none);
+        assert_eq!(found(&[REBOOTMGR], MANAGER_CONFIGS[1], "[rebootmgr]\nstrategy=off"), none);
+        assert_eq!(found(&["dnf-automatic.timer"], MANAGER_CONFIGS[3], "reboot = never"), none);
+        for text in [
+            "//Unattended-Upgrade::Automatic-Reboot \"true\";",
+            "Unattended-Upgrade::Automatic-Reboot \"true\";\nUnattended-Upgrade::Automatic-Reboot \"false\";",
+            "Unattended-Upgrade::Automatic-Reboot-Time \"02:00\";",
+        ] {
+            assert_eq!(found(&["apt-daily-upgrade.timer"], MANAGER_CONFIGS[2], text), none, "{text}");
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Decides whether a trigger causes a reboot. Prevents reboot loops from triggers that survive a reboot or are recreated
+//! at every boot.
+
+use std::time::Duration;
+
+use crate::model::reboot::{HandledTriggers, TriggerFingerprint};
+
+/// Time after a triggered reboot during which all triggers are ignored. A trigger may be recreated at every boot.
+pub const MIN_REBOOT_INTERVAL: Duration = Duration::from_secs(60 * 60);
+
+/// Limit on triggered reboots in 24 hours.
+pub const MAX_REBOOTS_PER_DAY: usize = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TriggerDecision {
+    Reboot,
+    /// The trigger caused the last reboot and has not changed.
+    AlreadyHandled,
+    /// The last triggered reboot is too recent. Holds the remaining time.
+    TooSoon(Duration),
+    /// `MAX_REBOOTS_PER_DAY` is reached.
+    DailyLimit,
+}
+
+/// Evaluates the trigger `sign`. `last` is the last triggered reboot, `passed` a lower bound for the uptime, and
+/// `recent` the number of triggered reboots in the last 24 hours.
+pub fn evaluate(
+    last: Option<&HandledTriggers>,
+    sign: &TriggerFingerprint,
+    boot_id: &str,
+    passed: Duration,
+    recent: usize,
+) -> TriggerDecision {
+    match last {
+        Some(last) if last.left.contains(sign) => TriggerDecision::AlreadyHandled,
+        Some(last) if last.boot_id == boot_id && passed < MIN_REBOOT_INTERVAL => {
+            TriggerDecision::TooSoon(MIN_REBOOT_INTERVAL - passed)
+        }
+        Some(_) if recent >= MAX_REBOOTS_PER_DAY => TriggerDecision::DailyLimit,
+        _ => TriggerDecision::Reboot,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::RecordTime;
+
+    fn file(content: &str, modified: i64) -> TriggerFingerprint {
+        TriggerFingerprint { content: content.into(), modified }
+    }
+
+    fn last(left: Vec<TriggerFingerprint>) -> HandledTriggers {
+        let since = RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap());
+        HandledTriggers { boot_id: "b".into(), since, left, says: None, times: Vec::new() }
+    }
+
+    const LONG: Duration = Duration::from_secs(2 * 60 * 60);
+
+    #[test]
+    fn a_file_is_obeyed_if_nothing_is_known() {
+        assert_eq!(evaluate(None, &file("x", 1), "b", Duration::ZERO, 0), TriggerDecision::Reboot);
+    }
+
+    #[test]
+    fn a_file_that_outlived_the_reboot_for_it_is_never_obeyed_again() {
+        let last = last(vec![file("x", 1)]);
+        for (boot, passed) in [("b", Duration::ZERO), ("b", LONG), ("another", LONG)] {
+            assert_eq!(
+                evaluate(Some(&last), &file("x", 1), boot, passed, 0),
+                TriggerDecision::AlreadyHandled
+            );
+        }
+    }
+
+    #[test]
+    fn a_new_file_is_obeyed_but_not_right_after_a_reboot_for_one() {
+        let gone = last(Vec::new());
+        let stayed = last(vec![file("x", 1)]);
+        for (last, file) in [(&gone, file("x", 1)), (&stayed, file("x", 2)), (&stayed, file("y", 1))] {
+            assert_eq!(
+                evaluate(Some(last), &file, "b", Duration::ZERO, 0),
+                TriggerDecision::TooSoon(MIN_REBOOT_INTERVAL)
+            );
+            assert_eq!(
+                evaluate(Some(last), &file, "b", MIN_REBOOT_INTERVAL / 4, 0),
+                TriggerDecision::TooSoon(MIN_REBOOT_INTERVAL * 3 / 4)
+            );
+            assert_eq!(evaluate(Some(last), &file, "b", MIN_REBOOT_INTERVAL, 0), TriggerDecision::Reboot);
+            // The machine has rebooted again for another reason.
+            assert_eq!(evaluate(Some(last), &file, "c", Duration::ZERO, 0), TriggerDecision::Reboot);
+        }
+    }
+
+    #[test]
+    fn there_is_an_end_to_signs_that_are_new_each_time() {
+        let gone = last(Vec::new());
+        let judged = |recent| evaluate(Some(&gone), &file("x", 1), "b", LONG, recent);
+        assert_eq!(
+            (judged(MAX_REBOOTS_PER_DAY - 1), judged(MAX_REBOOTS_PER_DAY)),
+            (TriggerDecision::Reboot, TriggerDecision::DailyLimit)
+        );
+    }
+}

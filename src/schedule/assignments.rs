@@ -1,0 +1,350 @@
+//! Derives each machine's assignments from the placements, unit records and reported states. A pure function like
+//! [`plan`](super::plan()), called after the placements are written.
+//!
+//! Machines act only on assignments, so a unit that must leave a machine keeps an assignment there until it is gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::ids::{MachineId, UnitName};
+use crate::model::partition;
+use crate::model::trigger::is_trigger;
+use crate::model::unit::{AssignmentRecord, DesiredUnitState, PartitionPolicy, UnitJobType, UnitRecord};
+
+use super::cluster::ClusterState;
+use super::constraints::{self, UnitConstraints, UnitsOnMachine};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AssignmentChange {
+    pub machine: MachineId,
+    pub unit: UnitName,
+    /// The new assignment; `None` deletes it.
+    pub record: Option<AssignmentRecord>,
+    /// Conditions that a linearizable read must confirm before the change is written.
+    pub after: Vec<StopEvidence>,
+}
+
+/// Evidence that a machine no longer runs a unit that it was instructed to stop.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StopEvidence {
+    /// The machine is registered and reports no state for the unit. It writes one before every start.
+    NoUnitState(MachineId),
+    /// The machine has had no lease guard for longer than the unit's stop timeout.
+    NoLeaseGuard(MachineId),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AssignmentChanges {
+    /// Changes to write now, sorted by machine and unit.
+    pub now: Vec<AssignmentChange>,
+    /// `OnPartition=stop` units that cannot be assigned yet, with the machine that may still run them and the longest
+    /// remaining wait.
+    pub waiting_for_stop: BTreeMap<UnitName, (MachineId, Option<Duration>)>,
+}
+
+/// Action on a unit's assignment to a machine where the unit is not placed.
+enum LeftoverAssignment {
+    Write(AssignmentRecord),
+    Delete,
+    /// Delete the assignment once the store confirms [`StopEvidence::NoUnitState`].
+    DeleteIfUnreported,
+    Keep,
+}
+
+type DesiredAssignments<'a> = BTreeMap<(&'a MachineId, &'a UnitName), AssignmentRecord>;
+
+/// Returns the changes that bring all assignments up to date.
+pub fn plan_assignments(cluster: &ClusterState) -> AssignmentChanges {
+    let wanted = desired_assignments(cluster);
+    let told = cluster.assignments.iter().flat_map(|(id, units)| units.keys().map(move |unit| (id, unit)));
+    let has = cluster.reported.iter().flat_map(|(unit, machines)| machines.iter().map(move |id| (id, unit)));
+    let all = wanted.keys().copied().chain(told).chain(has).collect();
+    diff_assignments(cluster, &wanted, all)
+}
+
+/// Like [`plan_assignments`], but only for `units`. Returns `None` if other units may be affected.
+pub fn plan_assignments_for<'a>(
+    cluster: &'a ClusterState,
+    units: impl Iterator<Item = &'a UnitName>,
+) -> Option<AssignmentChanges> {
+    let (mut wanted, mut all) = (DesiredAssignments::new(), BTreeSet::new());
+    for unit in units {
+        let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
+        let told = cluster.assignments.iter().filter(|(_, units)| units.contains_key(unit)).map(|(id, _)| id);
+        all.extend(told.chain(cluster.reported.get(unit).into_iter().flatten()).map(|id| (id, unit)));
+        // A socket's assignment also adds or removes its service template.
+        if unit.suffix() == "socket" || unit.is_template() || cluster.unreadable.contains(unit) {
+            return None;
+        }
+        let Some(record) = record else { continue };
+        if record.options.global {
+            return None;
+        }
+        let placement = cluster.schedule.get(unit);
+        if let Some((placement, id)) =
+            placement.and_then(|placement| Some((placement, placement.machine.as_ref()?)))
+        {
+            wanted.insert((id, unit), placed_assignment(cluster, unit, record, placement.generation));
+            all.insert((id, unit));
+        }
+    }
+    Some(diff_assignments(cluster, &wanted, all))
+}
+
+fn diff_assignments(
+    cluster: &ClusterState,
+    wanted: &DesiredAssignments<'_>,
+    all: BTreeSet<(&MachineId, &UnitName)>,
+) -> AssignmentChanges {
+    let mut changes = AssignmentChanges::default();
+    let mut change = |(id, unit): (&MachineId, &UnitName)| {
+        let before = cluster.assignments.get(id).and_then(|units| units.get(unit)).map(Option::as_ref);
+        let mut after = Vec::new();
+        let record = match wanted.get(&(id, unit)) {
+            // Keep an absent machine's assignment: it records what may still run there. It is updated when the machine
+            // returns.
+            Some(_) if before.flatten().is_some() && !cluster.machines.contains_key(id) => {
+                return None;
+            }
+            Some(record) => Some(match before.flatten() {
+                Some(before) => record.clone().replacing(before),
+                None => record.clone(),
+            }),
+            None => match leftover_assignment(cluster, id, unit, before.flatten()) {
+                LeftoverAssignment::Write(record) => Some(record),
+                LeftoverAssignment::Delete => None,
+                LeftoverAssignment::DeleteIfUnreported => {
+                    after.push(StopEvidence::NoUnitState(id.clone()));
+                    None
+                }
+                LeftoverAssignment::Keep => return None,
+            },
+        };
+        let is_told = match (&record, before) {
+            (Some(record), Some(before)) => before.is_some_and(|before| before == record),
+            (record, before) => record.is_none() && before.is_none(),
+        };
+        if is_told {
+            return None;
+        }
+        let is_start = record.as_ref().is_some_and(|record| {
+            record.stop_within.is_some()
+                && record.desired > DesiredUnitState::Inactive
+                && record.moved_to.is_none()
+        });
+        if is_start {
+            let reporting = cluster.reported.get(unit).into_iter().flatten();
+            let unassigned = reporting.filter(|other| !cluster.assignments.contains_key(*other));
+            for other in cluster.assignments.keys().chain(unassigned).filter(|other| *other != id) {
+                match stop_status(cluster, other, unit) {
+                    StopStatus::Stopped => {}
+                    StopStatus::StoppedIf(proof) => after.push(proof),
+                    StopStatus::MayRunFor(time) => {
+                        changes.waiting_for_stop.insert(unit.clone(), (other.clone(), time));
+                        return None;
+                    }
+                }
+            }
+        }
+        Some(AssignmentChange { machine: id.clone(), unit: unit.clone(), record, after })
+    };
+    let now = all.into_iter().filter_map(&mut change).collect();
+    AssignmentChanges { now, ..changes }
+}
+
+/// Whether a machine has stopped an `OnPartition=stop` unit.
+enum StopStatus {
+    Stopped,
+    /// The unit has stopped if the store confirms this evidence.
+    StoppedIf(StopEvidence),
+    /// The unit may run for at most this long; `None` means until the machine reports otherwise.
+    MayRunFor(Option<Duration>),
+}
+
+fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopStatus {
+    let told = cluster.assignments.get(id).and_then(|units| units.get(unit));
+    let is_reported = cluster.reported.get(unit).is_some_and(|machines| machines.contains(id));
+    let Some(told) = told else {
+        return if is_reported { StopStatus::MayRunFor(None) } else { StopStatus::Stopped };
+    };
+    let is_gone = cluster.machines.get(id).is_some_and(|machine| !machine.agent_stopped) && !is_reported;
+    // Until its assignment says to stop, the machine may start the unit again.
+    let was_told = told.as_ref().is_some_and(|told| told.desired == DesiredUnitState::Inactive);
+    if is_gone && was_told {
+        return StopStatus::StoppedIf(StopEvidence::NoUnitState(id.clone()));
+    }
+    let limit = told.as_ref().and_then(|told| {
+        Some(Duration::from_secs(told.stop_bound_seconds()?) + partition::STOP_GRACE_PERIOD)
+    });
+    match (limit, cluster.unguarded.get(id)) {
+        (Some(limit), Some(since)) if since >= &limit && was_told => {
+            StopStatus::StoppedIf(StopEvidence::NoLeaseGuard(id.clone()))
+        }
+        (Some(limit), Some(since)) => StopStatus::MayRunFor(Some(limit.saturating_sub(*since))),
+        // The machine has a lease guard, or the unit is not bound to one.
+        _ => StopStatus::MayRunFor(None),
+    }
+}
+
+/// Returns the assignments that follow from the placements and global units.
+fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
+    let rules: BTreeMap<&UnitName, UnitConstraints<'_>> =
+        cluster.wanted_units().map(|(unit, record)| (unit, UnitConstraints::new(&record.options))).collect();
+    let mut wanted = BTreeMap::new();
+    let mut residents: BTreeMap<&MachineId, UnitsOnMachine<'_>> = BTreeMap::new();
+    for (unit, record) in cluster.wanted_units().filter(|(_, record)| !record.options.global) {
+        let Some(placement) = cluster.schedule.get(unit) else { continue };
+        let Some(id) = &placement.machine else { continue };
+        wanted.insert((id, unit), placed_assignment(cluster, unit, record, placement.generation));
+        let template = record.template.as_ref().and_then(|template| cluster.units.get_key_value(template));
+        if let Some((template, record)) = template {
+            let told = new_assignment(record, record.generation);
+            wanted.insert((id, template), AssignmentRecord { desired: DesiredUnitState::Loaded, ..told });
+        }
+        if let Some(rules) = rules.get(unit) {
+            residents.entry(id).or_default().insert(unit, rules);
+        }
+    }
+    let globals: UnitsOnMachine<'_> =
+        rules.iter().filter(|(_, rules)| rules.options.global).map(|(unit, rules)| (*unit, rules)).collect();
+    if globals.is_empty() {
+        return wanted;
+    }
+    let nobody = UnitsOnMachine::new();
+    for (id, machine) in &cluster.machines {
+        let beside = residents.get(id).unwrap_or(&nobody);
+        for unit in constraints::globals_on(id, machine, beside, &globals).into_keys() {
+            if let Some((unit, record)) = cluster.units.get_key_value(unit) {
+                wanted.insert((id, unit), new_assignment(record, record.generation));
+            }
+        }
+    }
+    wanted
+}
+
+/// Returns the assignment for the machine where a unit is placed.
+fn placed_assignment(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    record: &UnitRecord,
+    generation: u64,
+) -> AssignmentRecord {
+    let told = new_assignment(record, generation);
+    // A finished unit stays loaded, and must not start again after a reboot.
+    let desired = if cluster.is_finished(unit) { DesiredUnitState::Loaded } else { told.desired };
+    AssignmentRecord { desired, ..told }
+}
+
+fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
+    AssignmentRecord {
+        hash: record.hash.clone(),
+        desired: record.desired,
+        generation,
+        request: record.generation,
+        verb: record.verb,
+        stop_within: record.stop_within.filter(|_| record.partition == PartitionPolicy::Stop),
+        earlier: None,
+        moved_to: None,
+    }
+}
+
+/// Returns whether the old copy of a moved unit may keep running. That includes a triggered run of a finished job.
+fn may_outlast_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
+    let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
+    let is_triggered =
+        || cluster.is_finished(unit) && cluster.running.get(unit).is_some_and(|on| on.iter().any(is_mid_run));
+    record.partition == PartitionPolicy::Keep
+        && (record.desired == DesiredUnitState::Launched || is_triggered())
+}
+
+/// Returns whether a loaded unit must stay on a machine, because a trigger that `MachineOf=` links it to runs there.
+fn serves_trigger(
+    cluster: &ClusterState,
+    id: &MachineId,
+    unit: &UnitName,
+    told: Option<&AssignmentRecord>,
+) -> bool {
+    let follows = |one: &UnitName, other: &UnitName| {
+        cluster.units.get(one).is_some_and(|record| record.options.machine_of.contains(other))
+    };
+    // A later request, such as a stop, must still take effect.
+    let is_current =
+        told.zip(cluster.units.get(unit)).is_some_and(|(told, record)| told.request == record.generation);
+    let mut triggers = cluster.running.iter().filter(|(other, on)| is_trigger(other) && on.contains(id));
+    is_current && triggers.any(|(trigger, _)| follows(unit, trigger) || follows(trigger, unit))
+}
+
+/// Decides the assignment of a unit that a machine still reports or is assigned, but that no longer belongs there.
+fn leftover_assignment(
+    cluster: &ClusterState,
+    id: &MachineId,
+    unit: &UnitName,
+    told: Option<&AssignmentRecord>,
+) -> LeftoverAssignment {
+    if cluster.unreadable.contains(unit) {
+        return LeftoverAssignment::Keep;
+    }
+    let known = || {
+        let (desired, verb) = (DesiredUnitState::Inactive, UnitJobType::Start);
+        match told {
+            Some(told) => AssignmentRecord { desired, verb, moved_to: None, ..told.clone() },
+            None => AssignmentRecord {
+                hash: String::new(),
+                desired,
+                generation: 0,
+                request: 0,
+                verb,
+                stop_within: None,
+                earlier: None,
+                moved_to: None,
+            },
+        }
+    };
+    let machine = cluster.machines.get(id);
+    let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
+    let leaves = match record {
+        // A global unit depends on the machine's metadata, which is unknown while the machine is absent.
+        Some(record) if record.options.global && machine.is_none() => return LeftoverAssignment::Keep,
+        Some(record) if !record.options.global => {
+            match cluster
+                .schedule
+                .get(unit)
+                .and_then(|placement| Some((placement, placement.machine.as_ref()?)))
+            {
+                // Prefer a brief overlap of two copies to downtime, if the unit allows it.
+                Some((placement, to)) if may_outlast_move(cluster, unit, record) => AssignmentRecord {
+                    desired: DesiredUnitState::Launched,
+                    generation: placement.generation,
+                    moved_to: Some(to.clone()),
+                    ..known()
+                },
+                Some(_) => known(),
+                // The unit has no new machine yet, but it does not need to run.
+                None if record.desired == DesiredUnitState::Loaded
+                    && !serves_trigger(cluster, id, unit, told) =>
+                {
+                    known()
+                }
+                None => return LeftoverAssignment::Keep,
+            }
+        }
+        _ => known(),
+    };
+    let is_over = machine.is_some_and(|machine| !machine.agent_stopped)
+        && cluster.reported.get(unit).is_none_or(|machines| !machines.contains(id));
+    if !is_over {
+        return LeftoverAssignment::Write(leaves);
+    }
+    let is_guarded = told.is_some_and(|told| told.stop_within.is_some())
+        || record.is_some_and(|record| record.partition == PartitionPolicy::Stop);
+    // The machine may be starting the unit right now, and only the assignment records that.
+    match told {
+        _ if !is_guarded => LeftoverAssignment::Delete,
+        Some(told) if told.desired == DesiredUnitState::Inactive => LeftoverAssignment::DeleteIfUnreported,
+        _ => LeftoverAssignment::Write(known()),
+    }
+}
+
+#[cfg(test)]
+#[path = "assignments_test.rs"]
+mod tests;

@@ -1,0 +1,359 @@
+//! Tests of assignment planning.
+
+use super::*;
+use crate::model::options::UnitOptions;
+use crate::model::unit::{PartitionPolicy, ScheduleRecord};
+use crate::schedule::cluster::MachineState;
+
+fn unit(name: &str) -> UnitName {
+    name.parse().unwrap()
+}
+
+fn id(name: &str) -> MachineId {
+    name.parse().unwrap()
+}
+
+/// Machines m1 and m2 with a unit that is placed on one of them, or nowhere.
+fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
+    let machine = |name: &str| (id(name), MachineState { hostname: name.into(), ..MachineState::default() });
+    let mut cluster = ClusterState { machines: ["m1", "m2"].map(machine).into(), ..ClusterState::default() };
+    let record = UnitRecord {
+        hash: "h".into(),
+        options: UnitOptions::default(),
+        desired,
+        generation: 3,
+        partition: PartitionPolicy::Keep,
+        verb: UnitJobType::Start,
+        stop_within: None,
+        template: None,
+        scale: None,
+    };
+    cluster.units.insert(unit("a.service"), record);
+    let placement = ScheduleRecord {
+        machine: on.map(id),
+        generation: 7,
+        reason: String::new(),
+        since: String::new(),
+        request: 3,
+        finished: None,
+        failures: Default::default(),
+    };
+    cluster.schedule.insert(unit("a.service"), placement);
+    cluster
+}
+
+fn told(desired: DesiredUnitState, moved_to: Option<&str>) -> AssignmentRecord {
+    let (generation, request, verb) = (7, 3, UnitJobType::Start);
+    AssignmentRecord {
+        hash: "h".into(),
+        desired,
+        generation,
+        request,
+        verb,
+        stop_within: None,
+        earlier: None,
+        moved_to: moved_to.map(id),
+    }
+}
+
+/// Applies the planned changes and returns them as (machine, assignment).
+fn apply(cluster: &mut ClusterState) -> Vec<(String, Option<AssignmentRecord>)> {
+    let mut list = Vec::new();
+    for AssignmentChange { machine, unit, record, .. } in plan_assignments(cluster).now {
+        list.push((machine.to_string(), record.clone()));
+        let known = cluster.assignments.entry(machine).or_default();
+        match record {
+            Some(record) => drop(known.insert(unit, Some(record))),
+            None => drop(known.remove(&unit)),
+        }
+    }
+    assert_eq!(plan_assignments(cluster).now, [], "what was told once is not told again");
+    list
+}
+
+fn reports(cluster: &mut ClusterState, machines: &[&str]) {
+    let machines = machines.iter().map(|name| id(name)).collect();
+    cluster.reported.insert(unit("a.service"), machines);
+}
+
+#[test]
+fn a_template_that_a_socket_needs_is_where_the_socket_is() {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    let template =
+        UnitRecord { desired: DesiredUnitState::Inactive, ..cluster.units[&unit("a.service")].clone() };
+    cluster.units.insert(unit("b@.service"), template);
+    assert_eq!(plan_assignments(&cluster).now.len(), 1, "nobody needs it yet");
+    cluster.units.get_mut(&unit("a.service")).unwrap().template = Some(unit("b@.service"));
+    let told = plan_assignments(&cluster).now;
+    let of = |change: &AssignmentChange| {
+        (change.unit.to_string(), change.record.as_ref().map(|record| record.desired))
+    };
+    let expected = [("a.service", DesiredUnitState::Launched), ("b@.service", DesiredUnitState::Loaded)];
+    assert_eq!(
+        told.iter().map(of).collect::<Vec<_>>(),
+        expected.map(|(name, desired)| (name.into(), Some(desired)))
+    );
+}
+
+#[test]
+fn a_machine_is_told_what_is_placed_there_and_nobody_else_is() {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(DesiredUnitState::Launched, None)))]);
+    cluster.units.get_mut(&unit("a.service")).unwrap().desired = DesiredUnitState::Loaded;
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(DesiredUnitState::Loaded, None)))]);
+}
+
+#[test]
+fn a_unit_that_moves_is_told_to_both_until_the_old_machine_has_nothing_of_it() {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    apply(&mut cluster);
+    reports(&mut cluster, &["m1"]);
+    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
+    let both = [
+        ("m1".into(), Some(told(DesiredUnitState::Launched, Some("m2")))),
+        ("m2".into(), Some(told(DesiredUnitState::Launched, None))),
+    ];
+    assert_eq!(apply(&mut cluster), both);
+    reports(&mut cluster, &["m1", "m2"]);
+    assert_eq!(apply(&mut cluster), []);
+    reports(&mut cluster, &["m2"]);
+    assert_eq!(apply(&mut cluster), [("m1".into(), None)]);
+}
+
+#[test]
+fn a_copy_that_was_kept_elsewhere_is_stopped_with_the_unit() {
+    let mut cluster = cluster(DesiredUnitState::Loaded, Some("m2"));
+    reports(&mut cluster, &["m1"]);
+    let gone = AssignmentRecord {
+        hash: String::new(),
+        desired: DesiredUnitState::Inactive,
+        generation: 0,
+        request: 0,
+        verb: UnitJobType::Start,
+        stop_within: None,
+        earlier: None,
+        moved_to: None,
+    };
+    let both = [("m1".into(), Some(gone)), ("m2".into(), Some(told(DesiredUnitState::Loaded, None)))];
+    assert_eq!(apply(&mut cluster), both);
+}
+
+#[test]
+fn what_waits_for_a_machine_goes_on_where_it_runs_unless_it_is_to_stop() {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    apply(&mut cluster);
+    reports(&mut cluster, &["m1"]);
+    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = None;
+    assert_eq!(apply(&mut cluster), []);
+    cluster.units.get_mut(&unit("a.service")).unwrap().desired = DesiredUnitState::Loaded;
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(DesiredUnitState::Inactive, None)))]);
+}
+
+#[test]
+fn a_destroyed_unit_is_told_until_it_is_gone_also_to_a_machine_that_is_absent() {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    apply(&mut cluster);
+    let m1 = cluster.machines.remove(&id("m1")).unwrap();
+    cluster.units.clear();
+    cluster.schedule.clear();
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(DesiredUnitState::Inactive, None)))]);
+    // The machine returns, but its agent has not reported its units yet.
+    cluster.machines.insert(id("m1"), MachineState { agent_stopped: true, ..m1.clone() });
+    assert_eq!(apply(&mut cluster), []);
+    cluster.machines.insert(id("m1"), m1);
+    assert_eq!(apply(&mut cluster), [("m1".into(), None)]);
+}
+
+#[test]
+fn nothing_is_told_of_a_unit_whose_record_cannot_be_read() {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    apply(&mut cluster);
+    reports(&mut cluster, &["m1", "m2"]);
+    cluster.units.clear();
+    cluster.unreadable.insert(unit("a.service"));
+    assert_eq!(apply(&mut cluster), []);
+}
+
+#[test]
+fn a_global_unit_is_told_to_every_machine_that_may_run_it() {
+    let mut cluster = cluster(DesiredUnitState::Launched, None);
+    cluster.schedule.clear();
+    let record = cluster.units.get_mut(&unit("a.service")).unwrap();
+    record.options.global = true;
+    record.options.machine_metadata.insert("role".into(), vec!["web".into()]);
+    let web = || BTreeMap::from([("role".to_string(), "web".to_string())]);
+    cluster.machines.get_mut(&id("m1")).unwrap().metadata = web();
+    let here = AssignmentRecord { generation: 3, ..told(DesiredUnitState::Launched, None) };
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(here.clone()))]);
+    reports(&mut cluster, &["m1"]);
+    // The unit is removed from a machine that no longer matches, but not while that machine is absent.
+    let m1 = cluster.machines.remove(&id("m1")).unwrap();
+    cluster.machines.get_mut(&id("m2")).unwrap().metadata = web();
+    assert_eq!(apply(&mut cluster), [("m2".into(), Some(here.clone()))]);
+    cluster.machines.insert(id("m1"), MachineState { metadata: BTreeMap::new(), ..m1 });
+    let gone = AssignmentRecord { desired: DesiredUnitState::Inactive, ..here };
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(gone))]);
+}
+
+/// An `OnPartition=stop` unit that is assigned to the partitioned m1 and now placed on m2.
+fn cut_off() -> ClusterState {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    let record = cluster.units.get_mut(&unit("a.service")).unwrap();
+    (record.partition, record.stop_within) = (PartitionPolicy::Stop, Some(20));
+    apply(&mut cluster);
+    cluster.machines.remove(&id("m1"));
+    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
+    cluster
+}
+
+fn held(cluster: &ClusterState) -> Option<Option<u64>> {
+    let held = plan_assignments(cluster).waiting_for_stop;
+    held.get(&unit("a.service")).map(|(machine, time)| {
+        assert_eq!(*machine, id("m1"));
+        time.map(|time| time.as_secs())
+    })
+}
+
+#[test]
+fn a_unit_that_must_not_run_twice_is_told_to_nobody_else_before_its_machine_has_stopped_it_for_certain() {
+    let mut cluster = cut_off();
+    assert_eq!(held(&cluster), Some(None), "it has a guard still");
+    let gone = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Inactive, None) };
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(gone))]);
+    for (seconds, left) in [(0, 25), (24, 1)] {
+        cluster.unguarded.insert(id("m1"), Duration::from_secs(seconds));
+        assert_eq!(held(&cluster), Some(Some(left)));
+        assert_eq!(plan_assignments(&cluster).now, []);
+    }
+    cluster.unguarded.insert(id("m1"), Duration::from_secs(25));
+    let start = plan_assignments(&cluster).now.remove(0);
+    assert_eq!((start.machine, start.after), (id("m2"), vec![StopEvidence::NoLeaseGuard(id("m1"))]));
+}
+
+#[test]
+fn such_a_unit_moves_between_living_machines_by_stopping_first() {
+    let mut cluster = cut_off();
+    cluster.machines.insert(id("m1"), MachineState { hostname: "m1".into(), ..MachineState::default() });
+    reports(&mut cluster, &["m1"]);
+    let gone = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Inactive, None) };
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(gone))]);
+    assert_eq!(held(&cluster), Some(None));
+    reports(&mut cluster, &[]);
+    let here = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Launched, None) };
+    assert_eq!(apply(&mut cluster), [("m1".into(), None), ("m2".into(), Some(here))]);
+}
+
+#[test]
+fn whoever_destroys_such_a_unit_and_makes_it_again_shortens_nothing() {
+    let mut cluster = cut_off();
+    let (again, placed) = (cluster.units.clone(), cluster.schedule.clone());
+    (cluster.units, cluster.schedule) = Default::default();
+    apply(&mut cluster);
+    (cluster.units, cluster.schedule) = (again, placed);
+    assert_eq!(held(&cluster), Some(None));
+}
+
+#[test]
+fn another_text_for_a_machine_that_is_cut_off_does_not_change_how_long_others_wait() {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    apply(&mut cluster);
+    cluster.machines.remove(&id("m1"));
+    let record = cluster.units.get_mut(&unit("a.service")).unwrap();
+    (record.partition, record.stop_within, record.generation) = (PartitionPolicy::Stop, Some(4), 4);
+    assert_eq!(apply(&mut cluster), []);
+    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
+    apply(&mut cluster);
+    cluster.unguarded.insert(id("m1"), Duration::from_secs(1000));
+    assert_eq!(held(&cluster), Some(None), "it has no guard, and runs on");
+}
+
+/// A partitioned machine stays registered for some seconds, and gets assignments that it never sees.
+#[test]
+fn another_text_for_a_machine_that_may_not_have_heard_of_it_does_not_shorten_how_long_others_wait() {
+    for (partition, before, bound) in
+        [(PartitionPolicy::Stop, Some(160), Some(165)), (PartitionPolicy::Keep, None, None)]
+    {
+        let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+        let change = |cluster: &mut ClusterState, partition, stop_within, hash: &str| {
+            let record = cluster.units.get_mut(&unit("a.service")).unwrap();
+            (record.partition, record.stop_within, record.hash) = (partition, stop_within, hash.into());
+            record.generation += 1;
+        };
+        change(&mut cluster, partition, before, "old");
+        apply(&mut cluster);
+        change(&mut cluster, PartitionPolicy::Stop, Some(4), "new");
+        apply(&mut cluster);
+        // Destroying and recreating the unit does not shorten the wait either.
+        let (again, placed) = (cluster.units.clone(), cluster.schedule.clone());
+        (cluster.units, cluster.schedule) = Default::default();
+        reports(&mut cluster, &["m1"]);
+        apply(&mut cluster);
+        (cluster.units, cluster.schedule) = (again, placed);
+        apply(&mut cluster);
+        cluster.machines.remove(&id("m1"));
+        cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
+        apply(&mut cluster);
+        cluster.unguarded.insert(id("m1"), Duration::ZERO);
+        assert_eq!(held(&cluster), Some(bound), "{partition:?}");
+    }
+}
+
+/// An `OnPartition=stop` unit that is assigned to m1, not reported yet, and now placed on m2.
+fn moved_before_first_report() -> ClusterState {
+    let mut cluster = cut_off();
+    cluster.machines.insert(id("m1"), MachineState::default());
+    cluster
+}
+
+#[test]
+fn an_unreported_guarded_assignment_is_revoked_first_and_deleted_only_with_a_proof() {
+    for is_destroyed in [false, true] {
+        let mut cluster = moved_before_first_report();
+        if is_destroyed {
+            (cluster.units, cluster.schedule) = Default::default();
+        }
+        let revoked = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Inactive, None) };
+        let change =
+            |record, after| AssignmentChange { machine: id("m1"), unit: unit("a.service"), record, after };
+        assert_eq!(plan_assignments(&cluster).now, [change(Some(revoked.clone()), vec![])]);
+        cluster.assignments.insert(id("m1"), [(unit("a.service"), Some(revoked))].into());
+        assert_eq!(
+            plan_assignments(&cluster).now[0],
+            change(None, vec![StopEvidence::NoUnitState(id("m1"))])
+        );
+    }
+}
+
+#[test]
+fn a_guarded_unit_waits_for_a_machine_that_reports_it_without_an_assignment() {
+    let mut cluster = moved_before_first_report();
+    cluster.assignments.clear();
+    reports(&mut cluster, &["m1"]);
+    assert_eq!(held(&cluster), Some(None));
+}
+
+#[test]
+fn an_unplaced_service_stays_loaded_while_its_timer_runs() {
+    let mut cluster = cluster(DesiredUnitState::Loaded, Some("m1"));
+    apply(&mut cluster);
+    reports(&mut cluster, &["m1"]);
+    cluster.units.get_mut(&unit("a.service")).unwrap().options.machine_of = vec![unit("a.timer")];
+    cluster.running.insert(unit("a.timer"), [id("m1")].into());
+    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = None;
+    assert_eq!(apply(&mut cluster), []);
+    cluster.running.clear();
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(told(DesiredUnitState::Inactive, None)))]);
+}
+
+#[test]
+fn a_triggered_run_completes_on_the_machine_that_the_job_leaves() {
+    let mut cluster = cluster(DesiredUnitState::Loaded, Some("m1"));
+    apply(&mut cluster);
+    reports(&mut cluster, &["m1"]);
+    cluster.running.insert(unit("a.service"), [id("m1")].into());
+    cluster.starting.insert((unit("a.service"), id("m1")));
+    let placement = cluster.schedule.get_mut(&unit("a.service")).unwrap();
+    (placement.machine, placement.finished) = (Some(id("m2")), Some(3));
+    let (old, new) = (told(DesiredUnitState::Launched, Some("m2")), told(DesiredUnitState::Loaded, None));
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(old)), ("m2".into(), Some(new))]);
+}

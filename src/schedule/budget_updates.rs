@@ -1,0 +1,323 @@
+//! Applies disruption budgets to a plan: releases finished slots and decides which moves and runs may proceed. Does no
+//! I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::budget::{budget_members, is_unit_running, uncounted_machines};
+use super::cluster::ClusterState;
+use super::plan::PlacementAction;
+use super::runs::{self, RunStep, RunsSnapshot};
+use crate::ids::{MachineId, UnitName};
+use crate::model::RecordTime;
+use crate::model::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
+use crate::model::run::RunId;
+
+/// Time for which a slot reserved to stop a unit is held, so that the caller can stop it.
+pub const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub struct BudgetUpdates {
+    /// Changed budgets, by name.
+    pub budgets: BTreeMap<String, Budget>,
+    /// Allowed actions, each with the budgets that must be written first.
+    pub actions: Vec<(PlacementAction, BTreeSet<String>)>,
+    /// Allowed run steps, each with the budgets that must be written first.
+    pub steps: Vec<(RunStep, BTreeSet<String>)>,
+}
+
+/// Releases finished slots and reserves slots for `actions` and `runs`. `held` has the age of each slot; `now`
+/// timestamps new ones. If `read_error` is set, `budgets` may be incomplete and everything that needs a slot waits.
+pub fn apply_budgets(
+    cluster: &ClusterState,
+    budgets: &BTreeMap<String, Budget>,
+    read_error: Option<&str>,
+    actions: Vec<PlacementAction>,
+    runs: &RunsSnapshot,
+    held: &BTreeMap<(String, BudgetSlot), Duration>,
+    now: RecordTime,
+) -> BudgetUpdates {
+    let mut ledger = WorkingBudgets::open(cluster, budgets, runs, held);
+    let mut books = BudgetUpdates::default();
+    let mut take = |slots: &[BudgetSlot]| match read_error {
+        Some(error) if !slots.is_empty() => Err(error.to_string()),
+        _ => ledger.reserve(slots),
+    };
+    for action in actions {
+        // A denied action is planned again after the next change.
+        if let Ok(needed) = take(required_slot(cluster, &action, now).as_slice()) {
+            books.actions.push((action, needed));
+        }
+    }
+    let slots = |run: &RunId, machine: &MachineId| runs::required_slots(cluster, run, machine, now);
+    books.steps = runs::plan_steps(cluster, runs, |run, machine| match cluster.reboot_lock_holders {
+        Some(_) => take(&slots(run, machine)),
+        None => Err("the reboot records have not been loaded".into()),
+    });
+    books.budgets =
+        ledger.budgets.into_iter().filter(|(name, budget)| budgets.get(name) != Some(budget)).collect();
+    books
+}
+
+/// Working copy of the budgets during one round.
+struct WorkingBudgets {
+    budgets: BTreeMap<String, Budget>,
+    members: BTreeMap<String, BudgetMembers>,
+}
+
+impl WorkingBudgets {
+    /// Copies the budgets, releases finished slots and updates the known machines.
+    fn open(
+        cluster: &ClusterState,
+        budgets: &BTreeMap<String, Budget>,
+        runs: &RunsSnapshot,
+        held: &BTreeMap<(String, BudgetSlot), Duration>,
+    ) -> Self {
+        let mut now = budgets.clone();
+        for (name, budget) in &mut now {
+            let has_served = |slot: &BudgetSlot| {
+                let time = held.get(&(name.clone(), slot.clone())).copied().unwrap_or_default();
+                can_release(cluster, runs, slot, time)
+            };
+            budget.holders.retain(|slot| !has_served(slot));
+            // Drop machines whose metadata no longer matches the budget.
+            let (all, machines) = (std::mem::take(&mut budget.known), &cluster.machines);
+            let is_of_it =
+                |id: &MachineId| machines.get(id).is_none_or(|one| budget.covers_machine(id, &one.metadata));
+            budget.known = all.into_iter().filter(is_of_it).collect();
+            budget.known.extend(uncounted_machines(cluster, budget));
+        }
+        let accounts =
+            now.iter().map(|(name, budget)| (name.clone(), budget_members(cluster, name, budget))).collect();
+        Self { budgets: now, members: accounts }
+    }
+
+    /// Reserves `slots` in every budget that covers any of them, or in none. Returns the names of the changed budgets.
+    ///
+    /// # Errors
+    /// A message that names the exhausted budget.
+    fn reserve(&mut self, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, String> {
+        let mut changed = BTreeMap::new();
+        for (name, account) in &self.members {
+            let Some(budget) = self.budgets.get(name) else { continue };
+            if !slots.iter().any(|slot| account.members.contains(&slot.what)) {
+                continue;
+            }
+            let mut then = budget.clone();
+            if then.reserve_slots(account, slots).map_err(|why| format!("budget {name}: {why}"))? {
+                changed.insert(name.clone(), then);
+            }
+        }
+        let names = changed.keys().cloned().collect();
+        self.budgets.extend(changed);
+        Ok(names)
+    }
+}
+
+/// Returns the slot that an action needs if it moves a running unit off a registered machine.
+fn required_slot(cluster: &ClusterState, action: &PlacementAction, now: RecordTime) -> Option<BudgetSlot> {
+    let PlacementAction::Place { unit, machine, reason } = action else { return None };
+    // A unit that is waiting for a machine has no placement, but keeps running on its previous machine.
+    let running_on = || cluster.running.get(unit).and_then(|all| all.get(machine).or(all.first()));
+    let from =
+        cluster.schedule.get(unit)?.machine.as_ref().or_else(running_on).filter(|from| *from != machine)?;
+    let is_there = cluster.machines.contains_key(from) && is_unit_running(cluster, unit);
+    is_there.then(|| BudgetSlot {
+        what: unit.to_string(),
+        by: DisruptionCause::Move,
+        machine: Some(from.clone()),
+        since: now,
+        reason: reason.clone(),
+    })
+}
+
+/// Returns whether a slot's unit or machine has recovered, or now counts as down without the slot.
+fn can_release(cluster: &ClusterState, under_way: &RunsSnapshot, slot: &BudgetSlot, held: Duration) -> bool {
+    match slot.by {
+        DisruptionCause::Reboot => cluster.reboot_lock_holders.as_ref().is_some_and(|locked| {
+            slot.machine.as_ref().is_none_or(|id| !cluster.rebooting.contains(id) && !locked.contains(id))
+        }),
+        DisruptionCause::Move => {
+            let Ok(unit) = slot.what.parse() else { return true };
+            let placed = cluster.schedule.get(&unit).and_then(|record| record.machine.as_ref());
+            let running = cluster.running.get(&unit);
+            let is_alone = running.is_some_and(|all| all.len() == 1 && all.first() == placed);
+            !cluster.units.contains_key(&unit) || is_alone && is_unit_running(cluster, &unit)
+        }
+        DisruptionCause::Stop => held >= STOP_GRACE_PERIOD,
+        DisruptionCause::Run => {
+            let machine = slot.machine.as_ref();
+            // An absent machine counts as down even without a slot.
+            let is_well = |id: &MachineId| !under_way.is_busy(id);
+            let unit = slot
+                .what
+                .parse::<UnitName>()
+                .ok()
+                .filter(|_| machine.is_none_or(|id| id.as_str() != slot.what));
+            let wanted = unit.filter(|unit| cluster.wanted_units().any(|(wanted, _)| wanted == unit));
+            machine.is_none_or(is_well)
+                && wanted.is_none_or(|unit| is_unit_running(cluster, &unit) || cluster.is_finished(&unit))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schedule::MachineState;
+    use crate::schedule::plan;
+
+    fn id(name: &str) -> MachineId {
+        name.parse().unwrap()
+    }
+
+    fn unit(name: &str) -> UnitName {
+        format!("{name}.service").parse().unwrap()
+    }
+
+    /// Builds running units that share a budget with a limit of one.
+    fn scene(units: &[(&str, &str)]) -> (ClusterState, BTreeMap<String, Budget>) {
+        let mut cluster = ClusterState {
+            may_declare_dead: true,
+            reboot_lock_holders: Some(Default::default()),
+            ..ClusterState::default()
+        };
+        for name in ["m1", "m2", "m3"] {
+            let machine = MachineState { hostname: name.into(), ..MachineState::default() };
+            cluster.machines.insert(id(name), machine);
+        }
+        for (name, on) in units {
+            let record = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
+            let placement =
+                format!(r#"{{"machine":"{on}","generation":7,"reason":"","since":"","request":1}}"#);
+            cluster.units.insert(unit(name), serde_json::from_str(record).unwrap());
+            cluster.schedule.insert(unit(name), serde_json::from_str(&placement).unwrap());
+            cluster.running.insert(unit(name), [id(on)].into());
+        }
+        let budget = serde_json::from_str(r#"{"units":["db*"],"max_unavailable":1}"#).unwrap();
+        (cluster, [("db".to_string(), budget)].into())
+    }
+
+    fn now() -> RecordTime {
+        RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap())
+    }
+
+    fn names(books: &BudgetUpdates) -> Vec<String> {
+        books.actions.iter().map(|(action, _)| action.clone().into_unit().to_string()).collect()
+    }
+
+    #[test]
+    fn of_a_drained_machines_units_as_many_move_at_a_time_as_may_be_away() {
+        let (mut cluster, mut budgets) = scene(&[("db1", "m1"), ("db2", "m1"), ("web", "m1")]);
+        cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
+        let books = apply_budgets(
+            &cluster,
+            &budgets,
+            None,
+            plan(&cluster),
+            &RunsSnapshot::default(),
+            &BTreeMap::new(),
+            now(),
+        );
+        assert_eq!(names(&books), ["db1.service", "web.service"]);
+        budgets.extend(books.budgets);
+        assert_eq!(budgets["db"].holders[0].what, "db1.service");
+
+        // While db1 is moving, no other unit moves.
+        cluster.schedule.get_mut(&unit("db1")).unwrap().machine = Some(id("m2"));
+        let books = apply_budgets(
+            &cluster,
+            &budgets,
+            None,
+            plan(&cluster),
+            &RunsSnapshot::default(),
+            &BTreeMap::new(),
+            now(),
+        );
+        assert!(!names(&books).contains(&"db2.service".to_string()) && books.budgets.is_empty());
+
+        // db1 now runs only on its new machine.
+        cluster.running.insert(unit("db1"), [id("m2")].into());
+        let books = apply_budgets(
+            &cluster,
+            &budgets,
+            None,
+            plan(&cluster),
+            &RunsSnapshot::default(),
+            &BTreeMap::new(),
+            now(),
+        );
+        assert!(names(&books).contains(&"db2.service".to_string()));
+        assert_eq!(books.budgets["db"].holders.len(), 1);
+    }
+
+    #[test]
+    fn what_has_lost_its_machine_goes_at_once_whatever_the_budget_says() {
+        let (mut cluster, budgets) = scene(&[("db1", "m1"), ("db2", "m1")]);
+        cluster.machines.remove(&id("m1"));
+        cluster.running.clear();
+        let books = apply_budgets(
+            &cluster,
+            &budgets,
+            None,
+            plan(&cluster),
+            &RunsSnapshot::default(),
+            &BTreeMap::new(),
+            now(),
+        );
+        assert_eq!(names(&books), ["db1.service", "db2.service"]);
+    }
+
+    #[test]
+    fn slots_are_given_back_when_they_have_served() {
+        let (mut cluster, mut budgets) = scene(&[("db1", "m1")]);
+        let slot = |by, machine: Option<MachineId>| BudgetSlot {
+            what: "db1.service".into(),
+            by,
+            machine,
+            since: now(),
+            reason: String::new(),
+        };
+        let (stop, reboot) =
+            (slot(DisruptionCause::Stop, None), slot(DisruptionCause::Reboot, Some(id("m1"))));
+        budgets.get_mut("db").unwrap().holders = vec![stop.clone(), reboot];
+        cluster.rebooting.insert(id("m1"));
+        let books = |cluster: &ClusterState, held| {
+            let held = BTreeMap::from([(("db".to_string(), stop.clone()), held)]);
+            apply_budgets(cluster, &budgets, None, Vec::new(), &RunsSnapshot::default(), &held, now()).budgets
+        };
+        assert!(books(&cluster, Duration::ZERO).is_empty());
+        assert_eq!(books(&cluster, STOP_GRACE_PERIOD)["db"].holders[0].by, DisruptionCause::Reboot);
+        cluster.rebooting.clear();
+        assert_eq!(books(&cluster, STOP_GRACE_PERIOD)["db"].holders, []);
+    }
+
+    #[test]
+    fn unreadable_budgets_block_a_drain_but_not_a_failover() {
+        let (mut cluster, _) = scene(&[("db1", "m1"), ("db2", "m2")]);
+        cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
+        cluster.machines.remove(&id("m2"));
+        cluster.running.remove(&unit("db2"));
+        let (budgets, runs, held) = Default::default();
+        let books =
+            apply_budgets(&cluster, &budgets, Some("not loaded"), plan(&cluster), &runs, &held, now());
+        assert_eq!(names(&books), ["db2.service"]);
+    }
+
+    #[test]
+    fn running_units_that_waited_for_a_machine_move_within_the_budget() {
+        let (mut cluster, budgets) = scene(&[("db1", "m1"), ("db2", "m1")]);
+        cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
+        cluster.schedule.values_mut().for_each(|placement| placement.machine = None);
+        let books = apply_budgets(
+            &cluster,
+            &budgets,
+            None,
+            plan(&cluster),
+            &RunsSnapshot::default(),
+            &BTreeMap::new(),
+            now(),
+        );
+        assert_eq!(names(&books), ["db1.service"]);
+    }
+}

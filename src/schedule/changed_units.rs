@@ -1,0 +1,183 @@
+//! Updates a cached cluster state by parsing only the changed units.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::cluster::{ClusterEntries, ClusterState};
+use crate::ids::{MachineId, UnitName};
+use crate::model;
+use crate::model::tree::VersionedValue;
+
+/// Changed units, each with the machines whose reported state or assignment for it has changed.
+pub type ChangedUnits = BTreeMap<UnitName, BTreeSet<MachineId>>;
+
+impl ClusterState {
+    /// Parses the `touched` units again, with the same result as a full read. None of them may be a template.
+    pub fn reread_units(
+        &mut self,
+        trees: &ClusterEntries<'_>,
+        touched: &ChangedUnits,
+        complaints: &mut BTreeMap<UnitName, String>,
+    ) {
+        debug_assert!(
+            !touched.keys().any(UnitName::is_template),
+            "what a template stands for has changed as well"
+        );
+        let (mut units, mut schedule) = (BTreeMap::new(), BTreeMap::new());
+        let (mut machines, mut assignments) = (BTreeMap::new(), BTreeMap::new());
+        let nothing = BTreeMap::new();
+        let copy = |from: &BTreeMap<String, VersionedValue>,
+                    key: String,
+                    to: &mut BTreeMap<String, VersionedValue>| {
+            if let Some(file) = from.get(&key) {
+                to.insert(key, file.clone());
+            }
+        };
+        for (unit, news) in touched {
+            copy(trees.units, model::unit_record_key(unit), &mut units);
+            // The unit may be a replica, which depends on its template's records being valid.
+            if let Some(template) = unit.template() {
+                copy(trees.units, model::unit_record_key(&template), &mut units);
+                copy(trees.schedule, model::placement_key(&template), &mut schedule);
+            }
+            copy(trees.schedule, model::placement_key(unit), &mut schedule);
+            let said = self.reported.get(unit).into_iter().flatten();
+            let told =
+                self.assignments.iter().filter(|(_, units)| units.contains_key(unit)).map(|(id, _)| id);
+            for id in said.chain(told).chain(news) {
+                copy(trees.machines, model::unit_state_key(id, unit), &mut machines);
+                copy(trees.assignments, model::unit_assignment_key(id, unit), &mut assignments);
+            }
+        }
+        let some = ClusterEntries {
+            units: &units,
+            schedule: &schedule,
+            machines: &machines,
+            settings: &nothing,
+            assignments: &assignments,
+            reboots: &nothing,
+        };
+        let mut part = Self { machines: std::mem::take(&mut self.machines), ..Self::default() };
+        let mut found = part.read_units(&some);
+        self.machines = std::mem::take(&mut part.machines);
+        for unit in touched.keys() {
+            self.replace(unit, &mut part);
+            complaints.remove(unit);
+            complaints.extend(found.remove_entry(unit));
+        }
+    }
+
+    /// Replaces all state of `unit` with that in `part`.
+    fn replace(&mut self, unit: &UnitName, part: &mut Self) {
+        fn put<T>(unit: &UnitName, from: &mut BTreeMap<UnitName, T>, to: &mut BTreeMap<UnitName, T>) {
+            to.remove(unit);
+            to.extend(from.remove_entry(unit));
+        }
+        let placed = |cluster: &Self| cluster.schedule.get(unit).and_then(|record| record.machine.clone());
+        let homes = |cluster: &Self| {
+            let all = cluster.reported.get(unit).into_iter().flatten().cloned().chain(placed(cluster));
+            all.map(|id| (unit.clone(), id)).collect::<Vec<_>>()
+        };
+        for at in homes(self) {
+            self.starting.remove(&at);
+        }
+        let begun = homes(part).into_iter().filter(|at| part.starting.contains(at));
+        self.starting.extend(begun.collect::<Vec<_>>());
+        self.unreadable.remove(unit);
+        self.unreadable.extend(part.unreadable.take(unit));
+        put(unit, &mut part.units, &mut self.units);
+        put(unit, &mut part.schedule, &mut self.schedule);
+        put(unit, &mut part.running, &mut self.running);
+        put(unit, &mut part.finished, &mut self.finished);
+        put(unit, &mut part.failed, &mut self.failed);
+        put(unit, &mut part.refused, &mut self.refused);
+        put(unit, &mut part.reported, &mut self.reported);
+        self.assignments.retain(|_, units| {
+            units.remove(unit);
+            !units.is_empty()
+        });
+        for (id, units) in &mut part.assignments {
+            if let Some((unit, told)) = units.remove_entry(unit) {
+                self.assignments.entry(id.clone()).or_default().insert(unit, told);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::model::{ASSIGNMENTS, MACHINE_SETTINGS, MACHINES, REBOOT, SCHEDULE, UNITS};
+
+    const NAMES: [&str; 5] = ["a.service", "web@1.service", "web@2.service", "web@3.service", "web@.service"];
+
+    type Store = BTreeMap<String, VersionedValue>;
+
+    fn read<T>(store: &Store, with: impl FnOnce(&ClusterEntries<'_>) -> T) -> T {
+        let below = |folder: &str| -> Store {
+            let own = store.iter().filter(|(key, _)| key.starts_with(folder));
+            own.map(|(key, file)| (key.clone(), file.clone())).collect()
+        };
+        let all = [UNITS, SCHEDULE, MACHINES, MACHINE_SETTINGS, ASSIGNMENTS, REBOOT].map(below);
+        let [units, schedule, machines, settings, assignments, reboots] = &all;
+        with(&ClusterEntries { units, schedule, machines, settings, assignments, reboots })
+    }
+
+    prop_compose! {
+        /// Generates a unit's key and its new value; `None` deletes the key.
+        fn some_change()(kind in 0..5, name in 0..NAMES.len(), machine in 1..4, number in 1..4u64, word in 0..6usize) -> (String, Option<String>) {
+            let (unit, id): (UnitName, MachineId) = (NAMES[name].parse().unwrap(), format!("m{machine}").parse().unwrap());
+            let active = ["active", "failed", "activating", "inactive", "active", "active"][word];
+            let (key, value) = match kind {
+                0 => (model::unit_record_key(&unit), format!(r#"{{"hash":"h","options":{{"replicas":{number}}},"desired":"launched","generation":{number}}}"#)),
+                1 => (model::placement_key(&unit), format!(r#"{{"machine":"{id}","generation":{number},"reason":"","since":"","request":{number}}}"#)),
+                2 => (model::unit_assignment_key(&id, &unit), format!(r#"{{"hash":"h","desired":"launched","generation":{number},"request":{number},"earlier":5}}"#)),
+                _ => (model::unit_state_key(&id, &unit), format!(
+                    r#"{{"load":"loaded","active":"{active}","sub":"x","hash":"h","generation":{number},"request":{number},"finished":{}}}"#, word == 3)),
+            };
+            let value = match word {
+                4 => None,
+                5 => Some("nonsense".into()),
+                _ => Some(value),
+            };
+            (key, value)
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn what_is_kept_is_the_same_as_what_is_read_as_a_whole(changes in prop::collection::vec(some_change(), 1..60)) {
+            let mut store = Store::new();
+            for id in ["m1", "m2"] {
+                let info = format!(r#"{{"id":"{id}","hostname":"{id}","boot_id":"b"}}"#);
+                store.insert(model::machine_info_key(&id.parse().unwrap()), VersionedValue { value: info, modified_index: 1 });
+            }
+            let (mut kept, mut complaints) = read(&store, ClusterState::read);
+            for (key, value) in changes {
+                match value {
+                    Some(value) => drop(store.insert(key.clone(), VersionedValue { value, modified_index: 1 })),
+                    None => drop(store.remove(&key)),
+                }
+                let at = match model::parse_machine_key(&key) {
+                    Some((id, model::MachineKey::Unit(unit))) => Some((id, unit)),
+                    _ => model::parse_assignment_key(&key),
+                };
+                let (unit, machines) = match at {
+                    Some((id, unit)) => (unit, BTreeSet::from([id])),
+                    None => (model::parse_unit_key(&key).expect("a unit"), BTreeSet::new()),
+                };
+                if unit.is_template() {
+                    (kept, complaints) = read(&store, ClusterState::read);
+                    continue;
+                }
+                read(&store, |trees| kept.reread_units(trees, &[(unit, machines)].into(), &mut complaints));
+                let (whole, said) = read(&store, ClusterState::read);
+                prop_assert_eq!(&kept, &whole);
+                prop_assert_eq!(&complaints, &said);
+            }
+        }
+    }
+}

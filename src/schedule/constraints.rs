@@ -1,0 +1,217 @@
+//! Placement constraints: whether a unit may run on a machine, and why not.
+
+use std::collections::BTreeMap;
+
+use crate::ids::{MachineId, UnitName};
+use crate::model::lookup;
+use crate::model::options::{UnitOptions, UnitPatterns};
+
+use super::cluster::MachineState;
+
+/// A unit's options with their patterns compiled.
+#[derive(Clone, Debug)]
+pub struct UnitConstraints<'a> {
+    pub options: &'a UnitOptions,
+    conflicts: UnitPatterns,
+    replaces: UnitPatterns,
+}
+
+impl<'a> UnitConstraints<'a> {
+    pub fn new(options: &'a UnitOptions) -> Self {
+        Self {
+            options,
+            conflicts: UnitPatterns::new(&options.conflicts),
+            replaces: UnitPatterns::new(&options.replaces),
+        }
+    }
+
+    /// Whether this unit's `Replaces=` names `other`.
+    pub fn replaces(&self, other: &UnitName) -> bool {
+        self.replaces.matches(other)
+    }
+}
+
+pub type UnitsOnMachine<'a> = BTreeMap<&'a UnitName, &'a UnitConstraints<'a>>;
+
+/// Reason why a unit may not run on a machine.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum UnmetConstraint {
+    /// `MachineID=` names another machine.
+    OtherMachine {
+        wanted: String,
+    },
+    /// `MachineMetadata=`: the machine has none of the values of a key.
+    MissingMetadata {
+        /// The key and its accepted values, as `key=a or b`.
+        wanted: String,
+    },
+    /// The `Conflicts=` of this unit or of a unit on the machine matches the other.
+    Conflict {
+        with: UnitName,
+        /// The other unit is only loaded, but still conflicts.
+        stopped: bool,
+    },
+    /// The machine has reached the template's `MaxPerMachine=`.
+    InstanceLimit {
+        /// The value of `MaxPerMachine=`.
+        most: u32,
+    },
+    /// A unit named in `MachineOf=` is not on the machine.
+    MissingUnit {
+        unit: UnitName,
+        /// Whether the required unit is placed on any machine.
+        placed: bool,
+    },
+    /// A unit on the machine names this one in `Replaces=`.
+    ReplacedBy {
+        unit: UnitName,
+    },
+    /// The machine takes no new units.
+    Cordoned,
+    AgentStopped,
+    /// The machine leaves the cluster.
+    Leaving,
+    Drained,
+    /// The machine is about to reboot.
+    Rebooting,
+}
+
+/// Returns why all units must leave a machine, if they must.
+pub fn eviction_reason(machine: &MachineState) -> Option<UnmetConstraint> {
+    let leaving = machine.leaving.then_some(UnmetConstraint::Leaving);
+    let drained = || machine.drained.then_some(UnmetConstraint::Drained);
+    leaving.or_else(drained).or_else(|| machine.reboots.then_some(UnmetConstraint::Rebooting))
+}
+
+/// Checks `MachineID=` and `MachineMetadata=`, which do not depend on other units.
+pub fn machine_mismatch(
+    options: &UnitOptions,
+    id: &MachineId,
+    machine: &MachineState,
+) -> Option<UnmetConstraint> {
+    let is_another = |wanted: &&String| lookup::match_rank(id, Some(&machine.hostname), wanted).is_none();
+    if let Some(wanted) = options.machine_id.as_ref().filter(is_another) {
+        return Some(UnmetConstraint::OtherMachine { wanted: wanted.clone() });
+    }
+    let lacking = options
+        .machine_metadata
+        .iter()
+        .find(|(key, values)| machine.metadata.get(*key).is_none_or(|has| !values.contains(has)));
+    lacking.map(|(key, values)| UnmetConstraint::MissingMetadata {
+        wanted: format!("{key}={}", values.join(" or ")),
+    })
+}
+
+/// Returns the first of `residents` that conflicts with `unit`, in either direction.
+pub fn conflict<'a>(
+    unit: &UnitName,
+    rules: &UnitConstraints<'_>,
+    residents: &UnitsOnMachine<'a>,
+) -> Option<&'a UnitName> {
+    let clash = |other: &UnitName, theirs: &UnitConstraints<'_>| {
+        other != unit && (rules.conflicts.matches(other) || theirs.conflicts.matches(unit))
+    };
+    residents.iter().find(|(other, theirs)| clash(other, theirs)).map(|(other, _)| *other)
+}
+
+/// Returns the first of `residents` that replaces `unit`. Mutual `Replaces=` has no effect.
+pub fn replacement<'a>(
+    unit: &UnitName,
+    rules: &UnitConstraints<'_>,
+    residents: &UnitsOnMachine<'a>,
+) -> Option<&'a UnitName> {
+    let replaces = |other: &UnitName, theirs: &UnitConstraints<'_>| {
+        other != unit && theirs.replaces(unit) && !rules.replaces(other)
+    };
+    residents.iter().find(|(other, theirs)| replaces(other, theirs)).map(|(other, _)| *other)
+}
+
+/// Returns the global units that match a machine and do not conflict with `residents`. Of two conflicting global units,
+/// the first by name wins.
+pub fn globals_on<'a>(
+    id: &MachineId,
+    machine: &MachineState,
+    residents: &UnitsOnMachine<'a>,
+    globals: &UnitsOnMachine<'a>,
+) -> UnitsOnMachine<'a> {
+    let mut chosen = UnitsOnMachine::new();
+    for (unit, rules) in globals {
+        let clash = [residents, &chosen].iter().any(|others| conflict(unit, rules, others).is_some());
+        if !clash && machine_mismatch(rules.options, id, machine).is_none() {
+            chosen.insert(unit, rules);
+        }
+    }
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn unit(name: &str) -> UnitName {
+        name.parse().unwrap()
+    }
+
+    fn machine(metadata: &[(&str, &str)]) -> MachineState {
+        let metadata = metadata.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
+        MachineState { hostname: "m".into(), metadata, ..MachineState::default() }
+    }
+
+    #[test]
+    fn metadata_is_or_within_a_key_and_and_across_keys() {
+        let mut options = UnitOptions::default();
+        options.machine_metadata.insert("role".into(), vec!["db".into(), "web".into()]);
+        options.machine_metadata.insert("zone".into(), vec!["a".into()]);
+        let id: MachineId = "abc".parse().unwrap();
+        assert_eq!(machine_mismatch(&options, &id, &machine(&[("role", "web"), ("zone", "a")])), None);
+        assert_eq!(
+            machine_mismatch(&options, &id, &machine(&[("role", "mail"), ("zone", "a")])),
+            Some(UnmetConstraint::MissingMetadata { wanted: "role=db or web".into() })
+        );
+        assert_eq!(
+            machine_mismatch(&options, &id, &machine(&[("role", "db")])),
+            Some(UnmetConstraint::MissingMetadata { wanted: "zone=a".into() })
+        );
+    }
+
+    #[test]
+    fn a_machine_is_named_by_its_id_the_beginning_of_it_or_its_host_name() {
+        let id: MachineId = "0123456789abcdef0123456789abcdef".parse().unwrap();
+        for (wanted, fits) in [
+            (id.as_str(), true),
+            ("01234567", true),
+            ("m", true),
+            ("M", true),
+            ("abcd", false),
+            ("m1", false),
+        ] {
+            let options = UnitOptions { machine_id: Some(wanted.into()), ..UnitOptions::default() };
+            assert_eq!(machine_mismatch(&options, &id, &machine(&[])).is_none(), fits, "{wanted}");
+        }
+    }
+
+    #[test]
+    fn conflicts_count_in_both_directions_and_never_with_itself() {
+        let shy = UnitOptions { conflicts: vec!["*.service".into()], ..UnitOptions::default() };
+        let (shy, easy) = (
+            UnitConstraints::new(&shy),
+            UnitConstraints::new(&UnitOptions { ..UnitOptions::default() }).options.clone(),
+        );
+        let easy = UnitConstraints::new(&easy);
+        let (a, b) = (unit("a.service"), unit("b.service"));
+        assert_eq!(conflict(&a, &shy, &UnitsOnMachine::from([(&b, &easy)])), Some(&b));
+        assert_eq!(conflict(&b, &easy, &UnitsOnMachine::from([(&a, &shy)])), Some(&a));
+        assert_eq!(conflict(&a, &shy, &UnitsOnMachine::from([(&a, &shy)])), None);
+    }
+
+    #[test]
+    fn of_two_global_units_that_conflict_the_first_by_name_runs() {
+        let options =
+            UnitOptions { global: true, conflicts: vec!["*.service".into()], ..UnitOptions::default() };
+        let rules = UnitConstraints::new(&options);
+        let (a, b) = (unit("a.service"), unit("b.service"));
+        let globals = UnitsOnMachine::from([(&b, &rules), (&a, &rules)]);
+        let chosen = globals_on(&"m".parse().unwrap(), &machine(&[]), &UnitsOnMachine::new(), &globals);
+        assert_eq!(chosen.keys().collect::<Vec<_>>(), [&&a]);
+    }
+}

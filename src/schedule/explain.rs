@@ -1,0 +1,150 @@
+//! Human-readable explanations of why a unit is unplaced or evicted.
+
+use std::collections::BTreeMap;
+
+use super::cluster::MachineState;
+use super::constraints::UnmetConstraint;
+
+/// Number of machines named before "and 5 more".
+const MAX_LISTED_MACHINES: usize = 8;
+const MAX_LISTED_CONSTRAINTS: usize = 12;
+
+/// Explains why no machine can run a unit, given each machine's unmet constraint.
+pub fn unplaced_reason<'a>(
+    refusals: impl IntoIterator<Item = (&'a MachineState, UnmetConstraint)>,
+) -> String {
+    let mut groups: BTreeMap<UnmetConstraint, Vec<&str>> = BTreeMap::new();
+    let mut machines = 0;
+    for (machine, obstacle) in refusals {
+        groups.entry(obstacle).or_default().push(&machine.hostname);
+        machines += 1;
+    }
+    if machines == 0 {
+        return "no machine is present".into();
+    }
+    let mut groups: Vec<(UnmetConstraint, Vec<&str>)> = groups.into_iter().collect();
+    groups.sort_by(|(_, a), (_, b)| a.first().cmp(&b.first()));
+    let mut sentences: Vec<(bool, String)> =
+        groups.iter().map(|(obstacle, on)| describe(obstacle, on, on.len() == machines)).collect();
+    // List reasons about individual machines before cluster-wide ones.
+    sentences.sort_by_key(|(everywhere, _)| *everywhere);
+    let more = sentences.len().saturating_sub(MAX_LISTED_CONSTRAINTS);
+    let mut told: Vec<String> =
+        sentences.into_iter().take(MAX_LISTED_CONSTRAINTS).map(|(_, text)| text).collect();
+    if more > 0 {
+        told.push(format!("and {more} obstacles more"));
+    }
+    told.join("; ")
+}
+
+/// Explains why a unit must leave `machine`.
+pub fn eviction_message(machine: &MachineState, obstacle: &UnmetConstraint) -> String {
+    describe(obstacle, &[&machine.hostname], false).1
+}
+
+/// Describes one unmet constraint. The flag is true if the text is about the whole cluster.
+fn describe(obstacle: &UnmetConstraint, on: &[&str], all: bool) -> (bool, String) {
+    let several = on.len() > 1;
+    let machines = list(on);
+    let text = match obstacle {
+        UnmetConstraint::OtherMachine { wanted } if all => {
+            return (true, format!("no present machine is called {wanted}"));
+        }
+        UnmetConstraint::OtherMachine { wanted } => {
+            format!("{machines} {} not {wanted}", pick(several, "is", "are"))
+        }
+        UnmetConstraint::MissingMetadata { wanted } if all => {
+            return (true, format!("no machine has {wanted}"));
+        }
+        UnmetConstraint::MissingMetadata { wanted } => {
+            format!("{machines} {} {wanted}", pick(several, "lacks", "lack"))
+        }
+        UnmetConstraint::Conflict { with, stopped } => {
+            let freed = if *stopped { " (not started; muster unit unload frees its place)" } else { "" };
+            format!("{machines} {} with {with}{freed}", pick(several, "conflicts", "conflict"))
+        }
+        UnmetConstraint::InstanceLimit { most } => {
+            let instances = if *most == 1 { "instance" } else { "instances" };
+            format!("{machines} {} {most} {instances} already", pick(several, "has", "have"))
+        }
+        UnmetConstraint::MissingUnit { unit, placed: false } => {
+            return (true, format!("{unit} is placed nowhere"));
+        }
+        UnmetConstraint::MissingUnit { unit, .. } => {
+            format!("{machines} {} without {unit}", pick(several, "is", "are"))
+        }
+        UnmetConstraint::ReplacedBy { unit } => {
+            format!("{machines} {} {unit}, which replaces it", pick(several, "has", "have"))
+        }
+        UnmetConstraint::AgentStopped => {
+            format!("{machines} {} a stopped agent", pick(several, "has", "have"))
+        }
+        UnmetConstraint::Leaving => format!("{machines} {} the cluster", pick(several, "leaves", "leave")),
+        UnmetConstraint::Drained => format!("{machines} {} drained", pick(several, "is", "are")),
+        UnmetConstraint::Rebooting => format!("{machines} {} about to reboot", pick(several, "is", "are")),
+        UnmetConstraint::Cordoned => format!("{machines} {} cordoned", pick(several, "is", "are")),
+    };
+    (false, text)
+}
+
+fn pick<'a>(several: bool, one: &'a str, many: &'a str) -> &'a str {
+    if several { many } else { one }
+}
+
+fn list(names: &[&str]) -> String {
+    let shown = names.iter().take(MAX_LISTED_MACHINES).copied().collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(MAX_LISTED_MACHINES) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn machine(name: &str) -> MachineState {
+        MachineState { hostname: name.into(), ..MachineState::default() }
+    }
+
+    #[test]
+    fn every_machine_is_told_with_what_stands_in_the_way() {
+        let conflict = |unit: &str| UnmetConstraint::Conflict {
+            with: unit.parse().unwrap(),
+            stopped: unit.contains("@3"),
+        };
+        let lacks = || UnmetConstraint::MissingMetadata { wanted: "role=db".into() };
+        let (m1, m2, m3) = (machine("m1"), machine("m2"), machine("m3"));
+        assert_eq!(
+            unplaced_reason([
+                (&m1, conflict("web@1.service")),
+                (&m2, conflict("web@2.service")),
+                (&m3, lacks())
+            ]),
+            "m1 conflicts with web@1.service; m2 conflicts with web@2.service; m3 lacks role=db"
+        );
+        assert_eq!(
+            unplaced_reason([(&m1, conflict("web@3.service")), (&m2, lacks())]),
+            "m1 conflicts with web@3.service (not started; muster unit unload frees its place); m2 lacks role=db"
+        );
+        assert_eq!(unplaced_reason([(&m1, lacks()), (&m2, lacks())]), "no machine has role=db");
+        assert_eq!(unplaced_reason([]), "no machine is present");
+        assert_eq!(
+            unplaced_reason([(&m1, UnmetConstraint::Cordoned), (&m2, UnmetConstraint::Cordoned)]),
+            "m1, m2 are cordoned"
+        );
+    }
+
+    #[test]
+    fn long_lists_are_cut_short() {
+        let machines: Vec<MachineState> = (0..1000).map(|n| machine(&format!("m{n}"))).collect();
+        let text = unplaced_reason(machines.iter().map(|machine| (machine, UnmetConstraint::Cordoned)));
+        assert!(text.ends_with("m7 and 992 more are cordoned"), "{text}");
+        let units = (0..1000).map(|n| UnmetConstraint::Conflict {
+            with: format!("u{n}.service").parse().unwrap(),
+            stopped: false,
+        });
+        let text = unplaced_reason(machines.iter().zip(units));
+        assert!(text.ends_with("and 988 obstacles more") && text.len() < 600, "{text}");
+    }
+}

@@ -1,0 +1,261 @@
+//! Incremental planning: handles changes of a few units in a settled cluster without visiting the other units.
+//!
+//! The result equals that of [`plan`](super::plan()). If constraints involve a changed unit, the caller must run the
+//! full plan.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ids::{MachineId, UnitName};
+use crate::model::options::{UnitOptions, UnitPatterns};
+use crate::model::unit::DesiredUnitState;
+
+use super::cluster::ClusterState;
+use super::constraints::{self, UnitConstraints, UnitsOnMachine};
+use super::plan::PlacementAction;
+use super::retry;
+
+/// Loads and constraints of a settled cluster, kept between rounds.
+#[derive(Clone, Debug, Default)]
+pub struct IncrementalPlanner {
+    /// The machine of each placed, non-global unit.
+    placed: BTreeMap<UnitName, MachineId>,
+    /// Number of units on each machine.
+    loads: BTreeMap<MachineId, usize>,
+    by_load: BTreeSet<(usize, MachineId)>,
+    /// Units with constraints of their own. A change to one may affect other units.
+    constrained: BTreeSet<UnitName>,
+    /// All `Conflicts=` and `Replaces=` patterns.
+    conflict_patterns: Vec<UnitPatterns>,
+    machine_of_targets: BTreeSet<UnitName>,
+    /// Templates with affinity rules, whose instances affect each other's placement.
+    affinity_templates: BTreeSet<UnitName>,
+}
+
+/// Returns whether a unit has no placement constraints or preferences.
+fn is_unconstrained(options: &UnitOptions) -> bool {
+    let UnitOptions { machine_id, machine_metadata, machine_of, conflicts, replaces, global, taste, .. } =
+        options;
+    let has_none = machine_id.is_none() && machine_metadata.is_empty() && machine_of.is_empty();
+    has_none && conflicts.is_empty() && replaces.is_empty() && !global && taste.is_none()
+}
+
+impl IncrementalPlanner {
+    /// Indexes a cluster whose plan is empty. Returns `None` if time alone can make an action due, as with a pending
+    /// retry.
+    pub fn new(cluster: &ClusterState) -> Option<Self> {
+        if !cluster.may_declare_dead
+            || retry::retries(cluster).next().is_some()
+            || retry::refusal_retries(cluster).next().is_some()
+        {
+            return None;
+        }
+        let mut calm = Self::default();
+        let rules: BTreeMap<&UnitName, UnitConstraints<'_>> = cluster
+            .wanted_units()
+            .map(|(unit, record)| (unit, UnitConstraints::new(&record.options)))
+            .collect();
+        let special = rules.iter().filter(|(_, rules)| !is_unconstrained(rules.options));
+        calm.constrained = special.map(|(unit, _)| (*unit).clone()).collect();
+        let mut residents: BTreeMap<&MachineId, UnitsOnMachine<'_>> =
+            cluster.machines.keys().map(|id| (id, UnitsOnMachine::new())).collect();
+        for (unit, rules) in rules.iter().filter(|(_, rules)| !rules.options.global) {
+            let options = rules.options;
+            calm.conflict_patterns.extend(
+                [&options.conflicts, &options.replaces]
+                    .map(|list| UnitPatterns::new(list))
+                    .into_iter()
+                    .filter(|patterns| !patterns.is_empty()),
+            );
+            calm.machine_of_targets.extend(options.machine_of.iter().cloned());
+            calm.affinity_templates.extend(unit.template().filter(|_| !options.taste.is_none()));
+            if let Some(id) = cluster.schedule.get(*unit).and_then(|record| record.machine.as_ref()) {
+                calm.placed.insert((*unit).clone(), id.clone());
+                residents.entry(id).or_default().insert(unit, rules);
+            }
+        }
+        let globals: UnitsOnMachine<'_> = rules
+            .iter()
+            .filter(|(_, rules)| rules.options.global)
+            .map(|(unit, rules)| (*unit, rules))
+            .collect();
+        calm.conflict_patterns.extend(
+            globals
+                .values()
+                .map(|rules| UnitPatterns::new(&rules.options.conflicts))
+                .filter(|patterns| !patterns.is_empty()),
+        );
+        for (id, machine) in &cluster.machines {
+            let beside = &residents[id];
+            let load = beside.len() + constraints::globals_on(id, machine, beside, &globals).len();
+            calm.loads.insert(id.clone(), load);
+            calm.by_load.insert((load, id.clone()));
+        }
+        Some(calm)
+    }
+
+    /// Returns the actions for the `changed` units, or `None` if a full plan is needed.
+    pub fn plan_changes<'a>(
+        &mut self,
+        cluster: &ClusterState,
+        changed: impl Iterator<Item = &'a UnitName> + Clone,
+    ) -> Option<Vec<PlacementAction>> {
+        if !changed.clone().all(|unit| self.is_independent(cluster, unit)) {
+            return None;
+        }
+        for unit in changed.clone() {
+            self.sync_placement(cluster, unit);
+        }
+        let is_wanted = |unit: &UnitName| {
+            cluster.units.get(unit).is_some_and(|record| record.desired > DesiredUnitState::Inactive)
+                && !unit.is_template()
+        };
+        let unwanted =
+            changed.clone().filter(|unit| cluster.schedule.contains_key(*unit) && !is_wanted(unit));
+        let mut actions: Vec<PlacementAction> =
+            unwanted.map(|unit| PlacementAction::Forget { unit: unit.clone() }).collect();
+        for unit in
+            changed.filter(|unit| is_wanted(unit) && !self.placed.contains_key(*unit)).collect::<Vec<_>>()
+        {
+            let takes = |id: &MachineId| {
+                cluster.machines.get(id).is_some_and(|machine| {
+                    constraints::eviction_reason(machine).is_none()
+                        && !machine.cordon
+                        && !machine.agent_stopped
+                })
+            };
+            let (load, id) = self.by_load.iter().find(|(_, id)| takes(id))?.clone();
+            self.place(unit, &id);
+            let reason = format!("least loaded ({load})");
+            actions.push(PlacementAction::Place { unit: unit.clone(), machine: id, reason });
+        }
+        Some(actions)
+    }
+
+    /// Returns whether a change to `unit` affects no other unit, and at most adds or removes its placement.
+    fn is_independent(&self, cluster: &ClusterState, unit: &UnitName) -> bool {
+        let is_simple = cluster.units.get(unit).is_none_or(|record| is_unconstrained(&record.options));
+        let concerns_others = self.constrained.contains(unit)
+            || self.conflict_patterns.iter().any(|patterns| patterns.matches(unit))
+            || self.machine_of_targets.contains(unit)
+            || unit.template().is_some_and(|template| self.affinity_templates.contains(&template));
+        let placement = cluster.schedule.get(unit);
+        // The unit can stay on its machine, or it is neither placed nor running.
+        let stays = match placement.and_then(|record| record.machine.as_ref()) {
+            Some(id) => cluster
+                .machines
+                .get(id)
+                .is_some_and(|machine| constraints::eviction_reason(machine).is_none()),
+            None => placement.is_none() && !cluster.running.contains_key(unit),
+        };
+        let has_news = cluster.unreadable.contains(unit)
+            || cluster.finished.contains_key(unit)
+            || cluster.failed.contains_key(unit)
+            || cluster.refused.contains_key(unit)
+            || placement.is_some_and(|record| record.finished.is_some());
+        is_simple && !concerns_others && stays && !has_news && !unit.is_template()
+    }
+
+    /// Updates the machine loads to match the unit's current placement.
+    fn sync_placement(&mut self, cluster: &ClusterState, unit: &UnitName) {
+        let is_wanted =
+            cluster.units.get(unit).is_some_and(|record| record.desired > DesiredUnitState::Inactive);
+        let now = cluster.schedule.get(unit).filter(|_| is_wanted).and_then(|record| record.machine.clone());
+        if self.placed.get(unit) == now.as_ref() {
+            return;
+        }
+        if let Some(before) = self.placed.remove(unit) {
+            self.update_load(&before, |load| load.saturating_sub(1));
+        }
+        if let Some(id) = now {
+            self.place(unit, &id);
+        }
+    }
+
+    fn place(&mut self, unit: &UnitName, id: &MachineId) {
+        self.placed.insert(unit.clone(), id.clone());
+        self.update_load(id, |load| load + 1);
+    }
+
+    fn update_load(&mut self, id: &MachineId, how: impl Fn(usize) -> usize) {
+        if let Some(load) = self.loads.get_mut(id) {
+            self.by_load.remove(&(*load, id.clone()));
+            *load = how(*load);
+            self.by_load.insert((*load, id.clone()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schedule::{MachineState, plan};
+
+    fn unit(name: &str) -> UnitName {
+        name.parse().unwrap()
+    }
+
+    /// Two machines, the first of which has a unit.
+    fn cluster() -> ClusterState {
+        let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
+        for name in ["m1", "m2"] {
+            cluster.machines.insert(
+                name.parse().unwrap(),
+                MachineState { hostname: name.into(), ..MachineState::default() },
+            );
+        }
+        want(&mut cluster, "a.service", "{}");
+        place(&mut cluster, "a.service", "m1");
+        cluster
+    }
+
+    fn want(cluster: &mut ClusterState, name: &str, options: &str) {
+        let record = format!(r#"{{"hash":"h","options":{options},"desired":"launched","generation":1}}"#);
+        cluster.units.insert(unit(name), serde_json::from_str(&record).unwrap());
+    }
+
+    fn place(cluster: &mut ClusterState, name: &str, machine: &str) {
+        let record =
+            format!(r#"{{"machine":"{machine}","generation":7,"reason":"","since":"","request":1}}"#);
+        cluster.schedule.insert(unit(name), serde_json::from_str(&record).unwrap());
+    }
+
+    #[test]
+    fn a_unit_more_goes_to_the_least_loaded_machine_and_nobody_else_is_looked_at() {
+        let mut cluster = cluster();
+        let mut calm = IncrementalPlanner::new(&cluster).unwrap();
+        for (name, machine) in [("b.service", "m2"), ("c.service", "m1"), ("d.service", "m2")] {
+            want(&mut cluster, name, "{}");
+            let actions =
+                calm.plan_changes(&cluster, [&unit(name)].into_iter()).expect("nothing more follows");
+            assert_eq!(actions, plan(&cluster));
+            place(&mut cluster, name, machine);
+            assert_eq!(
+                calm.plan_changes(&cluster, [&unit(name)].into_iter()),
+                Some(Vec::new()),
+                "it is where it was sent"
+            );
+        }
+        cluster.units.remove(&unit("b.service"));
+        let forgotten = [PlacementAction::Forget { unit: unit("b.service") }];
+        assert_eq!(
+            calm.plan_changes(&cluster, [&unit("b.service")].into_iter()).as_deref(),
+            Some(&forgotten[..])
+        );
+    }
+
+    #[test]
+    fn where_more_may_follow_nothing_is_said() {
+        let follows = |before: &str, after: &str| {
+            let mut cluster = cluster();
+            want(&mut cluster, "a.service", before);
+            let mut calm = IncrementalPlanner::new(&cluster).unwrap();
+            want(&mut cluster, "b.service", after);
+            calm.plan_changes(&cluster, [&unit("b.service")].into_iter()).is_some()
+        };
+        assert!(follows("{}", "{}"));
+        assert!(!follows(r#"{"conflicts":["b*"]}"#, "{}"));
+        assert!(!follows(r#"{"machine_of":["b.service"]}"#, "{}"));
+        assert!(!follows("{}", r#"{"conflicts":["x*"]}"#));
+        assert!(!follows("{}", r#"{"global":true}"#));
+    }
+}

@@ -1,0 +1,212 @@
+//! The engine's mirrors of store directories, kept current by watches.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::client::{ChangeFeed, Client, Mirror};
+use crate::ids::MachineId;
+use crate::model::budget::{BUDGETS, Budget, parse_budget_key};
+use crate::model::run::{RUNS, RunProgress, parse_run_assignment_key};
+use crate::model::{
+    self, ASSIGNMENTS, BALANCE, BALANCE_REQUEST, LEASE_GUARDS, LOCKSMITH_DIR, MACHINE_SETTINGS, MACHINES,
+    MachineKey, REBOOT, SCHEDULE, UNITS, reboot,
+};
+
+use super::budget;
+use super::cluster::ClusterEntries;
+use super::runs::RunsSnapshot;
+use super::writer::{ReadIndexes, index_entry};
+
+/// The budgets and runs that one round plans with.
+#[derive(Default)]
+pub(super) struct BudgetSnapshot {
+    pub budgets: BTreeMap<String, Budget>,
+    /// The store's members are not filled in.
+    pub runs: RunsSnapshot,
+    /// Why `budgets` may be incomplete. No slot is granted while this is set.
+    pub error: Option<String>,
+    pub indexes: ReadIndexes,
+}
+
+/// Clones share the data, but each is notified of changes separately.
+#[derive(Clone)]
+pub(super) struct StoreMirrors {
+    units: Mirror,
+    /// Placements.
+    pub schedule: Mirror,
+    /// Machine infos and reported unit states.
+    machines: Mirror,
+    /// Machine settings made by users.
+    settings: Mirror,
+    pub assignments: Mirror,
+    /// Lease guard keys.
+    guards: Mirror,
+    /// The pending rebalance request.
+    pub balance: Mirror,
+    reboots: Mirror,
+    pub budgets: Mirror,
+    /// Reboot locks.
+    locks: Mirror,
+    /// Records of `muster run`.
+    pub runs: Mirror,
+}
+
+impl StoreMirrors {
+    pub fn open(client: &Client) -> Self {
+        let open = |dir| Mirror::open(client, dir);
+        Self {
+            units: open(UNITS),
+            schedule: open(SCHEDULE),
+            machines: open(MACHINES),
+            settings: open(MACHINE_SETTINGS),
+            assignments: open(ASSIGNMENTS),
+            guards: open(LEASE_GUARDS),
+            balance: open(BALANCE),
+            reboots: open(REBOOT),
+            budgets: open(BUDGETS),
+            locks: open(LOCKSMITH_DIR),
+            runs: open(RUNS),
+        }
+    }
+
+    /// Waits until any mirror changes.
+    pub async fn changed(&mut self) {
+        tokio::select! {
+            () = self.units.changed() => {}
+            () = self.schedule.changed() => {}
+            () = self.machines.changed() => {}
+            () = self.settings.changed() => {}
+            () = self.assignments.changed() => {}
+            () = self.guards.changed() => {}
+            () = self.balance.changed() => {}
+            () = self.reboots.changed() => {}
+            () = self.budgets.changed() => {}
+            () = self.locks.changed() => {}
+            () = self.runs.changed() => {}
+        }
+    }
+
+    /// Returns change feeds: first for the mirrors with per-unit keys, then for all others.
+    pub fn feeds(&self) -> ([ChangeFeed; 4], [ChangeFeed; 7]) {
+        let Self {
+            units,
+            schedule,
+            machines,
+            settings,
+            assignments,
+            guards,
+            balance,
+            reboots,
+            budgets,
+            locks,
+            runs,
+        } = self;
+        let of_units = [units, schedule, machines, assignments].map(Mirror::feed);
+        (of_units, [settings, guards, balance, reboots, budgets, locks, runs].map(Mirror::feed))
+    }
+
+    /// Returns the index of the pending request to balance the machines' loads.
+    pub fn balance_request(&self) -> Option<u64> {
+        self.balance.read(|tree| tree.files.get(BALANCE_REQUEST).map(|file| file.modified_index))?
+    }
+
+    pub fn budget_snapshot(&self) -> BudgetSnapshot {
+        let mut snapshot = BudgetSnapshot::default();
+        // Budgets are left out while the runs are unknown, because the slots of runs would look unused.
+        if self.read_runs(&mut snapshot).is_none() {
+            snapshot.error = Some(format!("{RUNS} has not been loaded"));
+        } else if self.read_budgets(&mut snapshot).is_none() {
+            snapshot.error = Some(format!("{BUDGETS} has not been loaded"));
+        }
+        snapshot
+    }
+
+    fn read_budgets(&self, snapshot: &mut BudgetSnapshot) -> Option<()> {
+        self.budgets.read(|tree| {
+            snapshot.indexes.extend(tree.files.iter().map(index_entry));
+            snapshot.runs.budgets = budget::names(tree).into_iter().collect();
+            for (key, file) in &tree.files {
+                let Some(name) = parse_budget_key(key) else { continue };
+                match serde_json::from_str(&file.value) {
+                    Ok(budget) => drop(snapshot.budgets.insert(name.into(), budget)),
+                    Err(cause) => {
+                        let error = budget::BudgetError::Unreadable { name: name.into(), cause };
+                        snapshot.error = Some(error.to_string());
+                    }
+                }
+            }
+        })
+    }
+
+    fn read_runs(&self, snapshot: &mut BudgetSnapshot) -> Option<()> {
+        let all = self.runs.read(|tree| {
+            snapshot.indexes.extend(tree.files.iter().map(index_entry));
+            RunProgress::read(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str())))
+        })?;
+        self.assignments.read(|tree| {
+            snapshot.runs.all = all;
+            for (key, file) in &tree.files {
+                let Some(call) = parse_run_assignment_key(key) else { continue };
+                snapshot.indexes.insert(key.clone(), file.modified_index);
+                // An invalid run assignment still counts as an assignment.
+                snapshot.runs.assignments.insert(call, serde_json::from_str(&file.value).unwrap_or_default());
+            }
+        })
+    }
+
+    /// Whether any budget has a slot taken.
+    pub fn are_budgets_used(&self) -> bool {
+        let mut snapshot = BudgetSnapshot::default();
+        self.read_budgets(&mut snapshot);
+        snapshot.budgets.values().any(|budget| !budget.holders.is_empty())
+    }
+
+    /// Returns the machines with a lease guard, or `None` until the mirror has loaded.
+    pub fn guarded_machines(&self) -> Option<BTreeSet<MachineId>> {
+        self.guards
+            .read(|tree| tree.files.keys().filter_map(|key| model::parse_lease_guard_key(key)).collect())
+    }
+
+    /// Returns the machines that hold a reboot lock, or `None` until the locks and reboot records have loaded.
+    pub fn reboot_lock_holders(&self) -> Option<BTreeSet<MachineId>> {
+        self.reboots.read(|_| ())?;
+        self.locks
+            .read(|tree| tree.files.values().flat_map(|file| reboot::lock_holders(&file.value)).collect())
+    }
+
+    /// Calls `read` with the mirrored entries and returns its result with the store index. Returns `None` if a mirror
+    /// has not loaded or the units directory has vanished.
+    pub fn read_entries<T>(&self, read: impl FnOnce(&ClusterEntries<'_>) -> T) -> Option<(T, u64)> {
+        let Self { units, schedule, machines, settings, assignments, reboots, .. } = self;
+        let held = [units, schedule, machines, settings, assignments].map(Mirror::lock);
+        let [Some(units), Some(schedule), Some(machines), Some(settings), Some(assignments)] =
+            held.each_ref().map(|held| held.tree())
+        else {
+            return None;
+        };
+        let is_state = |key: &String| matches!(model::parse_machine_key(key), Some((_, MachineKey::Unit(_))));
+        let has_units = || {
+            // The directory also holds run assignments.
+            let is_told = |key: &String| model::parse_assignment_key(key).is_some();
+            let written = !schedule.files.is_empty() || assignments.files.keys().any(is_told);
+            written || machines.files.keys().any(is_state)
+        };
+        if !units.exists && has_units() {
+            tracing::error!(
+                key = UNITS,
+                "units directory is missing; scheduling is suspended until it is restored"
+            );
+            return None;
+        }
+        // Scheduling does not wait for the reboot records.
+        let (reboots, nothing) = (reboots.lock(), BTreeMap::new());
+        let trees = ClusterEntries {
+            units: &units.files,
+            schedule: &schedule.files,
+            machines: &machines.files,
+            settings: &settings.files,
+            assignments: &assignments.files,
+            reboots: reboots.tree().map_or(&nothing, |tree| &tree.files),
+        };
+        Some((read(&trees), schedule.index.max(units.index)))
+    }
+}

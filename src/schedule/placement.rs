@@ -1,0 +1,59 @@
+//! Converts planned actions into placement records.
+
+use super::cluster::ClusterState;
+use super::plan::PlacementAction;
+use crate::ids::UnitName;
+use crate::model::unit::ScheduleRecord;
+
+/// Returns the placement record that results from `action`; `None` deletes the placement.
+pub(super) fn placement_record(
+    action: PlacementAction,
+    cluster: &ClusterState,
+    generation: u64,
+    since: &str,
+) -> (UnitName, Option<ScheduleRecord>) {
+    // The failure history survives every move.
+    let known =
+        |unit: &UnitName| cluster.schedule.get(unit).map(|known| known.failures.clone()).unwrap_or_default();
+    let mut failures = None;
+    let (unit, machine, reason) = match action {
+        PlacementAction::Place { unit, machine, reason } => (unit, Some(machine), reason),
+        PlacementAction::Retry { unit, machine, reason, failures: known } => {
+            failures = Some(known);
+            (unit, Some(machine), reason)
+        }
+        PlacementAction::Wait { unit, reason } => (unit, None, reason),
+        PlacementAction::Forget { unit } => return (unit, None),
+        PlacementAction::Finish { unit } => {
+            let known = cluster.schedule.get(&unit).cloned();
+            let finished = cluster.units.get(&unit).map(|record| record.generation);
+            return (unit, known.map(|known| ScheduleRecord { finished, ..known }));
+        }
+    };
+    let request = cluster.units.get(&unit).map_or(0, |record| record.generation);
+    // Only a retry after a failed run starts a finished unit again.
+    let is_restart = failures.is_some() && !cluster.refused.contains_key(&unit);
+    let finished = (cluster.is_finished(&unit) && !is_restart).then_some(request);
+    let since = since.into();
+    let failures = failures.unwrap_or_else(|| known(&unit));
+    let record = ScheduleRecord { machine, generation, reason, since, request, finished, failures };
+    (unit, Some(record))
+}
+
+pub(super) fn log_placement(
+    unit: &UnitName,
+    previous: Option<&ScheduleRecord>,
+    record: Option<&ScheduleRecord>,
+) {
+    let stays = previous.map(|it| &it.machine) == record.map(|it| &it.machine);
+    match record {
+        Some(ScheduleRecord { finished: Some(_), .. }) if stays => {
+            tracing::info!(%unit, "oneshot unit finished")
+        }
+        Some(ScheduleRecord { machine: Some(machine), reason, .. }) => {
+            tracing::info!(%unit, %machine, %reason, "placed unit");
+        }
+        Some(ScheduleRecord { reason, .. }) => tracing::info!(%unit, %reason, "no machine can run the unit"),
+        None => tracing::info!(%unit, "removed the unit's placement"),
+    }
+}

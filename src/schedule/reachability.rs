@@ -1,0 +1,93 @@
+//! Tracks store reachability, to decide when absent machines count as dead.
+//!
+//! A presence also expires if a store outage prevents its refresh. An absent machine therefore counts as dead only after
+//! the store has been reachable for a full presence TTL. Times are offsets on a monotonic clock.
+
+use std::time::Duration;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreReachability {
+    presence_ttl: Duration,
+    /// Start of the earliest request that has failed since the last success.
+    failing_since: Option<Duration>,
+    /// End of the last outage that may have expired the presence of live machines.
+    reliable_since: Duration,
+}
+
+impl StoreReachability {
+    /// Assumes that the store was unreachable before `now`.
+    pub fn new(presence_ttl: Duration, now: Duration) -> Self {
+        Self { presence_ttl, failing_since: None, reliable_since: now }
+    }
+
+    /// Records a request that was sent at `began` and answered at `now`.
+    pub fn succeeded(&mut self, began: Duration, now: Duration) {
+        let since = self.failing_since.take().map_or(began, |trouble| trouble.min(began));
+        // Presences are refreshed every third of their TTL, so they survive an outage of up to half of it.
+        if now.saturating_sub(since) > self.presence_ttl / 2 {
+            self.reliable_since = now;
+        }
+    }
+
+    /// Records that a request sent at `began` got no response.
+    pub fn failed(&mut self, began: Duration) {
+        let since = self.failing_since.get_or_insert(began);
+        *since = began.min(*since);
+    }
+
+    /// Records that this live machine lost its presence, so other absent machines may be alive too.
+    pub fn presence_lost(&mut self, now: Duration) {
+        self.reliable_since = now;
+    }
+
+    /// Returns the time from which absent machines count as dead, or `None` while requests are failing.
+    pub fn may_declare_dead_from(&self) -> Option<Duration> {
+        self.failing_since.is_none().then(|| self.reliable_since + self.presence_ttl)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn s(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn one_presence_ttl_of_contact_comes_first() {
+        assert_eq!(StoreReachability::new(s(10), s(100)).may_declare_dead_from(), Some(s(110)));
+    }
+
+    #[test]
+    fn a_short_break_changes_nothing() {
+        let mut contact = StoreReachability::new(s(10), s(0));
+        contact.failed(s(50));
+        assert_eq!(contact.may_declare_dead_from(), None);
+        contact.succeeded(s(54), s(55));
+        assert_eq!(contact.may_declare_dead_from(), Some(s(10)));
+    }
+
+    #[test]
+    fn after_a_long_break_everybody_gets_a_whole_ttl() {
+        let mut contact = StoreReachability::new(s(10), s(0));
+        contact.failed(s(50));
+        contact.failed(s(70));
+        contact.succeeded(s(109), s(110));
+        assert_eq!(contact.may_declare_dead_from(), Some(s(120)));
+    }
+
+    #[test]
+    fn a_slow_answer_is_a_break_too() {
+        let mut contact = StoreReachability::new(s(10), s(0));
+        contact.succeeded(s(50), s(56));
+        assert_eq!(contact.may_declare_dead_from(), Some(s(66)));
+    }
+
+    #[test]
+    fn a_store_that_lost_us_may_have_lost_others() {
+        let mut contact = StoreReachability::new(s(10), s(0));
+        contact.presence_lost(s(30));
+        assert_eq!(contact.may_declare_dead_from(), Some(s(40)));
+    }
+}

@@ -1,0 +1,59 @@
+//! Checks [`StopEvidence`] with linearizable reads, because the scheduler's mirrors may be stale.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt, stream};
+
+use super::assignments::{AssignmentChange, StopEvidence};
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::model;
+use crate::model::machine::MachineInfo;
+use crate::model::tree::DirectoryTree;
+
+const MAX_CONCURRENT_READS: usize = 16;
+
+/// Returns the changes whose evidence the store confirms. A failed read confirms nothing.
+pub(super) async fn verified_changes(
+    client: &Client,
+    mut changes: Vec<AssignmentChange>,
+) -> Vec<AssignmentChange> {
+    let keys: BTreeSet<String> = changes.iter().flat_map(|change| &change.after).map(key).collect();
+    let reads: Vec<_> = keys.into_iter().map(|key| read(client, key)).collect();
+    let trees: BTreeMap<_, _> = stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await;
+    changes.retain(|change| {
+        change
+            .after
+            .iter()
+            .all(|proof| trees[&key(proof)].as_ref().is_some_and(|tree| holds(proof, &change.unit, tree)))
+    });
+    changes
+}
+
+fn key(proof: &StopEvidence) -> String {
+    match proof {
+        StopEvidence::NoUnitState(machine) => model::machine_dir(machine),
+        StopEvidence::NoLeaseGuard(machine) => model::lease_guard_key(machine),
+    }
+}
+
+async fn read(client: &Client, key: String) -> (String, Option<DirectoryTree>) {
+    let tree = client.tree(&key).await;
+    if let Err(error) = &tree {
+        tracing::warn!(key, %error, "cannot confirm that a unit has stopped; it is not started elsewhere yet");
+    }
+    (key, tree.ok())
+}
+
+fn holds(proof: &StopEvidence, unit: &UnitName, tree: &DirectoryTree) -> bool {
+    match proof {
+        StopEvidence::NoLeaseGuard(_) => !tree.exists && tree.files.is_empty(),
+        // The unit's state is also missing if the presence has expired or is being rebuilt.
+        StopEvidence::NoUnitState(machine) => {
+            let info = tree.files.get(&model::machine_info_key(machine));
+            let info = info.and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());
+            info.is_some_and(|info| !info.registering && !info.agent_stopped)
+                && !tree.files.contains_key(&model::unit_state_key(machine, unit))
+        }
+    }
+}

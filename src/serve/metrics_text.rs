@@ -1,0 +1,54 @@
+//! Prometheus text format: <https://prometheus.io/docs/instrumenting/exposition_formats/>.
+
+use std::fmt::{self, Write};
+
+#[derive(Clone, Debug, Default)]
+pub struct MetricsText(String);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MetricKind {
+    Counter,
+    Gauge,
+}
+
+impl MetricsText {
+    /// Adds a metric with one sample per value of `label`.
+    pub fn add<'a>(
+        &mut self,
+        kind: MetricKind,
+        name: &str,
+        help: &str,
+        label: &str,
+        values: impl IntoIterator<Item = (&'a str, i64)>,
+    ) {
+        let kind = match kind {
+            MetricKind::Counter => "counter",
+            MetricKind::Gauge => "gauge",
+        };
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        for (thing, value) in values {
+            let thing = thing.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            let _ = writeln!(self.0, "{name}{{{label}=\"{thing}\"}} {value}");
+        }
+    }
+}
+
+impl fmt::Display for MetricsText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_label_says_cannot_end_it() {
+        let mut figures = MetricsText::default();
+        figures.add(MetricKind::Gauge, "doors", "How many are open.", "house", [("a\"b\\", 1), ("c\n", -2)]);
+        let text = "# HELP doors How many are open.\n# TYPE doors gauge\ndoors{house=\"a\\\"b\\\\\"} 1\ndoors{house=\"c\\n\"} -2\n";
+        assert_eq!(figures.to_string(), text);
+    }
+}

@@ -1,0 +1,315 @@
+//! Batches commands into Raft log entries, so that under load one flush and one round trip serve many requests.
+//!
+//! A batch costs about the same for one command as for hundreds. While a batch is in flight, new commands therefore wait
+//! until it finishes, enough have accumulated, or a short delay has passed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+
+use super::StoreError;
+use super::pending::{BatchResults, NotProposed, PendingBatches, ProposalResult};
+use crate::keyspace::{Command, batch};
+use crate::raft::{NodeError, RaftNode};
+
+const MAX_QUEUED_COMMANDS: usize = 8192;
+
+/// Limit on the total size of queued and in-flight commands.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
+
+const MAX_BATCH_COMMANDS: usize = 512;
+
+/// Approximate size at which a batch is closed.
+const TARGET_BATCH_BYTES: usize = 1 << 20;
+
+/// Limit on concurrently proposed batches.
+const MAX_IN_FLIGHT: usize = 4;
+
+/// Limit on concurrently proposed batches if a voter is distant. Allows one per [`MAX_BATCH_DELAY`] for over a second.
+const MAX_IN_FLIGHT_DISTANT: usize = 256;
+
+/// A batch is sent without delay once it has this many commands per batch in flight.
+const MIN_COMMANDS_PER_OPEN_BATCH: usize = 24;
+
+/// Time that a batch waits for more commands. If earlier batches take longer, disk or network latency dominates and
+/// concurrency helps.
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
+
+/// Maximum number of times the batcher yields before closing a batch, so that ready senders can join it.
+const BATCH_YIELDS: usize = 8;
+
+/// etcd's request timeout: 5 s plus two election timeouts.
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Extra time that a client waits after the proposal deadline, so that it receives the batch's outcome.
+const RESULT_GRACE_PERIOD: Duration = Duration::from_millis(100);
+
+type WriteWaiter = oneshot::Sender<Result<ProposalResult, StoreError>>;
+
+struct QueuedCommand {
+    command: Command,
+    waiter: WriteWaiter,
+    /// Set by the batcher when it takes the command, or by the client on timeout. The first to set it wins.
+    claimed: Arc<AtomicBool>,
+    deadline: Instant,
+    permit: OwnedSemaphorePermit,
+}
+
+/// Input queue of the batcher.
+pub struct CommandQueue {
+    requests: mpsc::Sender<QueuedCommand>,
+    byte_permits: Arc<Semaphore>,
+    node: Arc<RaftNode>,
+}
+
+impl CommandQueue {
+    /// Starts the batcher, which runs until the queue is dropped and drained.
+    pub fn start(node: Arc<RaftNode>, pending: Arc<PendingBatches>) -> Self {
+        let (requests, queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
+        let batcher = Batcher {
+            node: node.clone(),
+            pending,
+            queue,
+            slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT_DISTANT)),
+            batch_finished: Arc::default(),
+            seq: 0,
+        };
+        node.supervise("the write batcher", batcher.run());
+        Self { requests, byte_permits: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)), node }
+    }
+
+    /// Queues a command and waits until it is applied.
+    ///
+    /// # Errors
+    /// After `Refused` nothing changed. After `TimedOut` the command may still take effect. After any other error it is
+    /// never proposed.
+    pub async fn submit(&self, command: Command) -> Result<ProposalResult, StoreError> {
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let (waiter, told) = oneshot::channel();
+        let claimed = Arc::new(AtomicBool::new(false));
+        let request = async {
+            let bytes = u32::try_from(approx_bytes(&command).min(MAX_QUEUED_BYTES)).unwrap_or(u32::MAX);
+            let room = self
+                .byte_permits
+                .clone()
+                .acquire_many_owned(bytes)
+                .await
+                .map_err(|_| StoreError::Stopping)?;
+            let request = QueuedCommand { command, waiter, claimed: claimed.clone(), deadline, permit: room };
+            self.requests.send(request).await.map_err(|_| StoreError::Stopping)
+        };
+        match tokio::time::timeout_at(deadline.into(), request).await {
+            Ok(queued) => queued?,
+            Err(_) => return Err(self.queue_timeout_error()),
+        }
+        match tokio::time::timeout_at((deadline + RESULT_GRACE_PERIOD).into(), told).await {
+            Ok(Ok(result)) => result,
+            Err(_) if !claimed.swap(true, Ordering::AcqRel) => Err(self.queue_timeout_error()),
+            Ok(Err(_)) | Err(_) => Err(StoreError::TimedOut),
+        }
+    }
+
+    fn queue_timeout_error(&self) -> StoreError {
+        if self.node.leader().is_none() { StoreError::NoLeader } else { StoreError::Busy }
+    }
+}
+
+/// The commands of one log entry.
+#[derive(Default)]
+struct CommandBatch {
+    commands: Vec<Command>,
+    waiters: Vec<WriteWaiter>,
+    bytes: usize,
+    deadline: Option<Instant>,
+    permits: Vec<OwnedSemaphorePermit>,
+}
+
+impl CommandBatch {
+    fn is_full(&self) -> bool {
+        self.commands.len() >= MAX_BATCH_COMMANDS || self.bytes >= TARGET_BATCH_BYTES
+    }
+
+    /// Whether the batch is large enough to send while `open` batches are in flight.
+    fn should_send(&self, open: usize) -> bool {
+        self.is_full() || self.commands.len() >= open * MIN_COMMANDS_PER_OPEN_BATCH
+    }
+
+    fn add(&mut self, request: QueuedCommand) {
+        // The client may have timed out and been told that the command will not run.
+        if request.claimed.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.bytes += approx_bytes(&request.command);
+        self.commands.push(request.command);
+        self.waiters.push(request.waiter);
+        self.permits.push(request.permit);
+        self.deadline.get_or_insert(request.deadline);
+    }
+
+    fn fill_from(&mut self, queue: &mut mpsc::Receiver<QueuedCommand>) {
+        while !self.is_full()
+            && let Ok(next) = queue.try_recv()
+        {
+            self.add(next);
+        }
+    }
+}
+
+/// Task that groups queued commands into batches and proposes them.
+struct Batcher {
+    node: Arc<RaftNode>,
+    pending: Arc<PendingBatches>,
+    queue: mpsc::Receiver<QueuedCommand>,
+    slots: Arc<Semaphore>,
+    batch_finished: Arc<Notify>,
+    seq: u64,
+}
+
+impl Batcher {
+    async fn run(mut self) {
+        while let Some(batch) = self.next_batch().await {
+            // The semaphore is never closed.
+            let Ok(slot) = self.slots.clone().acquire_owned().await else { return };
+            self.send(batch, slot);
+        }
+    }
+
+    fn in_flight(&self) -> usize {
+        MAX_IN_FLIGHT_DISTANT - self.slots.available_permits()
+    }
+
+    /// Collects commands until a batch is due. Returns `None` once the queue is closed and empty.
+    async fn next_batch(&mut self) -> Option<CommandBatch> {
+        let mut batch = CommandBatch::default();
+        batch.add(self.queue.recv().await?);
+        let max_open = if self.node.should_pipeline() { MAX_IN_FLIGHT_DISTANT } else { MAX_IN_FLIGHT };
+        let mut patience = std::pin::pin!(tokio::time::sleep(MAX_BATCH_DELAY));
+        loop {
+            batch.fill_from(&mut self.queue);
+            let open = self.in_flight();
+            if open < max_open && batch.should_send(open) {
+                break;
+            }
+            tokio::select! {
+                () = self.batch_finished.notified() => {}
+                next = self.queue.recv(), if !batch.is_full() => match next {
+                    Some(next) => batch.add(next),
+                    None => break,
+                },
+                () = &mut patience, if open < max_open => break,
+            }
+        }
+        for _ in 0..BATCH_YIELDS {
+            let before = batch.commands.len();
+            tokio::task::yield_now().await;
+            batch.fill_from(&mut self.queue);
+            if batch.commands.len() == before || batch.is_full() {
+                break;
+            }
+        }
+        Some(batch)
+    }
+
+    fn send(&mut self, batch: CommandBatch, slot: OwnedSemaphorePermit) {
+        let CommandBatch { commands, waiters, deadline, permits: room, .. } = batch;
+        let Some(deadline) = deadline else { return };
+        let encoded = match batch::encode(&commands, self.node.state().cluster_version().current()) {
+            Ok(encoded) => encoded.into(),
+            Err(error) => {
+                tracing::error!(%error, "cannot encode a write batch; its writes are rejected");
+                for waiter in waiters {
+                    // The client may have disconnected.
+                    let _ = waiter.send(Err(StoreError::FailedPrecondition(error.to_string())));
+                }
+                return;
+            }
+        };
+        drop(commands);
+        self.seq += 1;
+        let (tell, told) = oneshot::channel();
+        let ticket = self.pending.register(self.seq, tell);
+        let (node, pending, back) = (self.node.clone(), self.pending.clone(), self.batch_finished.clone());
+        let answering = {
+            let pending = pending.clone();
+            async move {
+                match tokio::time::timeout_at((deadline + RESULT_GRACE_PERIOD).into(), told).await {
+                    Ok(Ok(results)) => send_results(waiters, results),
+                    // Dropping the waiters signals an unknown outcome.
+                    Ok(Err(_)) => {}
+                    // If a snapshot covered the batch, its results never arrive.
+                    Err(_) => pending.abandon(ticket, false),
+                }
+            }
+        };
+        let proposing = async move {
+            if let Err(error) = node.propose(ticket, encoded, deadline).await {
+                tracing::debug!(%error, "proposal failed; abandoning the write batch");
+                pending.abandon(ticket, matches!(error, NodeError::NoLeader));
+            }
+            drop((slot, room));
+            back.notify_one();
+        };
+        let guard = self.node.state().panic_signal().guard("a write batch");
+        tokio::spawn(async move {
+            let _guard = guard;
+            tokio::join!(proposing, answering)
+        });
+    }
+}
+
+/// Sends each waiter its result, ignoring waiters that were dropped.
+fn send_results(waiters: Vec<WriteWaiter>, results: BatchResults) {
+    match results {
+        Ok(results) => waiters.into_iter().zip(results).for_each(|(waiter, result)| {
+            let _ = waiter.send(result);
+        }),
+        Err(NotProposed) => waiters.into_iter().for_each(|waiter| {
+            let _ = waiter.send(Err(StoreError::NoLeader));
+        }),
+    }
+}
+
+fn approx_bytes(command: &Command) -> usize {
+    match command {
+        Command::Set { key, content, .. }
+        | Command::Create { key, content, .. }
+        | Command::CreateInOrder { dir_key: key, content, .. }
+        | Command::Update { key, content } => key.as_bytes().len() + content.value.len() + 32,
+        Command::CompareAndSwap { key, content, compare } => {
+            let compared = compare.value.as_ref().map_or(0, |value| value.len());
+            key.as_bytes().len() + content.value.len() + compared + 32
+        }
+        Command::CompareAndDelete { key, compare } => {
+            key.as_bytes().len() + compare.value.as_ref().map_or(0, |value| value.len()) + 32
+        }
+        Command::Delete { key, .. } => key.as_bytes().len() + 32,
+        Command::Restore(step) => step.approx_bytes(),
+        Command::Auth(command) => command.approx_bytes(),
+        Command::Expire
+        | Command::Publish { .. }
+        | Command::AddMember { .. }
+        | Command::UpdateMember { .. }
+        | Command::RemoveMember { .. }
+        | Command::PromoteMember { .. }
+        | Command::KeepOnlyMember { .. }
+        | Command::Found { .. }
+        | Command::Introduce { .. }
+        | Command::RaiseVersion { .. } => 64,
+        #[cfg(debug_assertions)]
+        Command::Remark { text, .. } => 64 + text.len(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keyspace::{CompareCondition, Key};
+
+    #[test]
+    fn the_compared_value_of_a_delete_counts_towards_the_byte_limits() {
+        let compare = CompareCondition { value: Some(vec![0; 10_000].into()), index: None };
+        assert!(approx_bytes(&Command::CompareAndDelete { key: Key::root(), compare }) > 10_000);
+    }
+}

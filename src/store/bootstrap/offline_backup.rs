@@ -1,0 +1,118 @@
+//! Offline backup and restore: writes a backup from a stopped node's data directory, and creates a new cluster's data
+//! directories from a backup.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use crate::clock::wall_nanos;
+use crate::config::StoreSettings;
+use crate::keyspace::Keyspace;
+use crate::keyspace::backup::{BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary};
+use crate::raft;
+use crate::raft::{MemberIdentity, Peer};
+use crate::store::{cluster_id, member_id};
+
+const READ_BUFFER_BYTES: usize = 1 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub enum OfflineBackupError {
+    /// The file is damaged or is not a backup.
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    /// Reading the backup file failed.
+    #[error("it cannot be read: {0}")]
+    Read(io::Error),
+    #[error("cannot read the data folder {folder}: {cause}")]
+    ReadDataDir { folder: PathBuf, cause: io::Error },
+    #[error("cannot make the data folder {folder}: {cause}")]
+    CreateDataDir { folder: PathBuf, cause: io::Error },
+}
+
+/// Member id and cluster id of a data directory created from a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestoredDataDir {
+    pub member: u64,
+    pub cluster: u64,
+    /// Store index at which the new cluster starts.
+    pub index: u64,
+}
+
+/// Reads a whole backup and calls `each` on every chunk of records. On error the caller must discard the chunks it has
+/// received.
+pub fn read_backup<E: From<OfflineBackupError>>(
+    input: &mut impl Read,
+    mut each: impl FnMut(&[u8]) -> Result<(), E>,
+) -> Result<BackupSummary, E> {
+    let mut reader = BackupReader::default();
+    let mut bytes = vec![0; READ_BUFFER_BYTES];
+    loop {
+        let length = match input.read(&mut bytes) {
+            Ok(0) => return reader.finish().map_err(|e| OfflineBackupError::from(e).into()),
+            Ok(length) => length,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Err(error) => return Err(OfflineBackupError::Read(error).into()),
+        };
+        reader.push(&bytes[..length]);
+        while let Some(chunk) = reader.next_chunk().map_err(OfflineBackupError::from)? {
+            each(&chunk)?;
+        }
+    }
+}
+
+/// Encodes a stopped node's data as a backup and passes the bytes to `each`. Includes log entries that may not have been
+/// committed.
+///
+/// # Errors
+/// `ReadDataDir` if the directory is in use or unreadable, or the error of `each`.
+pub fn backup_data_dir<E: From<OfflineBackupError>>(
+    data_dir: &Path,
+    mut each: impl FnMut(&[u8]) -> Result<(), E>,
+) -> Result<(), E> {
+    let unreadable = |cause| OfflineBackupError::ReadDataDir { folder: data_dir.into(), cause };
+    let (MemberIdentity { member, cluster }, frozen) = raft::read_folder(data_dir).map_err(unreadable)?;
+    let info = BackupInfo { cluster, member, wall: wall_nanos(), version: env!("CARGO_PKG_VERSION").into() };
+    let (mut writer, first) =
+        BackupEncoder::begin(&info, frozen.version()).map_err(OfflineBackupError::from)?;
+    each(&first)?;
+    for record in frozen.backup(0) {
+        if let Some(piece) = writer.push(&record).map_err(OfflineBackupError::from)? {
+            each(&piece)?;
+        }
+    }
+    each(&writer.end().map_err(OfflineBackupError::from)?)
+}
+
+/// Creates the data directory of one initial member of a new cluster from a backup. `whole` is the summary from an
+/// earlier pass over the file.
+///
+/// All members must use the same backup. Its checksum is part of their ids, so they reject members of the original
+/// cluster and members restored from other backups.
+pub fn restore_data_dir(
+    settings: &StoreSettings,
+    whole: &BackupSummary,
+    input: &mut impl Read,
+) -> Result<RestoredDataDir, OfflineBackupError> {
+    let sum: String = whole.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
+    let token = format!("{}/{sum}", settings.cluster_token);
+    let mut members = BTreeMap::new();
+    for (name, peer_urls) in &settings.initial_cluster {
+        let peer = Peer { name: name.clone(), peer_urls: peer_urls.clone() };
+        members.insert(member_id(peer_urls, &token), peer);
+    }
+    let member = member_id(&settings.initial_cluster[&settings.name], &token);
+    let identity = MemberIdentity { member, cluster: cluster_id(members.keys()) };
+    let keyspace = Keyspace::from_backup::<OfflineBackupError>(
+        settings.history_events,
+        whole.required_version,
+        |take| {
+            let read = read_backup(input, |chunk| take(chunk).map_err(OfflineBackupError::from))?;
+            let changed = || BackupError::Damaged { what: "it changed while it was read".into() };
+            (read == *whole).then_some(()).ok_or_else(|| changed().into())
+        },
+    )?;
+    let index = keyspace.index();
+    raft::create_data_dir(&settings.data_dir, &identity, members, &keyspace)
+        .map_err(|cause| OfflineBackupError::CreateDataDir { folder: settings.data_dir.clone(), cause })?;
+    Ok(RestoredDataDir { member, cluster: identity.cluster, index })
+}

@@ -1,0 +1,84 @@
+//! Key reads. A read takes a snapshot under the state lock and renders it after releasing the lock.
+
+use super::large_response::{LargeResponse, ResponseContent, UnsentContent};
+use super::limits::SMALL_RESPONSE_BYTES;
+use super::{Consistency, Store, StoreError};
+use crate::keyspace::{CommandError, Key, ListingRenderer, OperationCount};
+use crate::raft::drop_in_background;
+
+#[derive(Debug)]
+pub struct GetResponse {
+    pub body: ResponseContent,
+    /// Store index at the time of the read.
+    pub index: u64,
+    /// Index of the last log entry applied on this node.
+    pub raft_index: u64,
+    pub raft_term: u64,
+}
+
+struct ListingSnapshot {
+    listing: ListingRenderer,
+    index: u64,
+    raft_index: u64,
+    /// The keyspace's count of overwritten bytes at the time of the snapshot.
+    overwritten: u64,
+}
+
+impl Store {
+    /// Reads a file, or a directory with its children (all descendants if `recursive`).
+    ///
+    /// # Errors
+    /// `Refused` if the key does not exist, `TimedOut` if `consistency` cannot be met, or `Busy` if too many large
+    /// responses are in flight.
+    pub async fn get(
+        &self,
+        key: &Key,
+        recursive: bool,
+        consistency: Consistency,
+    ) -> Result<GetResponse, StoreError> {
+        self.wait_for(consistency).await?;
+        let mut room = None;
+        loop {
+            let frozen = self.snapshot_listing(key, recursive);
+            let (raft_term, _) = self.node.term_and_last_index();
+            let answer = frozen.map(|mut frozen| (frozen.listing.next_chunk(SMALL_RESPONSE_BYTES), frozen));
+            let is_large = answer.as_ref().is_ok_and(|(_, frozen)| !frozen.listing.is_finished());
+            if is_large && room.is_none() {
+                room = self.limits.try_acquire_response();
+            }
+            if is_large && room.is_none() {
+                // Release the snapshot first, because many reads may wait here.
+                drop_in_background(answer.map(|(_, frozen)| frozen.listing));
+                room = Some(self.limits.acquire_response().await.ok_or(StoreError::Busy)?);
+                continue;
+            }
+            self.count_get(recursive, answer.is_ok());
+            let (first, ListingSnapshot { listing, index, raft_index, overwritten }) = answer?;
+            let body = match room.filter(|_| is_large) {
+                None => ResponseContent::Small(first),
+                Some(room) => {
+                    self.node.state().read().keyspace.track_listing(index);
+                    let rest = UnsentContent::Listing(listing);
+                    ResponseContent::Large(Box::new(LargeResponse::new(key, first, rest, overwritten, room)))
+                }
+            };
+            return Ok(GetResponse { body, index, raft_index, raft_term });
+        }
+    }
+
+    fn snapshot_listing(&self, key: &Key, recursive: bool) -> Result<ListingSnapshot, CommandError> {
+        let clock = self.node.read_clock();
+        let replica = self.node.state().read();
+        let listing = replica.keyspace.listing(key, recursive, clock)?;
+        let raft_index = replica.applied.map_or(0, |id| id.index);
+        let (index, overwritten) = (replica.keyspace.index(), replica.keyspace.overwritten());
+        Ok(ListingSnapshot { listing, index, raft_index, overwritten })
+    }
+
+    fn count_get(&self, recursive: bool, good: bool) {
+        self.count_gets(OperationCount { success: u64::from(good), fail: u64::from(!good) });
+        let metrics = &self.pending.metrics;
+        let kind = if recursive { &metrics.recursive_gets } else { &metrics.gets };
+        kind.count(good);
+    }
+}

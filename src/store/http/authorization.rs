@@ -1,0 +1,322 @@
+//! Authenticates requests and authorizes them against users and roles.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::alphabet::STANDARD;
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use tokio::sync::watch;
+use warp::http::HeaderMap;
+use warp::http::header::AUTHORIZATION;
+use warp::reply::Response;
+
+use super::HandlerContext;
+use super::head::RequestHead;
+use super::origin::ClientOrigin;
+use super::response::{KeysApiError, message};
+use crate::clock;
+use crate::keyspace::OperationCount;
+use crate::keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
+use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
+use crate::store::{Consistency, Store};
+
+/// Time to wait for the latest users and roles before denying a request.
+const AUTH_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Ignores trailing bits, like Go's decoder.
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
+
+/// Requires the root role if auth is enabled. The error is a 401 response.
+pub async fn require_root(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
+    authorize_root(api, head, RequiredAccess::Root).await
+}
+
+/// Like [`require_root`], for endpoints that etcd lacks or does not protect. Adds no lookups to the store statistics.
+pub async fn require_operator(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
+    authorize_root(api, head, RequiredAccess::Operator).await
+}
+
+async fn authorize_root(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
+    wish: RequiredAccess,
+) -> Result<(), Response> {
+    match Authorization::new(&api.store, head, wish).authorize().await {
+        Ok(_) => Ok(()),
+        Err(AccessDenied) => Err(message(warp::http::StatusCode::UNAUTHORIZED, b"Insufficient credentials")),
+    }
+}
+
+/// Authorizes access to the key in the request path, where a trailing slash is significant. Fails with etcd error 110.
+pub async fn authorize_key(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
+    recursive: bool,
+    write: bool,
+) -> Result<Authorization, KeysApiError> {
+    let wish = RequiredAccess::Key { path: head.path.to_vec(), recursive, write };
+    Authorization::new(&api.store, head, wish).authorize().await.map_err(KeysApiError::from)
+}
+
+/// Authorizes a key write before its parameters are read. Call [`EarlyAuthorization::complete`] once they are known.
+/// Fails with etcd error 110.
+pub async fn authorize_early(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
+) -> Result<EarlyAuthorization, KeysApiError> {
+    let wish = RequiredAccess::Key { path: head.path.to_vec(), recursive: false, write: true };
+    let mut pass = Authorization::new(&api.store, head, wish);
+    if pass.check().await.0 {
+        return Ok(EarlyAuthorization(pass));
+    }
+    pass.authorize().await.map(EarlyAuthorization).map_err(KeysApiError::from)
+}
+
+/// Provisional authorization of a write whose parameters are not known yet.
+pub struct EarlyAuthorization(Authorization);
+
+impl EarlyAuthorization {
+    /// Authorizes the write with its actual parameters. Fails with etcd error 110.
+    pub async fn complete(self, recursive: bool) -> Result<Authorization, KeysApiError> {
+        let Self(mut pass) = self;
+        if let RequiredAccess::Key { recursive: known, .. } = &mut pass.required {
+            *known = recursive;
+        }
+        pass.authorize().await.map_err(KeysApiError::from)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AccessDenied;
+
+impl From<AccessDenied> for KeysApiError {
+    fn from(_: AccessDenied) -> Self {
+        Self::request(110, "Insufficient credentials")
+    }
+}
+
+enum RequiredAccess {
+    Key {
+        path: Vec<u8>,
+        recursive: bool,
+        write: bool,
+    },
+    /// An operation that etcd restricts to root.
+    Root,
+    /// An operation that only Muster restricts to root.
+    Operator,
+}
+
+/// Credentials as presented; a password is not yet verified.
+enum RequestCredentials {
+    Guest,
+    Malformed,
+    /// Name and password.
+    Basic(Vec<u8>, Vec<u8>),
+    /// Common name of the client certificate.
+    Certificate(String),
+}
+
+struct Requester {
+    credentials: RequestCredentials,
+    /// User whose permissions apply instead of the caller's. Requires the root role.
+    on_behalf_of: Option<String>,
+}
+
+/// Authorization for one operation, which can be rechecked when users or roles change.
+pub struct Authorization {
+    store: Arc<Store>,
+    auth: watch::Receiver<Arc<AuthState>>,
+    required: RequiredAccess,
+    requester: Box<Requester>,
+    /// An expired certificate is accepted only for its own renewal, so all checks fail.
+    certificate_expired: bool,
+    /// Hash against which the password was verified.
+    verified: Option<PasswordHash>,
+    auth_enabled: bool,
+}
+
+impl Authorization {
+    fn new(store: &Arc<Store>, head: RequestHead<'_>, wish: RequiredAccess) -> Self {
+        let caller = parse_credentials(head.headers, head.origin);
+        let shown = head.origin.certificate.as_ref();
+        let has_ended = shown.is_some_and(|shown| shown.is_expired(clock::wall_time().as_second()));
+        let (store, auth) = (store.clone(), store.auth());
+        let asker = Box::new(Requester { credentials: caller, on_behalf_of: on_behalf_of(head.headers) });
+        Self {
+            store,
+            auth,
+            required: wish,
+            requester: asker,
+            certificate_expired: has_ended,
+            verified: None,
+            auth_enabled: false,
+        }
+    }
+
+    /// Checks access. Before denying it, catches up with the leader and checks again, so that a user just added on
+    /// another node is accepted.
+    async fn authorize(mut self) -> Result<Self, AccessDenied> {
+        let (allowed, lookups) = self.check().await;
+        if !matches!(self.required, RequiredAccess::Operator) {
+            self.store.count_gets(lookups);
+        }
+        if allowed {
+            return Ok(self);
+        }
+        let news = self.store.wait_for(Consistency::Linearizable);
+        // Without a quorum, the local state decides.
+        let _ = tokio::time::timeout(self.store.node().timeouts().extend(AUTH_REFRESH_TIMEOUT), news).await;
+        if self.auth.has_changed().unwrap_or(false) && self.check().await.0 {
+            Ok(self)
+        } else {
+            Err(AccessDenied)
+        }
+    }
+
+    /// Whether auth was enabled at the last check.
+    pub fn is_auth_enabled(&self) -> bool {
+        self.auth_enabled
+    }
+
+    /// Checks access again if users or roles have changed since the last check.
+    pub async fn recheck_if_changed(&mut self) -> Result<(), AccessDenied> {
+        while self.auth.has_changed().unwrap_or(false) {
+            self.recheck().await?;
+        }
+        Ok(())
+    }
+
+    /// Resolves when users or roles change. Call [`Self::recheck`] afterwards.
+    pub async fn wait_auth_changed(&mut self) {
+        if self.auth.changed().await.is_err() {
+            // The store has stopped, which ends the caller anyway.
+            std::future::pending().await
+        }
+    }
+
+    pub async fn recheck(&mut self) -> Result<(), AccessDenied> {
+        if self.check().await.0 { Ok(()) } else { Err(AccessDenied) }
+    }
+
+    /// Checks access against the local state. Also returns the lookups for the store statistics.
+    async fn check(&mut self) -> (bool, OperationCount) {
+        let auth = self.auth.borrow_and_update().clone();
+        let mut lookups = OperationCount::default();
+        lookups.count(auth.is_initialized());
+        self.auth_enabled = auth.is_enabled();
+        let allowed =
+            !self.certificate_expired && (!auth.is_enabled() || self.is_allowed(&auth, &mut lookups).await);
+        (allowed, lookups)
+    }
+
+    async fn is_allowed(&mut self, auth: &AuthState, lookups: &mut OperationCount) -> bool {
+        let who = match &self.requester.credentials {
+            RequestCredentials::Malformed => return false,
+            RequestCredentials::Guest => Principal::Guest,
+            RequestCredentials::Certificate(name) => {
+                let user = auth.user(name.as_bytes());
+                lookups.count(user.is_some());
+                // As in etcd, an unknown user is a guest.
+                user.map_or(Principal::Guest, |(name, _)| Principal::User(name))
+            }
+            RequestCredentials::Basic(name, password) => {
+                let user = auth.user(name);
+                lookups.count(user.is_some());
+                let Some((name, user)) = user else { return false };
+                if self.verified.as_ref() != Some(&user.hash) {
+                    // A password change invalidates an existing authorization.
+                    if self.verified.is_some() || !self.store.passwords().check(&user.hash, password).await {
+                        return false;
+                    }
+                    self.verified = Some(user.hash.clone());
+                }
+                Principal::User(name)
+            }
+        };
+        let who = match (&self.requester.on_behalf_of, who) {
+            (None, who) => who,
+            (Some(name), Principal::User(asker)) if auth.is_root(asker) => {
+                auth.user(name.as_bytes()).map_or(Principal::Guest, |(name, _)| Principal::User(name))
+            }
+            _ => return false,
+        };
+        match (&self.required, who) {
+            (RequiredAccess::Root | RequiredAccess::Operator, Principal::Guest) => false,
+            (RequiredAccess::Root | RequiredAccess::Operator, Principal::User(name)) => auth.is_root(name),
+            (RequiredAccess::Key { path, recursive, write }, who) => {
+                auth.allows(who, KeyAccess { path, recursive: *recursive, write: *write }, lookups)
+            }
+        }
+    }
+}
+
+/// Returns the user name that a request claims, without verifying it.
+pub fn claimed_name(head: RequestHead<'_>) -> Option<String> {
+    if let Some(name) = on_behalf_of(head.headers) {
+        return Some(name);
+    }
+    match parse_credentials(head.headers, head.origin) {
+        RequestCredentials::Basic(name, _) => Some(String::from_utf8_lossy(&name).into_owned()),
+        RequestCredentials::Certificate(name) => Some(name),
+        RequestCredentials::Guest | RequestCredentials::Malformed => None,
+    }
+}
+
+fn on_behalf_of(headers: &HeaderMap) -> Option<String> {
+    headers.get(ON_BEHALF_OF_HEADER).map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned())
+}
+
+/// Parses the `Authorization` header like Go's `Request.BasicAuth`. If it is missing or empty, uses the client
+/// certificate. Unlike in etcd, only the leaf certificate counts.
+fn parse_credentials(headers: &HeaderMap, origin: &ClientOrigin) -> RequestCredentials {
+    let value = headers.get(AUTHORIZATION).map(|value| value.as_bytes()).unwrap_or_default();
+    if value.is_empty() {
+        let name = origin.certificate.as_ref().and_then(|shown| shown.common_name.clone());
+        return name.map_or(RequestCredentials::Guest, RequestCredentials::Certificate);
+    }
+    let basic = || {
+        let (scheme, encoded) = value.split_at_checked(6)?;
+        let decoded = scheme.eq_ignore_ascii_case(b"Basic ").then(|| BASE64.decode(encoded).ok())??;
+        let colon = decoded.iter().position(|byte| *byte == b':')?;
+        Some(RequestCredentials::Basic(decoded[..colon].to_vec(), decoded[colon + 1..].to_vec()))
+    };
+    basic().unwrap_or(RequestCredentials::Malformed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn origin() -> ClientOrigin {
+        ClientOrigin { address: ([127, 0, 0, 1], 1).into(), uses_tls: false, certificate: None }
+    }
+
+    fn of(value: &str) -> RequestCredentials {
+        let mut headers = HeaderMap::new();
+        headers.insert(AUTHORIZATION, value.parse().unwrap());
+        parse_credentials(&headers, &origin())
+    }
+
+    #[test]
+    fn credentials_are_read_as_in_go() {
+        assert!(matches!(parse_credentials(&HeaderMap::new(), &origin()), RequestCredentials::Guest));
+        assert!(matches!(of(""), RequestCredentials::Guest));
+        for (value, name, password) in [
+            ("Basic YTpi", "a", "b"),
+            ("basic YTpiOmM=", "a", "b:c"),
+            ("BASIC Og==", "", ""),
+            ("Basic OjF=", "", "1"),
+        ] {
+            let RequestCredentials::Basic(n, p) = of(value) else { panic!("{value} is good") };
+            assert_eq!((&n[..], &p[..]), (name.as_bytes(), password.as_bytes()), "{value}");
+        }
+        for value in
+            ["Basic", "Basic ", "Basic YQ==", "Basic YTpiOmM", "Basic  YTpi", "Bearer YTpi", "Basic !!!!"]
+        {
+            assert!(matches!(of(value), RequestCredentials::Malformed), "{value}");
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Response bodies that bypass hyper. A handler attaches one to its response, and the connection task writes it.
+
+use std::sync::{Arc, Mutex};
+
+use super::authorization::Authorization;
+use crate::store::{LargeResponse, Subscription};
+
+/// A body that is written directly to the socket after hyper has sent the headers.
+pub enum DeferredBody {
+    /// Watch events, sent while the authorization stays valid.
+    Watch(Subscription, Authorization),
+    /// A body that is rendered while it is sent.
+    Large(Box<LargeResponse>),
+}
+
+/// Response extension that carries a [`DeferredBody`].
+#[derive(Clone)]
+pub struct DeferredBodySlot(Arc<Mutex<Option<DeferredBody>>>);
+
+impl DeferredBodySlot {
+    pub fn new(work: DeferredBody) -> Self {
+        Self(Arc::new(Mutex::new(Some(work))))
+    }
+
+    pub fn take(self) -> Option<DeferredBody> {
+        self.0.lock().expect("handed over work lock poisoned").take()
+    }
+}

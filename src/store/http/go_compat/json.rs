@@ -1,0 +1,382 @@
+//! JSON parser for member requests. It reproduces the error messages of Go's `encoding/json`, which clients see.
+
+/// Same nesting limit as in Go.
+const MAX_DEPTH: usize = 10_000;
+
+/// A JSON value. Numeric values are not needed and not stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GoJsonValue {
+    Null,
+    Bool(bool),
+    Number,
+    /// A string, with invalid Unicode replaced by U+FFFD.
+    Text(String),
+    List(Vec<GoJsonValue>),
+    /// Fields in input order; names may repeat.
+    Object(Vec<(String, GoJsonValue)>),
+}
+
+impl GoJsonValue {
+    /// Returns the type name used in Go's error messages.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Null => "null",
+            Self::Bool(_) => "bool",
+            Self::Number => "number",
+            Self::Text(_) => "string",
+            Self::List(_) => "array",
+            Self::Object(_) => "object",
+        }
+    }
+}
+
+/// Parses exactly one JSON value. Errors are Go's messages.
+pub fn parse(bytes: &[u8]) -> Result<GoJsonValue, String> {
+    let mut parser = GoJsonParser { bytes, at: 0 };
+    let value = parser.parse_value()?;
+    match parser.skip_whitespace() {
+        None => Ok(value),
+        Some(other) => Err(invalid_character(other, "after top-level value")),
+    }
+}
+
+struct GoJsonParser<'a> {
+    bytes: &'a [u8],
+    at: usize,
+}
+
+/// An array or object whose closing bracket has not been read yet.
+enum OpenContainer {
+    List(Vec<GoJsonValue>),
+    Object(Vec<(String, GoJsonValue)>, String),
+}
+
+type JsonParseResult<T> = Result<T, String>;
+
+fn invalid_character(byte: u8, place: &str) -> String {
+    let shown = match byte {
+        b'\'' => "\\'".to_string(),
+        b'"' => "\"".to_string(),
+        byte => crate::store::http::go_compat::url::escape(char::from(byte)),
+    };
+    format!("invalid character '{shown}' {place}")
+}
+
+fn unexpected_end() -> String {
+    "unexpected end of JSON input".into()
+}
+
+impl GoJsonParser<'_> {
+    fn peek(&self) -> Option<u8> {
+        self.bytes.get(self.at).copied()
+    }
+
+    fn skip_whitespace(&mut self) -> Option<u8> {
+        while self.peek().is_some_and(|byte| b" \t\r\n".contains(&byte)) {
+            self.at += 1;
+        }
+        self.peek()
+    }
+
+    /// Consumes the next byte of a token. As in Go, the end of input reads as a space.
+    fn next_token_byte(&mut self) -> u8 {
+        let byte = self.peek().unwrap_or(b' ');
+        self.at += 1;
+        byte
+    }
+
+    /// Parses a complete value. Uses an explicit stack, so deep nesting cannot overflow the thread's stack.
+    fn parse_value(&mut self) -> JsonParseResult<GoJsonValue> {
+        let mut open: Vec<OpenContainer> = Vec::new();
+        loop {
+            let mut value = match self.begin(&mut open)? {
+                Some(value) => value,
+                None => continue,
+            };
+            loop {
+                match open.pop() {
+                    None => return Ok(value),
+                    Some(OpenContainer::List(mut items)) => {
+                        items.push(value);
+                        match self.skip_whitespace().ok_or_else(unexpected_end)? {
+                            b',' => {
+                                self.at += 1;
+                                open.push(OpenContainer::List(items));
+                                break;
+                            }
+                            b']' => value = GoJsonValue::List(items),
+                            other => return Err(invalid_character(other, "after array element")),
+                        }
+                    }
+                    Some(OpenContainer::Object(mut members, name)) => {
+                        members.push((name, value));
+                        match self.skip_whitespace().ok_or_else(unexpected_end)? {
+                            b',' => {
+                                self.at += 1;
+                                let name = self.name()?;
+                                open.push(OpenContainer::Object(members, name));
+                                break;
+                            }
+                            b'}' => value = GoJsonValue::Object(members),
+                            other => return Err(invalid_character(other, "after object key:value pair")),
+                        }
+                    }
+                }
+                self.at += 1;
+            }
+        }
+    }
+
+    /// Parses a scalar or an empty container. For any other container, pushes it onto `open` and returns `None`.
+    fn begin(&mut self, open: &mut Vec<OpenContainer>) -> JsonParseResult<Option<GoJsonValue>> {
+        if open.len() >= MAX_DEPTH {
+            return Err("exceeded max depth".into());
+        }
+        let first = self.skip_whitespace().ok_or_else(unexpected_end)?;
+        self.at += 1;
+        Ok(Some(match first {
+            b'{' => {
+                if self.skip_whitespace().ok_or_else(unexpected_end)? == b'}' {
+                    self.at += 1;
+                    return Ok(Some(GoJsonValue::Object(Vec::new())));
+                }
+                let name = self.name()?;
+                open.push(OpenContainer::Object(Vec::new(), name));
+                return Ok(None);
+            }
+            b'[' => {
+                if self.skip_whitespace().ok_or_else(unexpected_end)? == b']' {
+                    self.at += 1;
+                    return Ok(Some(GoJsonValue::List(Vec::new())));
+                }
+                open.push(OpenContainer::List(Vec::new()));
+                return Ok(None);
+            }
+            b'"' => GoJsonValue::Text(self.text()?),
+            b't' => self.literal("true").map(|()| GoJsonValue::Bool(true))?,
+            b'f' => self.literal("false").map(|()| GoJsonValue::Bool(false))?,
+            b'n' => self.literal("null").map(|()| GoJsonValue::Null)?,
+            b'-' | b'0'..=b'9' => self.number(first).map(|()| GoJsonValue::Number)?,
+            other => return Err(invalid_character(other, "looking for beginning of value")),
+        }))
+    }
+
+    /// Parses an object key and the following colon.
+    fn name(&mut self) -> JsonParseResult<String> {
+        match self.skip_whitespace().ok_or_else(unexpected_end)? {
+            b'"' => self.at += 1,
+            other => return Err(invalid_character(other, "looking for beginning of object key string")),
+        }
+        let name = self.text()?;
+        match self.skip_whitespace().ok_or_else(unexpected_end)? {
+            b':' => self.at += 1,
+            other => return Err(invalid_character(other, "after object key")),
+        }
+        Ok(name)
+    }
+
+    fn literal(&mut self, word: &str) -> JsonParseResult<()> {
+        for expected in word.chars().skip(1) {
+            let byte = self.next_token_byte();
+            if char::from(byte) != expected {
+                return Err(invalid_character(byte, &format!("in literal {word} (expecting '{expected}')")));
+            }
+        }
+        Ok(())
+    }
+
+    fn number(&mut self, first: u8) -> JsonParseResult<()> {
+        let mut first = first;
+        if first == b'-' {
+            first = self.next_token_byte();
+            if !first.is_ascii_digit() {
+                return Err(invalid_character(first, "in numeric literal"));
+            }
+        }
+        if first != b'0' {
+            self.digits();
+        }
+        if self.peek() == Some(b'.') {
+            self.at += 1;
+            self.digit("after decimal point in numeric literal")?;
+        }
+        if matches!(self.peek(), Some(b'e' | b'E')) {
+            self.at += 1;
+            if matches!(self.peek(), Some(b'+' | b'-')) {
+                self.at += 1;
+            }
+            self.digit("in exponent of numeric literal")?;
+        }
+        Ok(())
+    }
+
+    fn digits(&mut self) {
+        while self.peek().is_some_and(|byte| byte.is_ascii_digit()) {
+            self.at += 1;
+        }
+    }
+
+    fn digit(&mut self, place: &str) -> JsonParseResult<()> {
+        match self.next_token_byte() {
+            byte if byte.is_ascii_digit() => self.digits(),
+            other => return Err(invalid_character(other, place)),
+        }
+        Ok(())
+    }
+
+    /// Parses and unescapes a string after its opening quote.
+    fn text(&mut self) -> JsonParseResult<String> {
+        let mut units: Vec<u8> = Vec::new();
+        let mut surrogate: Option<u16> = None;
+        loop {
+            let byte = self.peek().ok_or_else(unexpected_end)?;
+            self.at += 1;
+            if byte == b'\\' {
+                match self.escape()? {
+                    Escape::Byte(byte) => {
+                        push_lone_surrogate(&mut units, surrogate.take());
+                        units.push(byte);
+                    }
+                    Escape::Unit(unit) => {
+                        let pair =
+                            surrogate.take().map(|high| (high, char::decode_utf16([high, unit]).next()));
+                        match pair {
+                            Some((_, Some(Ok(joined)))) => push(&mut units, joined),
+                            Some((high, _)) => {
+                                push_lone_surrogate(&mut units, Some(high));
+                                surrogate = push_code_unit(&mut units, unit);
+                            }
+                            None => surrogate = push_code_unit(&mut units, unit),
+                        }
+                    }
+                }
+                continue;
+            }
+            push_lone_surrogate(&mut units, surrogate.take());
+            match byte {
+                b'"' => return Ok(String::from_utf8_lossy(&units).into_owned()),
+                0..0x20 => return Err(invalid_character(byte, "in string literal")),
+                byte => units.push(byte),
+            }
+        }
+    }
+
+    fn escape(&mut self) -> JsonParseResult<Escape> {
+        Ok(Escape::Byte(match self.next_token_byte() {
+            b'b' => 8,
+            b'f' => 12,
+            b'n' => b'\n',
+            b'r' => b'\r',
+            b't' => b'\t',
+            byte @ (b'\\' | b'/' | b'"') => byte,
+            b'u' => {
+                let mut unit = 0;
+                for _ in 0..4 {
+                    let byte = self.next_token_byte();
+                    let digit = char::from(byte).to_digit(16);
+                    let digit = digit
+                        .ok_or_else(|| invalid_character(byte, "in \\u hexadecimal character escape"))?;
+                    unit = unit << 4 | digit;
+                }
+                return Ok(Escape::Unit(u16::try_from(unit).unwrap_or(0xfffd)));
+            }
+            other => return Err(invalid_character(other, "in string escape code")),
+        }))
+    }
+}
+
+/// A decoded escape sequence.
+enum Escape {
+    Byte(u8),
+    /// A UTF-16 code unit, possibly a surrogate.
+    Unit(u16),
+}
+
+fn push(units: &mut Vec<u8>, char: char) {
+    units.extend_from_slice(char.encode_utf8(&mut [0; 4]).as_bytes());
+}
+
+/// Appends U+FFFD if `half` holds an unpaired surrogate.
+fn push_lone_surrogate(units: &mut Vec<u8>, half: Option<u16>) {
+    if half.is_some() {
+        push(units, char::REPLACEMENT_CHARACTER);
+    }
+}
+
+/// Appends a UTF-16 code unit, or returns it if it is a high surrogate.
+fn push_code_unit(units: &mut Vec<u8>, unit: u16) -> Option<u16> {
+    if (0xd800..0xdc00).contains(&unit) {
+        return Some(unit);
+    }
+    push(units, char::from_u32(u32::from(unit)).unwrap_or(char::REPLACEMENT_CHARACTER));
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_of_every_kind_are_read() {
+        let text = |text: &str| GoJsonValue::Text(text.into());
+        assert_eq!(parse(b" null "), Ok(GoJsonValue::Null));
+        assert_eq!(parse(b"[true,false,-1.5e+3,0]").map(|v| v.kind()), Ok("array"));
+        assert_eq!(parse(br#""a\u00e4\ud83e\udd80\n\/""#), Ok(text("a\u{e4}\u{1f980}\n/")));
+        assert_eq!(parse(br#""\ud83ex\udd80""#), Ok(text("\u{fffd}x\u{fffd}")));
+        assert_eq!(
+            parse(br#"{"a":[],"a":{"b":[1,[2]]}}"#),
+            Ok(GoJsonValue::Object(vec![
+                ("a".into(), GoJsonValue::List(vec![])),
+                (
+                    "a".into(),
+                    GoJsonValue::Object(vec![(
+                        "b".into(),
+                        GoJsonValue::List(vec![
+                            GoJsonValue::Number,
+                            GoJsonValue::List(vec![GoJsonValue::Number])
+                        ])
+                    )])
+                ),
+            ]))
+        );
+    }
+
+    #[test]
+    fn mistakes_are_named_in_gos_words() {
+        for (text, words) in [
+            ("", "unexpected end of JSON input"),
+            ("{", "unexpected end of JSON input"),
+            ("{\"a\"", "unexpected end of JSON input"),
+            ("{\"a\":[\"b", "unexpected end of JSON input"),
+            ("x", "invalid character 'x' looking for beginning of value"),
+            ("{\"a\":}", "invalid character '}' looking for beginning of value"),
+            ("{\"a\":1,}", "invalid character '}' looking for beginning of object key string"),
+            ("{a:1}", "invalid character 'a' looking for beginning of object key string"),
+            ("{\"a\" 1}", "invalid character '1' after object key"),
+            ("{\"a\":1 \"b\"", "invalid character '\"' after object key:value pair"),
+            ("[1 2]", "invalid character '2' after array element"),
+            ("01", "invalid character '1' after top-level value"),
+            ("{} x", "invalid character 'x' after top-level value"),
+            ("-", "invalid character ' ' in numeric literal"),
+            ("1.", "invalid character ' ' after decimal point in numeric literal"),
+            ("1e", "invalid character ' ' in exponent of numeric literal"),
+            ("trux", "invalid character 'x' in literal true (expecting 'e')"),
+            ("nul", "invalid character ' ' in literal null (expecting 'l')"),
+            ("\"\\x\"", "invalid character 'x' in string escape code"),
+            ("\"\\u00g0\"", "invalid character 'g' in \\u hexadecimal character escape"),
+            ("\"a\nb\"", "invalid character '\\n' in string literal"),
+            ("'", "invalid character '\\'' looking for beginning of value"),
+        ] {
+            assert_eq!(parse(text.as_bytes()), Err(words.into()), "{text}");
+        }
+        assert_eq!(parse(b"\xff"), Err("invalid character '\u{ff}' looking for beginning of value".into()));
+    }
+
+    #[test]
+    fn endless_nesting_is_refused() {
+        let deep = "[".repeat(1_000_000);
+        assert_eq!(parse(deep.as_bytes()), Err("exceeded max depth".into()));
+        let fine = format!("{}{}", "[".repeat(9_999), "]".repeat(9_999));
+        assert!(parse(fine.as_bytes()).is_ok());
+    }
+}

@@ -1,0 +1,148 @@
+//! Operator endpoints: Prometheus metrics, debug variables and the log level.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nix::sys::resource::{Resource, getrlimit};
+use serde::{Deserialize, Serialize};
+use warp::http::StatusCode;
+use warp::reply::Response;
+
+use crate::store::http::body;
+use crate::store::http::body::BodyStream;
+use crate::store::http::response::{message, text_error, with_content_type};
+use crate::store::{Store, log_level};
+
+const MAX_LEVEL_REQUEST_BYTES: usize = 64 << 10;
+
+/// Serves `/metrics` for any method.
+pub async fn metrics(store: &Arc<Store>) -> Response {
+    let asked = store.clone();
+    // Collecting the metrics reads files.
+    let text = tokio::task::spawn_blocking(move || asked.metrics_text()).await;
+    match text.map_err(|error| error.to_string()).and_then(|text| text) {
+        Ok(text) => {
+            with_content_type(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text.into())
+        }
+        Err(error) => {
+            tracing::warn!(error, "cannot collect the store's metrics");
+            text_error(StatusCode::INTERNAL_SERVER_ERROR, "the figures could not be gathered, see the log\n")
+        }
+    }
+}
+
+/// Serves `GET /debug/vars`: the subset of Go's `expvar` output that applies to Muster.
+pub fn variables(store: &Store) -> Response {
+    #[derive(Serialize)]
+    #[serde(rename_all = "camelCase")]
+    struct RaftVariables {
+        id: String,
+        term: u64,
+        vote: String,
+        commit: u64,
+        lead: String,
+        raft_state: &'static str,
+        applied: u64,
+        progress: BTreeMap<String, u64>,
+    }
+    /// The fields of Go's `MemStats` that apply without a garbage collector, in bytes.
+    #[derive(Serialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct MemStats {
+        alloc: u64,
+        sys: u64,
+        heap_alloc: u64,
+        heap_sys: u64,
+    }
+    let status = store.node().status();
+    let hex = |id: u64| format!("{id:x}");
+    let raft = RaftVariables {
+        id: hex(store.node().identity().member),
+        term: status.term,
+        vote: hex(status.voted_for),
+        commit: status.committed,
+        lead: hex(status.leader.unwrap_or_default()),
+        raft_state: match (status.is_leader, status.is_learner) {
+            (true, _) => "StateLeader",
+            (false, true) => "StateLearner",
+            (false, false) => "StateFollower",
+        },
+        applied: status.applied,
+        progress: status.matched.iter().map(|(id, index)| (hex(*id), *index)).collect(),
+    };
+    let (size, resident) = memory();
+    let memory = MemStats { alloc: resident, sys: size, heap_alloc: resident, heap_sys: size };
+    // Omit the arguments: they may contain a password, and this endpoint is public.
+    let command: Vec<String> =
+        std::env::args_os().take(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
+    let mut out = b"{\n".to_vec();
+    let pairs = [
+        ("cmdline", text(&command)),
+        ("file_descriptor_limit", text(&files)),
+        ("memstats", text(&memory)),
+        ("raft.status", text(&raft)),
+    ];
+    for (at, (name, value)) in pairs.into_iter().enumerate() {
+        let comma = if at == 0 { "" } else { ",\n" };
+        out.extend_from_slice(format!("{comma}\"{name}\": ").as_bytes());
+        out.extend_from_slice(&value);
+    }
+    out.extend_from_slice(b"\n}\n");
+    with_content_type(StatusCode::OK, "application/json; charset=utf-8", out.into())
+}
+
+fn text(value: &impl Serialize) -> Vec<u8> {
+    // Serializing structs of strings and numbers cannot fail.
+    serde_json::to_vec(value).unwrap_or_default()
+}
+
+/// Returns the process's virtual and resident size in bytes (proc(5), statm).
+fn memory() -> (u64, u64) {
+    let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten().unwrap_or(4096);
+    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    let mut pages = statm.split(' ').map(|count| count.parse().unwrap_or(0) * page.cast_unsigned());
+    (pages.next().unwrap_or_default(), pages.next().unwrap_or_default())
+}
+
+/// Serves `PUT /config/local/log`: sets the log level until the next restart. The caller must authorize the request.
+pub async fn set_level(content: impl BodyStream) -> Response {
+    #[derive(Default, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    struct LevelInput {
+        #[serde(default)]
+        level: Option<String>,
+    }
+    let bytes = match body::read_small(content, MAX_LEVEL_REQUEST_BYTES).await {
+        Ok(bytes) => bytes,
+        Err(broken) => {
+            let (status, words) = broken.status();
+            return message(status, words.unwrap_or("Invalid json body").as_bytes());
+        }
+    };
+    // As in Go: field names are case-insensitive, trailing data is ignored, and null means unset.
+    let first = serde_json::Deserializer::from_slice(&bytes).into_iter::<serde_json::Value>().next();
+    let wish = match first {
+        Some(Ok(serde_json::Value::Object(members))) => {
+            let lower = members.into_iter().map(|(name, value)| (name.to_lowercase(), value)).collect();
+            serde_json::from_value(serde_json::Value::Object(lower)).ok()
+        }
+        Some(Ok(serde_json::Value::Null)) => Some(LevelInput::default()),
+        _ => None,
+    };
+    let Some(wish) = wish else { return message(StatusCode::BAD_REQUEST, b"Invalid json body") };
+    let name = wish.level.unwrap_or_default();
+    let Some(level) = log_level::parse(&name.to_uppercase()) else {
+        return message(StatusCode::BAD_REQUEST, format!("Invalid log level {name}").as_bytes());
+    };
+    match log_level::set(level) {
+        Ok(()) => {
+            tracing::info!(%level, "log level set by a client");
+            let mut response = Response::new(Bytes::new().into());
+            *response.status_mut() = StatusCode::NO_CONTENT;
+            response
+        }
+        Err(error) => message(StatusCode::INTERNAL_SERVER_ERROR, error.as_bytes()),
+    }
+}

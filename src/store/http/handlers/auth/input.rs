@@ -1,0 +1,213 @@
+//! Parses user and role JSON as Go does. Field names are case-insensitive, the last duplicate wins, and `null` means
+//! unset. Unknown fields and trailing data are ignored.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use serde::Deserialize;
+use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
+use warp::reply::Response;
+
+use super::AuthRequestError;
+use crate::keyspace::auth::Permissions;
+use crate::store::http::body::BodyError;
+use crate::store::http::response::message;
+
+/// Body of a user request. Has no `Debug`, because it holds a password.
+#[derive(Default)]
+pub struct UserInput {
+    /// Must match the name in the URL path.
+    pub user: String,
+    /// New password; empty if none was given.
+    pub password: String,
+    /// Roles for a new user.
+    pub roles: Option<Vec<String>>,
+    /// Roles to grant.
+    pub grant: Option<Vec<String>>,
+    /// Roles to revoke.
+    pub revoke: Option<Vec<String>>,
+}
+
+/// Body of a role request.
+#[derive(Default)]
+pub struct RoleInput {
+    /// Must match the name in the URL path.
+    pub role: String,
+    /// Permissions of a new role.
+    pub permissions: Permissions,
+    pub grant: Option<Permissions>,
+    pub revoke: Option<Permissions>,
+}
+
+/// Permissions wrapped in `{"kv":…}`.
+#[derive(Default)]
+struct KvPermissions(Permissions);
+
+pub fn body_error_response(broken: &BodyError) -> Response {
+    let (status, words) = broken.status();
+    let words = words.unwrap_or("Request body broken off or longer than 10485760 bytes");
+    message(status, words.as_bytes())
+}
+
+pub fn parse<T: GoObject>(body: &[u8]) -> Result<T, AuthRequestError> {
+    // Go replaces each invalid UTF-8 byte with U+FFFD.
+    let text = replace_invalid_utf8(body);
+    let mut deserializer = serde_json::Deserializer::from_slice(&text);
+    let read = Option::<GoDecoded<T>>::deserialize(&mut deserializer);
+    let failed = |_| AuthRequestError::Request("Invalid JSON in request body.");
+    Ok(read.map_err(failed)?.map(|read| read.0).unwrap_or_default())
+}
+
+fn replace_invalid_utf8(body: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(body.len());
+    for chunk in body.utf8_chunks() {
+        out.extend_from_slice(chunk.valid().as_bytes());
+        chunk.invalid().iter().for_each(|_| out.extend_from_slice("\u{fffd}".as_bytes()));
+    }
+    out
+}
+
+/// A struct that is decoded field by field, by Go's rules.
+pub trait GoObject: Default {
+    /// Decodes the value of the field `name`, which is in lower case.
+    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
+}
+
+/// Implements `Deserialize` for a [`GoObject`].
+struct GoDecoded<T>(T);
+
+impl<'de, T: GoObject> Deserialize<'de> for GoDecoded<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct ObjectVisitor<T>(PhantomData<T>);
+
+        impl<'de, T: GoObject> Visitor<'de> for ObjectVisitor<T> {
+            type Value = GoDecoded<T>;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an object")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<GoDecoded<T>, A::Error> {
+                let mut object = T::default();
+                while let Some(name) = map.next_key::<String>()? {
+                    object.member(&name.to_ascii_lowercase(), &mut map)?;
+                }
+                Ok(GoDecoded(object))
+            }
+        }
+
+        deserializer.deserialize_map(ObjectVisitor(PhantomData))
+    }
+}
+
+/// Decodes a string into `place`; `null` leaves it unchanged.
+fn text<'de, A: MapAccess<'de>>(map: &mut A, place: &mut String) -> Result<(), A::Error> {
+    if let Some(text) = map.next_value::<Option<String>>()? {
+        *place = text;
+    }
+    Ok(())
+}
+
+/// Decodes an array of strings; a `null` element becomes an empty string.
+fn texts<'de, A: MapAccess<'de>>(map: &mut A) -> Result<Option<Vec<String>>, A::Error> {
+    let list = map.next_value::<Option<Vec<Option<String>>>>()?;
+    Ok(list.map(|list| list.into_iter().map(Option::unwrap_or_default).collect()))
+}
+
+fn permissions<'de, A: MapAccess<'de>>(map: &mut A) -> Result<Option<Permissions>, A::Error> {
+    Ok(map
+        .next_value::<Option<GoDecoded<KvPermissions>>>()?
+        .map(|GoDecoded(KvPermissions(permissions))| permissions))
+}
+
+impl GoObject for UserInput {
+    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+        match name {
+            "user" => text(map, &mut self.user)?,
+            "password" => text(map, &mut self.password)?,
+            "roles" => self.roles = texts(map)?,
+            "grant" => self.grant = texts(map)?,
+            "revoke" => self.revoke = texts(map)?,
+            _ => drop(map.next_value::<IgnoredAny>()?),
+        }
+        Ok(())
+    }
+}
+
+impl GoObject for RoleInput {
+    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+        match name {
+            "role" => text(map, &mut self.role)?,
+            "permissions" => {
+                if let Some(permissions) = permissions(map)? {
+                    self.permissions = permissions;
+                }
+            }
+            "grant" => self.grant = permissions(map)?,
+            "revoke" => self.revoke = permissions(map)?,
+            _ => drop(map.next_value::<IgnoredAny>()?),
+        }
+        Ok(())
+    }
+}
+
+impl GoObject for KvPermissions {
+    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+        match name {
+            "kv" => {
+                if let Some(GoDecoded(permissions)) = map.next_value::<Option<GoDecoded<Permissions>>>()? {
+                    self.0 = permissions;
+                }
+            }
+            _ => drop(map.next_value::<IgnoredAny>()?),
+        }
+        Ok(())
+    }
+}
+
+impl GoObject for Permissions {
+    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+        match name {
+            "read" => self.read = texts(map)?,
+            "write" => self.write = texts(map)?,
+            _ => drop(map.next_value::<IgnoredAny>()?),
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn user(body: &str) -> Option<UserInput> {
+        parse(body.as_bytes()).ok()
+    }
+
+    #[test]
+    fn members_are_read_as_in_go() {
+        let read =
+            user(r#"{"USER":"a","Password":"p","x":[{}],"roles":null,"grant":["r",null]} junk"#).unwrap();
+        assert_eq!((read.user.as_str(), read.password.as_str(), read.roles), ("a", "p", None));
+        assert_eq!(read.grant, Some(vec!["r".to_string(), String::new()]));
+        assert_eq!(user(r#"{"user":"a","user":"b","user":null}"#).unwrap().user, "b");
+        assert_eq!(user("null").unwrap().user, "");
+        assert_eq!(parse::<UserInput>(b"{\"user\":\"\xff\"}").ok().unwrap().user, "\u{fffd}");
+        for bad in
+            ["", "{", "[]", "5", "\"a\"", r#"{"user":1}"#, r#"{"roles":"a"}"#, r#"{"roles":[1]}"#, "{,}"]
+        {
+            assert!(user(bad).is_none(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn empty_and_absent_permissions_are_told_apart() {
+        let read = |body: &str| parse::<RoleInput>(body.as_bytes()).ok().unwrap();
+        let role =
+            read(r#"{"role":"r","grant":{},"revoke":null,"permissions":{"KV":{"read":[],"other":1}}}"#);
+        assert_eq!(role.grant, Some(Permissions::default()));
+        assert_eq!(role.revoke, None);
+        assert_eq!(role.permissions, Permissions { read: Some(vec![]), write: None });
+        assert!(parse::<RoleInput>(br#"{"role":"r","grant":{"kv":["a"]}}"#).is_err());
+    }
+}

@@ -1,0 +1,75 @@
+//! Handlers for `/v2/auth/roles`.
+
+use bytes::Bytes;
+use warp::http::StatusCode;
+use warp::reply::Response;
+
+use super::input;
+use super::input::RoleInput;
+use super::{AuthEntryRequest, AuthRequestError, count_gets, propose, read_barrier, render};
+use crate::keyspace::auth::{AuthChange, AuthCommand, Permissions, ROOT, StoredRole};
+use crate::store::http::HandlerContext;
+use crate::store::http::response::json;
+
+/// Renders all roles, including root.
+pub fn list(api: &HandlerContext) -> Bytes {
+    let auth = api.store.auth().borrow().clone();
+    count_gets(api, [auth.is_initialized()]);
+    let mut roles = Vec::new();
+    for name in auth.role_names() {
+        if let Some(role) = auth.role(name.as_bytes()) {
+            count_gets(api, (name != ROOT).then_some(true));
+            roles.push(render::role(name, &role));
+        }
+    }
+    render::roles(&roles)
+}
+
+/// Handles a request for one role.
+pub async fn handle(
+    api: &HandlerContext,
+    name: &[u8],
+    asked: AuthEntryRequest,
+) -> Result<Response, AuthRequestError> {
+    match asked {
+        AuthEntryRequest::Get => get(api, name).await,
+        AuthEntryRequest::Put(body) => put(api, name, &body.bytes).await,
+        AuthEntryRequest::Delete => {
+            propose(api, AuthCommand::DeleteRole { name: name.into() }).await?;
+            Ok(json(StatusCode::OK, Bytes::new()))
+        }
+    }
+}
+
+async fn get(api: &HandlerContext, name: &[u8]) -> Result<Response, AuthRequestError> {
+    read_barrier(api, "").await?;
+    let auth = api.store.auth().borrow().clone();
+    let role = auth.role(name);
+    count_gets(api, (name != ROOT.as_bytes()).then_some(role.is_some()));
+    match (role, std::str::from_utf8(name)) {
+        (Some(role), Ok(name)) => Ok(json(StatusCode::OK, render::role_line(name, &role))),
+        _ => Err(AuthRequestError::Missing([b"auth: Role ", name, b" does not exist."].concat())),
+    }
+}
+
+async fn put(api: &HandlerContext, name: &[u8], body: &[u8]) -> Result<Response, AuthRequestError> {
+    let RoleInput { role, permissions, grant, revoke } = input::parse(body)?;
+    if role.as_bytes() != name {
+        return Err(AuthRequestError::Request("Role JSON name does not match the name in the URL"));
+    }
+    let empty = |list: &Option<Permissions>| list.as_ref().is_none_or(Permissions::is_empty);
+    let command = if empty(&grant) && empty(&revoke) {
+        AuthCommand::CreateRole { name: role, role: StoredRole { permissions, grant, revoke } }
+    } else if permissions.is_empty() {
+        AuthCommand::UpdateRole { name: role, grant, revoke }
+    } else {
+        return Err(AuthRequestError::Request("Role JSON contains both permissions and grant/revoke"));
+    };
+    match propose(api, command).await? {
+        AuthChange::Role { name, role, created } => {
+            let status = if created { StatusCode::CREATED } else { StatusCode::OK };
+            Ok(json(status, render::role_line(&name, &role)))
+        }
+        AuthChange::User { .. } | AuthChange::Done => Err(AuthRequestError::Server),
+    }
+}

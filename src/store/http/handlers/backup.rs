@@ -1,0 +1,202 @@
+//! Backup endpoints. `GET /muster/v1/backup` streams a backup; requests below `/muster/v1/restore/ID` upload one in
+//! chunks and commit it. Each restore request can be retried on any node.
+
+use futures_util::stream;
+use warp::Reply;
+use warp::http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use warp::http::{HeaderMap, Method, StatusCode};
+use warp::reply::Response;
+
+use crate::format::{MIN_VERSION, Version};
+use crate::keyspace::backup::{Digest, MAX_FRAME_BYTES};
+use crate::keyspace::{CommandError, KeyError, RestoreError, RestoreStep};
+use crate::store::StoreError;
+use crate::store::backup::live::{BackupAborted, LiveBackupError};
+use crate::store::http::body::BodyStream;
+use crate::store::http::go_compat::form::{FormField, RequestForm};
+use crate::store::http::head::RequestHead;
+use crate::store::http::response::{cluster_header, json, message, method_not_allowed, not_found};
+use crate::store::http::{HandlerContext, authorization, body};
+
+/// Handles a backup or restore request. Requires root, because these read or replace all data.
+pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
+    let RequestHead { method, path, query, headers, .. } = head;
+    let Ok(path) = std::str::from_utf8(path) else { return not_found() };
+    if let Err(denied) = authorization::require_root(api, head).await {
+        return denied;
+    }
+    let parts: Vec<&str> = path.split('/').skip(1).collect();
+    let step = match parts.as_slice() {
+        ["backup"] if *method == Method::GET => return stream_backup(api).await,
+        ["backup"] => return method_not_allowed("GET"),
+        ["restore", id] => begin_or_abort(method, id, query),
+        ["restore", id, "commit"] => commit(method, id, query),
+        ["restore", id, number] => chunk(api, method, id, number, headers, body).await,
+        _ => return not_found(),
+    };
+    match step {
+        Ok(step) => apply_step(api, step).await,
+        Err(answer) => *answer,
+    }
+}
+
+/// A restore step, or the response to an invalid request.
+type ParsedRestoreStep = Result<RestoreStep, Box<Response>>;
+
+async fn stream_backup(api: &HandlerContext) -> Response {
+    let copy = match api.store.start_backup().await {
+        Ok(copy) => copy,
+        Err(error @ LiveBackupError::Busy) => return error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
+        Err(LiveBackupError::Store(error)) => return store_error(&error),
+    };
+    let index = copy.index();
+    let stop = api.stop.clone();
+    // End an aborted stream with an error, so that the client does not take it for complete.
+    let pieces = stream::unfold(Some((copy.write(), stop)), |state| async move {
+        let (mut pieces, stop) = state?;
+        let next = stop.run_until_cancelled(pieces.next()).await.unwrap_or(Some(Err(BackupAborted)))?;
+        let state = next.is_ok().then_some((pieces, stop));
+        Some((next, state))
+    });
+    let mut response = warp::reply::stream(pieces).into_response();
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    headers.insert(HeaderName::from_static("x-etcd-index"), index.into());
+    cluster_header(headers, api.store.node().identity().cluster);
+    response
+}
+
+fn begin_or_abort(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
+    let id = parse_restore_id(id)?;
+    match *method {
+        Method::POST => {
+            let form =
+                RequestForm::parse(None, query).map_err(|_| bad_request("the query cannot be read"))?;
+            let version = form
+                .get(FormField::VERSION)
+                .map(|text| std::str::from_utf8(text).ok().and_then(Version::parse));
+            let version = version
+                .unwrap_or(Some(MIN_VERSION))
+                .ok_or_else(|| bad_request("version must be like 0.1"))?;
+            Ok(RestoreStep::Begin { id, version })
+        }
+        Method::DELETE => Ok(RestoreStep::Abort { id }),
+        _ => Err(Box::new(method_not_allowed("POST,DELETE"))),
+    }
+}
+
+async fn chunk(
+    api: &HandlerContext,
+    method: &Method,
+    id: &str,
+    number: &str,
+    headers: &HeaderMap,
+    body: impl BodyStream,
+) -> ParsedRestoreStep {
+    let (id, number) = (parse_restore_id(id)?, decimal(Some(number), "the number of the chunk")?);
+    if *method != Method::PUT {
+        return Err(Box::new(method_not_allowed("PUT")));
+    }
+    let read = body::read_limited(body, MAX_FRAME_BYTES, headers, api.store.limits()).await;
+    let records = read.map_err(|broken| {
+        let (status, words) = broken.status();
+        Box::new(error_response(status, &words.unwrap_or("the chunk is too large or broke off")))
+    })?;
+    let records = records.bytes.into();
+    Ok(RestoreStep::Chunk { id, number, records })
+}
+
+fn commit(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
+    let id = parse_restore_id(id)?;
+    if *method != Method::POST {
+        return Err(Box::new(method_not_allowed("POST")));
+    }
+    let form = RequestForm::parse(None, query).map_err(|_| bad_request("the query cannot be read"))?;
+    let field = |field| form.get(field).and_then(|value| std::str::from_utf8(value).ok());
+    let chunks = decimal(field(FormField::CHUNKS), "chunks")?;
+    let chain = field(FormField::CHAIN).and_then(digest);
+    let chain = chain.ok_or_else(|| bad_request("chain must be 64 hexadecimal digits"))?;
+    Ok(RestoreStep::Commit { id, chunks, chain })
+}
+
+async fn apply_step(api: &HandlerContext, step: RestoreStep) -> Response {
+    match api.store.restore(step).await {
+        Ok(index) => json(StatusCode::OK, format!("{{\"index\":{index}}}\n").into()),
+        Err(error) => store_error(&error),
+    }
+}
+
+fn store_error(error: &StoreError) -> Response {
+    let status = match error {
+        StoreError::Refused(CommandError { error: KeyError::Restore(error), .. }) => match error {
+            RestoreError::Abandoned
+            | RestoreError::OutOfOrder { .. }
+            | RestoreError::ClusterVersionTooLow { .. } => StatusCode::CONFLICT,
+            RestoreError::Damaged { .. } => StatusCode::BAD_REQUEST,
+            RestoreError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        },
+        StoreError::Refused(_) => StatusCode::BAD_REQUEST,
+        StoreError::FailedPrecondition(_) => StatusCode::CONFLICT,
+        StoreError::TimedOut
+        | StoreError::NoLeader
+        | StoreError::Busy
+        | StoreError::TooManyWatches(_)
+        | StoreError::Stopping => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    error_response(status, error)
+}
+
+/// Parses a 64-bit id in hexadecimal.
+fn parse_restore_id(text: &str) -> Result<u64, Box<Response>> {
+    u64::from_str_radix(text, 16)
+        .map_err(|_| bad_request("a restore is named by up to 16 hexadecimal digits"))
+}
+
+fn decimal(text: Option<&str>, what: &str) -> Result<u64, Box<Response>> {
+    text.and_then(|text| text.parse().ok())
+        .ok_or_else(|| bad_request(&format!("{what} must be a decimal number")))
+}
+
+/// Parses 64 hexadecimal digits.
+fn digest(text: &str) -> Option<Digest> {
+    let mut digest = Digest::default();
+    if text.len() != 2 * digest.len() || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    for (byte, at) in digest.iter_mut().zip((0..).step_by(2)) {
+        *byte = u8::from_str_radix(&text[at..at + 2], 16).ok()?;
+    }
+    Some(digest)
+}
+
+fn bad_request(why: &str) -> Box<Response> {
+    Box::new(error_response(StatusCode::BAD_REQUEST, &why))
+}
+
+fn error_response(status: StatusCode, why: &dyn std::fmt::Display) -> Response {
+    message(status, why.to_string().as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn digests_are_read_from_hexadecimal_and_from_nothing_else() {
+        let text = "00ff".repeat(16);
+        assert_eq!(digest(&text).map(|d| (d[0], d[1], d[31])), Some((0, 0xff, 0xff)));
+        for wrong in ["", "00", &"+f".repeat(32), &"é".repeat(32)] {
+            assert_eq!(digest(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_commit_says_how_much_must_be_there() {
+        let chain = "ab".repeat(32);
+        let step = commit(&Method::POST, "ff", &format!("chunks=3&chain={chain}")).unwrap();
+        assert_eq!(step, RestoreStep::Commit { id: 255, chunks: 3, chain: [0xab; 32] });
+        for query in ["chunks=3", "chain=ab", "chunks=-1&chain=ab", "chunks=%zz"] {
+            assert!(commit(&Method::POST, "ff", query).is_err(), "{query}");
+        }
+    }
+}

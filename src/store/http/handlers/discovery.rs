@@ -1,0 +1,105 @@
+//! Discovery service. `GET /new?size=N` creates a registry and returns its URL, like discovery.etcd.io. The rest of the
+//! protocol uses the ordinary keys API.
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use futures_util::stream;
+use warp::http::header::HOST;
+use warp::http::{Method, StatusCode};
+use warp::reply::Response;
+
+use super::keys;
+use crate::store::http::HandlerContext;
+use crate::store::http::body::BodyStream;
+use crate::store::http::go_compat::form::{FormField, RequestForm};
+use crate::store::http::head::RequestHead;
+use crate::store::http::response::{method_not_allowed, with_content_type};
+
+/// Parent directory of all registries, as in etcd's documentation.
+const REGISTRY_DIR: &str = "/_etcd/registry";
+
+const DEFAULT_CLUSTER_SIZE: u64 = 3;
+
+/// More voters would only slow down writes.
+const MAX_CLUSTER_SIZE: u64 = 50;
+
+/// Serves `/new`.
+pub async fn new_registry(api: &HandlerContext, head: RequestHead<'_>) -> Response {
+    let RequestHead { method, query, headers, origin, .. } = head;
+    if !matches!(*method, Method::GET | Method::PUT) {
+        return method_not_allowed("GET,PUT");
+    }
+    let refused = |text: String| with_content_type(StatusCode::BAD_REQUEST, TEXT_CONTENT_TYPE, text.into());
+    let size = match size(query) {
+        Ok(size) => size,
+        Err(text) => return refused(text),
+    };
+    let Some(host) = headers.get(HOST).and_then(|host| host.to_str().ok()).filter(|host| !host.is_empty())
+    else {
+        return refused("the request has no Host header, so the registry's URL is not known\n".into());
+    };
+    let Some(token) = token() else {
+        let text = Bytes::from_static(b"this machine has no random numbers at hand\n");
+        return with_content_type(StatusCode::INTERNAL_SERVER_ERROR, TEXT_CONTENT_TYPE, text);
+    };
+    let key = format!("{REGISTRY_DIR}/{token}/_config/size");
+    let parameters = format!("prevExist=false&value={size}");
+    // Go through the keys handler, so that the caller's permissions apply.
+    let put = RequestHead { method: &Method::PUT, path: key.as_bytes(), query: &parameters, headers, origin };
+    let made = keys::handle(api, put, no_body()).await;
+    if made.status() != StatusCode::CREATED {
+        return made;
+    }
+    tracing::info!(token, size, "prepared a registry for discovery");
+    let scheme = if origin.uses_tls { "https" } else { "http" };
+    let url = format!("{scheme}://{host}/v2/keys{REGISTRY_DIR}/{token}");
+    with_content_type(StatusCode::OK, TEXT_CONTENT_TYPE, url.into())
+}
+
+const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
+
+fn no_body() -> impl BodyStream {
+    stream::empty::<Result<Bytes, Infallible>>()
+}
+
+/// Parses the requested cluster size.
+fn size(query: &str) -> Result<u64, String> {
+    let wrong = || {
+        format!(
+            "size must be a number from 1 to {MAX_CLUSTER_SIZE}, as in /new?size={DEFAULT_CLUSTER_SIZE}\n"
+        )
+    };
+    let form = RequestForm::parse(None, query).map_err(|_| wrong())?;
+    let Some(text) = form.get(FormField::SIZE) else { return Ok(DEFAULT_CLUSTER_SIZE) };
+    let digits = std::str::from_utf8(text).ok().filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
+    let size = digits.and_then(|text| text.parse().ok());
+    size.filter(|size| (1..=MAX_CLUSTER_SIZE).contains(size)).ok_or_else(wrong)
+}
+
+/// Returns 32 random hex digits, which make the registry URL unguessable.
+fn token() -> Option<String> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).ok()?;
+    Some(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_size_is_a_small_number() {
+        assert_eq!(size(""), Ok(3));
+        assert_eq!(size("size=5&x=y"), Ok(5));
+        for bad in ["size=0", "size=", "size=51", "size=-1", "size=+1", "size=a", "size=%zz", "size=1.5"] {
+            assert!(size(bad).is_err_and(|text| text.contains("1 to 50")), "{bad} was taken");
+        }
+    }
+
+    #[test]
+    fn tokens_are_long_and_differ() {
+        let (one, other) = (token().unwrap(), token().unwrap());
+        assert!(one.len() == 32 && one.bytes().all(|b| b.is_ascii_hexdigit()) && one != other);
+    }
+}

@@ -1,0 +1,162 @@
+//! Status endpoints: machines, statistics, version and health.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use warp::http::StatusCode;
+use warp::reply::Response;
+
+use crate::keyspace::OperationCount;
+use crate::raft::FollowerLatency;
+use crate::store::http::response::{json, with_content_type};
+use crate::store::{Consistency, Store};
+
+/// The etcd release whose v2 API Muster implements. `/version` reports it, because clients choose their behavior by it.
+pub const ETCD_SERVER: &str = "3.4.23";
+const ETCD_CLUSTER: &str = "3.4.0";
+
+/// Version in etcd's "enabled capabilities" log line.
+pub const ETCD_CAPABILITIES: &str = "3.4";
+
+/// How long `/health` waits for the quorum.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// `GET /v2/machines`.
+pub async fn machines(store: &Store) -> Response {
+    store.catch_up().await;
+    let mut urls: Vec<String> = store.members().into_iter().flat_map(|member| member.client_urls).collect();
+    urls.sort();
+    with_content_type(StatusCode::OK, "text/plain; charset=utf-8", urls.join(", ").into())
+}
+
+/// `GET /v2/stats/self`.
+pub fn stats(store: &Store) -> Response {
+    #[derive(Serialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Page {
+        name: String,
+        id: String,
+        state: &'static str,
+        start_time: String,
+        leader_info: LeaderInfo,
+        recv_append_request_cnt: u64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        recv_pkg_rate: Option<f64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        recv_bandwidth_rate: Option<f64>,
+        send_append_request_cnt: u64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        send_pkg_rate: Option<f64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        send_bandwidth_rate: Option<f64>,
+    }
+    #[derive(Serialize)]
+    #[serde(rename_all = "camelCase")]
+    struct LeaderInfo {
+        leader: String,
+        uptime: String,
+        start_time: String,
+    }
+    let node = store.node();
+    let (started, _) = store.started();
+    let (leading_since, uptime) = node.statistics().leading_since();
+    let (sent, received) = node.statistics().counts();
+    let [sending, receiving] = node.statistics().rates();
+    let page = Page {
+        name: store.name().into(),
+        id: format!("{:x}", node.identity().member),
+        state: if node.is_leader() { "StateLeader" } else { "StateFollower" },
+        start_time: started.to_string(),
+        leader_info: LeaderInfo {
+            leader: node.leader().map_or_else(String::new, |id| format!("{id:x}")),
+            uptime: format!("{:.9}s", uptime.as_secs_f64()),
+            start_time: leading_since.to_string(),
+        },
+        recv_append_request_cnt: received,
+        recv_pkg_rate: receiving.map(|(messages, _)| messages),
+        recv_bandwidth_rate: receiving.map(|(_, bytes)| bytes),
+        send_append_request_cnt: sent,
+        send_pkg_rate: sending.map(|(messages, _)| messages),
+        send_bandwidth_rate: sending.map(|(_, bytes)| bytes),
+    };
+    json(StatusCode::OK, to_json(&page))
+}
+
+/// Serves `GET /v2/stats/leader`: follower latencies in milliseconds. Fails on a follower.
+pub fn leader_stats(store: &Store) -> Response {
+    #[derive(Serialize)]
+    struct Page {
+        leader: String,
+        followers: BTreeMap<String, FollowerStats>,
+    }
+    #[derive(Serialize)]
+    struct FollowerStats {
+        latency: LatencyMillis,
+        counts: FollowerCounts,
+    }
+    #[derive(Serialize)]
+    #[serde(rename_all = "camelCase")]
+    struct LatencyMillis {
+        current: f64,
+        average: f64,
+        standard_deviation: f64,
+        minimum: f64,
+        maximum: f64,
+    }
+    #[derive(Serialize)]
+    struct FollowerCounts {
+        fail: u64,
+        success: u64,
+    }
+    let node = store.node();
+    if !node.is_leader() {
+        return json(StatusCode::FORBIDDEN, Bytes::from_static(b"{\"message\":\"not current leader\"}"));
+    }
+    let members = node.members();
+    let followers = node.statistics().followers().into_iter().filter(|(id, _)| members.contains_key(id));
+    let follower = |(id, latency): (u64, FollowerLatency)| {
+        let FollowerLatency { current, average, minimum, maximum, fail, success, .. } = latency;
+        let standard_deviation = latency.standard_deviation();
+        let latency = LatencyMillis { current, average, standard_deviation, minimum, maximum };
+        (format!("{id:x}"), FollowerStats { latency, counts: FollowerCounts { fail, success } })
+    };
+    let leader = format!("{:x}", node.identity().member);
+    json(StatusCode::OK, to_json(&Page { leader, followers: followers.map(follower).collect() }))
+}
+
+/// `GET /version`.
+pub fn version() -> Response {
+    let body = format!("{{\"etcdserver\":\"{ETCD_SERVER}\",\"etcdcluster\":\"{ETCD_CLUSTER}\"}}");
+    json(StatusCode::OK, body.into())
+}
+
+/// Serves `GET /health`. A node is healthy if a linearizable read succeeds, it has published its attributes, and no
+/// supervised task has panicked.
+pub async fn health(store: &Store) -> Response {
+    let node = store.node();
+    let read = tokio::time::timeout(
+        node.timeouts().extend(HEALTH_TIMEOUT),
+        store.wait_for(Consistency::Linearizable),
+    );
+    let is_healthy =
+        matches!(read.await, Ok(Ok(()))) && store.is_published() && !node.state().panic_signal().is_raised();
+    store.metrics().health.count(is_healthy);
+    if !is_healthy {
+        let body = Bytes::from_static(b"{\"health\":\"false\"}\n");
+        return with_content_type(StatusCode::SERVICE_UNAVAILABLE, "text/plain; charset=utf-8", body);
+    }
+    // etcd's health check reads the root key.
+    store.count_gets(OperationCount { success: 1, fail: 0 });
+    with_content_type(
+        StatusCode::OK,
+        "text/plain; charset=utf-8",
+        Bytes::from_static(b"{\"health\":\"true\"}"),
+    )
+}
+
+fn to_json(page: &impl Serialize) -> Bytes {
+    // Serializing structs of strings and numbers cannot fail.
+    serde_json::to_vec(page).unwrap_or_default().into()
+}

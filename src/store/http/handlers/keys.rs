@@ -1,0 +1,272 @@
+//! Handler for `/v2/keys`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use warp::http::{Method, StatusCode};
+use warp::reply::Response;
+
+use super::params::KeyRequestParams;
+use super::{legacy_machines, watch};
+use crate::keyspace::{
+    Command, CompareCondition, EventAction, IN_ORDER_DIGITS, Key, KeyspaceEvent, WriteContent,
+};
+use crate::store::http::audit::PendingAuditEntry;
+use crate::store::http::authorization::Authorization;
+use crate::store::http::body::BodyStream;
+use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
+use crate::store::http::go_compat::form::{RequestForm, has_form_body};
+use crate::store::http::head::RequestHead;
+use crate::store::http::response;
+use crate::store::http::response::{IndexHeaders, KeysApiError, method_not_allowed};
+use crate::store::http::{HandlerContext, audit, authorization, body};
+use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, StoreError};
+
+/// Twice the length that fits in etcd's request line.
+const MAX_KEY_BYTES: usize = 8 << 10;
+
+/// Write responses whose values are smaller than this are encoded at once.
+const SMALL_VALUE_BYTES: usize = 8 << 10;
+
+/// The greatest depth that fits in etcd's request line.
+const MAX_KEY_COMPONENTS: usize = 2048;
+
+pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
+    let RequestHead { method, path, query, headers, .. } = head;
+    if !matches!(*method, Method::HEAD | Method::GET | Method::PUT | Method::POST | Method::DELETE) {
+        return method_not_allowed("HEAD,GET,PUT,POST,DELETE");
+    }
+    let cluster = api.store.node().identity().cluster;
+    let done = async {
+        let limits = api.store.limits();
+        let (form, checked) = has_form_body(method, headers);
+        let mut early = None;
+        let body = match form {
+            true => {
+                // Authorize late, as etcd does, but before a large body takes shared memory.
+                let early = &mut early;
+                let admit = move || -> BoxFuture<'_, _> {
+                    Box::pin(async move {
+                        *early = Some(authorization::authorize_early(api, head).await?);
+                        Ok(())
+                    })
+                };
+                Some(body::read_authorized(body, headers, limits, admit).await?)
+            }
+            false => None,
+        };
+        checked?;
+        let form = RequestForm::parse(body.as_ref().map(|body| body.bytes.as_slice()), query)?;
+        let params = KeyRequestParams::parse(&form, method)?;
+        drop(form);
+        drop(body);
+        // A canonical path has no `.` or `..` components, so this cannot fail.
+        let key = Key::parse(path).ok_or_else(|| KeysApiError::request(209, "invalid key"))?;
+        let write_wanted = !matches!(*method, Method::GET | Method::HEAD);
+        let pass = match early {
+            Some(early) => early.complete(params.recursive).await?,
+            None => authorization::authorize_key(api, head, params.recursive, write_wanted).await?,
+        };
+        check_size(&key, *method == Method::POST)?;
+        match *method {
+            _ if legacy_machines::handles(&key) => {
+                Box::pin(legacy_machines::handle(api, method, &key, &params)).await
+            }
+            Method::GET if params.wait && params.quorum != Some(true) => {
+                watch::handle(api, key, &params, pass)
+            }
+            Method::GET | Method::HEAD => get(api, &key, &params, pass).await,
+            _ => write(api, head, key, params, &pass).await,
+        }
+    };
+    match done.await {
+        Ok(response) => response,
+        Err(error) => {
+            if error.is_denied() {
+                Box::pin(audit::log_denied(api, head)).await;
+            }
+            error_response(api, error, cluster).await
+        }
+    }
+}
+
+/// Builds an error response. A large one waits for a permit and becomes a "busy" error on timeout.
+async fn error_response(api: &HandlerContext, error: KeysApiError, cluster: u64) -> Response {
+    let (outline, key) = error.lazy_json();
+    let body = match key {
+        Some(key) => api.store.response_content(key, outline).await,
+        None => Some(ResponseContent::Small(outline.into_bytes())),
+    };
+    if error.is_busy() || body.is_none() {
+        api.store.metrics().http.busy.inc();
+    }
+    match body {
+        Some(ResponseContent::Small(json)) => error.response(cluster, json.into()),
+        Some(ResponseContent::Large(large)) => {
+            with_deferred_body(error.response(cluster, Bytes::new()), large)
+        }
+        None => {
+            let busy = KeysApiError::busy();
+            busy.response(cluster, busy.lazy_json().0.into_bytes().into())
+        }
+    }
+}
+
+fn with_deferred_body(mut response: Response, large: Box<LargeResponse>) -> Response {
+    response.extensions_mut().insert(DeferredBodySlot::new(DeferredBody::Large(large)));
+    response
+}
+
+fn with_body(status: StatusCode, body: ResponseContent, cluster: u64, indexes: IndexHeaders) -> Response {
+    match body {
+        ResponseContent::Small(json) => response::keys(status, json.into(), cluster, indexes),
+        ResponseContent::Large(large) => {
+            with_deferred_body(response::keys(status, Bytes::new(), cluster, indexes), large)
+        }
+    }
+}
+
+async fn get(
+    api: &HandlerContext,
+    key: &Key,
+    params: &KeyRequestParams,
+    mut pass: Authorization,
+) -> Result<Response, KeysApiError> {
+    let consistency = match params.quorum {
+        Some(false) => Consistency::Local,
+        None | Some(true) => Consistency::Linearizable,
+    };
+    api.store.wait_for(consistency).await?;
+    // The read barrier may have applied newer users and roles.
+    pass.recheck_if_changed().await?;
+    let found = api.store.get(key, params.recursive, Consistency::Local).await;
+    // The read may have waited for a permit.
+    pass.recheck_if_changed().await?;
+    let found = found?;
+    let indexes = IndexHeaders { etcd: found.index, raft: found.raft_index, term: found.raft_term };
+    Ok(with_body(StatusCode::OK, found.body, api.store.node().identity().cluster, indexes))
+}
+
+/// Limits a key's length and depth. Each ancestor stores its full path, so memory grows with their product. If
+/// `in_order`, the limits apply to the child that will be created.
+pub(in crate::store::http) fn check_size(key: &Key, in_order: bool) -> Result<(), KeysApiError> {
+    let bytes = key.as_bytes();
+    let (more_bytes, more_components) = if in_order { (1 + IN_ORDER_DIGITS, 1) } else { (0, 0) };
+    if bytes.len() + more_bytes > MAX_KEY_BYTES {
+        return Err(KeysApiError::request(209, format!("the key has more than {MAX_KEY_BYTES} bytes")));
+    }
+    if bytes.iter().filter(|byte| **byte == b'/').count() + more_components > MAX_KEY_COMPONENTS {
+        return Err(KeysApiError::request(
+            209,
+            format!("the key has more than {MAX_KEY_COMPONENTS} components"),
+        ));
+    }
+    Ok(())
+}
+
+pub(super) struct KeyWriteResult {
+    pub event: Arc<KeyspaceEvent>,
+    /// Store index after the write.
+    pub index: u64,
+    raft_index: u64,
+    raft_term: u64,
+}
+
+impl KeyWriteResult {
+    /// Returns 201 for a new key, otherwise 200.
+    pub fn status(&self) -> StatusCode {
+        let event = &self.event;
+        let created =
+            event.action == EventAction::Create || event.action == EventAction::Set && event.prev.is_none();
+        if created { StatusCode::CREATED } else { StatusCode::OK }
+    }
+}
+
+/// Proposes a key write and audits it if required.
+pub(super) async fn propose_write(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
+    command: Command,
+    pass: &Authorization,
+) -> Result<KeyWriteResult, KeysApiError> {
+    let trail = if pass.is_auth_enabled() {
+        Box::pin(PendingAuditEntry::for_key_write(api, head, &command)).await?
+    } else {
+        None
+    };
+    let done = api.store.propose(command).await;
+    if let Some(trail) = trail {
+        trail.end(&done);
+    }
+    let ProposalResult { event, index, raft_index, raft_term, .. } = done?;
+    let Some(event) = event else { return Err(StoreError::Stopping.into()) };
+    Ok(KeyWriteResult { event, index, raft_index, raft_term })
+}
+
+async fn write(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
+    key: Key,
+    params: KeyRequestParams,
+    pass: &Authorization,
+) -> Result<Response, KeysApiError> {
+    let brief = params.no_value;
+    let made = propose_write(api, head, command(head.method, key, params), pass).await?;
+    let (status, event) = (made.status(), &made.event);
+    let body = if brief && !event.action.removes() {
+        ResponseContent::Small(format!("{{\"action\":\"{}\"}}\n", event.action.as_str()).into_bytes())
+    } else if event.value_bytes() < SMALL_VALUE_BYTES {
+        ResponseContent::Small(event.encoded())
+    } else {
+        // The write is applied, so report a timeout: "busy" would claim that it was not.
+        api.store.response_content(event.key(), event.lazy_json()).await.ok_or(StoreError::TimedOut)?
+    };
+    let indexes = IndexHeaders { etcd: made.index, raft: made.raft_index, term: made.raft_term };
+    Ok(with_body(status, body, api.store.node().identity().cluster, indexes))
+}
+
+/// Maps a PUT, POST or DELETE to a command, with etcd's precedence of parameters.
+pub(in crate::store::http) fn command(method: &Method, key: Key, params: KeyRequestParams) -> Command {
+    let KeyRequestParams { value, dir, ttl, prev_exist, prev_value, prev_index, refresh, recursive, .. } =
+        params;
+    let compare =
+        CompareCondition { value: prev_value.map(Into::into), index: (prev_index > 0).then_some(prev_index) };
+    let compares = compare.value.is_some() || compare.index.is_some();
+    let content = WriteContent { value: value.into(), ttl, refresh };
+    match *method {
+        Method::DELETE if compares => Command::CompareAndDelete { key, compare },
+        Method::DELETE => Command::Delete { key, dir, recursive },
+        Method::POST => Command::CreateInOrder { dir_key: key, dir, content },
+        _ => match prev_exist {
+            Some(false) => Command::Create { key, dir, content },
+            Some(true) if !compares => Command::Update { key, content },
+            _ if compares => Command::CompareAndSwap { key, compare, content },
+            _ => Command::Set { key, dir, content },
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(method: Method, query: &str) -> Command {
+        let params = KeyRequestParams::parse(&RequestForm::parse(None, query).unwrap(), &method).unwrap();
+        command(&method, Key::parse(b"/k").unwrap(), params)
+    }
+
+    #[test]
+    fn requests_become_etcds_operations() {
+        use Command::*;
+        assert!(matches!(of(Method::PUT, "value=x"), Set { dir: false, .. }));
+        assert!(matches!(of(Method::PUT, "prevExist=true"), Update { .. }));
+        assert!(matches!(of(Method::PUT, "prevExist=true&prevIndex=1"), CompareAndSwap { .. }));
+        assert!(matches!(of(Method::PUT, "prevExist=false&prevIndex=1"), Create { .. }));
+        assert!(matches!(of(Method::PUT, "prevValue=x"), CompareAndSwap { .. }));
+        assert!(matches!(of(Method::PUT, "prevIndex=0"), Set { .. }));
+        assert!(matches!(of(Method::POST, "prevExist=true"), CreateInOrder { .. }));
+        assert!(matches!(of(Method::DELETE, "recursive=true"), Delete { recursive: true, .. }));
+        assert!(matches!(of(Method::DELETE, "prevIndex=1&dir=true"), CompareAndDelete { .. }));
+    }
+}

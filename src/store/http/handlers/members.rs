@@ -1,0 +1,372 @@
+//! Handlers for `/v2/members`, which validate in etcd's order, and for the member endpoints below `/muster/v1`.
+
+use bytes::Bytes;
+use serde::Serialize;
+use warp::http::{HeaderMap, Method, StatusCode, header};
+use warp::reply::Response;
+
+use crate::format::{MIN_VERSION, max_supported_version};
+use crate::keyspace::{KeyError, MAX_PEER_URLS_BYTES, MemberError};
+use crate::store::http::body;
+use crate::store::http::body::BodyStream;
+use crate::store::http::go_compat::form::{FormField, RequestForm};
+use crate::store::http::go_compat::json::GoJsonValue;
+use crate::store::http::go_compat::url;
+use crate::store::http::head::RequestHead;
+use crate::store::http::response::{
+    cluster_header, json, message, method_not_allowed, not_found, text_error,
+};
+use crate::store::{MemberInfo, Store, StoreError};
+
+/// Go type of the request body, as quoted in etcd's error messages.
+const GO_TYPE: &str = "struct { PeerURLs []string \"json:\\\"peerURLs\\\"\" }";
+
+/// Twice the limit on all peer URLs. The parsed JSON can use about thirty times as much memory.
+const MAX_REQUEST_BYTES: usize = 2 * MAX_PEER_URLS_BYTES;
+
+/// HTTP status and error message.
+pub(in crate::store::http) struct MemberRequestError(StatusCode, String);
+
+type MemberResult = Result<Response, MemberRequestError>;
+
+/// Body of a request to add or update a member.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::store::http) struct MemberInput {
+    peer_urls: Vec<String>,
+    replica: bool,
+}
+
+/// Handles requests below `/v2/members`.
+pub async fn handle(store: &Store, head: RequestHead<'_>, body: impl BodyStream) -> Response {
+    let RequestHead { method, path: rest, query, headers, .. } = head;
+    let rest = rest.strip_prefix(b"/").unwrap_or(rest);
+    let outcome = match *method {
+        Method::GET => list(store, rest).await,
+        Method::POST => add(store, headers, body).await,
+        Method::PUT | Method::DELETE if rest.is_empty() => {
+            let response = text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            return with_cluster_id(store, response);
+        }
+        Method::PUT => update(store, rest, headers, body).await,
+        Method::DELETE => remove(store, rest, query).await,
+        _ => return method_not_allowed("GET,POST,DELETE,PUT"),
+    };
+    with_cluster_id(store, outcome.unwrap_or_else(MemberRequestError::into_response))
+}
+
+/// Handles member, leader and version requests below `/muster/v1`.
+pub async fn handle_muster(store: &Store, head: RequestHead<'_>) -> Response {
+    let RequestHead { method, path: rest, query, .. } = head;
+    let parts: Vec<&[u8]> = rest.split(|byte| *byte == b'/').skip(1).collect();
+    let outcome = match (method, parts.as_slice()) {
+        (&Method::GET, [b"members"]) => member_statuses(store).await,
+        (&Method::GET, [b"version"]) => Ok(version(store)),
+        (_, [b"members"] | [b"version"]) => return method_not_allowed("GET"),
+        (&Method::POST, [b"members", id, b"promote"]) => promote(store, id).await,
+        (&Method::POST, [b"leader"]) => move_leader(store, query).await,
+        (_, [b"members", _, b"promote"] | [b"leader"]) => return method_not_allowed("POST"),
+        _ => return not_found(),
+    };
+    with_cluster_id(store, outcome.unwrap_or_else(MemberRequestError::into_response))
+}
+
+async fn list(store: &Store, rest: &[u8]) -> MemberResult {
+    #[derive(Serialize)]
+    struct Page {
+        members: Vec<MemberInfo>,
+    }
+    match rest {
+        b"" => {
+            store.catch_up().await;
+            Ok(json_line(StatusCode::OK, &Page { members: non_empty(store.members())? }))
+        }
+        b"leader" => {
+            let leader = store.node().acting_leader().map(|id| format!("{id:x}"));
+            let member = store.members().into_iter().find(|member| Some(&member.id) == leader.as_ref());
+            let nobody = || MemberRequestError(StatusCode::SERVICE_UNAVAILABLE, "During election".into());
+            Ok(json_line(StatusCode::OK, &member.ok_or_else(nobody)?))
+        }
+        // As in etcd, a GET of a valid member id also returns 404.
+        _ => Err(MemberRequestError(StatusCode::NOT_FOUND, "Not found".into())),
+    }
+}
+
+/// A new node knows no members until it has applied the first log entry. etcdctl would call an empty list healthy.
+fn non_empty<T>(members: Vec<T>) -> Result<Vec<T>, MemberRequestError> {
+    if members.is_empty() {
+        let reason = "this node is starting and does not know the members yet";
+        return Err(MemberRequestError(StatusCode::SERVICE_UNAVAILABLE, reason.into()));
+    }
+    Ok(members)
+}
+
+async fn add(store: &Store, headers: &HeaderMap, body: impl BodyStream) -> MemberResult {
+    let wish = read_input(store, headers, body).await?;
+    let member = store.add_member(wish.peer_urls, wish.replica).await;
+    let member = member.map_err(|error| request_error(error, ""))?;
+    Ok(json_line(StatusCode::CREATED, &member))
+}
+
+async fn update(store: &Store, rest: &[u8], headers: &HeaderMap, body: impl BodyStream) -> MemberResult {
+    let id = member_id(rest)?;
+    let wish = read_input(store, headers, body).await?;
+    match store.update_member(id, wish.peer_urls).await {
+        Ok(()) => Ok(no_content()),
+        // etcd has no specific error for a removed member here.
+        Err(error) if is_removed(&error) => Err(server_error()),
+        Err(error) => Err(request_error(error, &format!("{id:x}"))),
+    }
+}
+
+async fn remove(store: &Store, rest: &[u8], query: &str) -> MemberResult {
+    let id = member_id(rest)?;
+    let force = parameter(query, FormField::FORCE);
+    match store.remove_member(id, force.as_deref() == Some("true")).await {
+        Ok(()) => Ok(no_content()),
+        // Clients that send `force` get the reason; others get etcd's generic error.
+        Err(StoreError::FailedPrecondition(why)) if force.is_some() => {
+            Err(MemberRequestError(StatusCode::CONFLICT, why))
+        }
+        Err(error) => Err(request_error(error, &format!("{id:x}"))),
+    }
+}
+
+async fn member_statuses(store: &Store) -> MemberResult {
+    let mut statuses = store.member_statuses().await;
+    statuses.members = non_empty(statuses.members)?;
+    Ok(json_line(StatusCode::OK, &statuses))
+}
+
+/// Reports this node's release and supported versions, and the cluster version.
+fn version(store: &Store) -> Response {
+    #[derive(Serialize)]
+    struct Page {
+        release: &'static str,
+        version: String,
+        lowest: String,
+        cluster: String,
+        /// Field of the simulated next version, for upgrade tests.
+        #[cfg(debug_assertions)]
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        remarks: Vec<String>,
+    }
+    let page = Page {
+        release: env!("CARGO_PKG_VERSION"),
+        version: max_supported_version().to_string(),
+        lowest: MIN_VERSION.to_string(),
+        cluster: store.node().state().cluster_version().current().to_string(),
+        #[cfg(debug_assertions)]
+        remarks: {
+            let replica = store.node().state().read();
+            let said = |id: &u64| {
+                replica.keyspace.members().get(*id).and_then(|attributes| attributes.remark.clone())
+            };
+            replica.keyspace.member_list().members().keys().filter_map(said).collect()
+        },
+    };
+    json_line(StatusCode::OK, &page)
+}
+
+async fn promote(store: &Store, id: &[u8]) -> MemberResult {
+    let id = member_id(id)?;
+    match store.promote_member(id).await {
+        Ok(()) => Ok(no_content()),
+        Err(error) => Err(request_error(error, &format!("{id:x}"))),
+    }
+}
+
+async fn move_leader(store: &Store, query: &str) -> MemberResult {
+    let to = parameter(query, FormField::TO).map(|text| member_id(text.as_bytes())).transpose()?;
+    match store.move_leader(to).await {
+        Ok(member) => Ok(json_line(StatusCode::OK, &member)),
+        Err(StoreError::FailedPrecondition(why)) => Err(MemberRequestError(StatusCode::CONFLICT, why)),
+        Err(error) => Err(request_error(error, &format!("{:x}", to.unwrap_or_default()))),
+    }
+}
+
+/// Returns a query parameter; `None` if it is missing or the query is malformed.
+fn parameter(query: &str, field: FormField) -> Option<String> {
+    let form = RequestForm::parse(None, query).ok()?;
+    form.get(field).map(|value| String::from_utf8_lossy(value).into_owned())
+}
+
+/// Parses a hexadecimal member id.
+pub(in crate::store::http) fn member_id(text: &[u8]) -> Result<u64, MemberRequestError> {
+    let shown = String::from_utf8_lossy(text);
+    let digits = !text.is_empty() && text.iter().all(u8::is_ascii_hexdigit);
+    let id = digits.then(|| u64::from_str_radix(&shown, 16).ok()).flatten();
+    id.ok_or_else(|| MemberRequestError(StatusCode::NOT_FOUND, format!("No such member: {shown}")))
+}
+
+async fn read_input(
+    store: &Store,
+    headers: &HeaderMap,
+    body: impl BodyStream,
+) -> Result<MemberInput, MemberRequestError> {
+    check_content_type(headers)?;
+    let bad = |words: String| MemberRequestError(StatusCode::BAD_REQUEST, words);
+    let body = body::read_limited(body, MAX_REQUEST_BYTES, headers, store.limits()).await;
+    let body = body.map_err(|broken| {
+        let (status, words) = broken.status();
+        MemberRequestError(status, words.unwrap_or("http: request body too large").into())
+    })?;
+    parse_input(&body.bytes).map_err(bad)
+}
+
+/// Requires `application/json`. As in etcd, the type is trimmed and lower-cased only if it has parameters.
+pub(in crate::store::http) fn check_content_type(headers: &HeaderMap) -> Result<(), MemberRequestError> {
+    let given = headers.get(header::CONTENT_TYPE).map(|value| value.as_bytes()).unwrap_or_default();
+    let given = String::from_utf8_lossy(given);
+    let media = match given.split_once(';') {
+        Some((media, _)) => media.to_lowercase().trim().to_string(),
+        None => given.into_owned(),
+    };
+    if media == "application/json" {
+        return Ok(());
+    }
+    let words = format!("Bad Content-Type {media}, accept application/json");
+    Err(MemberRequestError(StatusCode::UNSUPPORTED_MEDIA_TYPE, words))
+}
+
+pub(in crate::store::http) fn parse_input(bytes: &[u8]) -> Result<MemberInput, String> {
+    let members = match crate::store::http::go_compat::json::parse(bytes)? {
+        GoJsonValue::Object(members) => members,
+        GoJsonValue::Null => Vec::new(),
+        other => {
+            return Err(format!("json: cannot unmarshal {} into Go value of type {GO_TYPE}", other.kind()));
+        }
+    };
+    let (mut texts, mut replica) = (Vec::new(), false);
+    for (name, value) in members {
+        match value {
+            GoJsonValue::Bool(value) if name == "isLearner" => replica = value,
+            value if name.eq_ignore_ascii_case("peerURLs") => texts = url_texts(value)?,
+            _ => {}
+        }
+    }
+    Ok(MemberInput { peer_urls: url::peer_urls(&texts)?, replica })
+}
+
+fn url_texts(value: GoJsonValue) -> Result<Vec<String>, String> {
+    let mismatch = |value: &GoJsonValue, wanted: &str| {
+        format!("json: cannot unmarshal {} into Go struct field .peerURLs of type {wanted}", value.kind())
+    };
+    match value {
+        GoJsonValue::Null => Ok(Vec::new()),
+        GoJsonValue::List(items) => items
+            .into_iter()
+            .map(|item| match item {
+                GoJsonValue::Text(text) => Ok(text),
+                GoJsonValue::Null => Ok(String::new()),
+                other => Err(mismatch(&other, "string")),
+            })
+            .collect(),
+        other => Err(mismatch(&other, "[]string")),
+    }
+}
+
+fn is_removed(error: &StoreError) -> bool {
+    let StoreError::Refused(refusal) = error else { return false };
+    refusal.error == KeyError::Member(MemberError::Removed)
+}
+
+fn server_error() -> MemberRequestError {
+    MemberRequestError(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error".into())
+}
+
+/// Maps a store error about member `id` to etcd's status and message.
+fn request_error(error: StoreError, id: &str) -> MemberRequestError {
+    let StoreError::Refused(refused) = &error else {
+        tracing::warn!(%error, "membership request failed or timed out");
+        return server_error();
+    };
+    let KeyError::Member(error) = &refused.error else { return server_error() };
+    let (status, words) = match error {
+        MemberError::IdExists => (StatusCode::CONFLICT, "membership: ID exists".into()),
+        MemberError::UrlExists => (StatusCode::CONFLICT, "membership: peerURL exists".into()),
+        MemberError::TooLarge => {
+            let most = MAX_PEER_URLS_BYTES >> 20;
+            let words = format!("membership: the peer URLs of all members take more than {most} MiB");
+            (StatusCode::BAD_REQUEST, words)
+        }
+        MemberError::NoSuchMember => (StatusCode::NOT_FOUND, format!("No such member: {id}")),
+        MemberError::Removed => (StatusCode::GONE, format!("Member permanently removed: {id}")),
+        MemberError::AlreadyVoter => (StatusCode::CONFLICT, format!("Member {id} is no read replica")),
+        // etcd has no equivalent of these errors.
+        MemberError::LastVoter | MemberError::ListChanged | MemberError::OtherDataDir => {
+            return server_error();
+        }
+    };
+    MemberRequestError(status, words)
+}
+
+impl MemberRequestError {
+    /// Error responses have no trailing newline, unlike successful ones.
+    fn into_response(self) -> Response {
+        let Self(status, words) = self;
+        message(status, words.as_bytes())
+    }
+}
+
+fn with_cluster_id(store: &Store, mut response: Response) -> Response {
+    cluster_header(response.headers_mut(), store.node().identity().cluster);
+    response
+}
+
+fn no_content() -> Response {
+    let mut response = Response::new(Bytes::new().into());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response
+}
+
+fn json_line(status: StatusCode, page: &impl Serialize) -> Response {
+    // Serializing structs of strings and numbers cannot fail.
+    let text = serde_json::to_string(page).unwrap_or_default();
+    // Escape like Go's encoder. These characters occur only inside strings.
+    let text = text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026");
+    json(status, (text + "\n").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn input_is_read_as_go_reads_them() {
+        let urls = |text: &str| parse_input(text.as_bytes()).map(|wish| wish.peer_urls);
+        assert_eq!(urls(r#"{"PEERurls":["http://h:1"],"x":5}"#), Ok(vec!["http://h:1".into()]));
+        assert_eq!(
+            urls(r#"{"peerURLs":["http://h:1"],"peerURLs":["http://i:1"]}"#),
+            Ok(vec!["http://i:1".into()])
+        );
+        assert_eq!(urls("{}"), Err("no valid URLs given".into()));
+        assert_eq!(urls("null"), Err("no valid URLs given".into()));
+        assert_eq!(
+            urls(r#"{"peerURLs":[5]}"#),
+            Err("json: cannot unmarshal number into Go struct field .peerURLs of type string".into())
+        );
+        assert_eq!(
+            urls(r#"{"peerURLs":"x"}"#),
+            Err("json: cannot unmarshal string into Go struct field .peerURLs of type []string".into())
+        );
+        assert_eq!(
+            urls("[]"),
+            Err("json: cannot unmarshal array into Go value of type struct { PeerURLs []string \"json:\\\"peerURLs\\\"\" }".into())
+        );
+        let replica = parse_input(br#"{"peerURLs":["http://h:1"],"isLearner":true}"#).unwrap();
+        assert!(replica.replica);
+    }
+
+    #[test]
+    fn ids_are_hexadecimal_numbers_of_64_bits() {
+        for (text, id) in [("ABC", 0xabc), ("00abc", 0xabc), ("ffffffffffffffff", u64::MAX)] {
+            assert_eq!(member_id(text.as_bytes()).ok(), Some(id));
+        }
+        for text in ["0x12", "abc/def", "11112222333344445", "+1", "-1", "zz"] {
+            let Err(MemberRequestError(StatusCode::NOT_FOUND, words)) = member_id(text.as_bytes()) else {
+                panic!("{text}")
+            };
+            assert_eq!(words, format!("No such member: {text}"));
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Parameters of `/v2/keys`. They are validated for every method, in etcd's order, and the first error is returned.
+
+use warp::http::Method;
+
+use crate::keyspace::Ttl;
+use crate::store::WatchMode;
+use crate::store::http::go_compat::form::{FormField, RequestForm};
+use crate::store::http::response::KeysApiError;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyRequestParams {
+    pub value: Vec<u8>,
+    pub dir: bool,
+    /// `None` makes the key permanent.
+    pub ttl: Option<Ttl>,
+    /// Whether the key must exist.
+    pub prev_exist: Option<bool>,
+    /// Value that the key must have.
+    pub prev_value: Option<Vec<u8>>,
+    /// Modified index that the key must have; 0 means no condition.
+    pub prev_index: u64,
+    /// Keeps the value and notifies no watcher.
+    pub refresh: bool,
+    /// Omits the nodes from the response.
+    pub no_value: bool,
+    pub recursive: bool,
+    /// Whether the read is linearizable; `None` if unspecified.
+    pub quorum: Option<bool>,
+    /// Makes the request a watch.
+    pub wait: bool,
+    /// First index to watch; 0 means the next change.
+    pub wait_index: u64,
+    /// Keeps the watch open after the first event.
+    pub stream: bool,
+    /// Ends the watch after the first event and any that are already queued.
+    pub burst: bool,
+}
+
+impl KeyRequestParams {
+    /// Parses all parameters. Fails with etcd's error for the first invalid one.
+    pub fn parse(form: &RequestForm, method: &Method) -> Result<Self, KeysApiError> {
+        let wrong = |code, field: FormField| {
+            KeysApiError::request(code, format!("invalid value for \"{}\"", field.name()))
+        };
+        let quoted = |field| boolean(form, field).map_err(|()| wrong(209, field));
+        let index =
+            |field| number(form, field).map(Option::unwrap_or_default).map_err(|()| wrong(203, field));
+        let prev_index = index(FormField::PREV_INDEX)?;
+        let wait_index = index(FormField::WAIT_INDEX)?;
+        let recursive = quoted(FormField::RECURSIVE)?.unwrap_or_default();
+        quoted(FormField::SORTED)?;
+        let wait = quoted(FormField::WAIT)?.unwrap_or_default();
+        let dir = quoted(FormField::DIR)?.unwrap_or_default();
+        let quorum = quoted(FormField::QUORUM)?;
+        let stream = quoted(FormField::STREAM)?.unwrap_or_default();
+        if wait && method != Method::GET {
+            return Err(KeysApiError::request(209, "\"wait\" can only be used with GET requests"));
+        }
+        let prev_value = form.get(FormField::PREV_VALUE).map(<[u8]>::to_vec);
+        if prev_value.as_ref().is_some_and(Vec::is_empty) {
+            return Err(KeysApiError::request(201, "\"prevValue\" cannot be empty"));
+        }
+        let no_value = quoted(FormField::NO_VALUE)?.unwrap_or_default();
+        let ttl = match form.get(FormField::TTL) {
+            None | Some(b"") => None,
+            Some(_) => number(form, FormField::TTL).map_err(|()| wrong(202, FormField::TTL))?,
+        };
+        let prev_exist = boolean(form, FormField::PREV_EXIST)
+            .map_err(|()| KeysApiError::request(209, "invalid value for prevExist"))?;
+        let refresh = boolean(form, FormField::REFRESH)
+            .map_err(|()| KeysApiError::request(209, "invalid value for refresh"))?
+            .unwrap_or_default();
+        let value = form.get(FormField::VALUE).unwrap_or_default().to_vec();
+        if refresh && !value.is_empty() {
+            return Err(KeysApiError::request(211, "A value was provided on a refresh"));
+        }
+        if refresh && ttl.is_none() {
+            return Err(KeysApiError::request(212, "No TTL value set"));
+        }
+        let ttl = ttl.map(Ttl::from_secs);
+        Ok(Self {
+            value,
+            dir,
+            ttl,
+            prev_exist,
+            prev_value,
+            prev_index,
+            refresh,
+            no_value,
+            recursive,
+            quorum,
+            wait,
+            wait_index,
+            stream,
+            // etcd ignores this parameter, so no value is an error.
+            burst: form.get(FormField::BURST) == Some(b"true"),
+        })
+    }
+
+    pub fn watch_mode(&self) -> WatchMode {
+        match (self.stream, self.burst) {
+            (true, _) => WatchMode::Stream,
+            (false, true) => WatchMode::Burst,
+            (false, false) => WatchMode::One,
+        }
+    }
+}
+
+/// Go's `strconv.ParseBool`; an absent field is no error.
+fn boolean(form: &RequestForm, field: FormField) -> Result<Option<bool>, ()> {
+    match form.get(field) {
+        None => Ok(None),
+        Some(b"1" | b"t" | b"T" | b"TRUE" | b"true" | b"True") => Ok(Some(true)),
+        Some(b"0" | b"f" | b"F" | b"FALSE" | b"false" | b"False") => Ok(Some(false)),
+        Some(_) => Err(()),
+    }
+}
+
+/// Go's `strconv.ParseUint` in base 10: digits only.
+fn number(form: &RequestForm, field: FormField) -> Result<Option<u64>, ()> {
+    let Some(text) = form.get(field) else { return Ok(None) };
+    if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
+        return Err(());
+    }
+    std::str::from_utf8(text).ok().and_then(|t| t.parse().ok()).map(Some).ok_or(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(query: &str, method: &Method) -> Result<KeyRequestParams, KeysApiError> {
+        KeyRequestParams::parse(&RequestForm::parse(None, query).unwrap(), method)
+    }
+
+    fn refused(query: &str) -> KeysApiError {
+        parse(query, &Method::PUT).unwrap_err()
+    }
+
+    #[test]
+    fn good_values_are_read() {
+        let p = parse("ttl=007&prevExist=T&prevIndex=3&recursive=1&quorum=f", &Method::PUT).unwrap();
+        assert_eq!(p.ttl, Some(Ttl::from_secs(7)));
+        assert_eq!((p.prev_exist, p.prev_index, p.recursive, p.quorum), (Some(true), 3, true, Some(false)));
+        assert_eq!(parse("ttl=", &Method::PUT).unwrap().ttl, None);
+    }
+
+    #[test]
+    fn bad_values_have_etcds_numbers_and_words() {
+        assert_eq!(refused("ttl=-1"), KeysApiError::request(202, "invalid value for \"ttl\""));
+        assert_eq!(refused("prevIndex=+1"), KeysApiError::request(203, "invalid value for \"prevIndex\""));
+        assert_eq!(refused("dir"), KeysApiError::request(209, "invalid value for \"dir\""));
+        assert_eq!(refused("prevExist=yes"), KeysApiError::request(209, "invalid value for prevExist"));
+        assert_eq!(refused("prevValue="), KeysApiError::request(201, "\"prevValue\" cannot be empty"));
+        assert_eq!(
+            refused("wait=true"),
+            KeysApiError::request(209, "\"wait\" can only be used with GET requests")
+        );
+        assert_eq!(
+            refused("refresh=true&value=x"),
+            KeysApiError::request(211, "A value was provided on a refresh")
+        );
+        assert_eq!(refused("refresh=true"), KeysApiError::request(212, "No TTL value set"));
+    }
+
+    #[test]
+    fn the_first_failure_in_etcds_order_answers() {
+        assert_eq!(
+            refused("ttl=x&dir=x&waitIndex=x"),
+            KeysApiError::request(203, "invalid value for \"waitIndex\"")
+        );
+    }
+}

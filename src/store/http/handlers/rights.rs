@@ -1,0 +1,54 @@
+//! Serves `GET /muster/v1/rights?user=ann&unit=web.service`: a user's permissions on a unit. Agents use it to authorize
+//! their own clients, because they cannot read users and roles.
+
+use url::form_urlencoded;
+use warp::http::{Method, StatusCode};
+use warp::reply::Response;
+
+use crate::ids::UnitName;
+use crate::keyspace::OperationCount;
+use crate::keyspace::auth::{KeyAccess, Principal};
+use crate::model::builtin_roles::UnitPermissions;
+use crate::model::unit_record_key;
+use crate::store::Consistency;
+use crate::store::http::head::RequestHead;
+use crate::store::http::response::{json, message, method_not_allowed};
+use crate::store::http::{HandlerContext, authorization};
+
+/// Handles the request. The caller needs read access to the unit.
+pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
+    if *head.method != Method::GET {
+        return method_not_allowed("GET");
+    }
+    let (mut user, mut name) = (None, None);
+    for (key, value) in form_urlencoded::parse(head.query.as_bytes()) {
+        match &*key {
+            "user" => user = Some(value.into_owned()),
+            "unit" => name = value.parse::<UnitName>().ok(),
+            _ => {}
+        }
+    }
+    let (Some(user), Some(name)) = (user, name) else {
+        return message(StatusCode::BAD_REQUEST, b"name a user and a unit: ?user=ann&unit=web.service");
+    };
+    let key = unit_record_key(&name);
+    if authorization::authorize_key(api, RequestHead { path: key.as_bytes(), ..head }, false, false)
+        .await
+        .is_err()
+    {
+        return message(StatusCode::UNAUTHORIZED, b"Insufficient credentials");
+    }
+    if api.store.wait_for(Consistency::Linearizable).await.is_err() {
+        return message(StatusCode::SERVICE_UNAVAILABLE, b"the store has no leader");
+    }
+    let auth = api.store.auth().borrow().clone();
+    let may = |write| {
+        // As in etcd, an unknown user is a guest.
+        let who = auth.user(user.as_bytes()).map_or(Principal::Guest, |(name, _)| Principal::User(name));
+        let access = KeyAccess { path: key.as_bytes(), recursive: false, write };
+        !auth.is_enabled() || auth.allows(who, access, &mut OperationCount::default())
+    };
+    let rights = UnitPermissions { read: may(false), write: may(true) };
+    // Serializing two booleans cannot fail.
+    json(StatusCode::OK, serde_json::to_vec(&rights).unwrap_or_default().into())
+}

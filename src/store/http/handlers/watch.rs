@@ -1,0 +1,36 @@
+//! Accepts watches (`GET …?wait=true`). The `watch_stream` module writes their events.
+
+use bytes::Bytes;
+use warp::reply::Response;
+
+use super::params::KeyRequestParams;
+use crate::keyspace::Key;
+use crate::store::WatchRequest;
+use crate::store::http::HandlerContext;
+use crate::store::http::authorization::Authorization;
+use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
+use crate::store::http::response;
+use crate::store::http::response::{IndexHeaders, KeysApiError};
+
+/// Subscribes and returns a response with a deferred body, which ends if `pass` becomes invalid. Fails if the requested
+/// history is cleared or there are too many watches.
+pub fn handle(
+    api: &HandlerContext,
+    key: Key,
+    params: &KeyRequestParams,
+    pass: Authorization,
+) -> Result<Response, KeysApiError> {
+    let interest = WatchRequest {
+        path: key.as_bytes().to_vec(),
+        recursive: params.recursive,
+        mode: params.watch_mode(),
+        since: Some(params.wait_index),
+    };
+    let subscription = api.store.watch(interest)?;
+    let (term, raft) = api.store.node().term_and_last_index();
+    let indexes = IndexHeaders { etcd: subscription.index, raft, term };
+    let mut response = Response::new(Bytes::new().into());
+    response::keys_headers(response.headers_mut(), api.store.node().identity().cluster, indexes);
+    response.extensions_mut().insert(DeferredBodySlot::new(DeferredBody::Watch(subscription, pass)));
+    Ok(response)
+}

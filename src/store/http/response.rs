@@ -1,0 +1,241 @@
+//! Builders for etcd-compatible HTTP responses and headers.
+
+use bytes::Bytes;
+use warp::http::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW,
+    CONTENT_TYPE, HeaderName, HeaderValue,
+};
+use warp::http::{HeaderMap, StatusCode};
+use warp::reply::Response;
+
+use crate::keyspace::{CommandError, CompareMismatch, Key, KeyError, LazyJson, json_string};
+use crate::store::StoreError;
+
+/// etcd's message for an overloaded server.
+const BUSY_MESSAGE: &str = "etcdserver: too many requests";
+
+/// Enough for all headers of a response, so that the map is allocated once.
+const HEADER_CAPACITY: usize = 12;
+
+// Static, so that they are not validated again for each response.
+static JSON: HeaderValue = HeaderValue::from_static("application/json");
+static CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+static ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
+static RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
+static RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
+static CORS_METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
+static CORS_ORIGIN: HeaderValue = HeaderValue::from_static("*");
+static CORS_HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
+
+/// An error in the format of etcd's keys API: code, message, cause and store index.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeysApiError {
+    code: u16,
+    cause: KeysErrorCause,
+    index: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum KeysErrorCause {
+    /// Usually a key.
+    Text(Vec<u8>),
+    /// A failed comparison, whose text contains whole values.
+    Mismatch(Box<CompareMismatch>),
+}
+
+impl KeysApiError {
+    /// Creates an error with store index 0, for a request that did not reach the keyspace.
+    pub fn request(code: u16, cause: impl Into<Vec<u8>>) -> Self {
+        Self { code, cause: KeysErrorCause::Text(cause.into()), index: 0 }
+    }
+
+    /// Creates the error for a request that was not executed because of overload.
+    pub fn busy() -> Self {
+        Self::request(300, BUSY_MESSAGE)
+    }
+
+    pub fn is_busy(&self) -> bool {
+        matches!(&self.cause, KeysErrorCause::Text(words) if words == BUSY_MESSAGE.as_bytes())
+    }
+
+    /// Whether the error is an authorization failure.
+    pub fn is_denied(&self) -> bool {
+        self.code == 110
+    }
+
+    /// Returns etcd's HTTP status and message for the code (etcd `error/error.go`).
+    fn status_and_message(&self) -> (StatusCode, &'static str) {
+        match self.code {
+            100 => (StatusCode::NOT_FOUND, "Key not found"),
+            101 => (StatusCode::PRECONDITION_FAILED, "Compare failed"),
+            102 => (StatusCode::FORBIDDEN, "Not a file"),
+            104 => (StatusCode::BAD_REQUEST, "Not a directory"),
+            105 => (StatusCode::PRECONDITION_FAILED, "Key already exists"),
+            107 => (StatusCode::BAD_REQUEST, "Root is read only"),
+            108 => (StatusCode::FORBIDDEN, "Directory not empty"),
+            110 => (StatusCode::UNAUTHORIZED, "The request requires user authentication"),
+            201 => (StatusCode::BAD_REQUEST, "PrevValue is Required in POST form"),
+            202 => (StatusCode::BAD_REQUEST, "The given TTL in POST form is not a number"),
+            203 => (StatusCode::BAD_REQUEST, "The given index in POST form is not a number"),
+            209 => (StatusCode::BAD_REQUEST, "Invalid field"),
+            210 => (StatusCode::BAD_REQUEST, "Invalid POST form"),
+            211 => (StatusCode::BAD_REQUEST, "Value provided on refresh"),
+            212 => (StatusCode::BAD_REQUEST, "A TTL must be provided on refresh"),
+            401 => (StatusCode::BAD_REQUEST, "The event in requested index is outdated and cleared"),
+            _ => (StatusCode::INTERNAL_SERVER_ERROR, "Raft Internal Error"),
+        }
+    }
+
+    /// Returns the response body. For a failed comparison, whose body can be large, also returns the key.
+    pub fn lazy_json(&self) -> (LazyJson, Option<&Key>) {
+        let mut body = LazyJson::default();
+        body.push(
+            format!("{{\"errorCode\":{},\"message\":\"{}\"", self.code, self.status_and_message().1)
+                .as_bytes(),
+        );
+        let key = match &self.cause {
+            KeysErrorCause::Text(words) => {
+                if !words.is_empty() {
+                    let mut cause = b",\"cause\":".to_vec();
+                    json_string(&mut cause, words);
+                    body.push(&cause);
+                }
+                None
+            }
+            KeysErrorCause::Mismatch(mismatch) => {
+                body.push(b",\"cause\":");
+                body.push_mismatch(mismatch);
+                Some(mismatch.key())
+            }
+        };
+        body.push(format!(",\"index\":{}}}\n", self.index).as_bytes());
+        (body, key)
+    }
+
+    /// Returns the status and a body that omits the compared values.
+    pub fn summary(&self) -> (StatusCode, serde_json::Value) {
+        let (status, message) = self.status_and_message();
+        let cause = match &self.cause {
+            KeysErrorCause::Text(words) => String::from_utf8_lossy(words).into_owned(),
+            KeysErrorCause::Mismatch(_) => String::new(),
+        };
+        let body = serde_json::json!({ "errorCode": self.code, "message": message, "cause": cause, "index": self.index });
+        (status, body)
+    }
+
+    pub fn response(&self, cluster: u64, body: Bytes) -> Response {
+        let mut response = json(self.status_and_message().0, body);
+        cluster_header(response.headers_mut(), cluster);
+        response.headers_mut().insert(ETCD_INDEX.clone(), self.index.into());
+        response
+    }
+}
+
+impl From<StoreError> for KeysApiError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::Refused(CommandError { error, index }) => {
+                let code = error.code();
+                let cause = match error {
+                    KeyError::CompareFailed(mismatch) => KeysErrorCause::Mismatch(mismatch),
+                    error => KeysErrorCause::Text(error.cause()),
+                };
+                Self { code, cause, index }
+            }
+            StoreError::TimedOut => Self::request(300, "etcdserver: request timed out"),
+            StoreError::FailedPrecondition(why) => Self::request(300, why),
+            StoreError::NoLeader => Self::request(300, "etcdserver: no leader"),
+            StoreError::Busy => Self::busy(),
+            error @ StoreError::TooManyWatches(_) => Self::request(300, format!("etcdserver: {error}")),
+            StoreError::Stopping => Self::request(300, "etcdserver: server stopped"),
+        }
+    }
+}
+
+/// Index headers of a successful `/v2/keys` response.
+#[derive(Clone, Copy, Debug)]
+pub struct IndexHeaders {
+    /// `X-Etcd-Index`.
+    pub etcd: u64,
+    /// `X-Raft-Index`.
+    pub raft: u64,
+    /// `X-Raft-Term`.
+    pub term: u64,
+}
+
+pub fn json(status: StatusCode, body: Bytes) -> Response {
+    with_content_type(status, "application/json", body)
+}
+
+fn untyped(status: StatusCode, body: Bytes) -> Response {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    *response.headers_mut() = HeaderMap::with_capacity(HEADER_CAPACITY);
+    response
+}
+
+pub fn with_content_type(status: StatusCode, content_type: &'static str, body: Bytes) -> Response {
+    let mut response = untyped(status, body);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// Builds the error response of endpoints other than `/v2/keys`: `{"message":…}` without a newline.
+pub fn message(status: StatusCode, text: &[u8]) -> Response {
+    let mut body = b"{\"message\":".to_vec();
+    json_string(&mut body, text);
+    body.push(b'}');
+    json(status, body.into())
+}
+
+/// Builds a successful `/v2/keys` response.
+pub fn keys(status: StatusCode, body: Bytes, cluster: u64, indexes: IndexHeaders) -> Response {
+    let mut response = untyped(status, body);
+    keys_headers(response.headers_mut(), cluster, indexes);
+    response
+}
+
+/// Sets the headers of a successful `/v2/keys` response.
+pub fn keys_headers(headers: &mut HeaderMap, cluster: u64, indexes: IndexHeaders) {
+    headers.insert(CONTENT_TYPE, JSON.clone());
+    cluster_header(headers, cluster);
+    headers.insert(ETCD_INDEX.clone(), indexes.etcd.into());
+    headers.insert(RAFT_INDEX.clone(), indexes.raft.into());
+    headers.insert(RAFT_TERM.clone(), indexes.term.into());
+}
+
+/// Sets `X-Etcd-Cluster-Id`, in hex without leading zeros.
+pub fn cluster_header(headers: &mut HeaderMap, cluster: u64) {
+    if let Ok(value) = HeaderValue::from_str(&format!("{cluster:x}")) {
+        headers.insert(CLUSTER_ID.clone(), value);
+    }
+}
+
+/// Builds a plain text response like Go's `http.Error`.
+pub fn text_error(status: StatusCode, text: &'static str) -> Response {
+    let mut response =
+        with_content_type(status, "text/plain; charset=utf-8", Bytes::from_static(text.as_bytes()));
+    response
+        .headers_mut()
+        .insert(HeaderName::from_static("x-content-type-options"), HeaderValue::from_static("nosniff"));
+    response
+}
+
+pub fn not_found() -> Response {
+    text_error(StatusCode::NOT_FOUND, "404 page not found\n")
+}
+
+pub fn method_not_allowed(allowed: &'static str) -> Response {
+    let mut response = text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+    response
+}
+
+/// Adds the CORS headers that etcd 3 sends with every response.
+pub fn with_cors(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, CORS_METHODS.clone());
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, CORS_ORIGIN.clone());
+    headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, CORS_HEADERS.clone());
+    response
+}

@@ -1,0 +1,220 @@
+//! Streams a large response, rendering each chunk only when the socket is writable.
+//!
+//! The response pins a keyspace snapshot, so the connection is reset if the client reads too slowly or the snapshot
+//! retains too much memory.
+
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use socket2::SockRef;
+
+use super::framing::Framing;
+use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
+use crate::store::{LargeResponse, Store};
+use crate::trust::MaybeTlsStream;
+
+/// Time that a reader may stall, or lag behind the minimum rate, before it is disconnected.
+const READER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Lower bound on each wait, because the reader's progress may be noticed late.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
+
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Limit on unsent data in the socket buffer (tcp(7), TCP_NOTSENT_LOWAT). Data in flight does not count, so throughput
+/// is unaffected.
+const MAX_UNSENT_BYTES: u32 = 128 << 10;
+
+#[derive(Debug)]
+enum SendBodyError {
+    Disconnected(io::Error),
+    ReaderTooSlow,
+    /// The response pins too much overwritten data.
+    RetainsTooMuch,
+}
+
+impl From<io::Error> for SendBodyError {
+    fn from(error: io::Error) -> Self {
+        Self::Disconnected(error)
+    }
+}
+
+/// Resets the connection if dropped before the body is complete. This frees the kernel buffers, and keeps a client that
+/// reads until EOF from accepting a truncated body.
+struct ResetOnDrop(Option<MaybeTlsStream>);
+
+impl ResetOnDrop {
+    /// Returns the stream without resetting it.
+    fn finish(mut self) -> Option<MaybeTlsStream> {
+        self.0.take()
+    }
+}
+
+impl Drop for ResetOnDrop {
+    fn drop(&mut self) {
+        if let Some(stream) = &self.0
+            && let Err(error) = stream.socket().set_zero_linger()
+        {
+            tracing::debug!(%error, "cannot reset the connection of an aborted response");
+        }
+    }
+}
+
+/// Sends the body after the headers have been sent. Returns the connection if it can be reused.
+pub async fn send(
+    stream: MaybeTlsStream,
+    peer: SocketAddr,
+    answer: Box<LargeResponse>,
+    framing: Framing,
+    store: Arc<Store>,
+) -> Option<MaybeTlsStream> {
+    let mut unfinished = ResetOnDrop(Some(stream));
+    let stream = unfinished.0.as_mut()?;
+    limit_unsent(stream, peer, MAX_UNSENT_BYTES);
+    let (pace, looked) = (StallTimeout::new(READER_STALL_TIMEOUT), Instant::now());
+    let mut sender =
+        BodySender { stream: &mut *stream, response: answer, pace, last_memory_check: looked, store: &store };
+    if let Err(broken) = sender.send_body(framing).await {
+        log_abort(&broken, peer, &sender.response, &store);
+        return None;
+    }
+    // 0 restores the system default.
+    limit_unsent(stream, peer, 0);
+    let stream = unfinished.finish()?;
+    if framing.keep_alive {
+        return Some(stream);
+    }
+    stream.close().await;
+    None
+}
+
+fn limit_unsent(stream: &MaybeTlsStream, peer: SocketAddr, bytes: u32) {
+    if let Err(error) = SockRef::from(stream.socket()).set_tcp_notsent_lowat(bytes) {
+        tracing::debug!(%peer, %error, "cannot set TCP_NOTSENT_LOWAT on a client connection");
+    }
+}
+
+struct BodySender<'a> {
+    stream: &'a mut MaybeTlsStream,
+    response: Box<LargeResponse>,
+    pace: StallTimeout,
+    last_memory_check: Instant,
+    store: &'a Store,
+}
+
+impl BodySender<'_> {
+    async fn send_body(&mut self, framing: Framing) -> Result<(), SendBodyError> {
+        loop {
+            self.wait().await?;
+            let Some(piece) = self.response.next_chunk() else { break };
+            if !piece.is_empty() {
+                let size = format!("{:x}\r\n", piece.len());
+                match framing.chunked {
+                    true => {
+                        self.write(&mut [size.as_bytes(), &piece, b"\r\n"].map(IoSlice::new)).await?;
+                    }
+                    false => self.write(&mut [IoSlice::new(&piece)]).await?,
+                }
+            }
+            drop(piece);
+            // Let other responses make progress.
+            tokio::task::yield_now().await;
+        }
+        if framing.chunked {
+            self.write(&mut [IoSlice::new(b"0\r\n\r\n")]).await?;
+        }
+        // TLS may still have buffered data.
+        if matches!(self.stream, MaybeTlsStream::Tls(_)) { self.wait().await } else { Ok(()) }
+    }
+
+    /// Waits until the socket is writable, enforcing the stall timeout and the memory limit.
+    async fn wait(&mut self) -> Result<(), SendBodyError> {
+        let began = Instant::now();
+        let patience = self.pace.left().max(MIN_STALL_TIMEOUT);
+        loop {
+            if self.last_memory_check.elapsed() >= MEMORY_CHECK_INTERVAL {
+                self.last_memory_check = Instant::now();
+                if self.store.exceeds_retained_bytes(&self.response) {
+                    return Err(SendBodyError::RetainsTooMuch);
+                }
+            }
+            let left = patience.saturating_sub(began.elapsed());
+            match tokio::time::timeout(left.min(MEMORY_CHECK_INTERVAL), self.stream.writable()).await {
+                Ok(ready) => {
+                    ready?;
+                    break;
+                }
+                Err(_) if left <= MEMORY_CHECK_INTERVAL => return Err(SendBodyError::ReaderTooSlow),
+                Err(_) => {}
+            }
+        }
+        self.pace.record_wait(began.elapsed());
+        Ok(())
+    }
+
+    async fn write(&mut self, mut parts: &mut [IoSlice<'_>]) -> Result<(), SendBodyError> {
+        while !parts.is_empty() {
+            match self.stream.try_write_vectored(parts) {
+                Ok(0) => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
+                Ok(written) => {
+                    self.pace.record_bytes(written);
+                    IoSlice::advance_slices(&mut parts, written);
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait().await?,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn log_abort(broken: &SendBodyError, peer: SocketAddr, answer: &LargeResponse, store: &Store) {
+    let why = match broken {
+        SendBodyError::Disconnected(error) => {
+            tracing::debug!(%peer, %error, "client disconnected during a large response");
+            return;
+        }
+        SendBodyError::ReaderTooSlow => {
+            format!("its reader takes less than {} KiB/s", MIN_BYTES_PER_SECOND >> 10)
+        }
+        SendBodyError::RetainsTooMuch => "too much was overwritten since it began".into(),
+    };
+    store.metrics().http.slow_readers.inc();
+    let key = format!("/{}", String::from_utf8_lossy(answer.key().as_bytes()).trim_start_matches('/'));
+    tracing::warn!(%peer, key, why, "large response aborted; resetting the connection");
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    async fn pair() -> (MaybeTlsStream, std::net::TcpStream) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        (MaybeTlsStream::Plain(listener.accept().await.unwrap().0), client)
+    }
+
+    #[tokio::test]
+    async fn an_answer_that_is_dropped_before_its_end_does_not_look_ended() {
+        for finished in [false, true] {
+            let (mut stream, mut client) = pair().await;
+            stream.writable().await.unwrap();
+            assert_eq!(stream.try_write_vectored(&[IoSlice::new(b"begun")]).unwrap(), 5);
+            let mut piece = [0; 5];
+            client.read_exact(&mut piece).unwrap();
+            let unfinished = ResetOnDrop(Some(stream));
+            if finished {
+                drop(unfinished.finish());
+            } else {
+                drop(unfinished);
+            }
+            let ended = client.read(&mut piece).map_err(|error| error.kind());
+            let expected = if finished { Ok(0) } else { Err(io::ErrorKind::ConnectionReset) };
+            assert_eq!(ended, expected);
+        }
+    }
+}

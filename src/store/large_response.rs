@@ -1,0 +1,125 @@
+//! Responses that are rendered while they are sent, and the limit on the memory they retain.
+
+use std::mem;
+
+use super::Store;
+use super::limits::{MAX_RETAINED_BYTES, RESPONSE_CHUNK_BYTES, ResourcePermit, SMALL_RESPONSE_BYTES};
+use crate::keyspace::{Key, LazyJson, ListingRenderer};
+use crate::raft::drop_in_background;
+
+/// JSON body of a response.
+#[derive(Debug)]
+pub enum ResponseContent {
+    /// A fully rendered body.
+    Small(Vec<u8>),
+    /// A body that exceeds 64 KiB or requires visiting many nodes.
+    Large(Box<LargeResponse>),
+}
+
+/// A response that is rendered while it is sent. It pins the data overwritten since its creation, so the sender must
+/// enforce a timeout and check [`Store::exceeds_retained_bytes`].
+#[derive(Debug)]
+pub struct LargeResponse {
+    key: Key,
+    first: Vec<u8>,
+    rest: Option<UnsentContent>,
+    /// The keyspace's count of overwritten bytes when the response was created.
+    overwritten_at_start: u64,
+    _permit: ResourcePermit,
+}
+
+#[derive(Debug)]
+pub(super) enum UnsentContent {
+    /// The result of a read.
+    Listing(ListingRenderer),
+    /// The event or error of a write.
+    Json(LazyJson),
+}
+
+impl LargeResponse {
+    pub(super) fn new(
+        key: &Key,
+        first: Vec<u8>,
+        rest: UnsentContent,
+        since: u64,
+        room: ResourcePermit,
+    ) -> Self {
+        Self { key: key.clone(), first, rest: Some(rest), overwritten_at_start: since, _permit: room }
+    }
+
+    pub fn key(&self) -> &Key {
+        &self.key
+    }
+
+    /// Renders the next chunk; call it when the socket is writable. A run of hidden nodes can yield an empty chunk.
+    /// Returns `None` at the end.
+    pub fn next_chunk(&mut self) -> Option<Vec<u8>> {
+        if !self.first.is_empty() {
+            return Some(mem::take(&mut self.first));
+        }
+        match self.rest.as_mut()? {
+            UnsentContent::Listing(rest) => {
+                (!rest.is_finished()).then(|| rest.next_chunk(RESPONSE_CHUNK_BYTES))
+            }
+            UnsentContent::Json(rest) => (!rest.is_empty()).then(|| rest.next_chunk(RESPONSE_CHUNK_BYTES)),
+        }
+    }
+}
+
+impl Drop for LargeResponse {
+    fn drop(&mut self) {
+        // Drop in the background, because this may be the last reference to many removed nodes.
+        drop_in_background(self.rest.take());
+    }
+}
+
+impl Store {
+    /// Prepares the response body for a write to `key`. Returns `None` if it is large and no permit becomes free in
+    /// time.
+    pub async fn response_content(&self, key: &Key, outline: LazyJson) -> Option<ResponseContent> {
+        if outline.len() <= SMALL_RESPONSE_BYTES {
+            return Some(ResponseContent::Small(outline.into_bytes()));
+        }
+        // Start counting before the wait, and treat the response's own values as overwritten.
+        let since = {
+            let replica = self.node.state().read();
+            replica.keyspace.track_listing(replica.keyspace.index());
+            replica.keyspace.overwritten().saturating_sub(outline.len() as u64)
+        };
+        let room = match self.limits.try_acquire_response() {
+            Some(room) => room,
+            None => self.limits.acquire_response().await?,
+        };
+        Some(ResponseContent::Large(Box::new(LargeResponse::new(
+            key,
+            Vec::new(),
+            UnsentContent::Json(outline),
+            since,
+            room,
+        ))))
+    }
+
+    /// Whether so much data was overwritten since the response began that it must be aborted.
+    pub fn exceeds_retained_bytes(&self, answer: &LargeResponse) -> bool {
+        exceeds_limit(self.node.state().read().keyspace.overwritten(), answer.overwritten_at_start)
+    }
+}
+
+/// Whether the counter has grown by more than [`MAX_RETAINED_BYTES`]. Also true if an installed snapshot reset the
+/// counter, because the response then pins the whole old state.
+fn exceeds_limit(overwritten: u64, since: u64) -> bool {
+    overwritten.checked_sub(since).is_none_or(|kept| kept > MAX_RETAINED_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_answers_together_keep_what_was_overwritten_since_the_oldest_and_no_more_than_a_bound() {
+        assert!(!exceeds_limit(10, 10));
+        assert!(!exceeds_limit(MAX_RETAINED_BYTES, 0));
+        assert!(exceeds_limit(MAX_RETAINED_BYTES + 1, 0));
+        assert!(exceeds_limit(9, 10), "all was replaced");
+    }
+}

@@ -1,0 +1,114 @@
+//! Sets up a node's client and peer listeners, their TLS, and the dialer for peers.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::runtime::Handle;
+use url::Url;
+
+use super::run_error::StoreNodeError;
+use crate::config::{ClientTls, ListenerKind, ListenerTls, StoreSettings, is_plaintext_remote};
+use crate::raft::{Dialer, PeerListener};
+use crate::trust;
+
+/// Accept queue length; the kernel caps it at its own maximum (listen(2)).
+const BACKLOG: u32 = 65_535;
+
+/// A node's sockets, bound but not yet served.
+pub struct StoreListeners {
+    /// Client listeners, with TLS for `https` URLs.
+    pub clients: Vec<(TcpListener, Option<trust::TlsServer>)>,
+    pub peers: Vec<Arc<PeerListener>>,
+    pub dialer: Dialer,
+    /// TLS servers whose certificates are monitored for expiry.
+    pub certificates: Vec<(ListenerKind, trust::TlsServer)>,
+}
+
+impl StoreListeners {
+    /// Binds all addresses and loads the certificates.
+    pub async fn open(settings: &StoreSettings) -> Result<Self, StoreNodeError> {
+        let clients_tls = tls_server(settings.tls.as_ref(), ListenerKind::Clients, &settings.listen_client)?;
+        let peers_tls = tls_server(settings.peer_tls.as_ref(), ListenerKind::Peers, &settings.listen_peer)?;
+        let calling = settings.peer_tls.as_ref().map_or_else(ClientTls::default, ListenerTls::client_tls);
+        let dialer = trust::TlsClient::new(&calling)
+            .map_err(|cause| StoreNodeError::Trust { table: ListenerKind::Peers.table(), cause })?;
+        let secure =
+            |url: &Url, tls: &Option<trust::TlsServer>| tls.clone().filter(|_| url.scheme() == "https");
+        let clients = bind(&settings.listen_client).await?.into_iter().zip(&settings.listen_client);
+        let peers = bind(&settings.listen_peer).await?.into_iter().zip(&settings.listen_peer);
+        let shown = [(ListenerKind::Clients, clients_tls.clone()), (ListenerKind::Peers, peers_tls.clone())];
+        warn_of_plaintext_urls(settings);
+        Ok(Self {
+            certificates: shown.into_iter().filter_map(|(listener, tls)| Some((listener, tls?))).collect(),
+            clients: clients.map(|(tcp, url)| (tcp, secure(url, &clients_tls))).collect(),
+            peers: peers
+                .map(|(tcp, url)| Arc::new(PeerListener::new(tcp, secure(url, &peers_tls))))
+                .collect(),
+            dialer: Dialer::new(dialer),
+        })
+    }
+}
+
+/// Logs one warning for all URLs that are reachable from the network without TLS.
+fn warn_of_plaintext_urls(settings: &StoreSettings) {
+    let all = settings.listen_client.iter().chain(&settings.listen_peer);
+    let open: Vec<&str> = all.filter(|url| is_plaintext_remote(url)).map(Url::as_str).collect();
+    if !open.is_empty() {
+        tracing::warn!(
+            urls = %open.join(" "), "listening on the network without TLS; traffic can be read and modified"
+        );
+    }
+}
+
+/// Creates the TLS server for client or peer listeners. A self-signed certificate covers the hosts in `urls`.
+fn tls_server(
+    tls: Option<&ListenerTls>,
+    listener: ListenerKind,
+    urls: &[Url],
+) -> Result<Option<trust::TlsServer>, StoreNodeError> {
+    let Some(tls) = tls else { return Ok(None) };
+    let table = listener.table();
+    if !urls.iter().any(|url| url.scheme() == "https") {
+        tracing::warn!(table, "store certificates are unused: no listen URL has https");
+        return Ok(None);
+    }
+    for url in urls.iter().filter(|url| url.scheme() == "http") {
+        tracing::warn!(%url, table, "listen URL has http although certificates are configured; it serves no TLS");
+    }
+    let hosts =
+        urls.iter().filter_map(Url::host_str).map(|host| host.trim_matches(['[', ']']).to_string()).collect();
+    let server = trust::TlsServer::new(tls.clone(), listener, hosts);
+    server.map(Some).map_err(|cause| StoreNodeError::Trust { table, cause })
+}
+
+/// Registers a listener with the reactor of another runtime.
+pub fn move_to_runtime(listener: TcpListener, runtime: &Handle) -> io::Result<TcpListener> {
+    let listener = listener.into_std()?;
+    let _entered = runtime.enter();
+    TcpListener::from_std(listener)
+}
+
+async fn bind(urls: &[Url]) -> Result<Vec<TcpListener>, StoreNodeError> {
+    let mut listeners = Vec::new();
+    for url in urls {
+        let failed = |cause| StoreNodeError::Listen { url: url.clone(), cause };
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let port = url.port_or_known_default().unwrap_or_default();
+        let addresses = tokio::net::lookup_host((host, port)).await.map_err(failed)?;
+        // Prefer IPv4 for names such as localhost, as Go does.
+        let address = addresses.min_by_key(|address| address.is_ipv6());
+        let Some(address) = address else { return Err(failed(io::ErrorKind::NotFound.into())) };
+        listeners.push(listen(address).map_err(failed)?);
+    }
+    Ok(listeners)
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    // Connections in TIME_WAIT must not block a restart.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}

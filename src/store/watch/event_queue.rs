@@ -1,0 +1,165 @@
+//! Event queue of one watcher. An empty queue holds no buffer, because thousands of watchers can be idle.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Poll, Waker};
+
+use bytes::Bytes;
+
+use crate::keyspace::KeyspaceEvent;
+
+/// A watcher that lags further continues from the history, which bounds the memory of slow readers.
+pub const MAX_QUEUED_EVENTS: usize = 100;
+
+/// Limit per watcher. An empty queue accepts an event of any size.
+pub const MAX_QUEUED_BYTES: usize = 16 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueuedEvent {
+    /// Store index of the event.
+    pub index: u64,
+    pub line: EventText,
+}
+
+/// An event as a line of JSON.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EventText {
+    /// Encoded once and shared by all receiving watchers.
+    Encoded(Bytes),
+    /// A large event from the history. It is encoded while it is sent, to avoid one copy per watcher.
+    Lazy(Arc<KeyspaceEvent>),
+}
+
+impl EventText {
+    /// Returns the approximate size in bytes.
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Encoded(text) => text.len(),
+            Self::Lazy(event) => event.value_bytes(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WatchEndReason {
+    /// A one-shot watch has received its event.
+    Done,
+    /// Events after this index must be read from the history, because a queue overflowed or a snapshot was installed.
+    ContinueFromHistory(u64),
+    /// A restore replaced the keyspace.
+    Closed,
+}
+
+/// The events that one watcher has not taken yet.
+#[derive(Debug, Default)]
+pub struct EventQueue(Mutex<EventQueueState>);
+
+#[derive(Debug, Default)]
+struct EventQueueState {
+    queue: VecDeque<QueuedEvent>,
+    bytes: usize,
+    end: Option<WatchEndReason>,
+    waker: Option<Waker>,
+}
+
+impl EventQueue {
+    fn state(&self) -> MutexGuard<'_, EventQueueState> {
+        self.0.lock().expect("mailbox lock poisoned")
+    }
+
+    /// Queues an event, and ends the queue if it is the `last`. On overflow, ends the queue with `ContinueFromHistory`
+    /// instead. Returns the task to wake and whether the queue is still open.
+    pub fn push(&self, told: &QueuedEvent, last: bool) -> (Option<Waker>, bool) {
+        let mut state = self.state();
+        if state.end.is_some() {
+            return (None, false);
+        }
+        let full =
+            state.queue.len() >= MAX_QUEUED_EVENTS || state.bytes + told.line.size() > MAX_QUEUED_BYTES;
+        match state.queue.back().filter(|_| full) {
+            Some(newest) => state.end = Some(WatchEndReason::ContinueFromHistory(newest.index)),
+            None => {
+                state.bytes += told.line.size();
+                state.queue.push_back(told.clone());
+                state.end = last.then_some(WatchEndReason::Done);
+            }
+        }
+        (state.waker.take(), state.end.is_none())
+    }
+
+    /// Ends the queue and returns the task to wake.
+    pub fn end(&self, end: WatchEndReason) -> Option<Waker> {
+        let mut state = self.state();
+        state.end.get_or_insert(end);
+        state.waker.take()
+    }
+
+    /// Waits for the next event. Returns the end reason once the queue has ended and is empty.
+    pub async fn next(&self) -> Result<QueuedEvent, WatchEndReason> {
+        poll_fn(|cx| {
+            let mut state = self.state();
+            if let Some(told) = state.queue.pop_front() {
+                state.bytes -= told.line.size();
+                if state.queue.is_empty() {
+                    state.queue = VecDeque::new();
+                }
+                return Poll::Ready(Ok(told));
+            }
+            if let Some(end) = state.end {
+                return Poll::Ready(Err(end));
+            }
+            if !state.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+                state.waker = Some(cx.waker().clone());
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.state().queue.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn told(index: u64, bytes: usize) -> QueuedEvent {
+        QueuedEvent { index, line: EventText::Encoded(vec![b'x'; bytes].into()) }
+    }
+
+    #[tokio::test]
+    async fn a_reader_that_is_far_behind_gets_what_waits_and_then_where_to_go_on() {
+        let mailbox = EventQueue::default();
+        let kept =
+            (0..=MAX_QUEUED_EVENTS as u64).filter(|index| mailbox.push(&told(*index, 10), false).1).count();
+        assert_eq!(kept, MAX_QUEUED_EVENTS);
+        for index in 0..MAX_QUEUED_EVENTS as u64 {
+            assert_eq!(mailbox.next().await.map(|told| told.index), Ok(index));
+        }
+        assert_eq!(
+            mailbox.next().await,
+            Err(WatchEndReason::ContinueFromHistory(MAX_QUEUED_EVENTS as u64 - 1))
+        );
+    }
+
+    #[tokio::test]
+    async fn bytes_count_as_well_but_one_event_is_always_taken() {
+        let mailbox = EventQueue::default();
+        assert!(mailbox.push(&told(1, MAX_QUEUED_BYTES + 1), false).1);
+        assert!(!mailbox.push(&told(2, 1), false).1);
+        assert!(!mailbox.push(&told(3, 1), false).1, "nothing comes behind a gap");
+        assert_eq!(mailbox.next().await.map(|told| told.index), Ok(1));
+        assert_eq!(mailbox.next().await, Err(WatchEndReason::ContinueFromHistory(1)));
+    }
+
+    #[tokio::test]
+    async fn the_last_event_ends_it() {
+        let mailbox = EventQueue::default();
+        mailbox.push(&told(1, 1), true);
+        assert_eq!(mailbox.next().await.map(|told| told.index), Ok(1));
+        assert_eq!(mailbox.next().await, Err(WatchEndReason::Done));
+    }
+}

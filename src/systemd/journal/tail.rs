@@ -1,0 +1,87 @@
+//! Reads a unit's last lines from the journal.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+
+use crate::ids::UnitName;
+use crate::systemd::boot_id;
+
+const TAIL_LINES: &str = "10";
+
+const MAX_LINE_CHARS: usize = 300;
+
+const JOURNALCTL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An empty result is retried, because journald stores output with a short delay.
+const MAX_READ_ATTEMPTS: usize = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Returns a unit's last journal lines of this boot, oldest first. Returns none if the journal cannot be read.
+pub async fn last_lines(unit: &UnitName) -> Vec<String> {
+    for _ in 1..MAX_READ_ATTEMPTS {
+        let lines = read(unit).await;
+        if !lines.is_empty() {
+            return lines;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    read(unit).await
+}
+
+/// Syncs the journal and returns the last lines from the unit's processes, without systemd's own messages.
+pub async fn last_output(unit: &UnitName) -> Vec<String> {
+    sync().await;
+    journal(&[&format!("_SYSTEMD_UNIT={unit}")]).await
+}
+
+/// Waits up to [`JOURNALCTL_TIMEOUT`] for journald to store pending entries.
+async fn sync() {
+    let mut journal = Command::new("journalctl");
+    let done = journal.arg("--sync").stdin(Stdio::null()).kill_on_drop(true).output();
+    if !matches!(tokio::time::timeout(JOURNALCTL_TIMEOUT, done).await, Ok(Ok(_))) {
+        tracing::debug!("cannot sync the journal; the last lines may be missing");
+    }
+}
+
+async fn read(unit: &UnitName) -> Vec<String> {
+    journal(&["--unit", unit.as_str()]).await
+}
+
+/// Returns the last lines of this boot that the journalctl arguments `such` select.
+async fn journal(such: &[&str]) -> Vec<String> {
+    // Pass the boot id explicitly: in a container, a sandboxed service sees a different one than systemd.
+    let boot = boot_id().unwrap_or_default().replace('-', "");
+    let boot = format!("--boot={boot}");
+    let mut journal = Command::new("journalctl");
+    journal.args([&boot, "--quiet", "--no-pager", "--output=cat", "--lines", TAIL_LINES]).args(such);
+    let read = journal.stdin(Stdio::null()).kill_on_drop(true).output();
+    match tokio::time::timeout(JOURNALCTL_TIMEOUT, read).await {
+        Ok(Ok(output)) => lines(&String::from_utf8_lossy(&output.stdout)),
+        Ok(Err(error)) => {
+            tracing::debug!(?such, %error, "cannot read a unit's last journal lines");
+            Vec::new()
+        }
+        Err(_) => Vec::new(),
+    }
+}
+
+fn lines(text: &str) -> Vec<String> {
+    let plain = |line: &str| line.chars().filter(|c| !c.is_control()).take(MAX_LINE_CHARS).collect();
+    text.lines().map(plain).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_are_cut_short_and_steer_no_terminal() {
+        let long = "x".repeat(1000);
+        assert_eq!(
+            lines(&format!("a\u{1b}[2Jb\n{long}\n")),
+            ["a[2Jb".to_string(), "x".repeat(MAX_LINE_CHARS)]
+        );
+    }
+}

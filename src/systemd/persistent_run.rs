@@ -1,0 +1,88 @@
+//! Runs commands as transient services that outlive the calling process. systemd keeps each result until the unit is
+//! explicitly unloaded.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use zbus::OwnedObjectPath;
+use zbus::wire::Variant;
+
+use super::bus::{BusObject, call_on};
+use super::systemd1::{MANAGER, SERVICE, UNIT};
+use super::transient::{self, TransientCommand, TransientOutcome};
+use super::{Bus, BusError};
+use crate::ids::UnitName;
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Starts `command` as the service `unit` without waiting for it to exit.
+///
+/// # Errors
+/// systemd is unreachable or refuses the unit, for example because the name is taken.
+pub async fn start(bus: &Bus, unit: &UnitName, command: &TransientCommand) -> Result<(), BusError> {
+    let mut all = transient::properties(command);
+    all.extend([
+        ("RemainAfterExit", Variant::from(true)),
+        // Keep a failed unit loaded, even after the caller has exited.
+        ("CollectMode", Variant::from("inactive")),
+        // Lift the log rate limit. Without an interval, journald's default limit would apply.
+        ("LogRateLimitIntervalUSec", Variant::from(1_000_000_u64)),
+        ("LogRateLimitBurst", Variant::from(u32::MAX)),
+        // Handle SIGPIPE as under a shell.
+        ("IgnoreSIGPIPE", Variant::from(false)),
+        // Programs that see this variable log to the journal directly, and may exit before journald can attribute their
+        // entries to the unit.
+        ("UnsetEnvironment", Variant::from(vec!["JOURNAL_STREAM".to_string()])),
+    ]);
+    let others: Vec<(&str, Vec<(&str, Variant<'_>)>)> = Vec::new();
+    let what = format!("running {}", command.argv.first().map_or("nothing", String::as_str));
+    let connection = bus.connection().await?;
+    let body = (unit.as_str(), "fail", all, others);
+    let _: OwnedObjectPath = call_on(&connection, MANAGER, "StartTransientUnit", &what, &body).await?;
+    Ok(())
+}
+
+/// Waits for the command to exit. Returns `None` if the unit is not loaded.
+pub async fn wait_for_exit(bus: &Bus, unit: &UnitName) -> Result<Option<TransientOutcome>, BusError> {
+    let mut pause = MIN_POLL_INTERVAL;
+    loop {
+        let connection = bus.connection().await?;
+        let found = call_on(&connection, MANAGER, "GetUnit", "GetUnit", &unit.as_str()).await;
+        let path: OwnedObjectPath = match found {
+            Err(error) if error.is_no_such_unit() => return Ok(None),
+            found => found?,
+        };
+        let object = BusObject { service: SERVICE, path: path.as_str(), interface: UNIT };
+        let active: String = match bus.property(object, "ActiveState").await {
+            // The unit was unloaded between the two calls.
+            Err(error) if error.is_refusal() => return Ok(None),
+            active => active?,
+        };
+        // A unit whose start job is still queued is also inactive.
+        let is_due = async || -> Result<bool, BusError> {
+            let (job, _): (u32, OwnedObjectPath) = bus.property(object, "Job").await?;
+            Ok(job != 0)
+        };
+        let goes_on = matches!(active.as_str(), "activating" | "deactivating" | "reloading");
+        // A `oneshot` service becomes active only after its command has exited.
+        if !(goes_on || active == "inactive" && is_due().await?) {
+            return transient::outcome(bus, &connection, unit.as_str()).await.map(Some);
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(MAX_POLL_INTERVAL);
+    }
+}
+
+/// Stops the service and resets its failed state, so that systemd unloads it.
+pub async fn stop_and_unload(bus: &Bus, unit: &UnitName) -> Result<(), BusError> {
+    let connection = bus.connection().await?;
+    let stopped: Result<OwnedObjectPath, BusError> =
+        call_on(&connection, MANAGER, "StopUnit", "StopUnit", &(unit.as_str(), "replace")).await;
+    let forgotten: Result<(), BusError> =
+        call_on(&connection, MANAGER, "ResetFailedUnit", "ResetFailedUnit", &unit.as_str()).await;
+    for outcome in [stopped.map(drop), forgotten] {
+        outcome.or_else(|error| if error.is_no_such_unit() { Ok(()) } else { Err(error) })?;
+    }
+    Ok(())
+}

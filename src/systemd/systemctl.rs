@@ -1,0 +1,178 @@
+//! Inspects and kills units without the system bus, which may be down.
+//!
+//! When run as root, systemctl(1) talks to systemd directly. Processes are found through the unit's control group
+//! (systemd.resource-control(5)).
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::time::{ClockId, clock_gettime};
+use nix::unistd::Pid;
+use tokio::process::Command;
+
+use crate::ids::UnitName;
+
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
+
+const PROPERTIES: &str =
+    "--property=Id,InvocationID,ControlGroup,InactiveExitTimestampMonotonic,InactiveEnterTimestampMonotonic";
+
+/// Mount points in the unified, hybrid and legacy layouts (cgroups(7)).
+const CGROUP_ROOTS: [&str; 3] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"];
+
+/// A unit's current or last invocation. Times are on the clock of [`monotonic_us`]; 0 means never.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnitInvocation {
+    pub name: String,
+    /// The `InvocationID` property.
+    pub invocation: String,
+    /// Path relative to the cgroup root; empty if the unit has no control group.
+    pub cgroup: String,
+    /// Time at which the unit last left the inactive state.
+    pub began_us: u64,
+    /// Time at which the unit last became inactive.
+    pub ended_us: u64,
+}
+
+/// Reads the clock of systemd's `…TimestampMonotonic` properties.
+pub fn monotonic_us() -> u64 {
+    let now = clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from).unwrap_or_default();
+    u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Queries `units` with `systemctl show`. Returns `None` on failure or timeout.
+pub async fn show(units: &[UnitName], patience: Duration) -> Option<Vec<UnitInvocation>> {
+    // A template has no state, and naming one fails the whole command.
+    let names = units.iter().filter(|unit| !unit.is_template()).map(UnitName::as_str);
+    let arguments: Vec<&str> = [PROPERTIES, "--"].into_iter().chain(names).collect();
+    run_show(&arguments, patience).await.map(|said| parse_show(&said))
+}
+
+/// Reads the named unit properties (org.freedesktop.systemd1(5)). Returns `None` on failure or timeout.
+pub async fn properties(unit: &str, names: &[&str]) -> Option<BTreeMap<String, String>> {
+    let said = run_show(&[&format!("--property={}", names.join(",")), "--", unit], SYSTEMCTL_TIMEOUT).await?;
+    let pairs = said.lines().filter_map(|line| line.split_once('='));
+    Some(pairs.map(|(name, value)| (name.into(), value.into())).collect())
+}
+
+/// Returns the major version of the running systemd, if it can be determined.
+pub async fn version() -> Option<u32> {
+    let said = run_show(&["--property=Version", "--value"], SYSTEMCTL_TIMEOUT).await?;
+    // Such as 252.39-1~deb12u1, 257.9 or 258~rc1.
+    said.trim_start().split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
+}
+
+/// Returns the output of `systemctl show`, or `None` on failure or timeout.
+async fn run_show(arguments: &[&str], patience: Duration) -> Option<String> {
+    let mut command = Command::new("systemctl");
+    command.arg("show").args(arguments).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(patience, command.output()).await.ok()?.ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns the exit status (0 if active) and output of `systemctl status`, without journal lines.
+///
+/// # Errors
+/// systemctl cannot be run or times out.
+pub async fn status(unit: &UnitName) -> io::Result<(i32, String)> {
+    let mut command = Command::new("systemctl");
+    command.args(["status", "--no-pager", "--full", "--lines=0", "--", unit.as_str()]);
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(SYSTEMCTL_TIMEOUT, command.output()).await??;
+    let text = [output.stdout, output.stderr].concat();
+    Ok((output.status.code().unwrap_or(-1), String::from_utf8_lossy(&text).into_owned()))
+}
+
+/// Parses one block of `Key=value` lines per unit, separated by empty lines.
+fn parse_show(said: &str) -> Vec<UnitInvocation> {
+    let unit = |block: &str| {
+        let mut shown = UnitInvocation::default();
+        for (key, value) in block.lines().filter_map(|line| line.split_once('=')) {
+            match key {
+                "Id" => shown.name = value.into(),
+                "InvocationID" => shown.invocation = value.into(),
+                "ControlGroup" => shown.cgroup = value.into(),
+                "InactiveExitTimestampMonotonic" => shown.began_us = value.parse().unwrap_or_default(),
+                "InactiveEnterTimestampMonotonic" => shown.ended_us = value.parse().unwrap_or_default(),
+                _ => {}
+            }
+        }
+        shown
+    };
+    said.split("\n\n").map(unit).filter(|shown| !shown.name.is_empty()).collect()
+}
+
+/// Reads a unit's current invocation id from `/run/systemd/units`.
+pub fn invocation(unit: &UnitName) -> Option<String> {
+    let link = std::fs::read_link(format!("/run/systemd/units/invocation:{unit}")).ok()?;
+    Some(link.to_string_lossy().into_owned())
+}
+
+/// Returns the processes in a control group and its descendants.
+pub fn processes(group: &str) -> Vec<Pid> {
+    let folders = CGROUP_ROOTS.map(|root| PathBuf::from(format!("{root}{group}")));
+    let mut found = Vec::new();
+    if let Some(folder) = folders.iter().find(|folder| folder.join("cgroup.procs").exists()) {
+        collect(folder, &mut found);
+    }
+    found
+}
+
+fn collect(folder: &Path, into: &mut Vec<Pid>) {
+    // An unreadable control group has been removed.
+    let members = std::fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
+    into.extend(
+        members.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0).map(Pid::from_raw),
+    );
+    let below = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    for entry in below.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+        collect(&entry.path(), into);
+    }
+}
+
+/// Sends SIGKILL to every process currently in a control group.
+pub fn kill_all(group: &str) {
+    for process in processes(group) {
+        if let Err(error) = kill(process, Signal::SIGKILL) {
+            tracing::debug!(%process, %error, "cannot kill a process of the control group");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_for_each_unit_is_read() {
+        let said = "Id=a.service\nInvocationID=1f\nControlGroup=/system.slice/a.service\n\
+            InactiveExitTimestampMonotonic=7\nInactiveEnterTimestampMonotonic=0\n\n\
+            Id=b.service\nInvocationID=\nControlGroup=\nInactiveExitTimestampMonotonic=0\nInactiveEnterTimestampMonotonic=9\n";
+        let a = UnitInvocation {
+            name: "a.service".into(),
+            invocation: "1f".into(),
+            cgroup: "/system.slice/a.service".into(),
+            began_us: 7,
+            ended_us: 0,
+        };
+        let b = UnitInvocation { name: "b.service".into(), ended_us: 9, ..UnitInvocation::default() };
+        assert_eq!(parse_show(said), [a, b]);
+        assert_eq!(parse_show(""), []);
+    }
+
+    #[test]
+    fn this_process_is_in_its_control_group() {
+        let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap();
+        let own = groups.lines().find_map(|line| line.strip_prefix("0::"));
+        // The build machine may not expose a unified cgroup hierarchy.
+        if let Some(own) = own.filter(|own| Path::new(&format!("/sys/fs/cgroup{own}/cgroup.procs")).exists())
+        {
+            let all = processes(if own == "/" { "" } else { own });
+            assert!(all.contains(&nix::unistd::getpid()), "{own}: {all:?}");
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Matches certificates to their CAs and keys. During a rotation the cluster has two CAs.
+
+use rustls::pki_types::CertificateDer;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+use super::{AuthorityError, PrivateKey};
+use crate::trust::fingerprint::Fingerprint;
+use crate::trust::{Certificate, pem};
+
+/// Prefix of the common name of every CA that Muster creates. A random number follows.
+pub(super) const COMMON_NAME_PREFIX: &str = "Muster authority ";
+
+/// Common names of the cluster's trusted CAs; the first one signs. Empty if certificates are managed externally.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TrustedAuthorities(Vec<String>);
+
+impl TrustedAuthorities {
+    pub fn from_pem(text: &str) -> Self {
+        Self(Certificate::read_all(text).into_iter().filter_map(|authority| authority.common_name).collect())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether the issuer of `certificate` is one of these CAs, rather than another CA that a listener trusts. Always
+    /// true if the list is empty.
+    pub fn may_have_issued(&self, certificate: &Certificate) -> bool {
+        self.0.is_empty() || certificate.issuer.as_ref().is_some_and(|issuer| self.0.contains(issuer))
+    }
+
+    /// Whether `certificate` is from a Muster CA other than the current signing CA.
+    pub fn is_from_previous_ca(&self, certificate: &Certificate) -> bool {
+        issuer(certificate).is_some_and(|issuer| self.0.first().is_some_and(|first| first != issuer))
+    }
+
+    /// Whether `certificate` is from a Muster CA that the cluster does not trust. Always false if the list is empty.
+    pub fn is_from_removed_ca(&self, certificate: &Certificate) -> bool {
+        issuer(certificate)
+            .is_some_and(|issuer| !self.0.is_empty() && !self.0.iter().any(|known| known == issuer))
+    }
+}
+
+/// Whether the first certificate in `text` (PEM) is a CA created by Muster.
+pub fn is_cluster_ca(text: &str) -> bool {
+    Certificate::read_pem(text)
+        .is_ok_and(|first| first.common_name.is_some_and(|name| name.starts_with(COMMON_NAME_PREFIX)))
+}
+
+/// Returns the issuer's common name if it is a CA created by Muster.
+fn issuer(certificate: &Certificate) -> Option<&String> {
+    certificate.issuer.as_ref().filter(|issuer| issuer.starts_with(COMMON_NAME_PREFIX))
+}
+
+/// Returns the private key in `keys` that matches `certificate`.
+pub(super) fn find_key<'a>(
+    certificate: &CertificateDer<'_>,
+    keys: &'a [PrivateKey],
+) -> Result<Option<&'a PrivateKey>, AuthorityError> {
+    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| AuthorityError::Certificate)?;
+    let public = &parsed.public_key().subject_public_key.data;
+    Ok(keys.iter().find(|key| *key.0.public_key_raw() == **public))
+}
+
+/// Pairs each CA in `certificates` (PEM) with its private key, if that is in `keys`.
+///
+/// # Errors
+/// A certificate is malformed, or there is none.
+pub fn match_keys<'a>(
+    certificates: &str,
+    keys: &'a [PrivateKey],
+) -> Result<Vec<(Fingerprint, Option<&'a PrivateKey>)>, AuthorityError> {
+    let all = pem::certificates(certificates).filter(|all| !all.is_empty());
+    let all = all.ok_or(AuthorityError::Certificate)?;
+    all.iter().map(|der| Ok((Fingerprint::of(der), find_key(der, keys)?))).collect()
+}
+
+/// Returns the fingerprint of the CA in `authorities` that signed the first certificate in `text`. Both are PEM.
+pub fn issuer_fingerprint(text: &str, authorities: &str) -> Option<Fingerprint> {
+    let (chain, authorities) = (pem::certificates(text)?, pem::certificates(authorities)?);
+    let (_, leaf) = X509Certificate::from_der(chain.first()?).ok()?;
+    let has_signed = |der: &&CertificateDer<'_>| {
+        X509Certificate::from_der(der).is_ok_and(|(_, authority)| {
+            authority.subject().as_raw() == leaf.issuer().as_raw()
+                && leaf.verify_signature(Some(authority.public_key())).is_ok()
+        })
+    };
+    authorities.iter().find(has_signed).map(Fingerprint::of)
+}
