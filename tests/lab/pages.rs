@@ -328,9 +328,9 @@ fn all_true(wrong: &[String]) {
 }
 
 #[test]
-fn the_readmes_tour_is_true() {
+fn the_tour_is_true() {
     let lab = Lab::up_installed(4);
-    all_true(&check(&lab, "README.md", 4));
+    all_true(&check(&lab, "contrib/doc/tour.md", 4));
 }
 
 #[test]

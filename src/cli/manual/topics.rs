@@ -33,6 +33,7 @@ topics! {
     "etcd-api", "store";
     "etcdctl", "etcdctl";
     "fleet", "fleet";
+    "glossary", "glossary";
     "heartbeats", "heartbeats";
     "install", "install";
     "keys", "keys";
@@ -43,11 +44,13 @@ topics! {
     "network", "network";
     "production", "production";
     "reboots", "reboots";
+    "recipes", "recipes";
     "runs", "run";
     "security", "security";
     "services", "services";
     "settings", "settings";
     "tls", "tls";
+    "tour", "tour";
     "trouble", "trouble";
     "units", "units";
     "upgrade", "upgrade";
