@@ -5,7 +5,7 @@ mod circles;
 #[path = "layout/links.rs"]
 mod links;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -336,6 +336,47 @@ fn no_function_is_too_long() {
             );
         }
     }
+}
+
+#[test]
+fn every_file_starts_with_a_module_comment() {
+    for source in sources() {
+        assert!(source.text.starts_with("//! "), "src/{} does not say what it is for", source.path);
+    }
+}
+
+/// Returns the message of a log macro: its first argument that is a string literal. `arguments` starts after the `(`.
+fn log_message(arguments: &str) -> Option<&str> {
+    let (mut rest, mut depth, mut previous) = (arguments, 0_usize, ',');
+    loop {
+        let (next, literal) = (rest.chars().next()?, string(rest));
+        match (next, literal) {
+            (_, Some(length)) if depth == 0 && previous == ',' => return Some(&rest[..length]),
+            ('(', _) => depth += 1,
+            (')', _) => depth = depth.checked_sub(1)?,
+            _ => {}
+        }
+        if !next.is_whitespace() {
+            previous = next;
+        }
+        rest = &rest[literal.unwrap_or(next.len_utf8())..];
+    }
+}
+
+#[test]
+fn log_messages_are_unique() {
+    let sources = sources();
+    let mut files: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for source in &sources {
+        let calls = ["error!(", "warn!(", "info!(", "debug!("].map(|name| source.text.split(name).skip(1));
+        // A message that is a single placeholder has its text elsewhere.
+        for message in calls.into_iter().flatten().filter_map(log_message).filter(|text| text.contains(' ')) {
+            files.entry(message).or_default().push(&source.path);
+        }
+    }
+    assert!(files.len() > 150, "only {} log messages found", files.len());
+    files.retain(|_, files| files.len() > 1);
+    assert!(files.is_empty(), "{files:#?}");
 }
 
 #[test]
