@@ -90,10 +90,8 @@ pub async fn run(
     let remembered =
         saved_units::load(&settings.state_directory, &saved_units::hardware_identity(info.id.as_str()));
     let (memory, news) = watch::channel(remembered.clone());
-    let _keeping = AbortOnDropHandle::new(tokio::spawn(saved_units::save_changes(
-        settings.state_directory.clone(),
-        news,
-    )));
+    let saving = saved_units::save_changes(settings.state_directory.clone(), news);
+    let _saver = AbortOnDropHandle::new(tokio::spawn(saving));
     let (losses, lost) = watch::channel(LostHeartbeats::new());
     let parts = DriverContext {
         client: client.clone(),
@@ -110,22 +108,15 @@ pub async fn run(
     let turns = RunExecutor::new(&parts, &info.boot_id);
     let beats = UnitHeartbeatSender::new(&parts, settings, published.clone(), losses);
     let mut driver = UnitDriver::new(parts).await?;
-    let presence = MachinePresence::new(
-        client.clone(),
-        info.clone(),
-        ttl,
-        contact.clone(),
-        epoch,
-        published,
-        registered,
-    );
+    let (me, reached) = (info.id.clone(), Arc::clone(&contact));
+    let presence =
+        MachinePresence::new(client.clone(), info, ttl, contact.clone(), epoch, published, registered);
     notify::ready();
     notify::status("registering this machine");
     let ending = stop.child_token();
-    let reached = Arc::clone(&contact);
     let engine = settings.engine.then(|| Engine {
         client,
-        me: info.id,
+        me,
         lease_ttl: settings.lease_ttl,
         rebalance: settings.rebalance,
         reachability: contact,

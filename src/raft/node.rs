@@ -82,26 +82,16 @@ impl RaftNode {
         observer: Arc<dyn ApplyObserver>,
     ) -> io::Result<Arc<Self>> {
         storage.check_free_space()?;
-        let Storage {
-            log,
-            metadata: identity_store,
-            snapshot_dir: folder,
-            metrics,
-            identity: known,
-            data_dir_id: folder_id,
-            start_epoch: run,
-            previous_epoch: previous,
-            ..
-        } = storage;
+        let Storage { log, metadata, snapshot_dir, metrics, data_dir_id, .. } = storage;
         let Some(admission) = storage.join_record else {
             return Err(io::Error::other("the member was not admitted to a cluster"));
         };
         let identity = admission.identity.clone();
-        if known.is_none() {
-            identity_store.write(IDENTITY_KEY, &identity)?;
+        if storage.identity.is_none() {
+            metadata.write(IDENTITY_KEY, &identity)?;
         }
         let (history, noted) = (tuning.history, metrics.clone());
-        let open = move || StateMachine::open(folder, history, observer, noted);
+        let open = move || StateMachine::open(snapshot_dir, history, observer, noted);
         let state = tokio::task::spawn_blocking(open).await.map_err(io::Error::other)??;
         // Entries in neither the log nor the snapshot are lost. Refuse to start with incomplete state.
         let applied = state.read().applied;
@@ -111,23 +101,17 @@ impl RaftNode {
             return Err(io::Error::new(io::ErrorKind::InvalidData, what));
         }
         let statistics = Arc::new(RaftStatistics::new(metrics));
-        let card = PeerIdentity {
+        let own = PeerIdentity {
             cluster: identity.cluster,
             member: identity.member,
             incarnation: admission.incarnation,
-            folder: folder_id,
-            run,
-            previous,
+            folder: data_dir_id,
+            run: storage.start_epoch,
+            previous: storage.previous_epoch,
         };
-        let gate =
-            PeerRegistry::open(card, admission.folders.clone(), state.clone(), identity_store.clone())?;
-        let peers = PeerNetwork::new(
-            Arc::new(gate),
-            statistics.clone(),
-            state.clone(),
-            log.announced_purge(),
-            tuning,
-        );
+        let registry = PeerRegistry::open(own, admission.folders.clone(), state.clone(), metadata.clone())?;
+        let (registry, purge) = (Arc::new(registry), log.announced_purge());
+        let peers = PeerNetwork::new(registry, statistics.clone(), state.clone(), purge, tuning);
         let config = tuning.config().map_err(io::Error::other)?;
         let raft = Raft::new(identity.member, config, peers.clone(), log.clone(), state.clone())
             .await
@@ -138,20 +122,20 @@ impl RaftNode {
         let (tasks, alarm, barred) =
             (NodeTasks::default(), state.panic_signal().clone(), CertificateRevocations::default());
         let looking = statistics::track_leader_changes(raft.clone(), statistics.clone());
-        tasks.spawn(&alarm, "the look-out for leaders", looking);
+        tasks.spawn(&alarm, "leader tracking", looking);
         let holds = peers.purge_holds().clone();
         let compacting =
             compaction::run(raft.clone(), log.clone(), state.clone(), holds, tuning.kept_entries());
         tasks.spawn(&alarm, "compaction of the log", compacting);
         let following = revocation::watch_revocations(state.clone(), peers.dialer().clone(), barred.clone());
-        tasks.spawn(&alarm, "the list of barred certificates", following);
+        tasks.spawn(&alarm, "revocation tracking", following);
         Ok(Arc::new(Self {
             identity,
             join_record: admission,
             raft,
             state,
             log,
-            metadata: identity_store,
+            metadata,
             peers,
             connections: PeerConnections::default(),
             statistics,

@@ -24,6 +24,9 @@ use crate::schedule::budget;
 
 const NOT_IN_CLUSTER: &str = "this machine is in no cluster that muster init or muster join has put it into";
 
+const NO_CREDENTIALS: &str = "not all of this machine's files are here, and the cluster would not believe it: muster leave \
+    --force cleans up what is left here, and muster machine remove on another machine does the rest";
+
 /// Maximum number of attempts to list the store's members.
 const MAX_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(300);
@@ -73,10 +76,7 @@ impl Leave {
         let mut others: Vec<Url> = endpoints.iter().filter(|url| is_other(url)).cloned().collect();
         let can_ask = !self.skips_cluster() && is_configured && has_credentials(&folder, has_store)?;
         if !can_ask && !self.force {
-            return Err(Failure::new(
-                "not all of this machine's files are here, and the cluster would not believe it: muster leave --force cleans up what is \
-                 left here, and muster machine remove on another machine does the rest",
-            ));
+            return Err(Failure::new(NO_CREDENTIALS));
         }
         block_on(async {
             let services = LocalServices::connect().await?;

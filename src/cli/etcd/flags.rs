@@ -54,8 +54,13 @@ pub(super) fn find(name: &str) -> Option<&'static EtcdFlag> {
     GROUPS.iter().flat_map(|(_, flags)| *flags).find(|flag| flag.name == name)
 }
 
-const fn flag(name: &'static str, kind: EtcdFlagType, fate: FlagHandling, about: &'static str) -> EtcdFlag {
-    EtcdFlag { name, kind, handling: fate, about }
+const fn flag(
+    name: &'static str,
+    kind: EtcdFlagType,
+    handling: FlagHandling,
+    about: &'static str,
+) -> EtcdFlag {
+    EtcdFlag { name, kind, handling, about }
 }
 
 const V3_ONLY: &str = "it is about the v3 API, and only v2 is served";
@@ -81,12 +86,7 @@ pub(super) const GROUPS: &[(&str, &[EtcdFlag])] = &[
 const MEMBER: &[EtcdFlag] = &[
     flag("name", Text("default"), Sets("name"), "This member's name"),
     flag("data-dir", Text("${name}.etcd"), Sets("data_dir"), "Where everything durable lies"),
-    flag(
-        "wal-dir",
-        Text(""),
-        Restricted(&[], "the log lies in the data folder"),
-        "A folder for the log alone",
-    ),
+    flag("wal-dir", Text(""), Restricted(&[], "the log lies in the data folder"), "Log directory"),
     flag("snapshot-count", Number("10000"), Sets("snapshot_count"), "Log entries between snapshots"),
     flag("heartbeat-interval", Number("100"), Sets("heartbeat_interval"), "Milliseconds between heartbeats"),
     flag("election-timeout", Number("1000"), Sets("election_timeout"), "Milliseconds until an election"),
@@ -96,12 +96,7 @@ const MEMBER: &[EtcdFlag] = &[
         Ignored("a node that starts waits for one election timeout at most"),
         "Whether a starting node calls an election sooner",
     ),
-    flag(
-        "listen-peer-urls",
-        Urls("http://localhost:2380"),
-        Sets("listen_peer_urls"),
-        "Where to listen for members",
-    ),
+    flag("listen-peer-urls", Urls("http://localhost:2380"), Sets("listen_peer_urls"), "Peer listen URLs"),
     flag(
         "listen-client-urls",
         Urls("http://localhost:2379"),

@@ -187,11 +187,8 @@ async fn serve_requests(
     mut sink: PeerFrameWriter,
 ) -> io::Result<()> {
     let encode = |number: u64, response: &PeerResponse| wire::encode(number, response, version);
-    let mut incoming = SnapshotReceiver::new(
-        node.connections.transfers.clone(),
-        hello.card.member,
-        node.state().snapshot_dir().clone(),
-    );
+    let (transfers, directory) = (node.connections.transfers.clone(), node.state().snapshot_dir().clone());
+    let mut incoming = SnapshotReceiver::new(transfers, hello.card.member, directory);
     // Futures are first polled in push order, which keeps concurrent appends ordered.
     let order = AppendOrder::default();
     let mut open = FuturesUnordered::new();
