@@ -54,7 +54,13 @@ fn intended_section(entry: &UnitFileEntry) -> Option<&'static str> {
     };
     let is_our_option = options::canonical(&entry.key).is_some()
         || UnitOptions::muster_option_names().any(|key| key == entry.key);
-    let limit = if is_our_option { MAX_TYPO_DISTANCE } else { 0 };
+    // Other programs also use one-word keys, such as `Port=` in `[X-Cluster]`.
+    let is_generic = entry.key.matches(char::is_uppercase).count() <= 1;
+    let limit = match (is_our_option, is_generic) {
+        (false, _) => 0,
+        (true, true) => 1,
+        (true, false) => MAX_TYPO_DISTANCE,
+    };
     let name = normalize(&entry.section);
     [FLEET, MUSTER_SECTION].into_iter().find(|ours| strsim::osa_distance(&name, &normalize(ours)) <= limit)
 }
@@ -86,7 +92,9 @@ mod tests {
 
     #[test]
     fn sections_of_other_programs_are_accepted() {
-        for text in ["[X-Cluster]\nName=a", "[X-Consul]\nPort=80", "[Unit]\nConflicts=a\nOnFailure=b"] {
+        for text in
+            ["[X-Cluster]\nName=a\nPort=80", "[X-Consul]\nPort=80", "[Unit]\nConflicts=a\nOnFailure=b"]
+        {
             assert_eq!(check(text), Ok(()), "{text}");
         }
     }
