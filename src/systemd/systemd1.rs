@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -50,7 +50,7 @@ pub(super) struct Systemd1 {
     subscribed: watch::Receiver<Option<Connection>>,
     changes: broadcast::Sender<UnitChange>,
     /// Units pinned with `RefUnit`, so that systemd keeps their result after they exit.
-    referenced: Mutex<BTreeSet<UnitName>>,
+    referenced: Arc<Mutex<BTreeSet<UnitName>>>,
     _listener: AbortOnDropHandle<()>,
 }
 
@@ -64,16 +64,24 @@ pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
     let first = SystemdSignals::subscribe(&bus).await?;
     let (hear, heard) = watch::channel(Some(first.connection.clone()));
     let aliases = Aliases::default();
-    let listener = listen(bus.clone(), first, hear, jobs.clone(), aliases.clone(), changes.clone());
+    let referenced = Arc::default();
+    let listener = listen(
+        bus.clone(),
+        first,
+        hear,
+        jobs.clone(),
+        aliases.clone(),
+        changes.clone(),
+        Arc::clone(&referenced),
+    );
     let listener = AbortOnDropHandle::new(tokio::spawn(listener));
-    let kept = Mutex::default();
     Ok(Systemd::new(Systemd1 {
         bus,
         aliases,
         jobs,
         subscribed: heard,
         changes,
-        referenced: kept,
+        referenced,
         _listener: listener,
     }))
 }
@@ -150,6 +158,7 @@ async fn listen(
     jobs: JobTracker,
     aliases: Aliases,
     changes: broadcast::Sender<UnitChange>,
+    referenced: Arc<Mutex<BTreeSet<UnitName>>>,
 ) {
     let mut signals = first;
     loop {
@@ -163,6 +172,8 @@ async fn listen(
         tracing::warn!("lost the connection to the system bus");
         hear.send_replace(None);
         jobs.connection_lost();
+        // systemd drops a client's references when it disconnects.
+        referenced.lock().expect("kept units lock poisoned").clear();
         let mut pause = MIN_RECONNECT_DELAY;
         signals = loop {
             match SystemdSignals::subscribe(&bus).await {
