@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 
 use crate::ids::{MachineId, UnitName};
-use crate::model::{partition, start_check, unitfile};
+use crate::model::{partition, start_check, trigger, unitfile};
 
 use super::steps::UnitRequest;
 
@@ -196,12 +196,15 @@ impl AgentFiles {
             text.push_str(&format!("[{section}]\nEnvironment=MUSTER_GENERATION={generation}\n"));
             text.push_str(&self.environment);
         }
+        let file = self.unit_path(unit);
+        let source = || std::fs::read_to_string(&file).map_err(file_error("cannot read", &file));
+        if unit.suffix() == "timer" {
+            text.push_str(&trigger::first_tick_directives(&source()?));
+        }
         if stop_within.is_some() {
             // Every start must pass the start check, even one by a timer or an operator.
-            let file = self.unit_path(unit);
-            let source = std::fs::read_to_string(&file).map_err(file_error("cannot read", &file))?;
             // An unparsable file still gets the check, inside its sandbox.
-            text.push_str(&start_check::directives(&unitfile::parse(&source).unwrap_or_default()));
+            text.push_str(&start_check::directives(&unitfile::parse(&source()?).unwrap_or_default()));
             text.push_str(&format!("[Unit]\nBindsTo={0}\nAfter={0}\n", partition::LEASE_GUARD_SERVICE));
         }
         if let Some(folder) = path.parent() {

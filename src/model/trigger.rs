@@ -33,6 +33,25 @@ pub fn target(unit: &UnitName, text: &str, host: &specifiers::HostValues) -> Opt
     }
 }
 
+/// Returns drop-in lines that give a timer a first tick, if it counts only from the last run of its service. On a machine
+/// where the service has not run since boot, such a timer would never elapse.
+pub fn first_tick_directives(text: &str) -> String {
+    const RELATIVE: [&str; 2] = ["OnUnitActiveSec", "OnUnitInactiveSec"];
+    const INDEPENDENT: [&str; 4] = ["OnActiveSec", "OnBootSec", "OnStartupSec", "OnCalendar"];
+    let entries = unitfile::parse(text).unwrap_or_default();
+    let is_tick = |key: &str| RELATIVE.contains(&key) || INDEPENDENT.contains(&key);
+    let ticks = entries.iter().rev().filter(|it| &*it.section == "Timer" && is_tick(&it.key));
+    let mut lines = String::new();
+    // An empty assignment to any of these settings resets them all.
+    for tick in ticks.take_while(|it| !it.value.is_empty()) {
+        if INDEPENDENT.contains(&tick.key.as_str()) {
+            return String::new();
+        }
+        lines.push_str(&format!("[Timer]\nOnActiveSec={}\n", tick.value));
+    }
+    lines
+}
+
 /// Returns the `problem` that an agent reports for a trigger whose target is missing.
 pub fn missing_target_problem(unit: &UnitName, target: &UnitName) -> String {
     format!("{target}{MISSING}; give it MachineOf={unit} in [X-Fleet] and run muster unit load {target}")
@@ -46,6 +65,17 @@ pub fn missing_target(problem: &str) -> Option<UnitName> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_timer_without_a_first_tick_gets_one() {
+        for (lines, expected) in [
+            ("OnUnitActiveSec=1h 5min", "[Timer]\nOnActiveSec=1h 5min\n"),
+            ("OnBootSec=1\nOnCalendar=\nOnUnitInactiveSec=2", "[Timer]\nOnActiveSec=2\n"),
+            ("OnBootSec=1\nOnUnitActiveSec=2", ""),
+        ] {
+            assert_eq!(first_tick_directives(&format!("[Timer]\n{lines}")), expected);
+        }
+    }
 
     #[test]
     fn the_target_follows_systemds_defaults_and_settings() {

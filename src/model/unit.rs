@@ -155,6 +155,9 @@ pub struct AssignmentRecord {
     /// The unit's new machine. This machine keeps running the unit until it has started there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<MachineId>,
+    /// The `OnPartition=stop` unit is only loaded, but passes its start check because a trigger may start it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub triggered: bool,
 }
 
 const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;

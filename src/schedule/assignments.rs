@@ -3,6 +3,7 @@
 //!
 //! Machines act only on assignments, so a unit that must leave a machine keeps an assignment there until it is gone.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -68,12 +69,13 @@ pub fn plan_assignments_for<'a>(
     units: impl Iterator<Item = &'a UnitName>,
 ) -> Option<AssignmentChanges> {
     let (mut wanted, mut all) = (DesiredAssignments::new(), BTreeSet::new());
+    let triggered = OnceCell::new();
     for unit in units {
         let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
         let told = cluster.assignments.iter().filter(|(_, units)| units.contains_key(unit)).map(|(id, _)| id);
         all.extend(told.chain(cluster.reported.get(unit).into_iter().flatten()).map(|id| (id, unit)));
-        // A socket's assignment also adds or removes its service template.
-        if unit.suffix() == "socket" || unit.is_template() || cluster.unreadable.contains(unit) {
+        // A socket's assignment also adds or removes its service template, and any trigger can change `triggered`.
+        if is_trigger(unit) || unit.is_template() || cluster.unreadable.contains(unit) {
             return None;
         }
         let Some(record) = record else { continue };
@@ -84,7 +86,10 @@ pub fn plan_assignments_for<'a>(
         if let Some((placement, id)) =
             placement.and_then(|placement| Some((placement, placement.machine.as_ref()?)))
         {
-            wanted.insert((id, unit), placed_assignment(cluster, unit, record, placement.generation));
+            wanted.insert(
+                (id, unit),
+                placed_assignment(cluster, unit, record, placement.generation, &triggered),
+            );
             all.insert((id, unit));
         }
     }
@@ -191,11 +196,12 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
     let rules: BTreeMap<&UnitName, UnitConstraints<'_>> =
         cluster.wanted_units().map(|(unit, record)| (unit, UnitConstraints::new(&record.options))).collect();
     let mut wanted = BTreeMap::new();
+    let triggered = OnceCell::new();
     let mut residents: BTreeMap<&MachineId, UnitsOnMachine<'_>> = BTreeMap::new();
     for (unit, record) in cluster.wanted_units().filter(|(_, record)| !record.options.global) {
         let Some(placement) = cluster.schedule.get(unit) else { continue };
         let Some(id) = &placement.machine else { continue };
-        wanted.insert((id, unit), placed_assignment(cluster, unit, record, placement.generation));
+        wanted.insert((id, unit), placed_assignment(cluster, unit, record, placement.generation, &triggered));
         let template = record.template.as_ref().and_then(|template| cluster.units.get_key_value(template));
         if let Some((template, record)) = template {
             let told = new_assignment(record, record.generation);
@@ -222,17 +228,40 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
     wanted
 }
 
-/// Returns the assignment for the machine where a unit is placed.
+/// Returns the assignment for the machine where a unit is placed. `triggered` caches [`triggered_units`].
 fn placed_assignment(
     cluster: &ClusterState,
     unit: &UnitName,
     record: &UnitRecord,
     generation: u64,
+    triggered: &OnceCell<BTreeSet<UnitName>>,
 ) -> AssignmentRecord {
     let told = new_assignment(record, generation);
     // A finished unit stays loaded, and must not start again after a reboot.
     let desired = if cluster.is_finished(unit) { DesiredUnitState::Loaded } else { told.desired };
-    AssignmentRecord { desired, ..told }
+    let triggered = desired == DesiredUnitState::Loaded
+        && told.stop_within.is_some()
+        && triggered.get_or_init(|| triggered_units(cluster)).contains(unit);
+    AssignmentRecord { desired, triggered, ..told }
+}
+
+/// Returns the units that share a name or a `MachineOf=` with a launched trigger. The scheduler reads no unit files, so it
+/// does not know a trigger's `Unit=`.
+fn triggered_units(cluster: &ClusterState) -> BTreeSet<UnitName> {
+    let is_launched_trigger = |unit: &UnitName| {
+        is_trigger(unit)
+            && cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Launched)
+    };
+    let mut units = BTreeSet::new();
+    for (unit, record) in cluster.wanted_units() {
+        if is_launched_trigger(unit) {
+            units.extend(record.options.machine_of.iter().cloned());
+            units.extend(format!("{}.service", unit.stem()).parse::<UnitName>());
+        } else if record.options.machine_of.iter().any(is_launched_trigger) {
+            units.insert(unit.clone());
+        }
+    }
+    units
 }
 
 fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
@@ -244,6 +273,7 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         verb: record.verb,
         stop_within: record.stop_within.filter(|_| record.partition == PartitionPolicy::Stop),
         earlier: None,
+        triggered: false,
         moved_to: None,
     }
 }
@@ -274,6 +304,27 @@ fn serves_trigger(
     is_current && triggers.any(|(trigger, _)| follows(unit, trigger) || follows(trigger, unit))
 }
 
+/// Returns the assignment that removes a unit from a machine.
+fn revoked_assignment(current: Option<&AssignmentRecord>) -> AssignmentRecord {
+    let (desired, verb) = (DesiredUnitState::Inactive, UnitJobType::Start);
+    match current {
+        Some(current) => {
+            AssignmentRecord { desired, verb, moved_to: None, triggered: false, ..current.clone() }
+        }
+        None => AssignmentRecord {
+            hash: String::new(),
+            desired,
+            generation: 0,
+            request: 0,
+            verb,
+            stop_within: None,
+            earlier: None,
+            triggered: false,
+            moved_to: None,
+        },
+    }
+}
+
 /// Decides the assignment of a unit that a machine still reports or is assigned, but that no longer belongs there.
 fn leftover_assignment(
     cluster: &ClusterState,
@@ -284,22 +335,7 @@ fn leftover_assignment(
     if cluster.unreadable.contains(unit) {
         return LeftoverAssignment::Keep;
     }
-    let known = || {
-        let (desired, verb) = (DesiredUnitState::Inactive, UnitJobType::Start);
-        match told {
-            Some(told) => AssignmentRecord { desired, verb, moved_to: None, ..told.clone() },
-            None => AssignmentRecord {
-                hash: String::new(),
-                desired,
-                generation: 0,
-                request: 0,
-                verb,
-                stop_within: None,
-                earlier: None,
-                moved_to: None,
-            },
-        }
-    };
+    let known = || revoked_assignment(told);
     let machine = cluster.machines.get(id);
     let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
     let leaves = match record {

@@ -52,6 +52,7 @@ fn told(desired: DesiredUnitState, moved_to: Option<&str>) -> AssignmentRecord {
         verb,
         stop_within: None,
         earlier: None,
+        triggered: false,
         moved_to: moved_to.map(id),
     }
 }
@@ -132,6 +133,7 @@ fn a_copy_that_was_kept_elsewhere_is_stopped_with_the_unit() {
         verb: UnitJobType::Start,
         stop_within: None,
         earlier: None,
+        triggered: false,
         moved_to: None,
     };
     let both = [("m1".into(), Some(gone)), ("m2".into(), Some(told(DesiredUnitState::Loaded, None)))];
@@ -356,4 +358,28 @@ fn a_triggered_run_completes_on_the_machine_that_the_job_leaves() {
     (placement.machine, placement.finished) = (Some(id("m2")), Some(3));
     let (old, new) = (told(DesiredUnitState::Launched, Some("m2")), told(DesiredUnitState::Loaded, None));
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(old)), ("m2".into(), Some(new))]);
+}
+
+#[test]
+fn a_trigger_may_start_a_guarded_job_on_one_machine_at_a_time() {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    cluster.units.insert(unit("cron.timer"), cluster.units[&unit("a.service")].clone());
+    let job = cluster.units.get_mut(&unit("a.service")).unwrap();
+    (job.desired, job.partition, job.stop_within) =
+        (DesiredUnitState::Loaded, PartitionPolicy::Stop, Some(20));
+    job.options.machine_of = vec![unit("cron.timer")];
+    let assigned = |machine: &str, desired, triggered| {
+        (
+            machine.to_string(),
+            Some(AssignmentRecord { stop_within: Some(20), triggered, ..told(desired, None) }),
+        )
+    };
+    assert_eq!(apply(&mut cluster), [assigned("m1", DesiredUnitState::Loaded, true)]);
+    reports(&mut cluster, &["m1"]);
+    cluster.schedule.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
+    assert_eq!(apply(&mut cluster), [assigned("m1", DesiredUnitState::Inactive, false)]);
+    reports(&mut cluster, &[]);
+    assert_eq!(apply(&mut cluster), [("m1".into(), None), assigned("m2", DesiredUnitState::Loaded, true)]);
+    cluster.units.get_mut(&unit("cron.timer")).unwrap().desired = DesiredUnitState::Loaded;
+    assert_eq!(apply(&mut cluster), [assigned("m2", DesiredUnitState::Loaded, false)]);
 }

@@ -1,12 +1,15 @@
 //! Oneshot services that have completed their request.
 //!
 //! A finished unit normally keeps its placement, even on a dead machine. If `MachineOf=` links it to another unit, such
-//! as its timer, it moves like any unit but stays finished: the new machine loads it without starting it.
+//! as its timer, it moves like any unit but stays finished: the new machine loads it without starting it. The
+//! exception is a job that [prepares the machine](prepares_machine) for another unit.
 
 use std::collections::BTreeSet;
 
 use super::cluster::ClusterState;
 use crate::ids::{MachineId, UnitName};
+use crate::model::trigger::is_trigger;
+use crate::model::unit::DesiredUnitState;
 
 /// Returns the units on either side of a `MachineOf=`.
 pub(super) fn colocated(cluster: &ClusterState) -> BTreeSet<&UnitName> {
@@ -23,4 +26,22 @@ pub(super) fn unrecorded(cluster: &ClusterState) -> impl Iterator<Item = (&UnitN
         let is_current = placement.machine.as_ref() == Some(machine) && record.generation == *request;
         (is_current && placement.finished != Some(*request)).then_some((unit, machine))
     })
+}
+
+/// Returns whether a launched unit other than a trigger follows `job` by `MachineOf=`, directly or through finished jobs.
+pub(super) fn prepares_machine(cluster: &ClusterState, job: &UnitName) -> bool {
+    let (mut pending, mut seen) = (vec![job], BTreeSet::from([job]));
+    while let Some(target) = pending.pop() {
+        for (unit, record) in cluster.wanted_units() {
+            let follows =
+                record.desired == DesiredUnitState::Launched && record.options.machine_of.contains(target);
+            if follows && !is_trigger(unit) && seen.insert(unit) {
+                if !cluster.is_finished(unit) {
+                    return true;
+                }
+                pending.push(unit);
+            }
+        }
+    }
+    false
 }

@@ -1,6 +1,7 @@
 //! Converts planned actions into placement records.
 
 use super::cluster::ClusterState;
+use super::finished::prepares_machine;
 use super::plan::PlacementAction;
 use crate::ids::UnitName;
 use crate::model::unit::ScheduleRecord;
@@ -31,9 +32,11 @@ pub(super) fn placement_record(
         }
     };
     let request = cluster.units.get(&unit).map_or(0, |record| record.generation);
-    // Only a retry after a failed run starts a finished unit again.
+    // A finished unit starts again only after a failed run, or to prepare a new machine for its followers.
     let is_restart = failures.is_some() && !cluster.refused.contains_key(&unit);
-    let finished = (cluster.is_finished(&unit) && !is_restart).then_some(request);
+    let moves = cluster.schedule.get(&unit).is_some_and(|known| known.machine != machine);
+    let runs_again = || is_restart || moves && prepares_machine(cluster, &unit);
+    let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(request);
     let since = since.into();
     let failures = failures.unwrap_or_else(|| known(&unit));
     let record = ScheduleRecord { machine, generation, reason, since, request, finished, failures };

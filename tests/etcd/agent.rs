@@ -383,3 +383,19 @@ fn a_unit_that_systemd_does_not_find_before_it_reads_its_files_starts_when_it_ha
         .await;
     });
 }
+
+#[test]
+fn the_state_left_by_a_late_start_check_is_deleted() {
+    with_a_machine(async |_etcd, machine, client| {
+        launch(&client, "a.service", PLAIN).await;
+        until("the agent", async || machine.active("a.service")).await;
+        let marker = r#"{"load":"not-found","active":"activating","sub":"dead","generation":0}"#;
+        let put = PutOptions { value: Some(marker.into()), ..Default::default() };
+        let key = "/muster/machines/m1/units/removed.service";
+        client.put(key, &put).await.expect("a write");
+        until("the deletion", async || {
+            client.get(key, &GetOptions::linearizable()).await.is_err_and(|error| error.is_not_found())
+        })
+        .await;
+    });
+}

@@ -14,8 +14,13 @@ fn triggered_and_refused_units_move_to_another_machine() {
     one.ok(&["muster", "machine", "cordon", "m2"]);
     step!(install_specifiers_are_expanded(one));
     step!(a_trigger_names_its_missing_service_and_starts_when_it_arrives(one));
+    step!(a_replaced_file_loses_its_install_links(one));
+    step!(a_service_starts_when_its_requirement_arrives(one));
+    step!(a_timer_repeats_a_guarded_job(one));
+    step!(start_a_service_with_a_preparing_job(one));
     step!(refused_units_move_once_another_machine_is_available(one, two));
     step!(a_drain_moves_a_finished_job_with_its_trigger(one, two));
+    step!(moved_timers_and_preparing_jobs_run_again(two));
 }
 
 /// Starts a unit, checks the exit status and returns standard error.
@@ -69,4 +74,41 @@ fn a_drain_moves_a_finished_job_with_its_trigger(one: Machine<'_>, two: Machine<
     assert!(!two.succeeds(&["test", "-e", "/root/ran"]), "the move repeated a finished job");
     two.write("/root/mail", "new");
     wait_for("the job to be triggered", TIMEOUT, || two.succeeds(&["test", "-e", "/root/ran"]));
+}
+
+fn a_replaced_file_loses_its_install_links(one: Machine<'_>) {
+    start(one, 0, "app.service", DAEMON);
+    assert!(!one.succeeds(&["test", "-L", "/run/systemd/system/app.target.requires/app.service"]));
+    start(one, 0, "next.service", &format!("{DAEMON}\n[Install]\nAlias=app-m1.service"));
+}
+
+fn a_service_starts_when_its_requirement_arrives(one: Machine<'_>) {
+    start(one, 1, "web.service", &format!("[Unit]\nRequires=db.service\n{DAEMON}"));
+    start(one, 0, "db.service", &format!("{DAEMON}\n[X-Fleet]\nMachineOf=web.service"));
+    wait_until_active(one, "web.service");
+}
+
+fn wait_for_ticks(machine: Machine<'_>) {
+    wait_for("two runs of the job", TIMEOUT, || machine.succeeds(&["grep", "-q", "xx", "/root/ticks"]));
+}
+
+fn a_timer_repeats_a_guarded_job(one: Machine<'_>) {
+    start(one, 1, "tick.timer", "[Timer]\nOnUnitInactiveSec=3\nAccuracySec=100ms");
+    let job = "[Service]\nType=oneshot\nExecStart=/bin/sh -c 'printf x >>/root/ticks'\nTimeoutStopSec=1";
+    let options = "[X-Fleet]\nMachineOf=tick.timer\n[X-Muster]\nOnPartition=stop";
+    start(one, 0, "tick.service", &format!("{job}\n{options}"));
+    wait_for_ticks(one);
+}
+
+fn start_a_service_with_a_preparing_job(one: Machine<'_>) {
+    start(one, 0, "prep.service", "[Service]\nType=oneshot\nExecStart=/bin/touch /root/prepared");
+    let check = "ExecStartPre=/bin/test -e /root/prepared\nRestart=on-failure\nRestartSec=3";
+    let order = "[Unit]\nAfter=prep.service\n[X-Fleet]\nMachineOf=prep.service";
+    start(one, 0, "use.service", &format!("{DAEMON}\n{check}\n{order}"));
+}
+
+fn moved_timers_and_preparing_jobs_run_again(two: Machine<'_>) {
+    wait_until_active(two, "use.service");
+    wait_until_active(two, "web.service");
+    wait_for_ticks(two);
 }

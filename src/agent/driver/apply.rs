@@ -33,6 +33,7 @@ impl UnitDriver {
         });
         let written = self.write(writes.collect()).await;
         self.retry_triggers(&written);
+        self.retry_starts(self.units_with_arrived_dependency());
         self.remove(
             steps
                 .iter()
@@ -50,7 +51,8 @@ impl UnitDriver {
         for step in steps {
             match step {
                 UnitStep::Reload if !has_new_files => {}
-                UnitStep::Start { unit, .. } if deferred.contains(&unit) => {}
+                UnitStep::Start { unit, .. }
+                    if deferred.contains(&unit) || self.awaits_predecessor(&unit, desired) => {}
                 step => self.apply_step(step).await,
             }
         }
@@ -169,6 +171,14 @@ impl UnitDriver {
                     continue;
                 }
             }
+            if self.replaces_enabled_file(unit, text) {
+                // Without its links, the old version is no longer installed completely.
+                self.managed.entry(unit.clone()).and_modify(|disk| disk.generation = None);
+                if let Err(error) = self.context.systemd.unlink(std::slice::from_ref(unit)).await {
+                    self.retry_later(unit.clone(), ProblemKind::of(&error), format_error_chain(&error));
+                    continue;
+                }
+            }
             if let Err(error) = self.context.files.write_unit(unit, text) {
                 self.retry_later(unit.clone(), ProblemKind::MachineFault, format_error_chain(&error));
                 continue;
@@ -256,8 +266,33 @@ impl UnitDriver {
         }
     }
 
+    /// Filters out the `OnPartition=stop` units that a trigger has started since their status was read. Any later start
+    /// fails its check, because the assignment is already revoked.
+    async fn confirm_stopped(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
+        let is_guarded =
+            |unit: &UnitName| self.managed.get(unit).is_some_and(|disk| disk.stop_within.is_some());
+        let (guarded, mut stopped): (Vec<_>, Vec<_>) = units.into_iter().partition(is_guarded);
+        if guarded.is_empty() {
+            return stopped;
+        }
+        match self.context.systemd.brief_status(&guarded).await {
+            Ok(statuses) => {
+                for status in statuses {
+                    if status.is_running() {
+                        self.stale_statuses.insert(status.name);
+                    } else {
+                        stopped.push(status.name);
+                    }
+                }
+            }
+            Err(error) => guarded.into_iter().for_each(|unit| self.defer(unit, format_error_chain(&error))),
+        }
+        stopped
+    }
+
     /// Removes the files of stopped units.
     async fn remove(&mut self, units: Vec<UnitName>) {
+        let units = self.confirm_stopped(units).await;
         if units.is_empty() {
             return;
         }

@@ -20,8 +20,7 @@ impl UnitDriver {
         text: &str,
     ) -> Result<bool, (ProblemKind, String)> {
         let entries = unitfile::parse(text).unwrap_or_default();
-        let has_install = entries.iter().any(|entry| &*entry.section == "Install" && !entry.value.is_empty());
-        if unit.is_template() || !has_install {
+        if unit.is_template() || !has_install(&entries) {
             return Ok(false);
         }
         let refusal = |text: String| (ProblemKind::Refusal, text);
@@ -55,6 +54,16 @@ impl UnitDriver {
         }
         Ok(true)
     }
+
+    /// Returns whether `text` replaces a different unit file that has an `[Install]` section.
+    pub(super) fn replaces_enabled_file(&self, unit: &UnitName, text: &str) -> bool {
+        read_to_string(self.context.files.unit_path(unit))
+            .is_ok_and(|old| old != text && has_install(&unitfile::parse(&old).unwrap_or_default()))
+    }
+}
+
+fn has_install(entries: &[unitfile::UnitFileEntry]) -> bool {
+    entries.iter().any(|entry| &*entry.section == "Install" && !entry.value.is_empty())
 }
 
 /// Reads this machine's specifier values, if `text` may need them. Values that cannot be read are left out.

@@ -3,6 +3,7 @@
 //! Jobs of different units run concurrently. A failed step is reported in the unit's state and retried.
 
 mod apply;
+mod dependencies;
 mod install;
 mod jobs;
 mod offline_start;
@@ -20,6 +21,7 @@ use tokio::sync::{Semaphore, broadcast, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::chain::format_error_chain;
 use crate::claim::IdClaim;
@@ -38,6 +40,7 @@ use crate::agent::metrics::AgentMetrics;
 use crate::agent::name_check::UnitNameChecker;
 use crate::agent::presence::UnitStates;
 use crate::agent::saved_units::SavedUnits;
+use crate::agent::start_permission::clean_up_markers;
 use crate::agent::steps::UnitAssignment;
 
 use jobs::{DriverTaskResult, RunningJob};
@@ -152,6 +155,15 @@ impl UnitDriver {
     /// Reconciles until `stop`. Units and systemd jobs keep running afterwards.
     pub async fn run(mut self, stop: CancellationToken) {
         self.is_offline_start = false;
+        let DriverContext { client, me, assignments, files, id_claim, .. } = &self.context;
+        let cleanup = clean_up_markers(
+            client.clone(),
+            me.clone(),
+            assignments.clone(),
+            files.clone(),
+            id_claim.clone(),
+        );
+        let _cleanup = AbortOnDropHandle::new(tokio::spawn(cleanup));
         loop {
             let wake = self.round().await;
             let rested = Instant::now() + MIN_ROUND_DELAY;

@@ -14,7 +14,7 @@ use crate::model::trigger;
 use crate::systemd::UnitStatus;
 
 impl UnitDriver {
-    fn is_installed(&self, unit: &UnitName) -> bool {
+    pub(super) fn is_installed(&self, unit: &UnitName) -> bool {
         self.managed.get(unit).is_some_and(|disk| disk.generation.is_some())
     }
 
@@ -59,7 +59,12 @@ impl UnitDriver {
         };
         let triggers = self.managed.keys().filter(|unit| trigger::is_trigger(unit));
         let triggers: Vec<UnitName> = triggers.filter(should_retry).cloned().collect();
-        for unit in triggers {
+        self.retry_starts(triggers);
+    }
+
+    /// Clears the completed requests of `units`, so that they start again after a daemon-reload.
+    pub(super) fn retry_starts(&mut self, units: Vec<UnitName>) {
+        for unit in units {
             if let Err(error) = self.context.files.remove_completed(&unit) {
                 self.defer(unit, format_error_chain(&error));
             } else if let Some(disk) = self.managed.get_mut(&unit) {

@@ -1,0 +1,65 @@
+//! Dependencies between cluster units, which can arrive on a machine in any order.
+
+use std::collections::BTreeMap;
+
+use super::UnitDriver;
+use crate::agent::steps::UnitAssignment;
+use crate::ids::UnitName;
+use crate::model::options::UnitOptions;
+use crate::model::specifiers::{HostValues, expand};
+use crate::model::unitfile;
+use crate::systemd::UnitStatus;
+
+impl UnitDriver {
+    /// Returns the units whose start systemd rejected for lack of a cluster unit that is loaded by now.
+    pub(super) fn units_with_arrived_dependency(&self) -> Vec<UnitName> {
+        let units = self.managed.iter().filter_map(|(unit, disk)| {
+            let done = disk.completed.as_ref().filter(|done| done.refused)?;
+            let missing = missing_unit(&done.problem).filter(|missing| missing != unit)?;
+            let has_arrived = self.is_installed(&missing) && self.statuses.get(&missing)?.load == "loaded";
+            (has_arrived && !self.running_jobs.contains_key(unit)).then(|| unit.clone())
+        });
+        units.collect()
+    }
+
+    /// Returns whether a service must wait for the start of a unit that it names in both `MachineOf=` and `After=`.
+    /// systemd orders only jobs that are already queued.
+    pub(super) fn awaits_predecessor(
+        &self,
+        unit: &UnitName,
+        desired: &BTreeMap<UnitName, UnitAssignment>,
+    ) -> bool {
+        let Ok(text) = std::fs::read_to_string(self.context.files.unit_path(unit)) else { return false };
+        let (Ok(options), Ok(entries)) = (UnitOptions::parse(unit, &text), unitfile::parse(&text)) else {
+            return false;
+        };
+        let names = |keys: &[&str], other: &UnitName| {
+            let lists = entries.iter().filter(|it| &*it.section == "Unit" && keys.contains(&it.key.as_str()));
+            let mut words = lists.flat_map(|entry| entry.value.split_whitespace());
+            words.any(|word| expand(word, unit, &HostValues::new()).is_ok_and(|name| name == other.as_str()))
+        };
+        let must_wait = |other: &UnitName| {
+            let is_pulled_in = self.is_installed(other) && names(&["Requires", "Wants", "BindsTo"], other);
+            other != unit
+                && names(&["After"], other)
+                && !is_pulled_in
+                && self.is_start_pending(other, desired)
+        };
+        unit.suffix() == "service" && options.machine_of.iter().any(must_wait)
+    }
+
+    fn is_start_pending(&self, unit: &UnitName, desired: &BTreeMap<UnitName, UnitAssignment>) -> bool {
+        let Some(UnitAssignment::Assigned { ticket, .. }) = desired.get(unit) else { return false };
+        let done = self.managed.get(unit).and_then(|disk| disk.completed.as_ref());
+        ticket.launched
+            && done.is_none_or(|done| done.ticket != *ticket)
+            && !self.deferred.contains_key(unit)
+            && !self.is_name_blocked(unit)
+            && !self.statuses.get(unit).is_some_and(UnitStatus::is_running)
+    }
+}
+
+/// Extracts the name from systemd's "Unit NAME not found.", which may be an indirect dependency.
+fn missing_unit(problem: &str) -> Option<UnitName> {
+    problem.rsplit_once(" not found")?.0.rsplit(' ').next()?.parse().ok()
+}
