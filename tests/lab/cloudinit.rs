@@ -59,8 +59,13 @@ fn three_machines_with_nothing_but_the_same_drop_in_become_a_cluster() {
         });
         wait_until_serving(&store_url(machine));
     }
-    let members =
-        http::request(&store_url(lab.machine(1)), "GET", "/v2/members", None).expect("an answer").json();
+    let list = || http::request(&store_url(lab.machine(1)), "GET", "/v2/members", None).expect("an answer");
+    // A member serves reads before it has published its client URLs.
+    wait_for("all client URLs to be published", LIMIT, || {
+        let listed = list().text();
+        (1..=3).all(|number| listed.contains(&store_url(lab.machine(number))))
+    });
+    let members = list().json();
     for number in 1..=3 {
         let machine = lab.machine(number);
         let members = members["members"].as_array().expect("members");

@@ -93,6 +93,7 @@ fn a_unit_that_must_not_run_twice_ends_where_it_is_cut_off_before_it_starts_else
     let (_, last) = ran(second, cut).expect("it has run here");
     assert!(last < first, "it has run twice from {first} to {last}, cut off at {cut}");
     second.heal();
+    wait_for("the machine", SOON, || one.sees(&second.name()));
 
     // Moved on purpose it stops before it starts.
     let moved = now();

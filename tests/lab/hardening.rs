@@ -83,8 +83,9 @@ fn a_service_that_hangs_is_restarted_and_one_that_waits_is_not() {
         wait_for(&format!("{service} to be restarted after {signal}"), SOON, || {
             property(one, service, "MainPID") != pid && one.succeeds(&["systemctl", "is-active", service])
         });
-        let journal = one.ok(&["journalctl", "--no-pager", "-u", service]);
-        assert!(journal.contains("Watchdog timeout"), "{service}, {signal}: {journal}");
+        wait_for(&format!("the watchdog timeout of {service} after {signal} in the journal"), SOON, || {
+            one.ok(&["journalctl", "--no-pager", "-u", service]).contains("Watchdog timeout")
+        });
     }
 }
 

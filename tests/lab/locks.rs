@@ -53,6 +53,8 @@ fn there_are_never_two_whatever_happens_to_the_one_that_has_the_lock() {
         machine.write("/etc/systemd/system/everybody.service", EVERYBODY);
         machine.ok(&["systemctl", "start", "everybody.service"]);
     }
+    // The final count needs one command before the first fault, and one per round.
+    wait_for("the first command to write", SOON, || !worked(&lab).is_empty());
     let first = chance.below(3);
     for round in 0..rounds {
         let mut found = None;

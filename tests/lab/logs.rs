@@ -2,6 +2,7 @@
 
 use crate::common;
 
+use std::cell::Cell;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Output};
 use std::thread;
@@ -45,8 +46,9 @@ fn what_units_write_is_read_from_every_machine_and_followed_where_they_go() {
     step!(a_reader_that_takes_nothing_costs_little(one));
 
     one.ok(&["muster", "unit", "destroy", "tick@1"]);
-    let said = one.ok(&["muster", "unit", "logs", "-n", "5", "tick@1"]);
-    assert!(said.contains("Stopped tick@1.service"), "those of a destroyed unit are found: {said}");
+    wait_for("the last lines of a destroyed unit", SOON, || {
+        one.ok(&["muster", "unit", "logs", "-n", "5", "tick@1"]).contains("Stopped tick@1.service")
+    });
     refused(&one.run(&["muster", "unit", "logs", "nonsense"]), "nonsense.service is not known");
     refused(&one.run(&["muster", "unit", "logs", "all", "nonsense"]), "nonsense.service is not known");
     refused(&one.run(&["muster", "unit", "logs", "-g", "(", "all"]), "(");
@@ -193,8 +195,14 @@ fn a_follower_goes_with_the_unit(lab: &Lab) {
     };
     until(&|line| line.starts_with(&format!("{home} ")) && line.contains("tick@2["));
     one.ok(&["muster", "machine", "drain", &home]);
-    until(&|line| !line.starts_with(&format!("{home} ")) && line.contains("tick@2["));
-    until(&|line| line.starts_with(&format!("{home} ")) && line.contains("Stopped"));
+    // The two lines come from different machines, in either order.
+    let (has_moved, has_stopped) = (Cell::new(false), Cell::new(false));
+    until(&|line| {
+        let is_from_home = line.starts_with(&format!("{home} "));
+        has_moved.set(has_moved.get() || (!is_from_home && line.contains("tick@2[")));
+        has_stopped.set(has_stopped.get() || (is_from_home && line.contains("Stopped")));
+        has_moved.get() && has_stopped.get()
+    });
     // Also back to where it was before, without what was told already.
     one.ok(&["muster", "machine", "undrain", &home]);
     let other = lab.home("tick@2.service").name();

@@ -41,6 +41,7 @@ fn after_a_restore_machines_say_again_what_runs_and_nothing_runs_twice() {
     wait_for("the units of the backup, and no other", SOON, || {
         running(&lab, "web@*") == 3 && running(&lab, "other.service") == 0
     });
-    let listed = one.ok(&["muster", "unit", "ls"]);
-    assert_eq!(listed.matches("running").count(), 3, "{listed}");
+    wait_for("the agents to report three running units", SOON, || {
+        one.ok(&["muster", "unit", "ls"]).matches("running").count() == 3
+    });
 }

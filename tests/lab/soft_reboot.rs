@@ -91,7 +91,7 @@ fn what_has_changed_decides(one: Machine<'_>, two: Machine<'_>) {
     // It is in use, and has been replaced.
     let nap = "/usr/local/bin/nap";
     two.ok(&["cp", "/bin/sleep", nap]);
-    two.ok(&["systemd-run", "--unit=nap", nap, "infinity"]);
+    two.ok(&["systemd-run", "--unit=nap", "--service-type=exec", nap, "infinity"]);
     two.ok(&["cp", "/bin/sleep", "/usr/local/bin/nap.new"]);
     two.ok(&["mv", "/usr/local/bin/nap.new", nap]);
     two.write("/run/reboot-required.pkgs", "libc6");

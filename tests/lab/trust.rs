@@ -260,8 +260,10 @@ fn a_key_that_cannot_be_unsealed_keeps_no_node_from_starting(machine: &Machine<'
         machine.succeeds(&["systemd-creds", "decrypt", "--name=muster-authority.key", sealed, "/dev/null"])
             && machine.succeeds(&["test", "-s", "/run/muster-store/authority.key"])
     });
-    let journal = machine.ok(&["journalctl", "-u", "muster-store", "-o", "cat"]);
-    assert!(journal.contains("cannot be unsealed on this machine"), "{journal}");
+    wait_for("the unsealing error in the journal", Duration::from_secs(30), || {
+        let journal = machine.ok(&["journalctl", "-u", "muster-store", "-o", "cat"]);
+        journal.contains("cannot be unsealed on this machine")
+    });
 }
 
 fn a_machine_that_is_removed_is_cut_off_at_once_and_may_join_again(one: &Machine<'_>, three: &Machine<'_>) {
@@ -405,6 +407,10 @@ fn a_member_that_the_store_needs_is_not_removed([one, two, three]: [&Machine<'_>
     assert!(!removed.status.success() && said.contains("nothing was changed"), "{said}");
     three.ok(&["muster", "kv", "set", "/needed", "yes"]);
     two.resume();
+    // No member may leave until the leader has heard from m2 again.
+    wait_for("m2 to be healthy again", Duration::from_secs(60), || {
+        one.status().matches(" healthy ").count() == 3
+    });
 }
 
 /// The machine that has founded the cluster is one like the others.
