@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::net::TcpStream;
 use url::{Host, Url};
 
 use super::health::StoreMemberHealth;
@@ -96,9 +97,26 @@ async fn index(client: &Client, endpoint: &Url) -> Option<u64> {
     }
 }
 
-/// Like [`is_at`], but loopback addresses match too.
+/// Like [`is_at`], but loopback addresses match too. A member that does not resolve is remote if its ports are closed here.
 async fn is_local(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
-    resolves_to(&member.client_urls, |address| address.is_loopback() || addresses.contains(address)).await
+    match resolves_to(&member.client_urls, |address| address.is_loopback() || addresses.contains(address))
+        .await
+    {
+        None if !addresses.is_empty() && !may_listen_at(member, addresses).await => Some(false),
+        found => found,
+    }
+}
+
+/// Whether a connection to one of the member's ports succeeds or times out at any of `addresses`.
+async fn may_listen_at(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> bool {
+    let mut attempts = Vec::new();
+    for text in member.client_urls.iter().chain(&member.peer_urls) {
+        let Some(port) = Url::parse(text).ok().and_then(|url| url.port_or_known_default()) else { continue };
+        for address in addresses {
+            attempts.push(tokio::time::timeout(REQUEST_TIMEOUT, TcpStream::connect((*address, port))));
+        }
+    }
+    join_all(attempts).await.iter().any(|outcome| !matches!(outcome, Ok(Err(_))))
 }
 
 async fn is_at(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
@@ -139,5 +157,24 @@ mod tests {
         assert_eq!(resolves_to(&urls[..1], IpAddr::is_loopback).await, None);
         assert_eq!(resolves_to(&urls, IpAddr::is_loopback).await, Some(true));
         assert_eq!(resolves_to(&urls[1..], IpAddr::is_multicast).await, Some(false));
+    }
+
+    #[tokio::test]
+    async fn an_unresolved_member_may_be_local_only_if_its_port_is_open() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = socket.local_addr().unwrap();
+        let client_urls = vec![format!("http://{}.invalid:{}", "x".repeat(64), address.port())];
+        let member = MemberInfo {
+            id: "1".into(),
+            name: "m1".into(),
+            peer_urls: vec![],
+            client_urls,
+            is_learner: false,
+        };
+        let addresses = BTreeSet::from([address.ip()]);
+        assert_eq!(is_local(&member, &addresses).await, Some(false));
+        let _listener = socket.listen(1).unwrap();
+        assert_eq!(is_local(&member, &addresses).await, None);
     }
 }

@@ -72,6 +72,8 @@ pub struct Machine {
     pub loses: Mutex<Option<RebootLock>>,
     /// A file that does not outlive a reboot.
     pub run_file: Mutex<Option<PathBuf>>,
+    /// A file that the next hook in `post-reboot.d` removes.
+    pub removed_by_post_hook: Mutex<Option<PathBuf>>,
     /// What somebody's commands end with, by what they are for.
     pub statuses: Mutex<BTreeMap<&'static str, i32>>,
     /// Which were run.
@@ -94,6 +96,7 @@ impl Machine {
             comes_late: Mutex::default(),
             loses: Mutex::default(),
             run_file: Mutex::default(),
+            removed_by_post_hook: Mutex::default(),
             statuses: Mutex::default(),
             ran: Mutex::default(),
             rivals: Mutex::default(),
@@ -168,6 +171,11 @@ impl RebootHost for Boot {
         _: BTreeMap<String, String>,
     ) -> Result<Ended, RebootError> {
         self.0.ran.lock().expect("what was run").push(format!("{purpose} {}", words.join(" ")));
+        if words.iter().any(|word| word.contains("post-reboot.d"))
+            && let Some(file) = self.0.removed_by_post_hook.lock().expect("the file").take()
+        {
+            std::fs::remove_file(file).expect("the file exists");
+        }
         let status = self.0.statuses.lock().expect("the statuses").get(purpose).copied();
         Ok(Ended::Exited(status.unwrap_or_default()))
     }

@@ -290,7 +290,8 @@ async fn thousands_that_ask_at_once_for_one_slot_are_all_answered() {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_muster"));
     command.args(["--endpoints", &story.etcd.url(), "rebootd", "--machine", "m1"]);
     let mut daemon = Daemon::start(command.env("MUSTER_CONFIG", &config), &folder.path().join("said"));
-    daemon.wait_until_said("starting the FleetLock server");
+    daemon
+        .wait_until("the FleetLock listener", || common::daemon::is_listening(&format!("127.0.0.1:{port}")));
 
     for _ in 0..2 {
         let all = tokio::time::timeout(LIMIT, async {

@@ -1080,6 +1080,8 @@ async fn a_required_reboot_is_reported_when_the_strategy_is_off() {
 #[tokio::test]
 async fn a_timed_pause_expires_and_a_blackout_date_yields_only_to_now() {
     let Some(mut story) = Story::begin() else { return };
+    let (_, error) = on_the_command_line(&story, &["pause", "--reason", "test", "--for", "soon"]);
+    assert!(error.contains("invalid end of the pause \"soon\""), "{error}");
     assert_eq!(on_the_command_line(&story, &["pause", "--reason", "test", "--for", "1s"]).0, Some(0));
     story.live(RebootdSettings { blackout_dates: vec!["*-*-*".parse().expect("dates")], ..settings() });
     story.ask().await;
@@ -1164,4 +1166,62 @@ async fn waiting_outlasts_a_store_outage_at_any_later_step() {
         wait_through_an_outage(&["watch"], "wait=true"),
         wait_through_an_outage(&["request", "--machine", "m1", "--wait"], "PUT"),
     );
+}
+
+#[tokio::test]
+async fn an_aborted_reboot_stays_pending_if_a_post_hook_removes_its_sentinel() {
+    let Some(mut story) = Story::begin() else { return };
+    let hooks = hook_pair();
+    let sentinel = hooks.path().join("reboot-required");
+    std::fs::write(&sentinel, "").expect("the sentinel");
+    *story.machine.removed_by_post_hook.lock().expect("the file") = Some(sentinel.clone());
+    let unlocked = RebootRecord { pre_hooks_started: true, ..on_its_way(RebootPhase::Draining) };
+    story.records().put_reboot(&id("m1"), &unlocked).await.expect("a record");
+    story.live(RebootdSettings { hooks: hooks.path().into(), ..with_sign(&sentinel) });
+    story.until_done(2).await;
+    assert_eq!(hook_runs(&story, "post-reboot.d"), 2);
+}
+
+#[tokio::test]
+async fn a_failed_undo_stops_the_rollout_after_an_earlier_unlock() {
+    let Some(mut story) = Story::begin() else { return };
+    let hooks = hook_pair();
+    story.machine.statuses.lock().expect("the statuses").insert("hook", 1);
+    let unlocked = RebootRecord { pre_hooks_started: true, ..on_its_way(RebootPhase::Draining) };
+    story.records().put_reboot(&id("m1"), &unlocked).await.expect("a record");
+    story.live(RebootdSettings { hooks: hooks.path().into(), ..settings() });
+    story.until("stopped", |seen| seen.machines.iter().any(|line| line.stuck)).await;
+}
+
+async fn put_value(story: &Story, key: &str, value: &str) {
+    let options = PutOptions { value: Some(value.into()), ..PutOptions::default() };
+    story.client.put(key, &options).await.expect("a write");
+}
+
+#[tokio::test]
+async fn the_plan_calls_a_draining_machine_absent_only_if_it_had_an_agent() {
+    let Some(story) = Story::begin() else { return };
+    let m1 = id("m1");
+    put_value(&story, &muster::model::machine_info_key(&id("m2")), "{}").await;
+    story.lock().acquire(&m1).await.expect("a free lock");
+    story.records().put_reboot(&m1, &on_its_way(RebootPhase::Draining)).await.expect("a record");
+    for has_agent in [false, true] {
+        let info = serde_json::json!({ "hostname": "m1", "strategy": "lock", "has_agent": has_agent });
+        put_value(&story, &RebootGroup::default().rebootd_info_key(&m1), &info.to_string()).await;
+        let (_, plan) = on_the_command_line(&story, &["plan"]);
+        assert_eq!((plan.contains("absent"), plan.contains("no agent")), (has_agent, !has_agent), "{plan}");
+    }
+}
+
+#[tokio::test]
+async fn a_rebooted_machine_does_not_wait_for_a_refused_unit() {
+    let Some(mut story) = Story::begin() else { return };
+    let assignment = r#"{"hash":"h","desired":"launched","generation":7,"request":3}"#;
+    put_value(&story, "/muster/assignments/m1/web.service", assignment).await;
+    let key = muster::model::unit_state_key(&id("m1"), &"web.service".parse().expect("a name"));
+    let state = r#"{"load":"not-found","active":"inactive","sub":"dead","generation":7,"refused":true}"#;
+    put_value(&story, &key, state).await;
+    story.live(settings());
+    story.ask().await;
+    story.until_done(2).await;
 }

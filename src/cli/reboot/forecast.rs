@@ -10,7 +10,7 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::machine::MachineInfo;
-use crate::model::reboot::{RebootGroup, RebootdInfo};
+use crate::model::reboot::{RebootGroup, RebootPhase, RebootdInfo};
 use crate::model::{self, MACHINES, RecordTime};
 use crate::reboot::RebootError;
 use crate::reboot::forecast::{PlannedReboot, RebootCandidate, forecast};
@@ -29,7 +29,7 @@ pub(super) struct RebootForecast {
     pub(super) reboots: Vec<PlannedReboot>,
     /// Machines whose reboot has no forecast time because it is blocked, with the reason.
     pub(super) blocked: RebootBlockers,
-    /// Machines in the forecast that are currently down.
+    /// Machines in the forecast whose agent is not present.
     pub(super) absent: BTreeSet<MachineId>,
 }
 
@@ -60,7 +60,15 @@ impl RebootForecast {
         });
         let StoreTopology { spare, store_members, absent } = read_topology(client, &mut candidates).await?;
         let holders = records.reboots().await?;
-        let snapshot = GroupSnapshot { overview: &overview, holders: &holders, absent: &absent, now };
+        let mut down = absent.clone();
+        // Without an agent, the only evidence that a machine is down is its own record of the shutdown.
+        down.retain(|id| {
+            members.get(id).is_none_or(|(member, _)| member.has_agent)
+                || holders.get(id).is_some_and(|(holder, _)| {
+                    holder.phase == RebootPhase::Leaving && holder.userspace.is_some()
+                })
+        });
+        let snapshot = GroupSnapshot { overview: &overview, holders: &holders, absent: &down, now };
         let (mut blocked, slots) = snapshot.blockers(&candidates);
         // Without a request no rebootd reports on the quorum. During a reboot a missing member is expected.
         if all && !candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {

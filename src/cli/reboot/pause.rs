@@ -49,7 +49,7 @@ pub(super) async fn pause(args: Args, client: Client, group: RebootGroup) -> Res
         .until
         .map(|text| {
             parse_end(&text, now, &TimeZone::system())
-                .map_err(|why| Failure::usage(format!("--until {text}: {why}")))
+                .map_err(|why| Failure::usage(format!("invalid end of the pause \"{text}\": {why}")))
         })
         .transpose()?;
     let pause =

@@ -91,7 +91,11 @@ pub(super) async fn print_plan(
         outln!("{} is blocked: {}", name(id), known.with_host_names(why));
     }
     for id in absent.iter().filter(|id| !blocked.contains_key(*id)) {
-        outln!("{} is absent; these times hold only if it returns from its reboot", name(id));
+        if members.get(id).is_some_and(|(member, _)| !member.has_agent) {
+            outln!("{} reports no agent; these times hold only if the machine is up", name(id));
+        } else {
+            outln!("{} is absent; these times hold only if it returns from its reboot", name(id));
+        }
     }
     Ok(())
 }

@@ -33,6 +33,9 @@ pub struct RebootdInfo {
     /// The setting `keep_quorum`; false in records of older versions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_quorum: bool,
+    /// The machine's agent was present when this was published. Otherwise a missing agent does not imply a machine that is down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_agent: bool,
     /// Set while a trigger asks for a reboot that `strategy = "off"` does not start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub required: Option<RequiredReboot>,

@@ -56,6 +56,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(event);
         }
         if let Err(failure) = self.run_pre_hooks(way).await? {
+            tracing::warn!(error = %failure, "pre-reboot.d failed; the reboot is aborted and will be retried");
             return self.yield_lock(way, failure, super::BLOCKED_RETRY_DELAY).await;
         }
         match self.abort_event(way, false).await? {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
-use crate::model::reboot::RebootPhase;
+use crate::model::reboot::{RebootPhase, RebootRequest};
 use crate::reboot::host::RebootHost;
 use crate::reboot::{RebootError, hooks};
 
@@ -31,14 +31,43 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub(super) async fn run_post_hooks(&self, way: &mut ActiveReboot) -> Result<(), RebootError> {
         let is_aborted = way.record.pre_hooks_started;
         loop {
+            let trigger = if is_aborted { self.active_trigger().await? } else { None };
             let run = async {
                 self.run_hooks(&self.list_hooks(hooks::POST_REBOOT_DIR)?, &way.record.reason, is_aborted)
                     .await
             };
-            let Err(failure) = run.await else { return Ok(()) };
+            let outcome = run.await;
+            if let Some(trigger) = trigger {
+                // Retried here: a repeated step would no longer see the trigger.
+                while let Err(error) = self.request_if_trigger_removed(way, &trigger.name).await {
+                    tracing::warn!(%error, "cannot keep the aborted reboot pending; retrying");
+                    tokio::time::sleep(self.settings.check_interval).await;
+                }
+            }
+            let Err(failure) = outcome else { return Ok(()) };
             self.stop_rollout(way, &failure).await?;
             tokio::time::sleep(BLOCKED_RETRY_DELAY).await;
         }
+    }
+
+    /// Keeps an aborted reboot pending if `post-reboot.d` has removed its trigger, such as `/run/reboot-required`.
+    async fn request_if_trigger_removed(&self, way: &ActiveReboot, reason: &str) -> Result<(), RebootError> {
+        // The hooks may have changed the result of `trigger_command`.
+        self.check_results.lock().await.clear();
+        if self.active_trigger().await?.is_some() || self.records.request(&self.id).await?.0.is_some() {
+            return Ok(());
+        }
+        let request = RebootRequest {
+            since: Some(way.record.since),
+            reason: reason.into(),
+            ..RebootRequest::default()
+        };
+        self.records.put_request(&self.id, &request).await?;
+        tracing::warn!(
+            reason,
+            "post-reboot.d removed the trigger of an aborted reboot; stored a request instead"
+        );
+        Ok(())
     }
 
     /// Runs `post-reboot.d` after an aborted reboot and only then releases the slot, so that the next machine does not drain
@@ -52,6 +81,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // A machine that lost its slot too late is shutting down anyway.
         while !self.is_staying_up().await {
             tokio::time::sleep(self.settings.check_interval).await;
+        }
+        // `took_lock` without a slot means that an operator has overridden a failure. An earlier unlock is no override.
+        if way.record.took_lock && !way.record.stuck {
+            way.record.took_lock = self.lock.read().await?.semaphore.holds(&self.id);
         }
         tracing::info!("reboot aborted; running post-reboot.d to undo pre-reboot.d");
         self.run_post_hooks(way).await?;

@@ -57,7 +57,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.absent_holders.lock().await.clear();
     }
 
-    async fn is_present(&self, id: &MachineId) -> Result<bool, RebootError> {
+    pub(super) async fn is_present(&self, id: &MachineId) -> Result<bool, RebootError> {
         self.key_exists(&model::machine_info_key(id)).await
     }
 

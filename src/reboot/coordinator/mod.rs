@@ -49,6 +49,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Interval for refreshing the member record, including its list of other reboot managers.
 const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
+/// Time after its own start during which rebootd polls for the local agent.
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct RebootCoordinator<H> {
     client: Client,
@@ -289,7 +291,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let Some(published) = self.published.lock().await.clone() else { continue };
             let is_current =
                 published.required.map(|required| required.reason) == self.manual_reboot_reason().await;
-            if is_current && refreshed.elapsed() < INFO_REFRESH_INTERVAL {
+            let has_agent_started = !published.has_agent
+                && self.started_at.elapsed() < AGENT_START_TIMEOUT
+                && self.is_present(&self.id).await.is_ok_and(|is_present| is_present);
+            if is_current && !has_agent_started && refreshed.elapsed() < INFO_REFRESH_INTERVAL {
                 continue;
             }
             refreshed = Instant::now();
@@ -322,6 +327,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             took,
             blackout_dates: self.settings.blackout_dates.iter().map(CalendarSpec::to_zoned_string).collect(),
             keep_quorum: self.settings.keep_quorum,
+            has_agent: self.is_present(&self.id).await?,
             required: self.manual_reboot_reason().await.map(|reason| RequiredReboot { since: now, reason }),
         };
         Ok(published.insert(self.records.put_member(&self.id, &member).await?).clone())

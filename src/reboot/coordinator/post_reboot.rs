@@ -95,8 +95,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(Some(HealthProblem { reason: why, is_permanent: !health::is_transitional(&state) }));
         }
         let mut members = self.probe_members().await?;
-        for member in members.iter_mut().filter(|member| member.unresolved) {
-            member.is_local = way.record.member.as_ref() == Some(&member.id);
+        // The local member's host name may not resolve yet.
+        for member in &mut members {
+            member.is_local |= way.record.member.as_ref() == Some(&member.id);
         }
         if let Err(why) = health::check_local_member(&members) {
             return Ok(Some(why.into()));
@@ -129,6 +130,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let state = says.files.get(&model::unit_state_key(&self.id, &unit));
             let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
             match state {
+                // The agent will never start a unit that it has refused.
+                Some(state) if state.refused => {}
                 // The system state check covers failed units, which may have failed before the reboot too.
                 Some(state) if state.finished || matches!(state.active.as_str(), "active" | "failed") => {}
                 Some(state) => return Ok(Some(format!("{unit} is {} yet", state.active))),

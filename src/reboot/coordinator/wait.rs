@@ -29,6 +29,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Waits for a request or trigger and creates the reboot record.
     pub(super) async fn wait_for_request(&self, boot_id: &str) -> Result<ActiveReboot, RebootError> {
         let (request, request_index) = self.next_request().await?;
+        self.verify_id_claim().await?;
+        // The forecast of this reboot needs a current `has_agent`.
+        self.publish_info(None).await?;
         let since = request.since.unwrap_or_else(|| RecordTime::new(wall_time()));
         let holder = RebootRecord {
             request_index,
