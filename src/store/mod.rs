@@ -218,6 +218,14 @@ impl Store {
         members::list::list(&self.node)
     }
 
+    /// Like [`Self::members`], but waits briefly after startup if the list is incomplete.
+    async fn members_for_clients(&self) -> Vec<MemberInfo> {
+        if !members::list::is_complete(&self.members()) {
+            self.catch_up().await;
+        }
+        self.members()
+    }
+
     /// Proposes a command and waits until it is applied.
     ///
     /// # Errors

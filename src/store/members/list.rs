@@ -33,6 +33,11 @@ fn id_from_hash(hash: Sha1) -> u64 {
     digest.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
+/// Whether there are members and each has published its client URLs.
+pub fn is_complete(members: &[MemberInfo]) -> bool {
+    !members.is_empty() && members.iter().all(|member| !member.client_urls.is_empty())
+}
+
 /// Returns the members from the local state, sorted by id.
 pub fn list(node: &RaftNode) -> Vec<MemberInfo> {
     let replica = node.state().read();
@@ -62,5 +67,17 @@ mod tests {
         // With discovery, etcd uses the discovery URL as the token.
         let id = member_id(&["http://127.0.0.1:31382".into()], "http://127.0.0.1:31379/v2/keys/d");
         assert_eq!(format!("{id:x}"), "c9838b858e006d7a");
+    }
+
+    #[test]
+    fn a_list_is_complete_once_every_member_has_client_urls() {
+        let members = [vec!["http://m1:2379".into()], vec![]].map(|client_urls| MemberInfo {
+            id: "1".into(),
+            name: "m1".into(),
+            peer_urls: vec![],
+            client_urls,
+            is_learner: false,
+        });
+        assert_eq!([0, 1, 2].map(|count| is_complete(&members[..count])), [false, true, false]);
     }
 }

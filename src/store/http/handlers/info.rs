@@ -25,8 +25,8 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `GET /v2/machines`.
 pub async fn machines(store: &Store) -> Response {
-    store.catch_up().await;
-    let mut urls: Vec<String> = store.members().into_iter().flat_map(|member| member.client_urls).collect();
+    let mut urls: Vec<String> =
+        store.members_for_clients().await.into_iter().flat_map(|member| member.client_urls).collect();
     urls.sort();
     with_content_type(StatusCode::OK, "text/plain; charset=utf-8", urls.join(", ").into())
 }

@@ -77,8 +77,7 @@ async fn list(store: &Store, rest: &[u8]) -> MemberResult {
     }
     match rest {
         b"" => {
-            store.catch_up().await;
-            Ok(json_line(StatusCode::OK, &Page { members: non_empty(store.members())? }))
+            Ok(json_line(StatusCode::OK, &Page { members: non_empty(store.members_for_clients().await)? }))
         }
         b"leader" => {
             let leader = store.node().acting_leader().map(|id| format!("{id:x}"));
