@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::cli::Failure;
 
@@ -78,10 +78,29 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
     Ok(!outdated.is_empty())
 }
 
-/// Removes the files that the manifest lists, then the manifest.
+/// Returns the links that `systemctl enable` has created to any of the `installed` files.
+fn enablement_links(root: &Path, installed: &BTreeSet<String>) -> Vec<PathBuf> {
+    let entries = |directory: PathBuf| {
+        fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+    };
+    // Some distributions link to /lib instead of /usr/lib.
+    let is_installed = |target: PathBuf| {
+        let target = target.to_string_lossy();
+        installed.contains(target.trim_start_matches('/')) || installed.contains(&format!("usr{target}"))
+    };
+    entries(root.join("etc/systemd/system"))
+        .filter(|path| path.extension().is_some_and(|extension| extension == "wants"))
+        .flat_map(entries)
+        .filter(|link| fs::read_link(link).is_ok_and(is_installed))
+        .collect()
+}
+
+/// Removes the files that the manifest lists and the links that enable them, then the manifest.
 pub(super) fn remove(root: &Path) -> Result<(), Failure> {
     let manifest = root.join(MANIFEST);
-    for path in installed(root)?.iter().map(|name| root.join(name)).chain([manifest.clone()]) {
+    let names = installed(root)?;
+    let files = names.iter().map(|name| root.join(name));
+    for path in enablement_links(root, &names).into_iter().chain(files).chain([manifest.clone()]) {
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(failure("remove", &path, &error));
@@ -162,5 +181,23 @@ mod tests {
         assert!(!root.join(BINARY).exists());
         remove(root).unwrap();
         assert_eq!(fs::read(foreign).unwrap(), b"foreign");
+    }
+
+    #[test]
+    fn removal_deletes_only_the_links_to_installed_units() {
+        let root = tempfile::tempdir().unwrap();
+        let wants = root.path().join("etc/systemd/system/multi-user.target.wants");
+        fs::create_dir_all(&wants).unwrap();
+        let links = [
+            ("muster-agent.service", "/usr/lib/systemd/system/muster-agent.service"),
+            ("muster-heartbeat@web.service", "/lib/systemd/system/muster-heartbeat@.service"),
+            ("muster-dns.service", "/etc/systemd/system/muster-dns.service"),
+        ];
+        for (name, target) in links {
+            std::os::unix::fs::symlink(target, wants.join(name)).unwrap();
+        }
+        install(root.path(), b"binary").unwrap();
+        remove(root.path()).unwrap();
+        assert_eq!(links.map(|(name, _)| wants.join(name).is_symlink()), [false, false, true]);
     }
 }

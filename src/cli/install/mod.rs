@@ -23,7 +23,7 @@ const OWNER_QUERIES: [(&str, &str); 3] = [("dpkg", "-S"), ("rpm", "-qf"), ("pacm
 /// join` next. Run it from a newer binary to upgrade. It never replaces the files of a package.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Stop the services and remove the installed files; keep configuration, data and the user
+    /// Stop and disable the services and remove the installed files; keep configuration, data and the user
     #[arg(long)]
     remove: bool,
 }
