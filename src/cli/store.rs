@@ -1,6 +1,6 @@
 //! `muster store`.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::num::NonZero;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -244,6 +244,13 @@ fn require_own_data_dir(data_dir: &Path) -> Result<(), Failure> {
     let Some((data_dir, folder)) = known else { return Ok(()) };
     let service = User::from_name(DAEMON_USER).ok().flatten();
     if Uid::effective().is_root() && service.is_some_and(|user| user.uid.as_raw() == folder.uid()) {
+        if is_in_use(&whole) {
+            return Err(Failure::usage(format!(
+                "a store node is already running in {} (systemctl status muster-store); to run it by hand, stop it \
+                 and put runuser -u {DAEMON_USER} -- before this command",
+                whole.display()
+            )));
+        }
         return Err(Failure::usage(format!(
             "{} belongs to the user {DAEMON_USER}, as whom muster-store.service runs: stop that, and put \
              runuser -u {DAEMON_USER} -- before this command",
@@ -251,6 +258,12 @@ fn require_own_data_dir(data_dir: &Path) -> Result<(), Failure> {
         )));
     }
     Ok(())
+}
+
+/// Whether a node runs in `data_dir`: sled holds an exclusive flock(2) on its file. Creates nothing.
+fn is_in_use(data_dir: &Path) -> bool {
+    File::open(data_dir.join("state/db"))
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Fails on a machine that joined a cluster without a store node, where a new node would bootstrap a second store.
@@ -344,4 +357,17 @@ fn stop_on_signals(stop: &CancellationToken) -> std::io::Result<()> {
     // be reported.
     drop(signal(SignalKind::from_raw(nix::sys::signal::Signal::SIGXFSZ as i32))?);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_data_directory_is_in_use_while_its_database_is_open() {
+        let directory = tempfile::tempdir().unwrap();
+        assert!(!is_in_use(directory.path()));
+        let _database = sled::open(directory.path().join("state")).unwrap();
+        assert!(is_in_use(directory.path()));
+    }
 }

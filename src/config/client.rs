@@ -167,6 +167,8 @@ mod tests {
             ("::1", "brackets, as in [::1]:PORT"),
             ("fd00::1:2379", "brackets, as in [fd00::1]:2379 or [fd00::1:2379]:PORT"),
             ("http://ann:secret@fd00::1:32379/", "brackets, as in [fd00::1]:32379"),
+            ("fe80::1%host0", "not link-local"),
+            ("[fe80::1%host0]:2379", "not link-local"),
             ("store:x", "invalid port number"),
         ] {
             let error = endpoint(text, "https").unwrap_err().to_string();

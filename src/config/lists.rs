@@ -4,6 +4,34 @@ use serde::{Deserialize, Deserializer};
 
 /// Deserializes a list from `["a", "b"]` or `"a,b"`.
 pub fn string_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    list_or_split(deserializer, |text| text.split(',').map(|part| part.trim().to_string()).collect())
+}
+
+/// Like [`string_list`] for calendar dates. A comma within one expression, as in `12-24,31` or `Sat,Sun`, does not split it.
+pub fn date_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    list_or_split(deserializer, split_dates)
+}
+
+fn split_dates(text: &str) -> Vec<String> {
+    let has_date = |text: &str| text.contains(['-', '~']);
+    let continues = |last: &str, part: &str| match part.starts_with(char::is_alphabetic) {
+        true => last.ends_with(char::is_alphabetic) && !has_date(last),
+        false => last.ends_with(char::is_numeric) && !(has_date(last) && has_date(part)),
+    };
+    let mut entries: Vec<String> = Vec::new();
+    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        match entries.last_mut() {
+            Some(last) if continues(last, part) => last.extend([",", part]),
+            _ => entries.push(part.into()),
+        }
+    }
+    entries
+}
+
+fn list_or_split<'de, D: Deserializer<'de>>(
+    deserializer: D,
+    split: fn(&str) -> Vec<String>,
+) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a text or a list of texts")]
     enum Either {
@@ -11,7 +39,7 @@ pub fn string_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
         Many(Vec<String>),
     }
     Ok(Some(match Either::deserialize(deserializer)? {
-        Either::One(text) => text.split(',').map(|part| part.trim().to_string()).collect(),
+        Either::One(text) => split(&text),
         Either::Many(all) => all,
     }))
 }
@@ -63,5 +91,14 @@ mod tests {
         assert_eq!(read("").unwrap(), None);
         let error = read("list = 5").map(drop).unwrap_err();
         assert!(error.message().contains("a text or a list of texts"), "{error}");
+    }
+
+    #[test]
+    fn dates_are_split_only_between_expressions() {
+        for entries in
+            [["12-24,31", "01-01"], ["01-01", "05-01"], ["01,07-01", "Sat,Sun 12-*"], ["Sun", "12-24"]]
+        {
+            assert_eq!(split_dates(&entries.join(",")), entries);
+        }
     }
 }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use url::Url;
 
 use super::listen::{ListenAddress, parse_listen};
-use super::lists::{command_words, string_list};
+use super::lists::{command_words, date_list, string_list};
 use super::{ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment};
 use crate::model::calendar::CalendarSpec;
 use crate::model::reboot::{RebootGroup, RebootMethod};
@@ -38,7 +38,7 @@ pub struct RebootdFragment {
     pub method_command: Option<Vec<String>>,
     pub windows: Option<Vec<WindowFragment>>,
     /// Dates without reboots: calendar expressions without a time.
-    #[serde(default, deserialize_with = "string_list")]
+    #[serde(default, deserialize_with = "date_list")]
     pub blackout_dates: Option<Vec<String>>,
     /// Start of a single window, for compatibility with locksmith. Requires `window_length`.
     pub window_start: Option<String>,
@@ -269,7 +269,8 @@ fn blackout_dates(texts: &[String]) -> Result<Vec<CalendarSpec>, ConfigError> {
     let parse = |text: &String| {
         let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
         let dates = CalendarSpec::parse(text, zone, |name| TimeZone::get(name).ok()).ok();
-        let expected = "expected dates without a time, such as 2027-01-01 or 12-24..26";
+        let expected = "expected dates without a time, such as 2027-01-01 or 12-24..26; a range across \
+                        months needs one entry per month, as in [\"12-24..31\", \"01-01..02\"]";
         let error = || invalid("blackout_dates", format!("\"{text}\": {expected}"));
         dates.filter(CalendarSpec::is_date_only).ok_or_else(error)
     };
@@ -422,5 +423,12 @@ mod tests {
             let error = settings(text).unwrap_err().to_string();
             assert!(error.starts_with(&format!("rebootd.{key}: ")), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn blackout_dates_take_day_lists_and_explain_ranges_across_months() {
+        assert_eq!(settings("blackout_dates = '12-24,31'").unwrap().blackout_dates.len(), 1);
+        let error = settings("blackout_dates = ['12-24..01-02']").unwrap_err().to_string();
+        assert!(error.contains("one entry per month"), "{error}");
     }
 }

@@ -36,7 +36,11 @@ fn parse_endpoint(text: &str) -> Result<Url, String> {
             if first.contains(':') {
                 return Err(bad("first path segment in URL cannot contain colon"));
             }
-            format!("http://{}", text.trim_start_matches('/'))
+            let rest = text.trim_start_matches('/');
+            let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
+            // `//host:port` has a port but no scheme.
+            let port = if host.contains(':') { "" } else { ":2379" };
+            format!("http://{host}{port}/{path}")
         }
         Err(problem) => return Err(bad(problem)),
     };
@@ -90,6 +94,7 @@ mod tests {
         assert_eq!(parse(":1").expect_err("refused"), "parse \":1\": missing protocol scheme");
         // As in Go, the host is parsed as a scheme, which makes the URL unusable.
         assert_eq!(parse("localhost:2379").expect("a URL")[0].scheme(), "localhost");
-        assert_eq!(parse("localhost").expect("a URL")[0].as_str(), "http://localhost/");
+        assert_eq!(parse("localhost").expect("a URL")[0].as_str(), "http://localhost:2379/");
+        assert_eq!(parse("//a:1").expect("a URL")[0].as_str(), "http://a:1/");
     }
 }

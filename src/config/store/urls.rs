@@ -41,11 +41,16 @@ pub fn parse_url(text: &str) -> Result<Url, String> {
     Url::parse(text).map_err(|error| missing_brackets(text).unwrap_or_else(|| error.to_string()))
 }
 
-/// Returns advice if the host in `text` is an IPv6 address without brackets. They are not added automatically, because
-/// `fd00::1:2379` is valid both as an address and as an address with a port.
+/// Returns advice if the host in `text` is an IPv6 address with a zone or without brackets. Brackets are not added
+/// automatically, because `fd00::1:2379` is valid both as an address and as an address with a port.
 pub fn missing_brackets(text: &str) -> Option<String> {
     let authority = host_and_port(text);
     let is_address = |host: &str| host.parse::<Ipv6Addr>().is_ok();
+    if authority.split_once('%').is_some_and(|(host, _)| is_address(host.trim_start_matches('['))) {
+        return Some(
+            "IPv6 zones (%INTERFACE) are not supported; use an address that is not link-local".into(),
+        );
+    }
     let corrected = match authority.rsplit_once(':') {
         Some((host, port)) if is_address(host) && port.parse::<u16>().is_ok() => {
             let alternative =
