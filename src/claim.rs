@@ -1,5 +1,6 @@
-//! Decides which machine owns a machine id, using the presence directory in the store. The agent, the scheduler and the
-//! reboot coordinator check ownership before they act, so a second machine with the same id cannot disturb the first.
+//! Decides which machine owns a machine id. The owner is the machine that keeps the id's presence directory, a store
+//! directory with a TTL, alive. The agent, the scheduler and the reboot coordinator check ownership before they act, so
+//! a second machine with the same id cannot disturb the first.
 
 use std::time::Duration;
 
@@ -13,10 +14,11 @@ use crate::model::duplicate_id::{DuplicateIdDetector, PresenceObservation, Prese
 use crate::model::machine::RefusedMachineRecord;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// TTL of the record of a refused machine; long enough for an operator to find it.
+/// TTL of the record that reports a duplicate machine id. It is long enough for an operator to find the record.
 const REFUSAL_TTL_SECONDS: u64 = 24 * 60 * 60;
 
-/// Another live machine has the same id. This machine has changed nothing.
+/// Error returned when another running machine has the same machine id. The local machine has made no changes at that
+/// point.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "machine id {id} is in use by the living machine {other} (boot id {boot_id}): give one of them another, with \
@@ -43,17 +45,18 @@ pub struct FoundPresence {
 impl FoundPresence {
     fn new(dir: KeyNode, boot_id: &str) -> Self {
         let file = dir.nodes.iter().find(|node| node.key.ends_with("/info"));
-        let described = file.map(|file| file.modified_index);
+        let info_index = file.map(|file| file.modified_index);
         let description = file.and_then(|file| serde_json::from_str(file.value.as_deref()?).ok());
         let expires = dir.ttl.is_some() || dir.expiration.is_some();
-        Self { owner: presence_owner(description, expires, boot_id), info_index: described, dir }
+        Self { owner: presence_owner(description, expires, boot_id), info_index, dir }
     }
 
-    /// Returns the TTL and expiration of this presence, which belongs to boot `boot_id`.
-    fn sighting<'a>(&'a self, boot_id: &'a str) -> PresenceObservation<'a> {
-        let left = self.dir.ttl.and_then(|seconds| seconds.try_into().ok()).unwrap_or_default();
+    /// Returns the directory's remaining TTL and expiration time, for duplicate id detection. `boot_id` identifies the
+    /// boot that wrote the directory.
+    fn to_observation<'a>(&'a self, boot_id: &'a str) -> PresenceObservation<'a> {
+        let remaining_seconds = self.dir.ttl.and_then(|seconds| seconds.try_into().ok()).unwrap_or_default();
         let expires = self.dir.expiration.as_deref().unwrap_or_default();
-        PresenceObservation { boot_id, remaining_ttl: Duration::from_secs(left), expires }
+        PresenceObservation { boot_id, remaining_ttl: Duration::from_secs(remaining_seconds), expires }
     }
 }
 
@@ -63,7 +66,8 @@ impl FoundPresence {
 pub struct IdClaim(watch::Receiver<Option<watch::Receiver<Instant>>>);
 
 impl IdClaim {
-    /// `registrations` holds the time until which the current registration is valid, or `None` while unregistered.
+    /// Creates a claim that follows the machine's registration in the store. `registrations` holds the time until which
+    /// the current registration is valid, or `None` while the machine is unregistered.
     pub fn new(registrations: watch::Receiver<Option<watch::Receiver<Instant>>>) -> Self {
         Self(registrations)
     }
@@ -86,7 +90,8 @@ impl IdClaim {
     }
 }
 
-/// Reads the presence of machine `id` linearizably; `None` if absent. `boot_id` is the caller's own boot id.
+/// Reads the presence directory of machine `id` with a linearizable read. Returns `None` if the directory does not
+/// exist. `boot_id` is the caller's own boot id.
 pub async fn find_presence(
     client: &Client,
     id: &MachineId,
@@ -101,12 +106,13 @@ pub async fn find_presence(
     }
 }
 
-/// Waits until no other boot holds machine id `id`, and returns the remaining presence, if any. A presence from another
-/// boot may be left over from this machine's last boot, so the wait can last its remaining TTL. Retries store errors
-/// forever.
+/// Waits until machine id `id` is free or registered by this boot, and returns its presence directory, if any.
+///
+/// A directory with a different boot id may be left over from this machine's previous boot, so the wait can last until
+/// that directory expires. Store errors are retried forever.
 ///
 /// # Errors
-/// Another live machine has the id.
+/// Another running machine has the id.
 pub async fn resolve_ownership(
     client: &Client,
     id: &MachineId,
@@ -114,19 +120,20 @@ pub async fn resolve_ownership(
     with_units: bool,
 ) -> Result<Option<FoundPresence>, DuplicateMachineId> {
     let epoch = Instant::now();
-    let mut suspicion = DuplicateIdDetector::default();
-    let mut told = false;
+    let mut detector = DuplicateIdDetector::default();
+    let mut has_logged = false;
     loop {
         let began = epoch.elapsed();
         match find_presence(client, id, boot_id, with_units).await {
             Ok(Some(found)) => match &found.owner {
                 PresenceOwner::Unowned | PresenceOwner::ThisBoot => return Ok(Some(found)),
                 PresenceOwner::OtherBoot(other) => {
-                    if suspicion.is_confirmed_by(&found.sighting(&other.boot_id), began, epoch.elapsed()) {
+                    if detector.is_confirmed_by(&found.to_observation(&other.boot_id), began, epoch.elapsed())
+                    {
                         let (other, boot_id) = (other.hostname.clone(), other.boot_id.clone());
                         return Err(DuplicateMachineId { id: id.clone(), other, boot_id });
                     }
-                    if !std::mem::replace(&mut told, true) {
+                    if !std::mem::replace(&mut has_logged, true) {
                         tracing::info!(
                             boot_id = other.boot_id,
                             hostname = %other.hostname, "machine id is registered by another boot; waiting for that registration to expire"
@@ -137,7 +144,7 @@ pub async fn resolve_ownership(
             Ok(None) => return Ok(None),
             Err(error) => {
                 tracing::debug!(%error, "cannot read the owner of this machine id; retrying");
-                suspicion.reset();
+                detector.reset();
             }
         }
         sleep(POLL_INTERVAL).await;
@@ -145,10 +152,10 @@ pub async fn resolve_ownership(
 }
 
 /// Records for operators that this machine was refused because `id` is in use. Best effort.
-pub async fn record_refusal(client: &Client, id: &MachineId, note: &RefusedMachineRecord) {
-    let value = serde_json::to_string(note).unwrap_or_default();
+pub async fn record_refusal(client: &Client, id: &MachineId, record: &RefusedMachineRecord) {
+    let value = serde_json::to_string(record).unwrap_or_default();
     let put = PutOptions { value: Some(value), ttl: Some(REFUSAL_TTL_SECONDS), ..Default::default() };
-    if let Err(error) = client.put(&model::refused_machine_key(id, &note.boot_id), &put).await {
+    if let Err(error) = client.put(&model::refused_machine_key(id, &record.boot_id), &put).await {
         tracing::warn!(%error, "cannot record the duplicate machine id in the store");
     }
 }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 pub const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
-/// Time of a log entry on two clocks: the replicated cluster clock, which expires keys, and the leader's wall clock,
-/// which is only displayed.
+/// Timestamp of a log entry. It holds the replicated cluster clock, which decides when keys expire, and the leader's
+/// wall clock, which is only displayed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
     /// Nanoseconds on the cluster clock, which starts at zero with the cluster and never goes back.
@@ -70,7 +70,7 @@ impl ClusterClock {
         self.reading
     }
 
-    /// Skips the time up to `now` without counting it, and returns the reading.
+    /// Pauses the clock for the time between its last update and `now`, and returns the unchanged reading.
     pub fn skip_to(&mut self, now: Instant) -> i64 {
         self.read_at = self.read_at.max(now);
         self.reading

@@ -21,8 +21,8 @@ pub struct MachineId(Box<str>);
 #[serde(try_from = "String", into = "String")]
 pub struct UnitName(Box<str>);
 
-/// Id assigned with a machine's or user's first certificate: 16 lower-case hex digits. Renewed certificates keep the id,
-/// so revoking it revokes them all.
+/// Id shared by all certificates of one machine or user: 16 lower-case hex digits. It is assigned with the first
+/// certificate and kept on renewal, so revoking the id revokes all those certificates.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct AdmissionId(Box<str>);
@@ -63,7 +63,8 @@ pub const UNIT_SUFFIXES: [&str; 11] = [
 
 const ADMISSION_ID_BYTES: usize = 16;
 const MAX_MACHINE_ID_BYTES: usize = 64;
-/// File names are limited to 255 bytes, and systemd appends `.d` for the drop-in directory.
+/// Maximum length of a unit name. File names are limited to 255 bytes, and systemd appends `.d` for the drop-in
+/// directory.
 const MAX_UNIT_NAME_BYTES: usize = 253;
 
 impl MachineId {
@@ -133,7 +134,9 @@ impl FromStr for MachineId {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let kind = "machine id";
-        check(kind, text, MAX_MACHINE_ID_BYTES, |c| c.is_ascii_alphanumeric() || "._-".contains(c))?;
+        validate_identifier(kind, text, MAX_MACHINE_ID_BYTES, |c| {
+            c.is_ascii_alphanumeric() || "._-".contains(c)
+        })?;
         // As path segments, `.` and `..` would address a different key.
         if [".", ".."].contains(&text) {
             return Err(NameError::Beginning { kind, text: text.into(), bad: '.' });
@@ -147,7 +150,7 @@ impl FromStr for AdmissionId {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let kind = "admission";
-        check(kind, text, ADMISSION_ID_BYTES, |c| matches!(c, '0'..='9' | 'a'..='f'))?;
+        validate_identifier(kind, text, ADMISSION_ID_BYTES, |c| matches!(c, '0'..='9' | 'a'..='f'))?;
         if text.len() < ADMISSION_ID_BYTES {
             return Err(NameError::Length { kind, text: text.into(), max: ADMISSION_ID_BYTES });
         }
@@ -160,7 +163,9 @@ impl FromStr for UnitName {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let kind = "unit name";
-        check(kind, text, MAX_UNIT_NAME_BYTES, |c| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c))?;
+        validate_identifier(kind, text, MAX_UNIT_NAME_BYTES, |c| {
+            c.is_ascii_alphanumeric() || ":-_.\\@".contains(c)
+        })?;
         if let Some(bad) = text.chars().next().filter(|c| "@.".contains(*c)) {
             return Err(NameError::Beginning { kind, text: text.into(), bad });
         }
@@ -171,7 +176,7 @@ impl FromStr for UnitName {
     }
 }
 
-fn check(
+fn validate_identifier(
     kind: &'static str,
     text: &str,
     max: usize,

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 /// Minimum time between two messages of the same kind.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum kinds tracked separately. Further kinds share one entry, so a client cannot flood the log by varying the
-/// kind.
+/// Maximum number of message kinds that are throttled separately. Further kinds share one entry, so a client cannot
+/// flood the log by varying the message.
 const MAX_KINDS: usize = 64;
 
 /// Limits a log message to once a minute for each key of type `K`.
@@ -57,8 +57,8 @@ impl<K> Default for LogThrottle<K> {
 }
 
 impl<K: Ord + Clone> LogThrottle<K> {
-    /// Counts an occurrence of `kind`. Returns `None` to suppress it, otherwise the number suppressed since the last
-    /// message. If too many kinds are tracked, the excess kinds share one count.
+    /// Decides whether to log a message of this `kind`. Returns `None` if the message should be suppressed. Otherwise
+    /// returns how many were suppressed since the last logged one. Kinds beyond the tracking limit share one count.
     pub fn should_log(&self, kind: &K) -> Option<u64> {
         self.should_log_at(kind, Instant::now())
     }
@@ -66,19 +66,19 @@ impl<K: Ord + Clone> LogThrottle<K> {
     fn should_log_at(&self, kind: &K, now: Instant) -> Option<u64> {
         let mut state = self.0.lock().expect("repeats lock poisoned");
         let LogThrottleState { kinds, others } = &mut *state;
-        if let Some(said) = kinds.get_mut(kind) {
-            return said.should_log_again(now);
+        if let Some(entry) = kinds.get_mut(kind) {
+            return entry.should_log_again(now);
         }
         if kinds.len() >= MAX_KINDS {
             // Evict expired kinds and move their suppressed counts to the shared entry.
-            let mut kept_back = 0;
-            kinds.retain(|_, said| {
-                let stays = said.is_recent(now);
-                kept_back += if stays { 0 } else { said.suppressed };
-                stays
+            let mut suppressed = 0;
+            kinds.retain(|_, entry| {
+                let keep = entry.is_recent(now);
+                suppressed += if keep { 0 } else { entry.suppressed };
+                keep
             });
-            if kept_back > 0 {
-                others.get_or_insert(LastLogged { at: now, suppressed: 0 }).suppressed += kept_back;
+            if suppressed > 0 {
+                others.get_or_insert(LastLogged { at: now, suppressed: 0 }).suppressed += suppressed;
             }
         }
         let first = LastLogged { at: now, suppressed: 0 };
@@ -87,7 +87,7 @@ impl<K: Ord + Clone> LogThrottle<K> {
             return Some(0);
         }
         match others {
-            Some(said) => said.should_log_again(now),
+            Some(entry) => entry.should_log_again(now),
             None => {
                 *others = Some(first);
                 Some(0)
@@ -104,29 +104,29 @@ mod tests {
     fn it_is_said_once_and_then_how_often() {
         let (repeats, start) = (LogThrottle::new(), Instant::now());
         let second = Duration::from_secs(1);
-        let said: Vec<_> = (0..180).map(|n| repeats.should_log_at(&"a", start + second * n)).collect();
-        assert_eq!(said.iter().flatten().collect::<Vec<_>>(), [&0, &59, &59]);
+        let entry: Vec<_> = (0..180).map(|n| repeats.should_log_at(&"a", start + second * n)).collect();
+        assert_eq!(entry.iter().flatten().collect::<Vec<_>>(), [&0, &59, &59]);
         assert_eq!(repeats.should_log_at(&"b", start), Some(0), "another kind is said at once");
     }
 
     #[test]
     fn kinds_that_others_choose_take_no_more_room_than_there_is_and_do_not_fill_the_log() {
         let (repeats, start) = (LogThrottle::new(), Instant::now());
-        let mut said = 0;
+        let mut entry = 0;
         let mut told = 0;
         for kind in 0..30_000_u64 {
             let now = start + Duration::from_millis(4 * kind);
-            if let Some(kept_back) = repeats.should_log_at(&kind, now) {
-                said += 1;
-                told += kept_back;
+            if let Some(suppressed) = repeats.should_log_at(&kind, now) {
+                entry += 1;
+                told += suppressed;
             }
         }
         // Each of the two minutes logs one message per tracked kind and one for all others.
-        assert_eq!(said, 2 * (MAX_KINDS + 1));
+        assert_eq!(entry, 2 * (MAX_KINDS + 1));
         let state = repeats.0.lock().unwrap();
         assert_eq!(state.kinds.len(), MAX_KINDS);
-        let kept_back = state.others.as_ref().map_or(0, |others| others.suppressed);
-        assert_eq!(said as u64 + told + kept_back, 30_000, "none is forgotten");
+        let suppressed = state.others.as_ref().map_or(0, |others| others.suppressed);
+        assert_eq!(entry as u64 + told + suppressed, 30_000, "none is forgotten");
     }
 
     #[test]

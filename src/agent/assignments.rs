@@ -13,7 +13,7 @@ use super::steps::{UnitAssignment, UnitRequest};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MachineAssignments {
-    /// A unit without an entry is not wanted on this machine.
+    /// Desired state of each unit. A unit without an entry is not wanted on this machine.
     pub units: BTreeMap<UnitName, UnitAssignment>,
     /// Units now placed on another machine. They stop here once they run there.
     pub moved_away: BTreeMap<UnitName, UnitMove>,
@@ -45,10 +45,12 @@ pub fn parse_assignments(assignments: &DirectoryTree, managed: &BTreeSet<UnitNam
                     desired.moved_away.insert(unit, UnitMove { to, generation });
                 }
             }
-            (wish, None) => {
-                let ticket =
-                    UnitRequest { generation, request, launched: wish == DesiredUnitState::Launched, verb };
-                desired.units.insert(unit, UnitAssignment::Assigned { hash, ticket, stop_within });
+            (state, None) => {
+                let unit_request =
+                    UnitRequest { generation, request, launched: state == DesiredUnitState::Launched, verb };
+                desired
+                    .units
+                    .insert(unit, UnitAssignment::Assigned { hash, request: unit_request, stop_within });
             }
         }
     }
@@ -76,10 +78,11 @@ mod tests {
 
     #[test]
     fn a_unit_that_is_told_of_belongs_here() {
-        for (wish, launched) in [("launched", true), ("loaded", false)] {
-            let record = format!(r#"{{"hash":"h","desired":"{wish}","generation":7,"request":3}}"#);
-            let ticket = UnitRequest { generation: 7, request: 3, launched, verb: UnitJobType::Start };
-            let here = UnitAssignment::Assigned { hash: "h".into(), ticket, stop_within: None };
+        for (state, launched) in [("launched", true), ("loaded", false)] {
+            let record = format!(r#"{{"hash":"h","desired":"{state}","generation":7,"request":3}}"#);
+            let unit_request = UnitRequest { generation: 7, request: 3, launched, verb: UnitJobType::Start };
+            let here =
+                UnitAssignment::Assigned { hash: "h".into(), request: unit_request, stop_within: None };
             assert_eq!(read_one(&record, false).units, BTreeMap::from([(unit(), here)]));
         }
     }

@@ -18,22 +18,24 @@ use crate::model::certificate::AUTHORITY;
 use crate::systemd::Bus;
 use crate::systemd::transient::{self, TransientCommand, TransientOutcome};
 
-/// Short enough to pick up changes of the machine's addresses.
+/// Time between certificate checks. It is short enough to pick up changes of the machine's addresses.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// Doubles after each failure, up to [`CHECK_INTERVAL`].
+/// First delay after a failed certificate check. The delay doubles after each failure, up to [`CHECK_INTERVAL`].
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Fetches the CA key on a store member. It needs the host key and the TPM, which the agent cannot access.
+/// Command that fetches the CA key on a store member. It runs outside the agent, which cannot access the host key and
+/// the TPM.
 const KEY_COMMAND: [&str; 3] = ["/usr/bin/muster", "cert", "key"];
 
-/// The fetch is repeated even without a CA change, because the store node may have restarted without its key.
+/// Time after which the CA key is fetched again even if the CA is unchanged. The store node may have restarted without
+/// its key.
 const CA_KEY_FETCH_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 const CA_KEY_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct CertificateRenewer {
-    folder: EnrollmentDir,
+    directory: EnrollmentDir,
     client: Client,
     hostname: String,
     /// PEM certificates of the CAs whose keys were last fetched, and the time of that fetch.
@@ -45,23 +47,23 @@ struct CertificateRenewer {
 /// Renews certificates as they become due, until `stop`. Does nothing on a machine without certificates from the
 /// cluster's CA.
 pub async fn renew_until_stopped(client: Client, hostname: String, stop: CancellationToken) {
-    let Ok(folder) = EnrollmentDir::system() else { return };
-    let mut keeper = CertificateRenewer {
-        folder,
+    let Ok(directory) = EnrollmentDir::system() else { return };
+    let mut renewer = CertificateRenewer {
+        directory,
         client,
         hostname,
         ca_keys_fetched: None,
         last_error: None,
         retry_delay: MIN_RETRY_DELAY,
     };
-    while stop.run_until_cancelled(keeper.round()).await.is_some() {}
+    while stop.run_until_cancelled(renewer.check_and_wait()).await.is_some() {}
 }
 
 /// Starts a watch on the CA record. Returns `None` on failure; the next periodic check then finds any change.
 pub async fn watch_authority(client: &Client) -> Option<KeyWatch> {
-    let mut news = client.watch(AUTHORITY, false, None);
-    match news.start().await {
-        Ok(()) => Some(news),
+    let mut ca_watch = client.watch(AUTHORITY, false, None);
+    match ca_watch.start().await {
+        Ok(()) => Some(ca_watch),
         Err(error) => {
             if error.is_denied() {
                 tracing::warn!(%error, "cannot watch for CA changes; polling every 5 minutes");
@@ -72,50 +74,51 @@ pub async fn watch_authority(client: &Client) -> Option<KeyWatch> {
 }
 
 impl CertificateRenewer {
-    /// Checks once, then waits for a CA change or the next check.
-    async fn round(&mut self) {
-        if matches!(LocalCertificate::all(&self.folder), Ok(held) if held.is_empty()) {
+    /// Checks the certificates once, then waits until the CA changes or the next check is due.
+    async fn check_and_wait(&mut self) {
+        if matches!(LocalCertificate::load_all(&self.directory), Ok(certificates) if certificates.is_empty())
+        {
             return tokio::time::sleep(CHECK_INTERVAL).await;
         }
         // Start the watch before the check, so that no change is missed.
-        let news = watch_authority(&self.client).await;
-        let pause = match self.check().await {
+        let ca_watch = watch_authority(&self.client).await;
+        let delay = match self.update_certificates().await {
             Ok(()) => {
                 (self.last_error, self.retry_delay) = (None, MIN_RETRY_DELAY);
                 CHECK_INTERVAL
             }
             Err(error) => {
-                let trouble = format_error_chain(&error);
-                if self.last_error.as_ref() != Some(&trouble) {
-                    tracing::warn!(error = trouble, "cannot update this machine's certificates; retrying");
+                let message = format_error_chain(&error);
+                if self.last_error.as_ref() != Some(&message) {
+                    tracing::warn!(error = message, "cannot update this machine's certificates; retrying");
                 }
-                self.last_error = Some(trouble);
-                let pause = self.retry_delay;
-                self.retry_delay = (pause * 2).min(CHECK_INTERVAL);
-                pause
+                self.last_error = Some(message);
+                let delay = self.retry_delay;
+                self.retry_delay = (delay * 2).min(CHECK_INTERVAL);
+                delay
             }
         };
         let changed = async {
-            let heard = match news {
-                Some(mut news) => news.next().await.is_ok(),
+            let has_changed = match ca_watch {
+                Some(mut ca_watch) => ca_watch.next().await.is_ok(),
                 None => false,
             };
-            if !heard {
+            if !has_changed {
                 std::future::pending::<()>().await;
             }
         };
-        if tokio::time::timeout(pause, changed).await.is_ok() {
+        if tokio::time::timeout(delay, changed).await.is_ok() {
             self.retry_delay = MIN_RETRY_DELAY;
         }
     }
 
-    async fn check(&mut self) -> Result<(), EnrollmentError> {
+    async fn update_certificates(&mut self) -> Result<(), EnrollmentError> {
         let addresses: Vec<IpAddr> =
-            facts::addresses().iter().filter_map(|address| address.parse().ok()).collect();
+            facts::routable_addresses().iter().filter_map(|address| address.parse().ok()).collect();
         let endpoints = self.client.endpoints();
         let trusted =
-            sync_certificates(&self.folder, &endpoints, &self.hostname, &addresses, wall_time()).await?;
-        if self.folder.read(EnrollmentFile::Store)?.is_some() {
+            sync_certificates(&self.directory, &endpoints, &self.hostname, &addresses, wall_time()).await?;
+        if self.directory.read(EnrollmentFile::Store)?.is_some() {
             self.fetch_ca_keys(trusted).await
         } else {
             Ok(())

@@ -36,13 +36,13 @@ pub enum ClusterWatchdogError {
     Device(PathBuf, io::Error),
 }
 
-/// Time for which the service must stay up to count as started. It exits if it cannot open the device.
+/// Time for which the watchdog service must stay up to count as started. The service exits if it cannot open the device.
 const START_CHECK_DELAY: Duration = Duration::from_secs(5);
 
 /// Starts or stops the watchdog service. Failures are only logged.
-pub async fn apply_setting(systemd: &Systemd, wanted: bool) {
+pub async fn apply_setting(systemd: &Systemd, enabled: bool) {
     let unit: UnitName = SERVICE.parse().expect("the name of a unit");
-    let done = match wanted {
+    let result = match enabled {
         true => systemd.start(&unit, &|| {}).await.map(drop),
         false => match systemd.status(std::slice::from_ref(&unit)).await {
             Ok(statuses) if statuses.iter().any(UnitStatus::is_running) => {
@@ -51,11 +51,11 @@ pub async fn apply_setting(systemd: &Systemd, wanted: bool) {
             other => other.map(drop),
         },
     };
-    if let Err(error) = done {
+    if let Err(error) = result {
         tracing::error!(error = %format_error_chain(&error), service = %unit, "cannot start or stop the service for agent.machine_watchdog");
         return;
     }
-    if wanted {
+    if enabled {
         sleep(START_CHECK_DELAY).await;
         let statuses = systemd.status(std::slice::from_ref(&unit)).await;
         if statuses.is_ok_and(|statuses| !statuses.iter().any(UnitStatus::is_running)) {
@@ -76,47 +76,50 @@ pub async fn run(
     device: &Path,
     stop: CancellationToken,
 ) -> Result<(), ClusterWatchdogError> {
-    let mut dog = None;
-    let mut was_there = false;
+    let mut device_file = None;
+    let mut was_reachable = false;
     loop {
-        let asked =
+        let probe =
             async { timeout(PROBE_TIMEOUT, client.get(ENGINE_LEASE, &GetOptions::linearizable())).await };
-        let Some(said) = stop.run_until_cancelled(asked).await else { break };
+        let Some(response) = stop.run_until_cancelled(probe).await else { break };
         // Even an error response, such as access denied, proves that the store is reachable.
-        let is_there = said.is_ok_and(|said| !said.is_err_and(|error| error.is_unavailable()));
-        if is_there {
-            if dog.is_none() {
-                dog = Some(open(device)?);
+        let is_reachable =
+            response.is_ok_and(|response| !response.is_err_and(|error| error.is_unavailable()));
+        if is_reachable {
+            if device_file.is_none() {
+                device_file = Some(open_device(device)?);
                 tracing::info!("cluster watchdog is armed");
             }
-            if let Some(Some(dog)) = &mut dog {
-                feed(dog, b"\0").map_err(|error| ClusterWatchdogError::Device(device.into(), error))?;
+            if let Some(Some(device_file)) = &mut device_file {
+                write_to_device(device_file, b"\0")
+                    .map_err(|error| ClusterWatchdogError::Device(device.into(), error))?;
             }
         }
-        if is_there || dog.is_none() {
+        if is_reachable || device_file.is_none() {
             notify::watchdog();
         }
-        match (was_there, is_there) {
+        match (was_reachable, is_reachable) {
             (true, false) => {
                 tracing::warn!("store unreachable; the watchdog reboots this machine if this persists")
             }
             (false, true) => tracing::info!("store reachable; feeding the watchdog"),
             _ => {}
         }
-        was_there = is_there;
+        was_reachable = is_reachable;
         if stop.run_until_cancelled(sleep(PROBE_INTERVAL)).await.is_none() {
             break;
         }
     }
     notify::stopping();
-    if let Some(Some(dog)) = dog {
-        feed(&dog, MAGIC_CLOSE).map_err(|error| ClusterWatchdogError::Device(device.into(), error))?;
+    if let Some(Some(device_file)) = device_file {
+        write_to_device(&device_file, MAGIC_CLOSE)
+            .map_err(|error| ClusterWatchdogError::Device(device.into(), error))?;
     }
     Ok(())
 }
 
-/// Returns `None` if the device does not exist.
-fn open(device: &Path) -> Result<Option<File>, ClusterWatchdogError> {
+/// Opens the watchdog device. Returns `None` if it does not exist.
+fn open_device(device: &Path) -> Result<Option<File>, ClusterWatchdogError> {
     match OpenOptions::new().append(true).open(device) {
         Ok(file) => Ok(Some(file)),
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -130,6 +133,6 @@ fn open(device: &Path) -> Result<Option<File>, ClusterWatchdogError> {
     }
 }
 
-fn feed(mut dog: &File, word: &[u8]) -> io::Result<()> {
-    dog.write_all(word)
+fn write_to_device(mut device_file: &File, bytes: &[u8]) -> io::Result<()> {
+    device_file.write_all(bytes)
 }

@@ -8,10 +8,10 @@ use crate::systemd::UnitStatus;
 use super::files::{AgentFiles, DROP_IN};
 
 /// Describes local changes to `unit`: a mask, a unit file that does not match `hash`, drop-ins, and host files of the
-/// same name in `folders`. Ignores drop-ins for a whole unit type, such as `service.d`.
+/// same name in `directories`. Ignores drop-ins for a whole unit type, such as `service.d`.
 pub(super) fn detect_drift(
     files: &AgentFiles,
-    folders: &[PathBuf],
+    directories: &[PathBuf],
     unit: &UnitName,
     hash: &str,
     status: &UnitStatus,
@@ -26,16 +26,16 @@ pub(super) fn detect_drift(
     } else if files.is_edited(unit, hash) {
         drift.push(format!("{} was edited", files.unit_path(unit).display()));
     }
-    let hidden = files.host_files(unit, folders).into_iter().filter(|file| file != fragment);
+    let hidden = files.host_files(unit, directories).into_iter().filter(|file| file != fragment);
     drift.extend(hidden.map(|file| format!("hides {file}, which has come later")));
-    let everyones = format!("{}.d", unit.suffix());
-    let is_its_own = |path: &&String| {
+    let type_wide_dir = format!("{}.d", unit.suffix());
+    let is_unit_specific = |path: &&String| {
         let path = Path::new(path);
-        let folder = path.parent().and_then(Path::file_name);
-        folder.is_some_and(|folder| *folder != *everyones)
+        let directory = path.parent().and_then(Path::file_name);
+        directory.is_some_and(|directory| *directory != *type_wide_dir)
             && path.file_name().is_some_and(|name| name != DROP_IN)
     };
-    drift.extend(status.drop_ins.iter().filter(is_its_own).map(|path| format!("drop-in {path}")));
+    drift.extend(status.drop_ins.iter().filter(is_unit_specific).map(|path| format!("drop-in {path}")));
     drift
 }
 
@@ -46,8 +46,8 @@ mod tests {
 
     #[test]
     fn whatever_the_cluster_has_not_given_is_told() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name);
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
         let files = AgentFiles::open(&path("run"), &path("etc")).unwrap();
         let unit: UnitName = "web.service".parse().unwrap();
         files.write_unit(&unit, "text").unwrap();
@@ -58,8 +58,8 @@ mod tests {
             drop_ins: drop_ins.iter().map(|path| path.to_string()).collect(),
             ..UnitStatus::not_found(unit.clone())
         };
-        let folders = [path("lib")];
-        let told = |status: UnitStatus| detect_drift(&files, &folders, &unit, &hash, &status).join("; ");
+        let directories = [path("lib")];
+        let told = |status: UnitStatus| detect_drift(&files, &directories, &unit, &hash, &status).join("; ");
         let [link, place] = files.fragment_paths(&unit);
         let usual =
             ["/run/systemd/system/web.service.d/50-muster.conf", "/etc/systemd/system/service.d/all.conf"];

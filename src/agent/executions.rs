@@ -43,9 +43,9 @@ pub(super) struct RunExecutor {
     me: MachineId,
     /// The kernel's boot id.
     boot_id: String,
-    /// Mirror of this machine's assignments, which include the runs.
+    /// Mirror of this machine's assignments, both of units and of `muster run` commands.
     assignments: Mirror,
-    /// Executions start only while this machine holds its id.
+    /// This machine's claim on its machine id. Commands start only while the claim is valid.
     id_claim: IdClaim,
 }
 
@@ -56,32 +56,36 @@ struct ActiveExecution {
 }
 
 impl RunExecutor {
-    pub fn new(parts: &DriverContext, boot_id: &str) -> Self {
+    pub fn new(context: &DriverContext, boot_id: &str) -> Self {
         Self {
-            client: parts.client.clone(),
-            me: parts.me.clone(),
+            client: context.client.clone(),
+            me: context.me.clone(),
             boot_id: boot_id.into(),
-            assignments: parts.assignments.clone(),
-            id_claim: parts.id_claim.clone(),
+            assignments: context.assignments.clone(),
+            id_claim: context.id_claim.clone(),
         }
     }
 
     /// Executes assigned runs until `stop`. Commands keep running afterwards.
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut turns: BTreeMap<RunId, ActiveExecution> = BTreeMap::new();
+        let mut executions: BTreeMap<RunId, ActiveExecution> = BTreeMap::new();
         let mut tasks = JoinSet::new();
         loop {
-            let calls = self.assignments.read(|tree| {
-                let calls = tree.files.iter().filter_map(|(key, file)| {
+            let assigned = self.assignments.read(|tree| {
+                let assigned = tree.files.iter().filter_map(|(key, file)| {
                     let (_, run) = parse_run_assignment_key(key)?;
                     Some((run, serde_json::from_str::<RunAssignment>(&file.value).unwrap_or_default()))
                 });
-                calls.collect::<BTreeMap<_, _>>()
+                assigned.collect::<BTreeMap<_, _>>()
             });
-            if let Some(calls) = calls.filter(|_| self.id_claim.is_valid()) {
-                for (run, call) in calls {
-                    let turn = turns.entry(run.clone()).or_insert_with(|| self.spawn(run, &mut tasks));
-                    turn.stop.send_if_modified(|stop| std::mem::replace(stop, call.stop) != call.stop);
+            if let Some(assigned) = assigned.filter(|_| self.id_claim.is_valid()) {
+                for (run, assignment) in assigned {
+                    let execution = executions
+                        .entry(run.clone())
+                        .or_insert_with(|| self.spawn_execution(run, &mut tasks));
+                    execution
+                        .stop
+                        .send_if_modified(|stop| std::mem::replace(stop, assignment.stop) != assignment.stop);
                 }
             }
             tokio::select! {
@@ -98,15 +102,15 @@ impl RunExecutor {
                         }
                     };
                     // If the assignment still exists, the next iteration spawns a new task for it.
-                    turns.retain(|_, turn| turn.task != task);
+                    executions.retain(|_, execution| execution.task != task);
                 }
             }
         }
     }
 
-    fn spawn(&self, run: RunId, tasks: &mut JoinSet<()>) -> ActiveExecution {
+    fn spawn_execution(&self, run: RunId, tasks: &mut JoinSet<()>) -> ActiveExecution {
         let (stop, stopping) = watch::channel(false);
-        let turn = RunExecution {
+        let execution = RunExecution {
             client: self.client.clone(),
             me: self.me.clone(),
             // Unique per task, so that a task can recognize its own claim.
@@ -114,11 +118,11 @@ impl RunExecutor {
             boot_id: self.boot_id.clone(),
             run,
         };
-        ActiveExecution { stop, task: tasks.spawn(turn.execute(stopping)).id() }
+        ActiveExecution { stop, task: tasks.spawn(execution.execute(stopping)).id() }
     }
 }
 
-/// Execution of one run on this machine.
+/// Execution of one `muster run` command on this machine.
 struct RunExecution {
     client: Client,
     me: MachineId,
@@ -127,11 +131,12 @@ struct RunExecution {
     run: RunId,
 }
 
-/// Result of claiming an execution: its record and the modified index of that record.
+/// Result of trying to create the execution record, which grants the right to start the command. `Start` and `Resume`
+/// hold the record and its modified index.
 enum ExecutionClaim {
-    /// This task wrote the claim and must start the command.
+    /// This task created the record and must start the command.
     Start(ExecutionRecord, u64),
-    /// An earlier task wrote the claim.
+    /// An earlier task created the record, so this task only waits for the outcome.
     Resume(ExecutionRecord, u64),
     /// The execution has ended or is no longer assigned.
     Finished,
@@ -140,34 +145,34 @@ enum ExecutionClaim {
 impl RunExecution {
     async fn execute(self, mut stop: watch::Receiver<bool>) {
         // Any machine can write an assignment, so the run itself must name this machine.
-        let Some(RunProgress { run, .. }) = self.progress().await.filter(|it| it.has_work_for(&self.me))
+        let Some(RunProgress { run, .. }) = self.read_progress().await.filter(|it| it.has_work_for(&self.me))
         else {
             // The task is spawned again while the assignment exists.
             sleep(RETRY_DELAY).await;
             return;
         };
-        let (turn, index, began) = match self.claim().await {
+        let (execution, index, is_new_claim) = match self.claim_execution().await {
             ExecutionClaim::Finished => {
                 // The engine deletes the assignment once it sees the outcome.
                 sleep(RETRY_DELAY).await;
                 return;
             }
-            ExecutionClaim::Start(turn, index) => (turn, index, true),
-            ExecutionClaim::Resume(turn, index) => (turn, index, false),
+            ExecutionClaim::Start(execution, index) => (execution, index, true),
+            ExecutionClaim::Resume(execution, index) => (execution, index, false),
         };
-        // The claim cannot be conditional on other keys, so the run is read again after it. A stop or failure that precedes the claim
-        // shows here; a later one finds this machine running.
-        if began && !self.progress().await.is_some_and(|progress| progress.may_start(&self.me)) {
+        // Read the run again after writing the claim, because that write cannot be conditional on other keys. This read
+        // reveals any stop or failure before the claim. For a later one, this machine already counts as running.
+        if is_new_claim && !self.read_progress().await.is_some_and(|progress| progress.may_start(&self.me)) {
             return self.withdraw_claim(index).await;
         }
         let (bus, since) = (Bus::system(), Instant::now());
-        let shown: String = run.command.join(" ").chars().take(MAX_LOGGED_COMMAND_CHARS).collect();
-        tracing::info!(run = %self.run, command = %shown, "executing the command of a run");
-        let started = if began { self.start(&bus, &run).await } else { Ok(()) };
-        let is_here = started.is_ok();
+        let command_line: String = run.command.join(" ").chars().take(MAX_LOGGED_COMMAND_CHARS).collect();
+        tracing::info!(run = %self.run, command = %command_line, "executing the command of a run");
+        let started = if is_new_claim { self.start_command(&bus, &run).await } else { Ok(()) };
+        let has_started = started.is_ok();
         let outcome = match started {
-            Err(why) => ExecutionOutcome::Refused(why),
-            Ok(()) if turn.boot_id != self.boot_id => {
+            Err(reason) => ExecutionOutcome::Refused(reason),
+            Ok(()) if execution.boot_id != self.boot_id => {
                 ExecutionOutcome::Unknown("the machine has rebooted while it ran".into())
             }
             Ok(()) => tokio::select! {
@@ -181,29 +186,30 @@ impl RunExecution {
             self.wait_for_exit(&bus).await;
         }
         // If the command did not start, the journal only has output of earlier attempts.
-        let last_words = if is_here { journal::last_output(&self.run.unit()).await } else { Vec::new() };
-        let took = match began {
+        let last_words =
+            if has_started { journal::last_output(&self.run.unit_name()).await } else { Vec::new() };
+        let took = match is_new_claim {
             true => u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
             // An earlier task started the command, so use the stored start time.
-            false => turn.since.seconds_until(wall_time()) * 1000,
+            false => execution.since.seconds_until(wall_time()) * 1000,
         };
         self.write_outcome(
-            ExecutionRecord { outcome: Some(outcome), took: Some(took), last_words, ..turn },
+            ExecutionRecord { outcome: Some(outcome), took: Some(took), last_words, ..execution },
             index,
         )
         .await;
-        if is_here {
+        if has_started {
             self.unload_unit(&bus).await;
         }
     }
 
     /// Reads the run, retrying until the store answers. Returns `None` if the run was removed.
-    async fn progress(&self) -> Option<RunProgress> {
+    async fn read_progress(&self) -> Option<RunProgress> {
         loop {
-            match self.client.tree(&self.run.dir()).await {
+            match self.client.read_tree(&self.run.dir()).await {
                 Ok(tree) => {
                     let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
-                    return RunProgress::read(files).remove(&self.run);
+                    return RunProgress::parse_all(files).remove(&self.run);
                 }
                 Err(error) => tracing::debug!(run = %self.run, %error, "cannot read the run; retrying"),
             }
@@ -212,9 +218,9 @@ impl RunExecution {
     }
 
     /// Creates the execution record, or returns the existing one.
-    async fn claim(&self) -> ExecutionClaim {
+    async fn claim_execution(&self) -> ExecutionClaim {
         let key = self.run.execution_key(&self.me);
-        let turn = ExecutionRecord {
+        let execution = ExecutionRecord {
             boot_id: self.boot_id.clone(),
             agent: self.agent.clone(),
             since: RecordTime::new(wall_time()),
@@ -223,7 +229,7 @@ impl RunExecution {
             last_words: Vec::new(),
         };
         let put = PutOptions {
-            value: serde_json::to_string(&turn).ok(),
+            value: serde_json::to_string(&execution).ok(),
             prev_exist: Some(false),
             ..Default::default()
         };
@@ -240,12 +246,12 @@ impl RunExecution {
                 Ok(_) => {}
             }
             let error = match self.client.put(&key, &put).await {
-                Ok(answer) => return ExecutionClaim::Start(turn, answer.node.modified_index),
-                Err(error) if error.is_exists() => {
+                Ok(response) => return ExecutionClaim::Start(execution, response.node.modified_index),
+                Err(error) if error.is_already_exists() => {
                     match self.client.get(&key, &GetOptions::linearizable()).await {
-                        Ok(answer) => {
-                            let index = answer.node.modified_index;
-                            let text = answer.node.value.unwrap_or_default();
+                        Ok(response) => {
+                            let index = response.node.modified_index;
+                            let text = response.node.value.unwrap_or_default();
                             return match serde_json::from_str::<ExecutionRecord>(&text) {
                                 Ok(found) if found.is_finished() => ExecutionClaim::Finished,
                                 // The response to an earlier attempt was lost.
@@ -285,9 +291,9 @@ impl RunExecution {
     ///
     /// # Errors
     /// Only if the command definitely did not start.
-    async fn start(&self, bus: &Bus, run: &RunRecord) -> Result<(), String> {
-        let mut words = run.command.clone();
-        let program = words.first_mut().ok_or("there is no command")?;
+    async fn start_command(&self, bus: &Bus, run: &RunRecord) -> Result<(), String> {
+        let mut argv = run.command.clone();
+        let program = argv.first_mut().ok_or("there is no command")?;
         *program = find_program(program).ok_or_else(|| format!("there is no program {program}"))?;
         if let Some(user) = &run.user
             && !User::from_name(user).is_ok_and(|found| found.is_some())
@@ -297,14 +303,14 @@ impl RunExecution {
         let environment = [("MUSTER_RUN", self.run.as_str()), ("MUSTER_MACHINE", self.me.as_str())];
         let command = TransientCommand {
             purpose: "run",
-            argv: words,
+            argv,
             environment: environment.map(|(name, value)| (name.into(), value.into())).into(),
             // With an explicit user, systemd sets `HOME` and `SHELL`.
             user: Some(run.user.clone().unwrap_or_else(|| "root".into())),
             working_dir: None,
             timeout: run.limit.map_or(Duration::MAX, Duration::from_secs),
         };
-        let unit = self.run.unit();
+        let unit = self.run.unit_name();
         let mut started = persistent_run::start(bus, &unit, &command).await;
         if started.as_ref().is_err_and(BusError::is_refusal)
             && matches!(persistent_run::wait_for_exit(bus, &unit).await, Ok(Some(_)))
@@ -326,7 +332,7 @@ impl RunExecution {
 
     async fn wait_for_exit(&self, bus: &Bus) -> ExecutionOutcome {
         loop {
-            match persistent_run::wait_for_exit(bus, &self.run.unit()).await {
+            match persistent_run::wait_for_exit(bus, &self.run.unit_name()).await {
                 Ok(Some(outcome)) => return to_execution_outcome(outcome),
                 Ok(None) => return ExecutionOutcome::Unknown("systemd does not know of it any more".into()),
                 Err(error) => {
@@ -339,9 +345,9 @@ impl RunExecution {
 
     /// Stores the outcome, retrying until that succeeds or the run is removed. The write is conditional on
     /// `claim_index`, so that a delayed request cannot overwrite a later execution.
-    async fn write_outcome(&self, turn: ExecutionRecord, claim_index: u64) {
+    async fn write_outcome(&self, execution: ExecutionRecord, claim_index: u64) {
         let put = PutOptions {
-            value: serde_json::to_string(&turn).ok(),
+            value: serde_json::to_string(&execution).ok(),
             prev_index: Some(claim_index),
             ..Default::default()
         };
@@ -358,19 +364,19 @@ impl RunExecution {
     }
 
     async fn unload_unit(&self, bus: &Bus) {
-        if let Err(error) = persistent_run::stop_and_unload(bus, &self.run.unit()).await {
+        if let Err(error) = persistent_run::stop_and_unload(bus, &self.run.unit_name()).await {
             tracing::warn!(run = %self.run, error = %format_error_chain(&error), "cannot unload the transient unit of a run");
         }
     }
 }
 
 /// Resolves a program name to a path. Paths that the agent cannot see are accepted unchecked.
-fn find_program(word: &str) -> Option<String> {
-    if word.contains('/') {
-        let is_hidden = HIDDEN_DIRS.iter().any(|folder| word.starts_with(folder));
-        return (is_hidden || Path::new(word).is_file()).then(|| word.into());
+fn find_program(program: &str) -> Option<String> {
+    if program.contains('/') {
+        let is_hidden = HIDDEN_DIRS.iter().any(|directory| program.starts_with(directory));
+        return (is_hidden || Path::new(program).is_file()).then(|| program.into());
     }
-    let paths = PROGRAM_SEARCH_PATH.iter().map(|folder| Path::new(folder).join(word));
+    let paths = PROGRAM_SEARCH_PATH.iter().map(|directory| Path::new(directory).join(program));
     paths.into_iter().find(|path| path.is_file()).map(|path| path.display().to_string())
 }
 
@@ -382,8 +388,8 @@ fn to_execution_outcome(outcome: transient::TransientOutcome) -> ExecutionOutcom
         transient::TransientOutcome::Exited(status) => ExecutionOutcome::Exited(status),
         transient::TransientOutcome::Killed(signal) => ExecutionOutcome::Killed(signal),
         transient::TransientOutcome::TimedOut => ExecutionOutcome::TimedOut,
-        transient::TransientOutcome::Interrupted(how) => {
-            ExecutionOutcome::Unknown(format!("it was broken off: {how}"))
+        transient::TransientOutcome::Interrupted(result) => {
+            ExecutionOutcome::Unknown(format!("it was broken off: {result}"))
         }
     }
 }

@@ -35,7 +35,7 @@ pub enum FactsError {
 ///
 /// # Errors
 /// The machine id or boot id is unavailable.
-pub fn gather(settings: &AgentSettings, since: String) -> Result<MachineInfo, FactsError> {
+pub fn gather_machine_info(settings: &AgentSettings, since: String) -> Result<MachineInfo, FactsError> {
     let id = match &settings.machine_id {
         Some(id) => id.clone(),
         None => machine_id()?,
@@ -44,7 +44,7 @@ pub fn gather(settings: &AgentSettings, since: String) -> Result<MachineInfo, Fa
     Ok(MachineInfo {
         hostname: hostname.unwrap_or_else(|| id.short().into()),
         id,
-        addresses: addresses(),
+        addresses: routable_addresses(),
         metadata: settings.metadata.clone(),
         resources: MachineResources {
             cpus: std::thread::available_parallelism().map_or(0, |count| count.get() as u64),
@@ -66,7 +66,7 @@ pub fn gather(settings: &AgentSettings, since: String) -> Result<MachineInfo, Fa
 
 /// Reads `/etc/machine-id`.
 pub fn machine_id() -> Result<MachineId, FactsError> {
-    Ok(read(MACHINE_ID_PATH)?.parse()?)
+    Ok(read_trimmed(MACHINE_ID_PATH)?.parse()?)
 }
 
 pub fn boot_id() -> Result<String, FactsError> {
@@ -74,10 +74,10 @@ pub fn boot_id() -> Result<String, FactsError> {
 }
 
 /// Returns the machine's IP addresses, except loopback and link-local ones.
-pub fn addresses() -> Vec<String> {
+pub fn routable_addresses() -> Vec<String> {
     let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Vec::new() };
     let mut all: Vec<IpAddr> =
-        interfaces.filter_map(|interface| ip(&interface.address?)).filter(is_routable).collect();
+        interfaces.filter_map(|interface| to_ip_address(&interface.address?)).filter(is_routable).collect();
     all.sort();
     all.dedup();
     all.iter().map(IpAddr::to_string).collect()
@@ -106,28 +106,29 @@ pub async fn advertised_url(listen: &Url, store: &[Url], addresses: &[String]) -
     Some(url.as_str().trim_end_matches('/').into())
 }
 
-/// Returns the first source address towards `places` that is neither loopback nor link-local. Sends them no packets.
-async fn source_address_for(places: &[Url]) -> Option<IpAddr> {
-    for place in places {
-        let host = place.host_str().unwrap_or_default().trim_matches(['[', ']']).to_string();
-        let found = tokio::net::lookup_host((host, place.port_or_known_default().unwrap_or_default())).await;
-        for there in found.into_iter().flatten() {
-            let any = if there.is_ipv4() {
+/// Returns the local IP address from which this machine reaches one of `urls`, skipping loopback and link-local
+/// addresses. No packets are sent to those hosts.
+async fn source_address_for(urls: &[Url]) -> Option<IpAddr> {
+    for url in urls {
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_string();
+        let found = tokio::net::lookup_host((host, url.port_or_known_default().unwrap_or_default())).await;
+        for destination in found.into_iter().flatten() {
+            let any = if destination.is_ipv4() {
                 IpAddr::V4(Ipv4Addr::UNSPECIFIED)
             } else {
                 Ipv6Addr::UNSPECIFIED.into()
             };
             let Ok(socket) = UdpSocket::bind((any, 0)).await else { continue };
-            let from = socket.connect(there).await.and_then(|()| socket.local_addr());
-            if let Some(from) = from.ok().map(|from| from.ip()).filter(is_routable) {
-                return Some(from);
+            let source = socket.connect(destination).await.and_then(|()| socket.local_addr());
+            if let Some(source) = source.ok().map(|source| source.ip()).filter(is_routable) {
+                return Some(source);
             }
         }
     }
     None
 }
 
-fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
+fn to_ip_address(address: &SockaddrStorage) -> Option<IpAddr> {
     let v4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
     v4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
 }
@@ -140,7 +141,7 @@ fn is_routable(address: &IpAddr) -> bool {
     !address.is_loopback() && !link_local
 }
 
-fn read(path: &'static str) -> Result<String, FactsError> {
+fn read_trimmed(path: &'static str) -> Result<String, FactsError> {
     let text = std::fs::read_to_string(Path::new(path)).map_err(|cause| FactsError::Read { path, cause })?;
     Ok(text.trim().into())
 }

@@ -46,7 +46,7 @@ pub struct ManagedUnit {
     pub generation: Option<u64>,
     /// The last request that the agent acted on.
     pub completed: Option<CompletedRequest>,
-    /// Stop timeout in seconds, if the unit is bound to the lease guard.
+    /// Stop timeout in seconds. Only `OnPartition=stop` units have one.
     pub stop_within: Option<u64>,
 }
 
@@ -77,14 +77,14 @@ pub struct AgentFiles {
 }
 
 impl AgentFiles {
-    /// Creates the agent's directories under `run`. Drop-ins are written under `systemd`.
-    pub fn open(run: &Path, systemd: &Path) -> Result<Self, AgentFileError> {
-        let [units, done, beats] = ["units", "acted", "beats"].map(|name| run.join(name));
+    /// Creates the agent's directories under `run_dir`. Drop-ins are written under `systemd_dir`.
+    pub fn open(run_dir: &Path, systemd_dir: &Path) -> Result<Self, AgentFileError> {
+        let [units, completed_path, run_history] = ["units", "acted", "beats"].map(|name| run_dir.join(name));
         let files = Self {
             units,
-            completed_path: done,
-            run_history: beats,
-            drop_ins: systemd.into(),
+            completed_path,
+            run_history,
+            drop_ins: systemd_dir.into(),
             environment: String::new(),
         };
         for path in [&files.units, &files.completed_path, &files.run_history] {
@@ -101,7 +101,7 @@ impl AgentFiles {
     }
 
     /// Reads the on-disk state of all managed units.
-    pub fn scan(&self) -> Result<BTreeMap<UnitName, ManagedUnit>, AgentFileError> {
+    pub fn scan_units(&self) -> Result<BTreeMap<UnitName, ManagedUnit>, AgentFileError> {
         let mut found = BTreeMap::new();
         for entry in std::fs::read_dir(&self.units).map_err(file_error("cannot read", &self.units))? {
             let path = entry.map_err(file_error("cannot read", &self.units))?.path();
@@ -114,15 +114,15 @@ impl AgentFiles {
                 result => result.map_err(file_error("cannot read", &path))?,
             };
             let text = String::from_utf8_lossy(&bytes);
-            let drop_in = std::fs::read_to_string(self.drop_in(&unit)).ok();
-            let line = |number, mark| drop_in.as_ref()?.lines().nth(number)?.strip_prefix(mark);
+            let drop_in = std::fs::read_to_string(self.drop_in_path(&unit)).ok();
+            let line = |number, prefix| drop_in.as_ref()?.lines().nth(number)?.strip_prefix(prefix);
             let generation = line(0, GENERATION_PREFIX).and_then(|generation| generation.parse().ok());
             // Prefer the recorded hash, because the file may have been edited locally.
             let hash = line(1, HASH_PREFIX).map_or_else(|| unitfile::hash(&text), Into::into);
             let stop_within = line(2, STOP_TIMEOUT_PREFIX).and_then(|seconds| seconds.parse().ok());
-            let done = std::fs::read_to_string(self.completed_path(&unit)).ok();
-            let done = done.and_then(|text| serde_json::from_str(&text).ok());
-            found.insert(unit, ManagedUnit { hash, generation, completed: done, stop_within });
+            let completed = std::fs::read_to_string(self.completed_path(&unit)).ok();
+            let completed = completed.and_then(|text| serde_json::from_str(&text).ok());
+            found.insert(unit, ManagedUnit { hash, generation, completed, stop_within });
         }
         Ok(found)
     }
@@ -135,18 +135,20 @@ impl AgentFiles {
         self.completed_path.join(unit.as_str())
     }
 
-    fn drop_in(&self, unit: &UnitName) -> PathBuf {
+    fn drop_in_path(&self, unit: &UnitName) -> PathBuf {
         self.drop_ins.join(format!("{unit}.d")).join(DROP_IN)
     }
 
-    /// Returns the files in `folders` named after the unit or its template, except the agent's own links.
-    pub fn host_files(&self, unit: &UnitName, folders: &[PathBuf]) -> Vec<String> {
+    /// Returns the files in `directories` named after the unit or its template, except the agent's own links.
+    pub fn host_files(&self, unit: &UnitName, directories: &[PathBuf]) -> Vec<String> {
         let template = unit.template();
         let names: Vec<&UnitName> = std::iter::once(unit).chain(template.as_ref()).collect();
-        let all = folders.iter().flat_map(|folder| names.iter().map(|name| folder.join(name.as_str())));
+        let all =
+            directories.iter().flat_map(|directory| names.iter().map(|name| directory.join(name.as_str())));
         // A dangling symlink also occupies the name.
-        let theirs = all.filter(|path| std::fs::symlink_metadata(path).is_ok() && !self.is_own_link(path));
-        theirs.map(|path| path.display().to_string()).collect()
+        let host_paths =
+            all.filter(|path| std::fs::symlink_metadata(path).is_ok() && !self.is_own_link(path));
+        host_paths.map(|path| path.display().to_string()).collect()
     }
 
     /// Returns the `FragmentPath` values that systemd may report for a managed unit: the link and its target.
@@ -180,7 +182,7 @@ impl AgentFiles {
         generation: u64,
         stop_within: Option<u64>,
     ) -> Result<(), AgentFileError> {
-        let path = self.drop_in(unit);
+        let path = self.drop_in_path(unit);
         let section = match unit.suffix() {
             "service" => Some("Service"),
             "socket" => Some("Socket"),
@@ -202,25 +204,29 @@ impl AgentFiles {
             text.push_str(&trigger::first_tick_directives(&source()?));
         }
         if stop_within.is_some() {
-            // Every start must pass the start check, even one by a timer or an operator.
-            // An unparsable file still gets the check, inside its sandbox.
-            text.push_str(&start_check::directives(&unitfile::parse(&source()?).unwrap_or_default()));
+            // The store must confirm every start, even one by a timer or an operator. If the unit file cannot be parsed,
+            // the check is still added and runs inside the unit's sandbox.
+            text.push_str(&start_check::drop_in_directives(&unitfile::parse(&source()?).unwrap_or_default()));
             text.push_str(&format!("[Unit]\nBindsTo={0}\nAfter={0}\n", partition::LEASE_GUARD_SERVICE));
         }
-        if let Some(folder) = path.parent() {
-            std::fs::create_dir_all(folder).map_err(file_error("cannot make", folder))?;
+        if let Some(directory) = path.parent() {
+            std::fs::create_dir_all(directory).map_err(file_error("cannot make", directory))?;
         }
         write_atomically(&path, &text)
     }
 
-    pub fn write_completed(&self, unit: &UnitName, done: &CompletedRequest) -> Result<(), AgentFileError> {
-        let text = serde_json::to_string(done).unwrap_or_default();
+    pub fn write_completed(
+        &self,
+        unit: &UnitName,
+        completed: &CompletedRequest,
+    ) -> Result<(), AgentFileError> {
+        let text = serde_json::to_string(completed).unwrap_or_default();
         write_atomically(&self.completed_path(unit), &text)
     }
 
     /// Removes the record of the completed request, so that the request is applied again.
     pub fn remove_completed(&self, unit: &UnitName) -> Result<(), AgentFileError> {
-        remove(&self.completed_path(unit))
+        remove_if_exists(&self.completed_path(unit))
     }
 
     /// Returns the unit's saved heartbeat history, or an empty string.
@@ -233,12 +239,12 @@ impl AgentFiles {
     }
 
     /// Removes all files of a unit.
-    pub fn remove(&self, unit: &UnitName) -> Result<(), AgentFileError> {
-        let drop_in = self.drop_in(unit);
+    pub fn remove_unit(&self, unit: &UnitName) -> Result<(), AgentFileError> {
+        let drop_in = self.drop_in_path(unit);
         // systemd leaves the link in place if it treats the file as a mask.
         let link = self.drop_ins.join(unit.as_str());
         if self.is_own_link(&link) {
-            remove(&link)?;
+            remove_if_exists(&link)?;
         }
         for path in [
             &drop_in,
@@ -246,17 +252,17 @@ impl AgentFiles {
             &self.run_history.join(unit.as_str()),
             &self.unit_path(unit),
         ] {
-            remove(path)?;
+            remove_if_exists(path)?;
         }
         // Fails harmlessly if the directory contains other drop-ins.
-        if let Some(folder) = drop_in.parent() {
-            let _ = std::fs::remove_dir(folder);
+        if let Some(directory) = drop_in.parent() {
+            let _ = std::fs::remove_dir(directory);
         }
         Ok(())
     }
 }
 
-fn remove(path: &Path) -> Result<(), AgentFileError> {
+fn remove_if_exists(path: &Path) -> Result<(), AgentFileError> {
     match std::fs::remove_file(path) {
         // `NotADirectory`: a regular file is in the place of the parent directory.
         Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -271,14 +277,14 @@ fn write_atomically(path: &Path, text: &str) -> Result<(), AgentFileError> {
     // A counter keeps temporary names unique among concurrent writes. A suffix on the unit name could exceed the length
     // limit.
     static WRITTEN: AtomicU64 = AtomicU64::new(0);
-    let half = path.with_file_name(format!(".new{}", WRITTEN.fetch_add(1, Ordering::Relaxed)));
+    let temp_path = path.with_file_name(format!(".new{}", WRITTEN.fetch_add(1, Ordering::Relaxed)));
     let fill = |mut file: std::fs::File| file.write_all(text.as_bytes());
-    let written = std::fs::File::create(&half).and_then(fill).map_err(file_error("cannot write", path));
+    let written = std::fs::File::create(&temp_path).and_then(fill).map_err(file_error("cannot write", path));
     let written =
-        written.and_then(|()| std::fs::rename(&half, path).map_err(file_error("cannot write", path)));
+        written.and_then(|()| std::fs::rename(&temp_path, path).map_err(file_error("cannot write", path)));
     if written.is_err() {
         // Free the space, which is scarce on a tmpfs.
-        let _ = std::fs::remove_file(&half);
+        let _ = std::fs::remove_file(&temp_path);
     }
     written
 }
@@ -293,15 +299,15 @@ mod tests {
 
     #[test]
     fn files_of_the_host_are_told_from_the_agents_own() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let (run, etc, lib) =
-            (folder.path().join("run"), folder.path().join("etc"), folder.path().join("lib"));
+            (directory.path().join("run"), directory.path().join("etc"), directory.path().join("lib"));
         let files = AgentFiles::open(&run, &etc).unwrap();
         for dir in [&etc, &lib] {
             std::fs::create_dir(dir).unwrap();
         }
-        let folders = [etc.clone(), lib.clone(), folder.path().join("missing")];
-        let found = |name: &str| files.host_files(&name.parse().unwrap(), &folders);
+        let directories = [etc.clone(), lib.clone(), directory.path().join("missing")];
+        let found = |name: &str| files.host_files(&name.parse().unwrap(), &directories);
         std::os::unix::fs::symlink(
             files.unit_path(&"ours.service".parse().unwrap()),
             etc.join("ours.service"),
@@ -319,51 +325,51 @@ mod tests {
 
     #[test]
     fn what_was_written_is_found_again_and_gone_after_removal() {
-        let folder = tempfile::tempdir().unwrap();
-        let (run, systemd) = (folder.path().join("run"), folder.path().join("systemd"));
+        let directory = tempfile::tempdir().unwrap();
+        let (run, systemd) = (directory.path().join("run"), directory.path().join("systemd"));
         let endpoints = ["https://10.0.0.1:2379/", "https://m2:2379"].map(|url| url.parse().unwrap());
         let mut files = AgentFiles::open(&run, &systemd).unwrap();
         files.set_unit_environment(&"m1".parse().unwrap(), &endpoints);
         let unit: UnitName = "a@1.service".parse().unwrap();
         files.write_unit(&unit, "abc").unwrap();
         let half = ManagedUnit { hash: unitfile::hash("abc"), ..ManagedUnit::default() };
-        assert_eq!(files.scan().unwrap(), BTreeMap::from([(unit.clone(), half.clone())]));
+        assert_eq!(files.scan_units().unwrap(), BTreeMap::from([(unit.clone(), half.clone())]));
 
         files.write_drop_in(&unit, &half.hash, 42, Some(20)).unwrap();
         let ticket = UnitRequest { generation: 42, request: 1, launched: true, verb: Default::default() };
-        let done = CompletedRequest { ticket, problem: "p".into(), failed: true, refused: false };
-        files.write_completed(&unit, &done).unwrap();
+        let completed = CompletedRequest { ticket, problem: "p".into(), failed: true, refused: false };
+        files.write_completed(&unit, &completed).unwrap();
         files.write_run_history(&unit, "well").unwrap();
         assert_eq!(files.run_history(&unit), "well");
         let whole = ManagedUnit {
             generation: Some(42),
-            completed: Some(done),
+            completed: Some(completed),
             stop_within: Some(20),
             ..half.clone()
         };
-        assert_eq!(files.scan().unwrap(), BTreeMap::from([(unit.clone(), whole)]));
+        assert_eq!(files.scan_units().unwrap(), BTreeMap::from([(unit.clone(), whole)]));
         // A local edit does not change the recorded hash.
         std::fs::write(files.unit_path(&unit), "edited").unwrap();
-        assert!(files.scan().unwrap()[&unit].hash == half.hash && files.is_edited(&unit, &half.hash));
+        assert!(files.scan_units().unwrap()[&unit].hash == half.hash && files.is_edited(&unit, &half.hash));
         let drop_in = std::fs::read_to_string(systemd.join("a@1.service.d/50-muster.conf")).unwrap();
         let told = "[Service]\nEnvironment=MUSTER_GENERATION=42\n\
             Environment=MUSTER_MACHINE=m1 MUSTER_ENDPOINTS=https://10.0.0.1:2379,https://m2:2379\n";
         assert!(drop_in.contains(told), "{drop_in}");
 
         std::os::unix::fs::symlink(files.unit_path(&unit), systemd.join("a@1.service")).unwrap();
-        files.remove(&unit).unwrap();
+        files.remove_unit(&unit).unwrap();
         assert!(std::fs::symlink_metadata(systemd.join("a@1.service")).is_err());
-        assert!(files.scan().unwrap().is_empty() && !systemd.join("a@1.service.d").exists());
+        assert!(files.scan_units().unwrap().is_empty() && !systemd.join("a@1.service.d").exists());
         assert_eq!(files.run_history(&unit), "");
-        files.remove(&unit).unwrap();
+        files.remove_unit(&unit).unwrap();
     }
 
     #[test]
     fn a_missing_or_binary_file_does_not_fail_the_scan() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = AgentFiles::open(folder.path(), folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let files = AgentFiles::open(directory.path(), directory.path()).unwrap();
         std::os::unix::fs::symlink("missing", files.units.join("a.service")).unwrap();
         std::fs::write(files.units.join("b.service"), b"\xff").unwrap();
-        assert_eq!(files.scan().unwrap().len(), 1);
+        assert_eq!(files.scan_units().unwrap().len(), 1);
     }
 }

@@ -32,11 +32,11 @@ impl PendingMoves {
     pub fn update(&mut self, wanted: &BTreeMap<UnitName, UnitMove>) -> Vec<UnitName> {
         self.complete.retain(|unit, handover| wanted.get(unit) == Some(handover));
         self.in_progress.retain(|unit, (handover, wait)| {
-            let still = wanted.get(unit) == Some(handover);
-            if !still {
+            let is_wanted = wanted.get(unit) == Some(handover);
+            if !is_wanted {
                 wait.abort();
             }
-            still
+            is_wanted
         });
         for (unit, handover) in wanted {
             if !self.complete.contains_key(unit) && !self.in_progress.contains_key(unit) {
@@ -78,22 +78,22 @@ impl PendingMoves {
 /// Waits until the new machine reports the unit as active, for this placement or a later one.
 async fn until_active(client: &Client, unit: &UnitName, handover: &UnitMove) {
     let key = model::unit_state_key(&handover.to, unit);
-    let there = |value: Option<&str>| {
+    let is_active = |value: Option<&str>| {
         let state = value.and_then(|value| serde_json::from_str::<UnitState>(value).ok());
         state.is_some_and(|state| state.active == "active" && state.generation >= handover.generation)
     };
     loop {
         let index = match client.get(&key, &GetOptions::linearizable()).await {
-            Ok(answer) if there(answer.node.value.as_deref()) => return,
-            Ok(answer) => Some(answer.index),
-            Err(error) if error.is_not_found() => error.api().map(|api| api.index),
+            Ok(response) if is_active(response.node.value.as_deref()) => return,
+            Ok(response) => Some(response.index),
+            Err(error) if error.is_not_found() => error.etcd_error().map(|api| api.index),
             Err(_) => None,
         };
         if let Some(index) = index {
             let mut watch = client.watch(&key, false, Some(index));
             let error: ClientError = loop {
                 match watch.next().await {
-                    Ok(event) if there(event.node.value.as_deref()) => return,
+                    Ok(event) if is_active(event.node.value.as_deref()) => return,
                     Ok(_) => {}
                     Err(error) => break error,
                 }

@@ -5,24 +5,25 @@ use crate::ids::UnitName;
 use crate::model::reserved_units::reserved_reason;
 use crate::systemd::UnitOrigin;
 
-/// Returns the refusal message if the host uses the name `unit`.
+/// Returns an error message if one of the host's own units already has the name `unit`.
 ///
-/// `files` are the host's files for the unit or its template. `ours` are the agent's paths for it, which systemd may
-/// still report after the file was lost. The message advises a daemon-reload, because that triggers a new check.
+/// `files` are the host's files for the unit or its template. `agent_paths` are the paths at which the agent installs the unit;
+/// systemd may still report them after the file is gone. The message advises a daemon-reload, because that makes the
+/// agent check again.
 pub fn host_conflict(
     unit: &UnitName,
     origin: &UnitOrigin,
     files: &[String],
-    ours: &[String],
+    agent_paths: &[String],
 ) -> Option<String> {
-    if let Some(why) = reserved_reason(unit) {
-        return Some(format!("{unit} is refused: {why}"));
+    if let Some(reason) = reserved_reason(unit) {
+        return Some(format!("{unit} is refused: {reason}"));
     }
-    let why = if let Some(file) = files.first() {
+    let reason = if let Some(file) = files.first() {
         format!("this machine has {file}")
     } else if origin.id != unit.as_str() {
         format!("on this machine that is another name of {}", origin.id)
-    } else if ours.contains(&origin.fragment) {
+    } else if agent_paths.contains(&origin.fragment) {
         return None;
     } else if unit.suffix() == "slice" && origin.fragment.is_empty() && origin.active == "inactive" {
         // systemd creates any slice on demand.
@@ -38,7 +39,7 @@ pub fn host_conflict(
         return None;
     };
     Some(format!(
-        "{unit} is refused: {why}; destroy it, or free the name and run systemctl daemon-reload there"
+        "{unit} is refused: {reason}; destroy it, or free the name and run systemctl daemon-reload there"
     ))
 }
 
@@ -65,7 +66,7 @@ mod tests {
     #[test]
     fn a_name_that_the_machine_has_is_kept_and_the_reason_says_where_it_comes_from() {
         let unknown = origin("a.service", "not-found", "", "inactive");
-        for (origin, files, why) in [
+        for (origin, files, reason) in [
             (&unknown, &["/usr/lib/systemd/system/a.service"][..], "/usr/lib/systemd/system/a.service"),
             (&origin("b.service", "loaded", "/x/b.service", "active"), &[], "another name of b.service"),
             (&origin("a.service", "loaded", "", "active"), &[], "without a file"),
@@ -74,7 +75,7 @@ mod tests {
             (&origin("a.service", "not-found", "", "active"), &[], "is active on this machine"),
         ] {
             let said = judged("a.service", origin, files).unwrap();
-            assert!(said.starts_with("a.service is refused: ") && said.contains(why), "{said}");
+            assert!(said.starts_with("a.service is refused: ") && said.contains(reason), "{said}");
             assert!(
                 said.ends_with("; destroy it, or free the name and run systemctl daemon-reload there"),
                 "{said}"
@@ -84,9 +85,9 @@ mod tests {
 
     #[test]
     fn a_unit_that_systemd_knows_from_the_agent_is_no_host_unit_unless_the_host_has_a_file_as_well() {
-        let ours = origin("a.service", "loaded", "/run/systemd/system/a.service", "active");
-        assert_eq!(judged("a.service", &ours, &[]), None);
-        assert!(judged("a.service", &ours, &["/etc/systemd/system/a.service"]).is_some());
+        let agent_paths = origin("a.service", "loaded", "/run/systemd/system/a.service", "active");
+        assert_eq!(judged("a.service", &agent_paths, &[]), None);
+        assert!(judged("a.service", &agent_paths, &["/etc/systemd/system/a.service"]).is_some());
     }
 
     #[test]

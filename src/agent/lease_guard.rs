@@ -1,7 +1,8 @@
-//! The lease guard, which `OnPartition=stop` units are bound to. See [`model::guard`] for the protocol.
+//! The lease guard: a service that stops `OnPartition=stop` units when this machine loses contact with the store. See
+//! [`model::partition`] for the protocol.
 //!
-//! It refreshes a key and pings systemd's watchdog. If the refreshes keep failing, it exits and systemd stops the bound
-//! units.
+//! It refreshes a key and pings systemd's watchdog. If the refreshes keep failing, it exits and systemd stops the units
+//! that are bound to it.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The store has not confirmed the key for too long.
+/// The lease guard could not refresh its key in the store in time.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the store has not answered for {} s: units that must not run twice are stopped here, because others may start them soon",
@@ -41,11 +42,12 @@ pub async fn run(
     let mut confirmed: Option<Instant> = None;
     loop {
         let sent = Instant::now();
-        let limit = confirmed.map(|confirmed| confirmed + WATCHDOG_TIMEOUT);
+        let deadline = confirmed.map(|confirmed| confirmed + WATCHDOG_TIMEOUT);
         let refreshed = async {
-            let patience = limit
-                .map_or(REFRESH_TIMEOUT, |limit| REFRESH_TIMEOUT.min(limit.saturating_duration_since(sent)));
-            timeout(patience, refresh(client, me, boot_id, confirmed.is_some())).await.ok()?.ok()
+            let time_left = deadline.map_or(REFRESH_TIMEOUT, |deadline| {
+                REFRESH_TIMEOUT.min(deadline.saturating_duration_since(sent))
+            });
+            timeout(time_left, refresh_key(client, me, boot_id, confirmed.is_some())).await.ok()?.ok()
         };
         let Some(refreshed) = stop.run_until_cancelled(refreshed).await else { break };
         let next = match refreshed {
@@ -70,15 +72,20 @@ pub async fn run(
     Ok(())
 }
 
-/// Creates or refreshes the key. A guard never recreates its expired key, because the engine counts the stop timeout
-/// from the expiry.
-async fn refresh(client: &Client, me: &MachineId, boot_id: &str, is_ours: bool) -> Result<(), ClientError> {
+/// Creates or refreshes the lease guard's key. An expired key is not created again, because the scheduler measures the
+/// units' stop timeouts from the moment of expiry.
+async fn refresh_key(
+    client: &Client,
+    me: &MachineId,
+    boot_id: &str,
+    key_created: bool,
+) -> Result<(), ClientError> {
     let value = serde_json::json!({ "boot_id": boot_id, "since": format!("{:.0}", wall_time()) }).to_string();
     let put = PutOptions {
-        value: (!is_ours).then_some(value),
+        value: (!key_created).then_some(value),
         ttl: Some(LEASE_TTL.as_secs()),
-        refresh: is_ours,
-        prev_exist: is_ours.then_some(true),
+        refresh: key_created,
+        prev_exist: key_created.then_some(true),
         ..PutOptions::default()
     };
     client.put(&model::lease_guard_key(me), &put).await.map(drop)

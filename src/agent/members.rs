@@ -1,5 +1,5 @@
-//! Keeps the store endpoints in the agent's client and the machine's configuration current. The agent does this because
-//! it runs on every machine and may write the file.
+//! Updates the store endpoints in the agent's client and in the machine's configuration file when the members change.
+//! The agent does this because it runs on every machine and may write the file.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Polls the member list until `stop` and saves the endpoints. Manual configuration is left unchanged.
 pub async fn track_members(client: Client, stop: CancellationToken) {
-    let folder = EnrollmentDir::system().ok();
+    let directory = EnrollmentDir::system().ok();
     loop {
         // Keep the endpoints while the store is unreachable.
-        if let (Ok(members), Some(folder)) = (client.refresh_endpoints().await, &folder) {
-            match update_endpoints(folder, &members) {
+        if let (Ok(members), Some(directory)) = (client.refresh_endpoints().await, &directory) {
+            match update_endpoints(directory, &members) {
                 Ok(true) => {
                     tracing::info!(
                         members = members.len(),

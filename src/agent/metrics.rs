@@ -50,8 +50,8 @@ impl AgentMetrics {
             jobs: HistogramVec::new(jobs.buckets(exponential_buckets(0.001, 2.0, 18)?), &["job", "result"])?,
             registry,
         };
-        for figure in [&this.registered, &this.drifted] {
-            this.registry.register(Box::new(figure.clone()))?;
+        for gauge in [&this.registered, &this.drifted] {
+            this.registry.register(Box::new(gauge.clone()))?;
         }
         this.registry.register(Box::new(this.units.clone()))?;
         this.registry.register(Box::new(this.jobs.clone()))?;
@@ -80,7 +80,7 @@ impl AgentMetrics {
     }
 
     /// Encodes all metrics in Prometheus's text format.
-    pub fn text(&self) -> prometheus::Result<String> {
+    pub fn encode_text(&self) -> prometheus::Result<String> {
         let mut text = Vec::new();
         TextEncoder::new().encode(&self.registry.gather(), &mut text)?;
         Ok(String::from_utf8_lossy(&text).into_owned())
@@ -97,7 +97,7 @@ mod tests {
         let state = r#"{"load":"loaded","active":"failed","sub":"failed","generation":1,"drift":["x"]}"#;
         metrics.units(&[("a.service".parse().unwrap(), serde_json::from_str(state).unwrap())].into());
         metrics.record_job("start", "failed", Duration::from_millis(3));
-        let text = metrics.text().unwrap();
+        let text = metrics.encode_text().unwrap();
         for line in [
             "muster_agent_units{state=\"failed\"} 1",
             "muster_agent_units{state=\"active\"} 0",

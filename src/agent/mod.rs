@@ -82,64 +82,64 @@ pub async fn run(
 ) -> Result<(), AgentError> {
     let epoch = Instant::now();
     let ttl = settings.presence_ttl;
-    let contact = Arc::new(Mutex::new(StoreReachability::new(ttl, epoch.elapsed())));
+    let reachability = Arc::new(Mutex::new(StoreReachability::new(ttl, epoch.elapsed())));
     let assignments = Mirror::open(&client, &model::assignments_dir(&info.id));
     let (states, published) = watch::channel(UnitStates::new());
     let (registered, registrations) = watch::channel(None);
-    let mut standing = IdClaim::new(registrations);
-    let remembered =
+    let mut id_claim = IdClaim::new(registrations);
+    let saved =
         saved_units::load(&settings.state_directory, &saved_units::hardware_identity(info.id.as_str()));
-    let (memory, news) = watch::channel(remembered.clone());
-    let saving = saved_units::save_changes(settings.state_directory.clone(), news);
+    let (saved_sender, saved_updates) = watch::channel(saved.clone());
+    let saving = saved_units::save_changes(settings.state_directory.clone(), saved_updates);
     let _saver = AbortOnDropHandle::new(tokio::spawn(saving));
     let (losses, lost) = watch::channel(LostHeartbeats::new());
-    let parts = DriverContext {
+    let context = DriverContext {
         client: client.clone(),
         systemd,
         files: AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?,
         me: info.id.clone(),
         assignments,
-        saved_units: memory,
+        saved_units: saved_sender,
         states,
-        id_claim: standing.clone(),
+        id_claim: id_claim.clone(),
         lost_heartbeats: lost,
         metrics: metrics.clone(),
     };
-    let turns = RunExecutor::new(&parts, &info.boot_id);
-    let beats = UnitHeartbeatSender::new(&parts, settings, published.clone(), losses);
-    let mut driver = UnitDriver::new(parts).await?;
-    let (me, reached) = (info.id.clone(), Arc::clone(&contact));
+    let executor = RunExecutor::new(&context, &info.boot_id);
+    let heartbeats = UnitHeartbeatSender::new(&context, settings, published.clone(), losses);
+    let mut driver = UnitDriver::new(context).await?;
+    let (me, store_status) = (info.id.clone(), Arc::clone(&reachability));
     let presence =
-        MachinePresence::new(client.clone(), info, ttl, contact.clone(), epoch, published, registered);
+        MachinePresence::new(client.clone(), info, ttl, reachability.clone(), epoch, published, registered);
     notify::ready();
     notify::status("registering this machine");
-    let ending = stop.child_token();
+    let shutdown = stop.child_token();
     let engine = settings.engine.then(|| Engine {
         client,
         me,
         lease_ttl: settings.lease_ttl,
         rebalance: settings.rebalance,
-        reachability: contact,
+        reachability,
         epoch,
-        id_claim: standing.clone(),
+        id_claim: id_claim.clone(),
         metrics: metrics.engine.clone(),
     });
     let work = async {
-        let begun = wait_for_registration(&mut driver, &mut standing, &remembered, &reached);
-        if ending.run_until_cancelled(begun).await != Some(true) {
+        let is_registered = wait_for_registration(&mut driver, &mut id_claim, &saved, &store_status);
+        if shutdown.run_until_cancelled(is_registered).await != Some(true) {
             return;
         }
         report_registered();
-        let decide = OptionFuture::from(engine.map(|engine| engine.run(ending.clone())));
-        tokio::join!(driver.run(ending.clone()), turns.run(ending.clone()), decide);
+        let scheduling = OptionFuture::from(engine.map(|engine| engine.run(shutdown.clone())));
+        tokio::join!(driver.run(shutdown.clone()), executor.run(shutdown.clone()), scheduling);
     };
-    let stay = async {
-        let outcome = presence.run(ending.clone()).await;
+    let keep_presence = async {
+        let outcome = presence.run(shutdown.clone()).await;
         notify::stopping();
-        ending.cancel();
+        shutdown.cancel();
         outcome
     };
-    let (outcome, ()) = beats.run_until(async { tokio::join!(stay, work) }).await;
+    let (outcome, ()) = heartbeats.run_until(async { tokio::join!(keep_presence, work) }).await;
     Ok(outcome?)
 }
 
@@ -148,20 +148,22 @@ fn report_registered() {
     tracing::info!("this machine is registered");
 }
 
-/// Waits until this machine holds its id, since a duplicate could run the same units. Starts the saved units if the
-/// store is still unreachable after [`OFFLINE_START_DELAY`]. Returns false if the agent is shutting down.
+/// Waits until this machine is registered, because another machine with the same id could be running the same units. If
+/// the store is still unreachable after [`OFFLINE_START_DELAY`], starts the units saved before the boot. Returns false
+/// if the agent is shutting down.
 async fn wait_for_registration(
     driver: &mut UnitDriver,
-    standing: &mut IdClaim,
-    remembered: &SavedUnits,
-    contact: &Mutex<StoreReachability>,
+    id_claim: &mut IdClaim,
+    saved: &SavedUnits,
+    reachability: &Mutex<StoreReachability>,
 ) -> bool {
-    if let Ok(begun) = timeout(OFFLINE_START_DELAY, standing.wait_for_registration()).await {
-        return begun;
+    if let Ok(is_registered) = timeout(OFFLINE_START_DELAY, id_claim.wait_for_registration()).await {
+        return is_registered;
     }
-    let is_away = contact.lock().expect("contact lock poisoned").may_declare_dead_from().is_none();
-    if is_away {
-        driver.start_saved_units(remembered).await;
+    let is_unreachable =
+        reachability.lock().expect("contact lock poisoned").may_declare_dead_from().is_none();
+    if is_unreachable {
+        driver.start_saved_units(saved).await;
     }
-    standing.wait_for_registration().await
+    id_claim.wait_for_registration().await
 }

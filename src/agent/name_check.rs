@@ -12,7 +12,7 @@ use super::host_units::host_conflict;
 use super::report;
 use super::steps::{UnitAssignment, UnitRequest};
 
-/// Cached name checks of units that are not installed yet.
+/// Checks whether units that are not installed yet share a name with a host unit, and caches the results.
 #[derive(Default)]
 pub(super) struct UnitNameChecker {
     /// Names that the host does not use.
@@ -28,41 +28,43 @@ impl UnitNameChecker {
     ///
     /// # Errors
     /// The units that could not be checked, and the cause.
-    pub async fn check(
+    pub async fn check_names(
         &mut self,
         desired: &BTreeMap<UnitName, UnitAssignment>,
         managed: impl Fn(&UnitName) -> bool,
         systemd: &Systemd,
         files: &AgentFiles,
     ) -> Result<(), (Vec<UnitName>, String)> {
-        let comes = |unit: &UnitName| match desired.get(unit) {
-            Some(UnitAssignment::Assigned { ticket, .. }) if !managed(unit) => Some(*ticket),
+        let pending_request = |unit: &UnitName| match desired.get(unit) {
+            Some(UnitAssignment::Assigned { request: unit_request, .. }) if !managed(unit) => {
+                Some(*unit_request)
+            }
             _ => None,
         };
-        self.free.retain(|unit| comes(unit).is_some());
-        self.logged.retain(|unit, _| comes(unit).is_some());
-        self.refused.retain(|unit, (ticket, _)| comes(unit) == Some(*ticket));
-        let news: Vec<(UnitName, UnitRequest)> = desired
+        self.free.retain(|unit| pending_request(unit).is_some());
+        self.logged.retain(|unit, _| pending_request(unit).is_some());
+        self.refused.retain(|unit, (unit_request, _)| pending_request(unit) == Some(*unit_request));
+        let unchecked: Vec<(UnitName, UnitRequest)> = desired
             .keys()
             .filter(|unit| !self.free.contains(*unit) && !self.refused.contains_key(*unit))
-            .filter_map(|unit| Some((unit.clone(), comes(unit)?)))
+            .filter_map(|unit| Some((unit.clone(), pending_request(unit)?)))
             .collect();
-        if news.is_empty() {
+        if unchecked.is_empty() {
             return Ok(());
         }
-        let names: Vec<UnitName> = news.iter().map(|(unit, _)| unit.clone()).collect();
-        let (folders, origins) = match tokio::try_join!(systemd.unit_path(), systemd.origins(&names)) {
-            Ok(told) => told,
+        let names: Vec<UnitName> = unchecked.iter().map(|(unit, _)| unit.clone()).collect();
+        let (directories, origins) = match tokio::try_join!(systemd.unit_path(), systemd.origins(&names)) {
+            Ok(reply) => reply,
             Err(error) => return Err((names, format_error_chain(&error))),
         };
-        for ((unit, ticket), origin) in news.into_iter().zip(origins) {
-            let theirs = files.host_files(&unit, &folders);
-            match host_conflict(&unit, &origin, &theirs, &files.fragment_paths(&unit)) {
+        for ((unit, unit_request), origin) in unchecked.into_iter().zip(origins) {
+            let host_files = files.host_files(&unit, &directories);
+            match host_conflict(&unit, &origin, &host_files, &files.fragment_paths(&unit)) {
                 Some(why) => {
                     if self.logged.insert(unit.clone(), why.clone()).as_ref() != Some(&why) {
                         tracing::warn!(%unit, reason = %why, "unit refused because the host uses its name");
                     }
-                    self.refused.insert(unit, (ticket, why));
+                    self.refused.insert(unit, (unit_request, why));
                 }
                 None => drop(self.free.insert(unit)),
             }
@@ -71,7 +73,7 @@ impl UnitNameChecker {
     }
 
     /// Returns whether the name of an unmanaged unit is taken by the host or still unchecked.
-    pub fn blocks(&self, unit: &UnitName) -> bool {
+    pub fn is_blocked(&self, unit: &UnitName) -> bool {
         !self.free.contains(unit)
     }
 
@@ -82,10 +84,13 @@ impl UnitNameChecker {
     }
 
     /// Returns the states to publish for refused units. They reveal nothing of the host unit's state.
-    pub fn states(&self) -> impl Iterator<Item = (UnitName, UnitState)> {
-        self.refused.iter().map(|(unit, (ticket, why))| {
-            let (generation, request) = (ticket.generation, ticket.request);
-            (unit.clone(), UnitState { generation, request, refused: true, ..report::not_installed(why) })
+    pub fn refused_states(&self) -> impl Iterator<Item = (UnitName, UnitState)> {
+        self.refused.iter().map(|(unit, (unit_request, reason))| {
+            let (generation, request) = (unit_request.generation, unit_request.request);
+            (
+                unit.clone(),
+                UnitState { generation, request, refused: true, ..report::not_installed_state(reason) },
+            )
         })
     }
 }

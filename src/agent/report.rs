@@ -9,7 +9,7 @@ use super::steps::UnitRequest;
 pub fn unit_state(
     status: &UnitStatus,
     hash: Option<&str>,
-    done: Option<UnitRequest>,
+    completed: Option<UnitRequest>,
     problem: &str,
 ) -> UnitState {
     UnitState {
@@ -18,9 +18,9 @@ pub fn unit_state(
         sub: status.sub.clone(),
         result: status.result.clone(),
         hash: hash.unwrap_or_default().into(),
-        generation: done.map_or(0, |done| done.generation),
-        request: done.map_or(0, |done| done.request),
-        since: timestamp(status.since_us),
+        generation: completed.map_or(0, |completed| completed.generation),
+        request: completed.map_or(0, |completed| completed.request),
+        since: format_timestamp(status.since_us),
         main_pid: status.main_pid,
         exit: status.exit,
         log: Vec::new(),
@@ -33,7 +33,7 @@ pub fn unit_state(
 }
 
 /// Returns the state of a unit that the agent has not installed, ignoring any host unit of that name.
-pub fn not_installed(problem: &str) -> UnitState {
+pub fn not_installed_state(problem: &str) -> UnitState {
     UnitState {
         load: "not-found".into(),
         active: "inactive".into(),
@@ -55,13 +55,13 @@ pub fn not_installed(problem: &str) -> UnitState {
 }
 
 /// Returns the state of a unit for which systemd has not answered yet.
-pub fn unknown(hash: &str) -> UnitState {
+pub fn unknown_state(hash: &str) -> UnitState {
     let [load, active, sub] = ["unknown"; 3].map(String::from);
-    UnitState { load, active, sub, hash: hash.into(), ..not_installed("") }
+    UnitState { load, active, sub, hash: hash.into(), ..not_installed_state("") }
 }
 
 /// Formats Unix microseconds as RFC 3339 with millisecond precision. Returns an empty string for 0.
-fn timestamp(microseconds: u64) -> String {
+fn format_timestamp(microseconds: u64) -> String {
     let milliseconds = i64::try_from(microseconds / 1000).unwrap_or_default();
     match jiff::Timestamp::from_millisecond(milliseconds) {
         Ok(time) if milliseconds > 0 => time.to_string(),
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn times_are_rfc_3339() {
-        assert_eq!(timestamp(1_700_000_000_123_456), "2023-11-14T22:13:20.123Z");
-        assert_eq!(timestamp(0), "");
+        assert_eq!(format_timestamp(1_700_000_000_123_456), "2023-11-14T22:13:20.123Z");
+        assert_eq!(format_timestamp(0), "");
     }
 }

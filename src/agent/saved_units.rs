@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::ids::UnitName;
 use crate::model::unit::AssignmentRecord;
 
-/// Identifies the hardware or VM. Unlike the machine id, it is not copied with a disk.
+/// File with the UUID of the hardware or VM. Unlike the machine id, this UUID is not copied with a disk.
 const PRODUCT_UUID_PATH: &str = "/sys/class/dmi/id/product_uuid";
 
 const FILE_NAME: &str = "units.json";
@@ -38,49 +38,49 @@ pub fn hardware_identity(machine_id: &str) -> String {
     format!("{} {machine_id}", product.trim()).trim().into()
 }
 
-/// Loads the saved units. Returns none if the file is missing, invalid or from a machine other than `me`.
-pub fn load(folder: &Path, me: &str) -> SavedUnits {
-    let path = folder.join(FILE_NAME);
-    let nothing = SavedUnits { machine: me.into(), ..SavedUnits::default() };
+/// Loads the saved units. Returns none if the file is missing, invalid or from a machine other than `identity`.
+pub fn load(directory: &Path, identity: &str) -> SavedUnits {
+    let path = directory.join(FILE_NAME);
+    let empty = SavedUnits { machine: identity.into(), ..SavedUnits::default() };
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return nothing,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return empty,
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "cannot read the saved units; waiting for the store");
-            return nothing;
+            return empty;
         }
     };
     match serde_json::from_str::<SavedUnits>(&text) {
-        Ok(memory) if memory.machine == me => memory,
+        Ok(saved) if saved.machine == identity => saved,
         Ok(_) => {
             tracing::warn!("ignoring the saved units: the disk comes from another machine");
-            nothing
+            empty
         }
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "cannot parse the saved units; waiting for the store");
-            nothing
+            empty
         }
     }
 }
 
-/// Saves the latest value of `news` after each change. A slow disk does not block the sender.
-pub async fn save_changes(folder: PathBuf, mut news: watch::Receiver<SavedUnits>) {
-    while news.changed().await.is_ok() {
-        let (memory, place) = (news.borrow_and_update().clone(), folder.clone());
-        let written = tokio::task::spawn_blocking(move || write(&place, &memory)).await;
+/// Saves the latest value of `updates` after each change. A slow disk does not block the sender.
+pub async fn save_changes(folder: PathBuf, mut updates: watch::Receiver<SavedUnits>) {
+    while updates.changed().await.is_ok() {
+        let (saved, target_dir) = (updates.borrow_and_update().clone(), folder.clone());
+        let written = tokio::task::spawn_blocking(move || write_saved_units(&target_dir, &saved)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
             tracing::warn!(folder = %folder.display(), %error, "cannot save the running units; a boot without the store may not start them");
         }
     }
 }
 
-fn write(folder: &Path, memory: &SavedUnits) -> std::io::Result<()> {
-    std::fs::create_dir_all(folder)?;
-    let half = folder.join(format!(".{FILE_NAME}.new"));
-    let mut file = std::fs::File::create(&half)?;
-    file.write_all(&serde_json::to_vec(memory)?)?;
+fn write_saved_units(directory: &Path, saved: &SavedUnits) -> std::io::Result<()> {
+    std::fs::create_dir_all(directory)?;
+    let temp_path = directory.join(format!(".{FILE_NAME}.new"));
+    let mut file = std::fs::File::create(&temp_path)?;
+    file.write_all(&serde_json::to_vec(saved)?)?;
     file.sync_all()?;
-    std::fs::rename(&half, folder.join(FILE_NAME))
+    std::fs::rename(&temp_path, directory.join(FILE_NAME))
 }
 
 #[cfg(test)]
@@ -89,16 +89,16 @@ mod tests {
 
     #[test]
     fn it_is_recalled_on_the_machine_that_it_is_of_and_on_no_other() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let told = r#"{"hash":"h","desired":"launched","generation":7,"request":3}"#;
         let unit = SavedUnit { told: serde_json::from_str(told).unwrap(), text: "[Service]".into() };
         let units = BTreeMap::from([("a.service".parse().unwrap(), unit)]);
-        let memory = SavedUnits { machine: "one".into(), units };
-        assert_eq!(load(folder.path(), "one").units.len(), 0);
-        write(folder.path(), &memory).unwrap();
-        assert_eq!(load(folder.path(), "one"), memory);
-        assert_eq!(load(folder.path(), "two").units.len(), 0);
-        std::fs::write(folder.path().join(FILE_NAME), "half of").unwrap();
-        assert_eq!(load(folder.path(), "one").units.len(), 0);
+        let saved = SavedUnits { machine: "one".into(), units };
+        assert_eq!(load(directory.path(), "one").units.len(), 0);
+        write_saved_units(directory.path(), &saved).unwrap();
+        assert_eq!(load(directory.path(), "one"), saved);
+        assert_eq!(load(directory.path(), "two").units.len(), 0);
+        std::fs::write(directory.path().join(FILE_NAME), "half of").unwrap();
+        assert_eq!(load(directory.path(), "one").units.len(), 0);
     }
 }

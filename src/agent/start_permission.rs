@@ -23,31 +23,36 @@ pub async fn confirm_assignment(
     unit: &UnitName,
     generation: u64,
 ) -> Result<(), String> {
-    confirm(client, me, unit, generation, |assignment| assignment.desired == DesiredUnitState::Launched).await
+    check_assignment(client, me, unit, generation, |assignment| {
+        assignment.desired == DesiredUnitState::Launched
+    })
+    .await
 }
 
-async fn confirm(
+async fn check_assignment(
     client: &Client,
     me: &MachineId,
     unit: &UnitName,
     generation: u64,
     may_start: fn(&AssignmentRecord) -> bool,
 ) -> Result<(), String> {
-    let told = client.get(&model::unit_assignment_key(me, unit), &GetOptions::linearizable()).await;
-    let told = match told {
-        Ok(answer) => answer.node.value.unwrap_or_default(),
+    let stored = client.get(&model::unit_assignment_key(me, unit), &GetOptions::linearizable()).await;
+    let stored = match stored {
+        Ok(response) => response.node.value.unwrap_or_default(),
         Err(error) if error.is_not_found() => String::new(),
         Err(error) => return Err(format!("the store does not say whether it is to run here: {error}")),
     };
-    let is_meant = serde_json::from_str::<AssignmentRecord>(&told)
-        .is_ok_and(|told| may_start(&told) && told.moved_to.is_none() && told.generation == generation);
-    if is_meant { Ok(()) } else { Err("it is not to run here any more".into()) }
+    let is_allowed = serde_json::from_str::<AssignmentRecord>(&stored).is_ok_and(|stored| {
+        may_start(&stored) && stored.moved_to.is_none() && stored.generation == generation
+    });
+    if is_allowed { Ok(()) } else { Err("it is not to run here any more".into()) }
 }
 
-/// The start check that systemd runs before every start of an `OnPartition=stop` unit.
+/// Asks the store whether an `OnPartition=stop` unit may start here. systemd runs this check before every start.
 ///
-/// The order matters: the guard key already exists, then a unit state is written, then the assignment is read. The
-/// engine first changes the assignment and then reads those two keys, so at least one side sees the other.
+/// The order matters. The lease guard's key already exists; this function then writes a unit state and finally reads the
+/// assignment. The scheduler first changes the assignment and then reads those two keys. So at least one side sees the
+/// other's write.
 ///
 /// # Errors
 /// The state cannot be written, or the assignment does not allow the start.
@@ -62,31 +67,32 @@ pub async fn request_start(
         DesiredUnitState::Loaded => assignment.triggered,
         DesiredUnitState::Inactive => false,
     };
-    // This first read grants nothing. It keeps a start that is already revoked from writing a state.
-    confirm(client, me, unit, generation, may_start).await?;
+    // This first read only avoids writing a state if the assignment is already revoked. The second read permits the
+    // start.
+    check_assignment(client, me, unit, generation, may_start).await?;
     let put = PutOptions {
         value: serde_json::to_string(&start_marker()).ok(),
         prev_exist: Some(false),
         ..PutOptions::default()
     };
     match client.put(&model::unit_state_key(me, unit), &put).await {
-        Err(error) if !error.is_exists() => {
+        Err(error) if !error.is_already_exists() => {
             return Err(format!("the store does not take that it starts: {error}"));
         }
         _ => {}
     }
-    confirm(client, me, unit, generation, may_start).await
+    check_assignment(client, me, unit, generation, may_start).await
 }
 
-/// Returns the unit state that the start check writes if the agent has published none.
+/// Returns the placeholder state that [`request_start`] writes if the agent has not published a state for the unit.
 fn start_marker() -> UnitState {
-    UnitState { active: "activating".into(), ..report::not_installed("") }
+    UnitState { active: "activating".into(), ..report::not_installed_state("") }
 }
 
-/// Keeps deleting the start markers of units that have been removed from this machine.
+/// Periodically deletes the placeholder states ([`start_marker`]) of units that were removed from this machine.
 ///
-/// A start check can write its marker after the agent has deleted the unit's state. The scheduler then keeps an `inactive`
-/// assignment here, and starts the unit nowhere else until the marker is gone.
+/// [`request_start`] can write a placeholder after the agent has deleted the unit's state. While it exists, the
+/// scheduler keeps an `inactive` assignment here and cannot start the unit on another machine.
 pub(super) async fn clean_up_markers(
     client: Client,
     me: MachineId,

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::ids::UnitName;
 use crate::model::unit::UnitJobType;
 
-/// A request that the agent acts on exactly once. A unit stopped manually afterwards stays stopped.
+/// A request to start, stop, restart or reload a unit. The agent acts on it exactly once, so a unit that is stopped
+/// manually afterwards stays stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitRequest {
     /// The placement's generation.
@@ -33,29 +34,30 @@ pub enum UnitAssignment {
     Assigned {
         /// SHA-1 of the unit file.
         hash: String,
-        ticket: UnitRequest,
-        /// Stop timeout in seconds, if the unit must be bound to the lease guard.
+        request: UnitRequest,
+        /// Stop timeout in seconds. Only `OnPartition=stop` units have one.
         stop_within: Option<u64>,
     },
-    /// The assignment is unknown, or the unit does not run on its new machine yet.
+    /// Leave the unit as it is: either its assignment is unknown, or it is moving and does not run on its new machine
+    /// yet.
     Unchanged,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObservedUnit {
     /// SHA-1 of the installed unit file, if any.
-    pub file: Option<String>,
+    pub file_hash: Option<String>,
     /// Placement generation in the unit's drop-in.
     pub generation: Option<u64>,
     /// The unit file exists, but its installation did not complete.
     pub is_partial: bool,
-    /// `None` until the status has been read from systemd.
+    /// Whether the unit is running; `None` until its status has been read from systemd.
     pub is_running: Option<bool>,
     /// Whether systemd has loaded any unit file of this name.
     pub loaded: bool,
     pub needs_reload: bool,
     pub completed: Option<UnitRequest>,
-    /// No step may begin: a job is running, a retry is pending or the name is blocked.
+    /// Whether new steps must wait, because a job is running, a retry is pending or a host unit may have the same name.
     pub busy: bool,
     /// A unit file fetch or a systemd job is in progress.
     pub has_job: bool,
@@ -65,7 +67,8 @@ pub struct ObservedUnit {
     pub recovery: Option<RecoveryAction>,
 }
 
-/// Response to a lost heartbeat. The engine triggers it with a new placement generation for the same request.
+/// Action that the agent takes for a unit that has lost its heartbeat. The scheduler asks for it by raising the
+/// placement generation while the request stays the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoveryAction {
     Restart,
@@ -87,7 +90,7 @@ pub enum UnitStep {
         hash: String,
         /// Placement generation for the drop-in.
         generation: u64,
-        /// Stop timeout in seconds, if the unit must be bound to the lease guard.
+        /// Stop timeout in seconds. Only `OnPartition=stop` units have one.
         stop_within: Option<u64>,
     },
     /// Remove the unit's files.
@@ -99,21 +102,21 @@ pub enum UnitStep {
     /// Start, restart or reload the unit, as the request specifies.
     Start {
         unit: UnitName,
-        ticket: UnitRequest,
+        request: UnitRequest,
     },
     Stop {
         unit: UnitName,
         /// The request that the stop completes; `None` if the stop only prepares another step.
-        ticket: Option<UnitRequest>,
+        request: Option<UnitRequest>,
     },
     RunRecoveryProgram {
         unit: UnitName,
-        ticket: UnitRequest,
+        request: UnitRequest,
     },
-    /// Record a request that needs no job.
+    /// Record the request as completed, because the unit is already in the desired state.
     MarkCompleted {
         unit: UnitName,
-        ticket: UnitRequest,
+        request: UnitRequest,
     },
 }
 
@@ -127,38 +130,40 @@ pub fn plan_steps(
     let mut jobs = Vec::new();
     let mut reload = false;
     let units: BTreeSet<&UnitName> = desired.keys().chain(observed.keys()).collect();
-    let nothing = ObservedUnit::default();
+    let unobserved = ObservedUnit::default();
     for unit in units {
-        let has = observed.get(unit).unwrap_or(&nothing);
-        reload |= has.needs_reload && !has.busy;
-        if has.starting {
-            jobs.extend(cancel_start(unit, desired.get(unit), has));
+        let actual = observed.get(unit).unwrap_or(&unobserved);
+        reload |= actual.needs_reload && !actual.busy;
+        if actual.starting {
+            jobs.extend(cancel_start(unit, desired.get(unit), actual));
         }
-        let Some(up) = has.is_running.filter(|_| !has.busy) else { continue };
+        let Some(running) = actual.is_running.filter(|_| !actual.busy) else { continue };
         match desired.get(unit) {
             Some(UnitAssignment::Unchanged) => {}
-            Some(UnitAssignment::Assigned { hash, ticket, stop_within }) => {
+            Some(UnitAssignment::Assigned { hash, request, stop_within }) => {
                 let unit = unit.clone();
-                if let Some(step) = recovery_step(&unit, ticket, up, has) {
+                if let Some(step) = recovery_step(&unit, request, running, actual) {
                     jobs.push(step);
-                } else if has.file.as_ref() == Some(hash) && has.generation == Some(ticket.generation) {
-                    jobs.extend(request_step(unit, ticket, up, has.completed));
-                } else if has.file.as_ref().is_some_and(|file| file != hash) && up {
+                } else if actual.file_hash.as_ref() == Some(hash)
+                    && actual.generation == Some(request.generation)
+                {
+                    jobs.extend(request_step(unit, request, running, actual.completed));
+                } else if actual.file_hash.as_ref().is_some_and(|file| file != hash) && running {
                     // Stop the unit before replacing its file.
-                    jobs.push(UnitStep::Stop { unit, ticket: None });
+                    jobs.push(UnitStep::Stop { unit, request: None });
                 } else if texts.contains(hash) {
-                    let (hash, generation, stop_within) = (hash.clone(), ticket.generation, *stop_within);
+                    let (hash, generation, stop_within) = (hash.clone(), request.generation, *stop_within);
                     files.push(UnitStep::Write { unit: unit.clone(), hash, generation, stop_within });
                     // Without a reload, systemd does not look up a trigger's target again.
                     reload |=
-                        has.loaded || matches!(unit.suffix(), "automount" | "path" | "socket" | "timer");
-                    jobs.extend(request_step(unit, ticket, up, has.completed));
+                        actual.loaded || matches!(unit.suffix(), "automount" | "path" | "socket" | "timer");
+                    jobs.extend(request_step(unit, request, running, actual.completed));
                 } else {
                     files.push(UnitStep::Fetch { unit, hash: hash.clone() });
                 }
             }
-            None if has.file.is_none() && !has.is_partial => {}
-            None if up => jobs.push(UnitStep::Stop { unit: unit.clone(), ticket: None }),
+            None if actual.file_hash.is_none() && !actual.is_partial => {}
+            None if running => jobs.push(UnitStep::Stop { unit: unit.clone(), request: None }),
             None => files.push(UnitStep::Remove { unit: unit.clone() }),
         }
     }
@@ -166,20 +171,20 @@ pub fn plan_steps(
         files.push(UnitStep::Reload);
     }
     // systemd refuses to start a socket whose service is running, so a service waits for its socket's pending start.
-    let is_coming = |socket: &UnitName| {
-        let has = observed.get(socket).unwrap_or(&nothing);
+    let is_pending = |socket: &UnitName| {
+        let actual = observed.get(socket).unwrap_or(&unobserved);
         let is_new = match desired.get(socket) {
-            Some(UnitAssignment::Assigned { ticket, .. }) => {
-                ticket.launched && has.completed != Some(*ticket)
+            Some(UnitAssignment::Assigned { request, .. }) => {
+                request.launched && actual.completed != Some(*request)
             }
             _ => false,
         };
         // A socket that cannot start now does not block its service.
-        is_new && (has.has_job || !has.busy && has.is_running != Some(true))
+        is_new && (actual.has_job || !actual.busy && actual.is_running != Some(true))
     };
     let waits = |job: &UnitStep| match job {
         UnitStep::Start { unit, .. } if unit.suffix() == "service" => {
-            format!("{}.socket", unit.stem()).parse().is_ok_and(|socket| is_coming(&socket))
+            format!("{}.socket", unit.stem()).parse().is_ok_and(|socket| is_pending(&socket))
         }
         _ => false,
     };
@@ -188,52 +193,63 @@ pub fn plan_steps(
 }
 
 /// Returns a stop that replaces a running start job, if that start is no longer wanted.
-fn cancel_start(unit: &UnitName, wish: Option<&UnitAssignment>, has: &ObservedUnit) -> Option<UnitStep> {
-    let ticket = match wish {
+fn cancel_start(
+    unit: &UnitName,
+    assignment: Option<&UnitAssignment>,
+    actual: &ObservedUnit,
+) -> Option<UnitStep> {
+    let request = match assignment {
         Some(UnitAssignment::Unchanged) => return None,
-        Some(UnitAssignment::Assigned { hash, ticket, .. }) => {
-            match (ticket.launched, has.file.as_ref() == Some(hash)) {
+        Some(UnitAssignment::Assigned { hash, request, .. }) => {
+            match (request.launched, actual.file_hash.as_ref() == Some(hash)) {
                 (true, true) => return None,
-                (false, true) => Some(*ticket),
+                (false, true) => Some(*request),
                 (_, false) => None,
             }
         }
         None => None,
     };
-    Some(UnitStep::Stop { unit: unit.clone(), ticket })
+    Some(UnitStep::Stop { unit: unit.clone(), request })
 }
 
 /// Returns the first recovery step for a unit that has lost its heartbeat.
-fn recovery_step(unit: &UnitName, ticket: &UnitRequest, up: bool, has: &ObservedUnit) -> Option<UnitStep> {
-    let done =
-        has.completed.filter(|done| done.request == ticket.request && done.generation < ticket.generation);
-    match has.recovery.filter(|_| done.is_some() && ticket.launched)? {
+fn recovery_step(
+    unit: &UnitName,
+    request: &UnitRequest,
+    running: bool,
+    actual: &ObservedUnit,
+) -> Option<UnitStep> {
+    let completed = actual.completed.filter(|completed| {
+        completed.request == request.request && completed.generation < request.generation
+    });
+    match actual.recovery.filter(|_| completed.is_some() && request.launched)? {
         RecoveryAction::RunProgram => {
-            Some(UnitStep::RunRecoveryProgram { unit: unit.clone(), ticket: *ticket })
+            Some(UnitStep::RunRecoveryProgram { unit: unit.clone(), request: *request })
         }
         // A later round starts the unit again.
-        RecoveryAction::Restart => up.then(|| UnitStep::Stop { unit: unit.clone(), ticket: None }),
+        RecoveryAction::Restart => running.then(|| UnitStep::Stop { unit: unit.clone(), request: None }),
     }
 }
 
 /// Returns the step that fulfils a request, or `None` if the request is already completed.
 fn request_step(
     unit: UnitName,
-    ticket: &UnitRequest,
-    up: bool,
-    done: Option<UnitRequest>,
+    request: &UnitRequest,
+    running: bool,
+    completed: Option<UnitRequest>,
 ) -> Option<UnitStep> {
-    let ticket = *ticket;
-    if done == Some(ticket) {
+    let request = *request;
+    if completed == Some(request) {
         return None;
     }
     // Restart or reload only if an earlier request was completed here; otherwise adopt the running unit.
-    let again = !ticket.verb.is_start() && done.is_some_and(|done| done.request < ticket.request);
-    Some(match (ticket.launched, up) {
-        (true, false) => UnitStep::Start { unit, ticket },
-        (true, true) if again => UnitStep::Start { unit, ticket },
-        (false, true) => UnitStep::Stop { unit, ticket: Some(ticket) },
-        (true, true) | (false, false) => UnitStep::MarkCompleted { unit, ticket },
+    let needs_job =
+        !request.verb.is_start() && completed.is_some_and(|completed| completed.request < request.request);
+    Some(match (request.launched, running) {
+        (true, false) => UnitStep::Start { unit, request },
+        (true, true) if needs_job => UnitStep::Start { unit, request },
+        (false, true) => UnitStep::Stop { unit, request: Some(request) },
+        (true, true) | (false, false) => UnitStep::MarkCompleted { unit, request },
     })
 }
 
@@ -250,48 +266,50 @@ mod tests {
     }
 
     /// Plans the steps for `a.service`, with the unit file `new` already fetched.
-    fn one(desired: Option<UnitAssignment>, has: ObservedUnit) -> Vec<UnitStep> {
+    fn one(desired: Option<UnitAssignment>, actual: ObservedUnit) -> Vec<UnitStep> {
         let desired = desired.map(|desired| (unit("a.service"), desired)).into_iter().collect();
-        let observed = BTreeMap::from([(unit("a.service"), has)]);
+        let observed = BTreeMap::from([(unit("a.service"), actual)]);
         plan_steps(&desired, &observed, &BTreeSet::from(["new".to_string()]))
     }
 
     #[test]
     fn a_unit_whose_heartbeat_is_lost_is_helped_once_it_is_asked_for_anew() {
         let (old, new) = (ticket(7, 1, true), ticket(8, 1, true));
-        let lost =
-            |remedy, up, done| ObservedUnit { recovery: Some(remedy), ..has(Some("new"), up, Some(done)) };
-        let stop = UnitStep::Stop { unit: unit("a.service"), ticket: None };
+        let lost = |remedy, running, completed| ObservedUnit {
+            recovery: Some(remedy),
+            ..has(Some("new"), running, Some(completed))
+        };
+        let stop = UnitStep::Stop { unit: unit("a.service"), request: None };
         assert_eq!(
             one(here(old), lost(RecoveryAction::Restart, true, old)),
             [],
             "the engine has yet to decide"
         );
         assert_eq!(one(here(new), lost(RecoveryAction::Restart, true, old)), [stop]);
-        let call = UnitStep::RunRecoveryProgram { unit: unit("a.service"), ticket: new };
+        let call = UnitStep::RunRecoveryProgram { unit: unit("a.service"), request: new };
         assert_eq!(one(here(new), lost(RecoveryAction::RunProgram, true, old)), [call]);
         let by_hand = ticket(8, 2, true);
-        let note = UnitStep::MarkCompleted { unit: unit("a.service"), ticket: by_hand };
+        let note = UnitStep::MarkCompleted { unit: unit("a.service"), request: by_hand };
         assert!(
             one(here(by_hand), lost(RecoveryAction::RunProgram, true, old)).contains(&note),
             "somebody else has asked"
         );
     }
 
-    fn here(ticket: UnitRequest) -> Option<UnitAssignment> {
-        Some(UnitAssignment::Assigned { hash: "new".into(), ticket, stop_within: None })
+    fn here(request: UnitRequest) -> Option<UnitAssignment> {
+        Some(UnitAssignment::Assigned { hash: "new".into(), request, stop_within: None })
     }
 
-    fn has(file: Option<&str>, up: bool, done: Option<UnitRequest>) -> ObservedUnit {
+    fn has(file: Option<&str>, running: bool, completed: Option<UnitRequest>) -> ObservedUnit {
         let generation = file.map(|_| 7);
-        let loaded = file.is_some() || up;
+        let loaded = file.is_some() || running;
         let file = file.map(str::to_string);
         ObservedUnit {
-            file,
+            file_hash: file,
             generation,
-            is_running: Some(up),
+            is_running: Some(running),
             loaded,
-            completed: done,
+            completed,
             ..ObservedUnit::default()
         }
     }
@@ -301,7 +319,7 @@ mod tests {
         let t = ticket(7, 1, true);
         let write =
             UnitStep::Write { unit: unit("a.service"), hash: "new".into(), generation: 7, stop_within: None };
-        let start = UnitStep::Start { unit: unit("a.service"), ticket: t };
+        let start = UnitStep::Start { unit: unit("a.service"), request: t };
         assert_eq!(one(here(t), has(None, false, None)), [write.clone(), start.clone()]);
         // systemd has read a file of that name, such as one that the distribution ships.
         let known = ObservedUnit { loaded: true, ..has(None, false, None) };
@@ -319,7 +337,7 @@ mod tests {
     fn one_reload_serves_all_files_and_comes_before_the_first_start() {
         let names = ["a.service", "b.service", "c.service"];
         let desired =
-            UnitAssignment::Assigned { hash: "new".into(), ticket: ticket(7, 1, true), stop_within: None };
+            UnitAssignment::Assigned { hash: "new".into(), request: ticket(7, 1, true), stop_within: None };
         let desired = names.iter().map(|name| (unit(name), desired.clone())).collect();
         let observed = names.iter().map(|name| (unit(name), has(Some("old"), false, None))).collect();
         let steps = plan_steps(&desired, &observed, &BTreeSet::from(["new".to_string()]));
@@ -333,7 +351,7 @@ mod tests {
     fn files_that_systemd_has_not_read_are_read_before_anything_is_started() {
         let t = ticket(7, 1, true);
         let unread = ObservedUnit { needs_reload: true, ..has(Some("new"), false, None) };
-        let start = UnitStep::Start { unit: unit("a.service"), ticket: t };
+        let start = UnitStep::Start { unit: unit("a.service"), request: t };
         assert_eq!(one(here(t), unread.clone()), [UnitStep::Reload, start]);
         // A removed unit also needs a reload, but not while it awaits a retry.
         let gone = ObservedUnit { needs_reload: true, ..ObservedUnit::default() };
@@ -343,11 +361,14 @@ mod tests {
 
     #[test]
     fn a_service_waits_for_its_socket() {
-        let here =
-            || UnitAssignment::Assigned { hash: "new".into(), ticket: ticket(7, 1, true), stop_within: None };
+        let here = || UnitAssignment::Assigned {
+            hash: "new".into(),
+            request: ticket(7, 1, true),
+            stop_within: None,
+        };
         let names = ["a.service", "a.socket"];
         let desired = names.iter().map(|name| (unit(name), here())).collect();
-        let start = |name: &str| UnitStep::Start { unit: unit(name), ticket: ticket(7, 1, true) };
+        let start = |name: &str| UnitStep::Start { unit: unit(name), request: ticket(7, 1, true) };
         let mut observed: BTreeMap<UnitName, ObservedUnit> =
             names.iter().map(|name| (unit(name), has(Some("new"), false, None))).collect();
         assert_eq!(plan_steps(&desired, &observed, &BTreeSet::new()), [start("a.socket")]);
@@ -369,7 +390,7 @@ mod tests {
                 unit("a.service"),
                 UnitAssignment::Assigned {
                     hash: "other".into(),
-                    ticket: ticket(7, 1, true),
+                    request: ticket(7, 1, true),
                     stop_within: None,
                 },
             ),
@@ -377,7 +398,7 @@ mod tests {
                 unit("b.service"),
                 UnitAssignment::Assigned {
                     hash: "new".into(),
-                    ticket: ticket(7, 1, true),
+                    request: ticket(7, 1, true),
                     stop_within: None,
                 },
             ),
@@ -385,13 +406,13 @@ mod tests {
         let observed = desired.keys().map(|unit| (unit.clone(), has(None, false, None))).collect();
         let steps = plan_steps(&desired, &observed, &BTreeSet::from(["new".to_string()]));
         assert_eq!(steps[0], UnitStep::Fetch { unit: unit("a.service"), hash: "other".into() });
-        assert_eq!(steps[2], UnitStep::Start { unit: unit("b.service"), ticket: ticket(7, 1, true) });
+        assert_eq!(steps[2], UnitStep::Start { unit: unit("b.service"), request: ticket(7, 1, true) });
     }
 
     #[test]
     fn what_runs_already_is_adopted() {
         let t = ticket(7, 1, true);
-        let note = UnitStep::MarkCompleted { unit: unit("a.service"), ticket: t };
+        let note = UnitStep::MarkCompleted { unit: unit("a.service"), request: t };
         assert_eq!(one(here(t), has(Some("new"), true, None)), std::slice::from_ref(&note));
         // The files in /run were lost: they are written again and the unit keeps running.
         let all = one(here(t), has(None, true, None));
@@ -403,10 +424,10 @@ mod tests {
     fn what_was_stopped_by_hand_stays_so_until_somebody_asks_again() {
         let t = ticket(7, 1, true);
         assert_eq!(one(here(t), has(Some("new"), false, Some(t))), []);
-        let again = ticket(7, 2, true);
+        let needs_job = ticket(7, 2, true);
         assert_eq!(
-            one(here(again), has(Some("new"), false, Some(t))),
-            [UnitStep::Start { unit: unit("a.service"), ticket: again }]
+            one(here(needs_job), has(Some("new"), false, Some(t))),
+            [UnitStep::Start { unit: unit("a.service"), request: needs_job }]
         );
     }
 
@@ -414,7 +435,7 @@ mod tests {
     fn a_start_that_nobody_wants_any_more_is_replaced_by_a_stop() {
         let starting =
             |file: &str| ObservedUnit { busy: true, starting: true, ..has(Some(file), true, None) };
-        let stop = |ticket| UnitStep::Stop { unit: unit("a.service"), ticket };
+        let stop = |ticket| UnitStep::Stop { unit: unit("a.service"), request: ticket };
         assert_eq!(one(None, starting("new")), [stop(None)]);
         let halt = ticket(7, 2, false);
         assert_eq!(one(here(halt), starting("new")), [stop(Some(halt))]);
@@ -425,14 +446,14 @@ mod tests {
 
     #[test]
     fn a_restart_is_done_once_and_only_where_the_unit_was_started_before() {
-        let again = UnitRequest { verb: UnitJobType::Restart, ..ticket(7, 2, true) };
-        let start = UnitStep::Start { unit: unit("a.service"), ticket: again };
+        let needs_job = UnitRequest { verb: UnitJobType::Restart, ..ticket(7, 2, true) };
+        let start = UnitStep::Start { unit: unit("a.service"), request: needs_job };
         let before = Some(ticket(7, 1, true));
-        assert_eq!(one(here(again), has(Some("new"), true, before)), std::slice::from_ref(&start));
-        assert_eq!(one(here(again), has(Some("new"), false, before)), [start]);
-        assert_eq!(one(here(again), has(Some("new"), true, Some(again))), []);
-        let found = one(here(again), has(Some("new"), true, None));
-        assert_eq!(found, [UnitStep::MarkCompleted { unit: unit("a.service"), ticket: again }]);
+        assert_eq!(one(here(needs_job), has(Some("new"), true, before)), std::slice::from_ref(&start));
+        assert_eq!(one(here(needs_job), has(Some("new"), false, before)), [start]);
+        assert_eq!(one(here(needs_job), has(Some("new"), true, Some(needs_job))), []);
+        let found = one(here(needs_job), has(Some("new"), true, None));
+        assert_eq!(found, [UnitStep::MarkCompleted { unit: unit("a.service"), request: needs_job }]);
     }
 
     #[test]
@@ -440,7 +461,7 @@ mod tests {
         let t = ticket(7, 2, false);
         assert_eq!(
             one(here(t), has(Some("new"), true, Some(ticket(7, 1, true)))),
-            [UnitStep::Stop { unit: unit("a.service"), ticket: Some(t) }]
+            [UnitStep::Stop { unit: unit("a.service"), request: Some(t) }]
         );
         assert_eq!(one(here(t), has(Some("new"), true, Some(t))), []);
     }
@@ -458,7 +479,7 @@ mod tests {
                     stop_within: None
                 },
                 UnitStep::Reload,
-                UnitStep::MarkCompleted { unit: unit("a.service"), ticket: t },
+                UnitStep::MarkCompleted { unit: unit("a.service"), request: t },
             ]
         );
     }
@@ -466,7 +487,7 @@ mod tests {
     #[test]
     fn a_new_text_stops_the_old_processes_before_it_is_written() {
         let t = ticket(7, 2, true);
-        let stop = UnitStep::Stop { unit: unit("a.service"), ticket: None };
+        let stop = UnitStep::Stop { unit: unit("a.service"), request: None };
         assert_eq!(one(here(t), has(Some("old"), true, Some(ticket(7, 1, true)))), [stop]);
         let after = one(here(t), has(Some("old"), false, Some(ticket(7, 1, true))));
         assert!(matches!(after[..], [UnitStep::Write { .. }, UnitStep::Reload, UnitStep::Start { .. }]));
@@ -476,7 +497,7 @@ mod tests {
     fn what_is_not_wanted_is_stopped_and_only_then_removed() {
         assert_eq!(
             one(None, has(Some("old"), true, None)),
-            [UnitStep::Stop { unit: unit("a.service"), ticket: None }]
+            [UnitStep::Stop { unit: unit("a.service"), request: None }]
         );
         assert_eq!(one(None, has(Some("old"), false, None)), [UnitStep::Remove { unit: unit("a.service") }]);
         // A host unit is left alone.

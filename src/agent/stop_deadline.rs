@@ -12,10 +12,10 @@ use crate::systemd::systemctl::{self, UnitInvocation};
 
 use super::files::{AgentFileError, AgentFiles};
 
-/// Allows for a daemon-reload, during which systemd does not respond.
+/// Timeout of a systemctl query. It allows for a daemon-reload, during which systemd does not respond.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time between checks before a deadline. `KILL_INTERVAL` applies after it.
+/// Time between checks while no stop deadline has passed. After a deadline, [`KILL_INTERVAL`] applies.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -34,7 +34,8 @@ impl UnguardedRun {
     }
 }
 
-/// Kills unguarded units at their deadlines. Returns when none is left.
+/// Kills the units that still run when their stop timeout has passed since the lease guard ended. Returns once all
+/// affected units have stopped.
 ///
 /// # Errors
 /// The agent's directories cannot be read.
@@ -42,42 +43,43 @@ pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
     let mut orphans: BTreeMap<UnitName, UnguardedRun> = BTreeMap::new();
     loop {
         // A slow systemd must not delay a kill.
-        let patience = orphans
+        let timeout = orphans
             .values()
             .map(UnguardedRun::time_left)
             .min()
             .unwrap_or(SYSTEMCTL_TIMEOUT)
             .min(SYSTEMCTL_TIMEOUT);
-        let are_known = !patience.is_zero() && find_unguarded(files, patience, &mut orphans).await?;
+        let query_succeeded = !timeout.is_zero() && find_unguarded(files, timeout, &mut orphans).await?;
         orphans.retain(|unit, orphan| {
-            // A newer invocation has a guard again.
-            systemctl::invocation(unit).is_none_or(|invocation| invocation == orphan.invocation)
-                && !systemctl::processes(&orphan.group).is_empty()
+            // If the unit was started again, a new lease guard protects it.
+            systemctl::invocation_id(unit).is_none_or(|invocation| invocation == orphan.invocation)
+                && !systemctl::cgroup_processes(&orphan.group).is_empty()
         });
-        if are_known && orphans.is_empty() {
+        if query_succeeded && orphans.is_empty() {
             return Ok(());
         }
         for (unit, orphan) in orphans.iter().filter(|(_, orphan)| orphan.time_left().is_zero()) {
             tracing::warn!(%unit, "stop deadline exceeded after the lease guard ended; killing the unit");
-            systemctl::kill_all(&orphan.group);
+            systemctl::kill_cgroup(&orphan.group);
         }
         let next = orphans.values().map(UnguardedRun::time_left).min().unwrap_or(POLL_INTERVAL);
         tokio::time::sleep(next.clamp(KILL_INTERVAL, POLL_INTERVAL)).await;
     }
 }
 
-/// Adds newly found unguarded runs to `orphans`. Returns false if systemd does not respond.
+/// Adds the units that have outlived their lease guard to `orphans`. Returns false if systemd does not respond.
 async fn find_unguarded(
     files: &AgentFiles,
-    patience: Duration,
+    timeout: Duration,
     orphans: &mut BTreeMap<UnitName, UnguardedRun>,
 ) -> Result<bool, AgentFileError> {
-    let bounds = files.scan()?.into_iter().filter_map(|(unit, disk)| Some((unit, disk.stop_within?)));
-    let bounds: BTreeMap<UnitName, u64> = bounds.collect();
-    let mut units: Vec<UnitName> = bounds.keys().cloned().collect();
+    let stop_timeouts =
+        files.scan_units()?.into_iter().filter_map(|(unit, installed)| Some((unit, installed.stop_within?)));
+    let stop_timeouts: BTreeMap<UnitName, u64> = stop_timeouts.collect();
+    let mut units: Vec<UnitName> = stop_timeouts.keys().cloned().collect();
     units.extend(partition::LEASE_GUARD_SERVICE.parse());
-    let Some(shown) = systemctl::show(&units, patience).await else { return Ok(false) };
-    for (unit, orphan) in without_guard(&shown, &bounds) {
+    let Some(invocations) = systemctl::show_invocations(&units, timeout).await else { return Ok(false) };
+    for (unit, orphan) in unguarded_runs(&invocations, &stop_timeouts) {
         // An invocation keeps its deadline, even if another guard has started and ended since.
         if orphans.get(&unit).is_none_or(|known| known.invocation != orphan.invocation) {
             orphans.insert(unit, orphan);
@@ -86,24 +88,24 @@ async fn find_unguarded(
     Ok(true)
 }
 
-/// Returns the invocations that began before the guard last ended. `bounds` has each unit's stop timeout in seconds.
-fn without_guard(
-    shown: &[UnitInvocation],
-    bounds: &BTreeMap<UnitName, u64>,
+/// Returns the invocations that began before the guard last ended. `stop_timeouts` has each unit's stop timeout in seconds.
+fn unguarded_runs(
+    invocations: &[UnitInvocation],
+    stop_timeouts: &BTreeMap<UnitName, u64>,
 ) -> Vec<(UnitName, UnguardedRun)> {
-    let guard = shown
+    let guard = invocations
         .iter()
         .find(|unit| unit.name == partition::LEASE_GUARD_SERVICE)
         .map_or(0, |guard| guard.ended_us);
     let orphan = |unit: &UnitInvocation| {
         let name: UnitName = unit.name.parse().ok()?;
-        let bound = Duration::from_secs(*bounds.get(&name)?);
-        let due_us = guard.saturating_add(u64::try_from(bound.as_micros()).unwrap_or(u64::MAX));
+        let stop_timeout = Duration::from_secs(*stop_timeouts.get(&name)?);
+        let deadline_us = guard.saturating_add(u64::try_from(stop_timeout.as_micros()).unwrap_or(u64::MAX));
         let (invocation, group) = (unit.invocation.clone(), unit.cgroup.clone());
         (unit.began_us < guard && !group.is_empty())
-            .then_some((name, UnguardedRun { invocation, group, deadline_us: due_us }))
+            .then_some((name, UnguardedRun { invocation, group, deadline_us }))
     };
-    shown.iter().filter_map(orphan).collect()
+    invocations.iter().filter_map(orphan).collect()
 }
 
 #[cfg(test)]
@@ -119,12 +121,17 @@ mod tests {
             began_us,
             ended_us,
         };
-        let bounds = ["old.service", "new.service"].map(|name| (name.parse().unwrap(), 4)).into();
+        let stop_timeouts = ["old.service", "new.service"].map(|name| (name.parse().unwrap(), 4)).into();
         let guard = |ended_us: u64| unit(partition::LEASE_GUARD_SERVICE, 1, ended_us);
-        let shown = [unit("old.service", 5, 0), unit("new.service", 11, 0), unit("other.service", 5, 0)];
-        let found = without_guard(&[&shown[..], &[guard(10)]].concat(), &bounds);
+        let invocations =
+            [unit("old.service", 5, 0), unit("new.service", 11, 0), unit("other.service", 5, 0)];
+        let found = unguarded_runs(&[&invocations[..], &[guard(10)]].concat(), &stop_timeouts);
         assert_eq!(found.len(), 1, "{found:?}");
         assert_eq!((found[0].0.as_str(), found[0].1.deadline_us), ("old.service", 4_000_010));
-        assert_eq!(without_guard(&[&shown[..], &[guard(0)]].concat(), &bounds), [], "it has never ended");
+        assert_eq!(
+            unguarded_runs(&[&invocations[..], &[guard(0)]].concat(), &stop_timeouts),
+            [],
+            "it has never ended"
+        );
     }
 }

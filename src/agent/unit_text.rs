@@ -7,8 +7,9 @@ use crate::model::{self, replicas, unitfile};
 
 /// Fetches the unit file with `hash` and verifies it against the unit record. Any machine can write assignments, so only
 /// the record, which users write, is trusted.
-pub(super) async fn fetch(client: &Client, unit: &UnitName, hash: &str) -> Result<String, String> {
-    let (text, record) = tokio::join!(read(client, model::unit_file_key(hash)), record(client, unit));
+pub(super) async fn fetch_unit_file(client: &Client, unit: &UnitName, hash: &str) -> Result<String, String> {
+    let (text, record) =
+        tokio::join!(read_value(client, model::unit_file_key(hash)), read_unit_record(client, unit));
     let (text, record) = (text?, record?);
     if record.hash != hash {
         return Err(format!("its text is {} by now, and not {hash}", record.hash));
@@ -20,26 +21,28 @@ pub(super) async fn fetch(client: &Client, unit: &UnitName, hash: &str) -> Resul
 }
 
 /// Returns the unit's record, or its template's record if the unit is a replica.
-async fn record(client: &Client, unit: &UnitName) -> Result<UnitRecord, String> {
-    let parsed = |text: String| {
+async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<UnitRecord, String> {
+    let parse_record = |text: String| {
         serde_json::from_str::<UnitRecord>(&text)
             .map_err(|error| format!("its record cannot be read: {error}"))
     };
-    let own = read(client, model::unit_record_key(unit)).await;
-    let Some(template) = unit.template().filter(|_| own.is_err()) else { return parsed(own?) };
-    let stands_for = |record: &UnitRecord| {
-        let count = replicas::count(&template, record).unwrap_or_default();
-        replicas::names(&template, count).any(|name| name == *unit)
+    let own_record = read_value(client, model::unit_record_key(unit)).await;
+    let Some(template) = unit.template().filter(|_| own_record.is_err()) else {
+        return parse_record(own_record?);
     };
-    match read(client, model::unit_record_key(&template)).await.and_then(parsed) {
-        Ok(record) if stands_for(&record) => Ok(record),
-        _ => parsed(own?),
+    let has_replica = |record: &UnitRecord| {
+        let count = replicas::count(&template, record).unwrap_or_default();
+        replicas::instance_names(&template, count).any(|name| name == *unit)
+    };
+    match read_value(client, model::unit_record_key(&template)).await.and_then(parse_record) {
+        Ok(record) if has_replica(&record) => Ok(record),
+        _ => parse_record(own_record?),
     }
 }
 
-async fn read(client: &Client, key: String) -> Result<String, String> {
+async fn read_value(client: &Client, key: String) -> Result<String, String> {
     match client.get(&key, &GetOptions::linearizable()).await {
-        Ok(answer) => Ok(answer.node.value.unwrap_or_default()),
+        Ok(response) => Ok(response.node.value.unwrap_or_default()),
         Err(error) if error.is_not_found() => Err(format!("{key} is not in the store")),
         Err(error) => Err(format!("{key} cannot be read: {error}")),
     }

@@ -35,35 +35,36 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     instance::lock_directory("muster-agent", &settings.run_directory)?;
     let metrics = AgentMetrics::new().map_err(failure_with_causes)?;
     // A failure to start the API is not fatal: the machine's units matter more.
-    let api = sockets::inherited().and_then(|sockets| {
-        let (machine, person) = (context.machine_settings(), context.client_settings());
-        let [machine, person] =
-            [machine, person].map(|settings| settings.map_err(|error| io::Error::other(error.message)));
+    let api = sockets::take_inherited_listeners().and_then(|sockets| {
+        let (machine, cli) = (context.machine_settings(), context.client_settings());
+        let [machine, cli] =
+            [machine, cli].map(|settings| settings.map_err(|error| io::Error::other(error.message)));
         let (listen, metrics) = (settings.listen.clone(), metrics.clone());
-        AgentApiServer { sockets, listen, machine: machine?, cli: person?, metrics }.spawn()
+        AgentApiServer { sockets, listen, machine: machine?, cli: cli?, metrics }.spawn()
     });
     if let Err(error) = api {
         tracing::error!(%error, "cannot start the agent's HTTP API; units keep running without it");
     }
     block_on(async {
-        let stop = ShutdownSignals::token()?;
+        let stop = ShutdownSignals::cancellation_token()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
-        let mut info =
-            facts::gather(&settings, format!("{:.0}", wall_time())).map_err(failure_with_causes)?;
+        let mut info = facts::gather_machine_info(&settings, format!("{:.0}", wall_time()))
+            .map_err(failure_with_causes)?;
         if let Some((url, _)) = &settings.listen {
             info.api = facts::advertised_url(url, &client_settings.endpoints, &info.addresses).await;
         }
         let client = Client::new(&client_settings).map_err(failure_with_causes)?;
-        let following = tokio::spawn(members::track_members(client.clone(), stop.clone()));
-        let _following = AbortOnDropHandle::new(following);
+        let member_tracker = tokio::spawn(members::track_members(client.clone(), stop.clone()));
+        let _member_tracker = AbortOnDropHandle::new(member_tracker);
         let systemd = systemd1::connect(Bus::system()).await.map_err(failure_with_causes)?;
         // Runs in the background, because systemd starts the watchdog unit after the store's unit, which can be slow.
-        let (manager, wanted) = (systemd.clone(), settings.machine_watchdog);
-        let arranging = tokio::spawn(async move { cluster_watchdog::apply_setting(&manager, wanted).await });
-        let _arranging = AbortOnDropHandle::new(arranging);
-        let renewing = certificates::renew_until_stopped(client.clone(), info.hostname.clone(), stop.clone());
-        let renewing = tokio::spawn(renewing);
-        let _renewing = AbortOnDropHandle::new(renewing);
+        let (manager, is_enabled) = (systemd.clone(), settings.machine_watchdog);
+        let watchdog_setup =
+            tokio::spawn(async move { cluster_watchdog::apply_setting(&manager, is_enabled).await });
+        let _watchdog_setup = AbortOnDropHandle::new(watchdog_setup);
+        let renewal = certificates::renew_until_stopped(client.clone(), info.hostname.clone(), stop.clone());
+        let renewal = tokio::spawn(renewal);
+        let _renewal = AbortOnDropHandle::new(renewal);
         agent::run(&settings, client, systemd, info, metrics, stop).await.map_err(|error| match error {
             // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
             AgentError::Duplicate(_) => Failure { code: EX_USAGE, ..failure_with_causes(error) },

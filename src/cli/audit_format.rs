@@ -19,18 +19,23 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut to: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(
+        &self,
+        _: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
         let mut fields = JsonFieldVisitor(Map::new());
         fields.0.insert("TIME".into(), format!("{:.3}", wall_time()).into());
         event.record(&mut fields);
-        writeln!(to, "{}", Value::Object(fields.0))
+        writeln!(writer, "{}", Value::Object(fields.0))
     }
 }
 
 struct JsonFieldVisitor(Map<String, Value>);
 
 impl JsonFieldVisitor {
-    fn put(&mut self, field: &Field, value: impl Into<Value>) {
+    fn insert_field(&mut self, field: &Field, value: impl Into<Value>) {
         let name = if field.name() == "message" { "MESSAGE" } else { field.name() };
         self.0.insert(name.into(), value.into());
     }
@@ -38,18 +43,18 @@ impl JsonFieldVisitor {
 
 impl Visit for JsonFieldVisitor {
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.put(field, value);
+        self.insert_field(field, value);
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.put(field, value);
+        self.insert_field(field, value);
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.put(field, value);
+        self.insert_field(field, value);
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.put(field, format!("{value:?}"));
+        self.insert_field(field, format!("{value:?}"));
     }
 }

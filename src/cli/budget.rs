@@ -7,14 +7,14 @@ use serde_json::json;
 
 use super::terminal::machines::MachineLookup;
 use super::terminal::table;
-use super::unit::expand;
+use super::unit::expand_all_braces;
 use super::{Context, Failure, Format, block_on};
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::clock::wall_time;
 use crate::model::RecordTime;
 use crate::model::budget::{self, BUDGETS, Budget, BudgetSlot, DisruptionCause, MaxUnavailable};
 use crate::model::options::UnitPatterns;
-use crate::schedule::budget as books;
+use crate::schedule::budget as budget_store;
 
 /// Limit how many units or machines may be unavailable at once.
 ///
@@ -65,14 +65,14 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
     block_on(async {
         match args.command {
-            Command::Set(args) => set(&client, args).await,
-            Command::Ls => ls(&client, context.output).await,
-            Command::Rm { names } => remove(&client, &names).await,
+            Command::Set(args) => set_budget(&client, args).await,
+            Command::Ls => list_budgets(&client, context.output).await,
+            Command::Rm { names } => remove_budgets(&client, &names).await,
         }
     })
 }
 
-async fn set(client: &Client, args: Set) -> Result<(), Failure> {
+async fn set_budget(client: &Client, args: Set) -> Result<(), Failure> {
     let Set { name, units, machines, max_unavailable } = args;
     if !budget::is_name(&name) {
         return Err(Failure::usage(format!("\"{name}\" is no name of a budget: letters, digits, - and _")));
@@ -84,18 +84,19 @@ async fn set(client: &Client, args: Set) -> Result<(), Failure> {
         metadata.insert(key.to_string(), value.to_string());
     }
     // The `.service` suffix is optional, as in unit names.
-    let whole = |text: &String| if text.contains('.') { text.clone() } else { format!("{text}.service") };
+    let with_suffix =
+        |text: &String| if text.contains('.') { text.clone() } else { format!("{text}.service") };
     let is_pattern = |text: &&String| {
         !text.is_empty() && !text.contains('/') && !UnitPatterns::new(std::slice::from_ref(text)).is_empty()
     };
-    if let Some(bad) = units.iter().find(|text| !is_pattern(text)) {
-        return Err(Failure::usage(format!("\"{bad}\" is no pattern of names of units")));
+    if let Some(invalid) = units.iter().find(|text| !is_pattern(text)) {
+        return Err(Failure::usage(format!("\"{invalid}\" is no pattern of names of units")));
     }
-    let units: Vec<String> = expand(&units)?.iter().map(whole).collect();
+    let units: Vec<String> = expand_all_braces(&units)?.iter().map(with_suffix).collect();
     let key = budget::record_key(&name);
     loop {
         let found = match client.get(&key, &GetOptions::linearizable()).await {
-            Ok(answer) => Some(answer.node),
+            Ok(response) => Some(response.node),
             Err(error) if error.is_not_found() => None,
             Err(error) => return Err(Failure::new(error)),
         };
@@ -108,14 +109,15 @@ async fn set(client: &Client, args: Set) -> Result<(), Failure> {
             if after.units.is_empty() && after.machines.is_empty() {
                 (after.units, after.machines) = (before.units, before.machines.clone());
             }
-            // Keep the known machines: an absent one has no metadata to match again.
+            // The machine filter is unchanged, so keep the machines that it matched earlier. An absent machine publishes
+            // no metadata and would not match again.
             if after.machines == before.machines {
                 after.known = before.known;
             }
             after.holders = before.holders;
         }
-        let cluster = books::read_cluster(client).await.map_err(Failure::new)?;
-        after.known.extend(books::uncounted_machines(&cluster, &after));
+        let cluster = budget_store::read_cluster(client).await.map_err(Failure::new)?;
+        after.known.extend(budget_store::uncounted_machines(&cluster, &after));
         let index = found.map(|node| node.modified_index);
         let put = PutOptions {
             value: Some(serde_json::to_string(&after).map_err(Failure::new)?),
@@ -125,52 +127,53 @@ async fn set(client: &Client, args: Set) -> Result<(), Failure> {
         };
         match client.put(&key, &put).await {
             Ok(_) => {
-                let count = books::budget_members(&cluster, &name, &after).members.len();
+                let count = budget_store::budget_members(&cluster, &name, &after).members.len();
                 outln!("{name}: at most {max_unavailable} of {count} may be away");
                 if count == 0 {
                     errln!("muster: nothing that it counts is there yet: muster unit ls, muster machine ls");
                 }
                 return Ok(());
             }
-            Err(error) if error.is_compare_failed() || error.is_exists() || error.is_not_found() => {}
+            Err(error) if error.is_compare_failed() || error.is_already_exists() || error.is_not_found() => {}
             Err(ClientError::UnknownOutcome { .. }) => {}
             Err(error) => return Err(Failure::new(error)),
         }
     }
 }
 
-async fn ls(client: &Client, output: Format) -> Result<(), Failure> {
-    let all = client.tree(BUDGETS).await.map_err(Failure::new)?;
-    let cluster = books::read_cluster(client).await.map_err(Failure::new)?;
+async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
+    let all = client.read_tree(BUDGETS).await.map_err(Failure::new)?;
+    let cluster = budget_store::read_cluster(client).await.map_err(Failure::new)?;
     let machines = MachineLookup::load(client, []).await?;
     let (mut rows, mut documents) = (Vec::new(), Vec::new());
-    for name in books::names(&all) {
+    for name in budget_store::budget_names(&all) {
         let text = all.files.get(&budget::record_key(&name)).map_or("", |file| &file.value);
-        let budget: Budget = serde_json::from_str(text)
-            .map_err(|cause| Failure::new(books::BudgetError::Unreadable { name: name.clone(), cause }))?;
-        let account = books::budget_members(&cluster, &name, &budget);
-        let away = budget.unavailable(&account);
+        let budget: Budget = serde_json::from_str(text).map_err(|cause| {
+            Failure::new(budget_store::BudgetError::Unreadable { name: name.clone(), cause })
+        })?;
+        let membership = budget_store::budget_members(&cluster, &name, &budget);
+        let unavailable = budget.unavailable(&membership);
         documents.push(json!({
-            "name": name, "budget": budget, "members": account.members, "down": account.down, "away": away,
+            "name": name, "budget": budget, "members": membership.members, "down": membership.down, "away": unavailable,
         }));
         let counts = budget.units.iter().cloned();
         let metadata = budget.machines.iter().map(|(key, value)| format!("{key}={value}"));
-        let most = format!("{} of {}", budget.max_unavailable, account.members.len());
+        let limit = format!("{} of {}", budget.max_unavailable, membership.members.len());
         let only = (!budget.only.is_empty()).then(|| "a run's machines".to_string());
         let counts = counts.chain(metadata).chain(only).collect::<Vec<_>>().join(",");
         let mut details: Vec<Vec<String>> =
             budget.holders.iter().map(|slot| holder_row(slot, &machines)).collect();
-        let is_held = |what: &String| budget.holders.iter().any(|slot| slot.what == *what);
-        let down = account.down.iter().filter(|what| !is_held(what));
-        details.extend(down.map(|what| {
-            vec![machines.with_host_names(what), "is down".into(), String::new(), String::new()]
+        let is_held = |member: &String| budget.holders.iter().any(|slot| slot.what == *member);
+        let down = membership.down.iter().filter(|member| !is_held(member));
+        details.extend(down.map(|member| {
+            vec![machines.with_host_names(member), "is down".into(), String::new(), String::new()]
         }));
         if details.is_empty() {
             details.push(vec![String::new(); 4]);
         }
-        for (place, detail) in details.into_iter().enumerate() {
+        for (index, detail) in details.into_iter().enumerate() {
             let head =
-                if place == 0 { [name.clone(), counts.clone(), most.clone()] } else { Default::default() };
+                if index == 0 { [name.clone(), counts.clone(), limit.clone()] } else { Default::default() };
             rows.push(head.into_iter().chain(detail).collect());
         }
     }
@@ -184,27 +187,28 @@ async fn ls(client: &Client, output: Format) -> Result<(), Failure> {
 }
 
 fn holder_row(slot: &BudgetSlot, machines: &MachineLookup) -> Vec<String> {
-    let on = slot.machine.as_ref().map(|id| format!(" of {}", machines.name(id))).unwrap_or_default();
-    let by = match slot.by {
-        DisruptionCause::Reboot => format!("reboot{on}"),
+    let machine_suffix =
+        slot.machine.as_ref().map(|id| format!(" of {}", machines.display_name(id))).unwrap_or_default();
+    let cause = match slot.by {
+        DisruptionCause::Reboot => format!("reboot{machine_suffix}"),
         DisruptionCause::Move => "move".into(),
         DisruptionCause::Stop => "a person".into(),
-        DisruptionCause::Run => format!("a command{on}"),
+        DisruptionCause::Run => format!("a command{machine_suffix}"),
     };
     let time = table::format_duration(slot.since.seconds_until(wall_time()));
-    vec![machines.with_host_names(&slot.what), by, time, machines.with_host_names(&slot.reason)]
+    vec![machines.with_host_names(&slot.what), cause, time, machines.with_host_names(&slot.reason)]
 }
 
-async fn remove(client: &Client, names: &[String]) -> Result<(), Failure> {
+async fn remove_budgets(client: &Client, names: &[String]) -> Result<(), Failure> {
     let mut unknown = Vec::new();
     for name in names {
         if !budget::is_name(name) {
             unknown.push(name.as_str());
             continue;
         }
-        // Recursive, in case the key was replaced with a directory.
-        let whole = DeleteOptions { recursive: true, ..DeleteOptions::default() };
-        match client.delete(&budget::record_key(name), &whole).await {
+        // Delete recursively, in case the budget's key was replaced with a directory.
+        let options = DeleteOptions { recursive: true, ..DeleteOptions::default() };
+        match client.delete(&budget::record_key(name), &options).await {
             Ok(_) => outln!("{name}: removed"),
             Err(error) if error.is_not_found() => unknown.push(name.as_str()),
             Err(error) => return Err(Failure::new(error)),
@@ -213,10 +217,10 @@ async fn remove(client: &Client, names: &[String]) -> Result<(), Failure> {
     if unknown.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(format!("there is no budget called {}", quoted(&unknown))))
+    Err(Failure::new(format!("there is no budget called {}", join_quoted(&unknown))))
 }
 
-fn quoted(names: &[&str]) -> String {
+fn join_quoted(names: &[&str]) -> String {
     names.iter().map(|name| format!("\"{name}\"")).collect::<Vec<_>>().join(", ")
 }
 
@@ -242,8 +246,8 @@ pub(super) async fn reserve_slots<'a>(
         reason: reason.into(),
     };
     let slots: Vec<BudgetSlot> = units.into_iter().map(slot).collect();
-    books::reserve_slots(client, &slots).await.map_err(|error| match error {
-        books::BudgetError::Exhausted { .. } => {
+    budget_store::reserve_slots(client, &slots).await.map_err(|error| match error {
+        budget_store::BudgetError::Exhausted { .. } => {
             Failure::new(format!("nothing was done: {error}; --force does it all the same"))
         }
         error => Failure::new(error),

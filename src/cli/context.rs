@@ -118,7 +118,8 @@ impl OutputFlag {
 #[derive(Debug)]
 pub struct Context {
     pub output: Format,
-    /// Format of a service list. Only `muster heartbeat ls` accepts one.
+    /// Export format selected by `--output`, such as `hosts` or `haproxy`. Only `muster heartbeat ls` accepts these
+    /// formats.
     pub service_format: Option<ServiceListFormat>,
     config: Config,
     endpoints: Option<Vec<String>>,
@@ -139,10 +140,10 @@ impl Context {
         let paths = global.config.unwrap_or_else(|| DEFAULT_PATHS.iter().map(PathBuf::from).collect());
         let config = Config::load(&paths, std::env::vars())?;
         let GlobalArgs { output, endpoints, timeout, username, cacert, cert, key, .. } = global;
-        let (output, form) = output.split();
+        let (output, service_format) = output.split();
         Ok(Self {
             output,
-            service_format: form,
+            service_format,
             config,
             endpoints,
             timeout,
@@ -165,8 +166,8 @@ impl Context {
 
     /// Returns whether a flag or the configuration sets any client TLS option.
     pub fn has_client_tls(&self) -> Result<bool, Failure> {
-        let said = self.tls.iter().any(Option::is_some);
-        Ok(said || self.section::<ClientFragment>()?.tls.is_some())
+        let has_flag = self.tls.iter().any(Option::is_some);
+        Ok(has_flag || self.section::<ClientFragment>()?.tls.is_some())
     }
 
     /// Returns the client settings for daemons, which use the machine's certificate if there is one.
@@ -179,7 +180,8 @@ impl Context {
         self.client_settings_as(|tls| tls)
     }
 
-    /// Adds the source of an invalid setting, or the hint for a machine without a cluster, to a failure.
+    /// Adds a hint to a failure's message. For an invalid setting, the hint names the file or variable that set it. For
+    /// an unreachable store, it says if no cluster is configured.
     pub fn with_hint(&self, failure: Failure) -> Failure {
         let message = match self.no_cluster_hint() {
             Some(hint) if failure.message.contains(UNAVAILABLE_PREFIX) && !failure.message.contains(hint) => {
@@ -191,14 +193,16 @@ impl Context {
         Failure { message, ..failure }
     }
 
-    /// Returns the line to print when the store is unreachable, or `None` if endpoints are configured.
+    /// Returns a hint that this machine has no cluster configured, for use when the store is unreachable. Returns `None`
+    /// if endpoints are configured.
     pub fn no_cluster_hint(&self) -> Option<&'static str> {
         let has_endpoints = self.endpoints.is_some()
             || self.section::<ClientFragment>().is_ok_and(|client| client.endpoints.is_some());
         (!has_endpoints).then_some("muster: no cluster is configured on this machine: run muster init or muster join, or pass --endpoints")
     }
 
-    /// Appends the file or variable to an error of the form `section.key: …`, unless a flag overrides that key.
+    /// Takes a configuration error of the form `section.key: …` and appends the file or environment variable that set
+    /// the key. Leaves the error unchanged if a flag overrides the key.
     pub fn with_source(&self, error: String) -> String {
         let Some((key, _)) = error.split_once(": ") else { return error };
         let is_overridden = match key {
@@ -230,7 +234,8 @@ impl Context {
         if authority.is_some() || cert.is_some() || key.is_some() {
             let tls = fragment.tls.get_or_insert_default();
             tls.trusted_ca_file = authority.or(tls.trusted_ca_file.take());
-            // Override both, because a certificate and a key from different sources would not match.
+            // Either flag replaces both the configured certificate and its key, because files from different sources
+            // would not match.
             if cert.is_some() || key.is_some() {
                 (tls.cert_file, tls.key_file) = (cert, key);
             }

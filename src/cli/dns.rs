@@ -40,32 +40,32 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     logging::init()?;
     block_on(async {
         let client = Client::new(&client_settings).map_err(Failure::new)?;
-        let _learning = client.spawn_endpoint_refresh();
-        let mut ending = ShutdownSignals::listen()?;
+        let _endpoint_refresh = client.spawn_endpoint_refresh();
+        let mut signals = ShutdownSignals::listen()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
         let settings = DnsServerSettings { listen, domain, ttl, max_staleness: stale };
-        let said: Vec<String> = settings.listen.iter().map(SocketAddr::to_string).collect();
+        let addresses: Vec<String> = settings.listen.iter().map(SocketAddr::to_string).collect();
         let ready = || {
-            tracing::info!(domain = %settings.domain, listen = %said.join(","), "DNS server is ready");
+            tracing::info!(domain = %settings.domain, listen = %addresses.join(","), "DNS server is ready");
             notify::ready();
         };
-        let door = match metrics {
+        let server = match metrics {
             Some(address) => {
-                let failed = |error| Failure::new(format!("cannot listen on {address}: {error}"));
-                Some(HttpServer::bind_plaintext(address).await.map_err(failed)?)
+                let to_failure = |error| Failure::new(format!("cannot listen on {address}: {error}"));
+                Some(HttpServer::bind_plaintext(address).await.map_err(to_failure)?)
             }
             None => None,
         };
-        let telling = async {
-            match door {
-                Some(door) => metrics::serve(&client, door).await,
+        let serve_metrics = async {
+            match server {
+                Some(server) => metrics::serve(&client, server).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            never = telling => match never {},
+            never = serve_metrics => match never {},
             ended = dns::serve(&client, &settings, ready) => ended.map(|never| match never {}).map_err(Failure::new),
-            _ = ending.recv() => {
+            _ = signals.recv() => {
                 notify::stopping();
                 Ok(())
             }

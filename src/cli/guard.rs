@@ -35,24 +35,24 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
     let store = context.machine_settings()?;
     let client = Client::new(&store).map_err(Failure::new)?;
-    let unknown = |error: facts::FactsError| Failure::new(format_error_chain(&error));
-    let me = facts::machine_id().map_err(unknown)?;
+    let to_failure = |error: facts::FactsError| Failure::new(format_error_chain(&error));
+    let machine_id = facts::machine_id().map_err(to_failure)?;
     if let Some(unit) = args.check {
         let generation = std::env::var(GENERATION_VARIABLE).ok().and_then(|text| text.parse().ok());
         let generation =
             generation.ok_or_else(|| Failure::usage(format!("{GENERATION_VARIABLE} is not set")))?;
-        let asked = async {
-            let leave = start_permission::request_start(&client, &me, &unit, generation).await;
-            leave.map_err(|problem| Failure::new(format!("{unit} does not start: {problem}")))
+        let check = async {
+            let permission = start_permission::request_start(&client, &machine_id, &unit, generation).await;
+            permission.map_err(|reason| Failure::new(format!("{unit} does not start: {reason}")))
         };
-        return block_on(asked);
+        return block_on(check);
     }
     logging::init()?;
-    instance::lock_identity("muster-guard", &me, &store)?;
-    let boot_id = facts::boot_id().map_err(unknown)?;
+    instance::lock_identity("muster-guard", &machine_id, &store)?;
+    let boot_id = facts::boot_id().map_err(to_failure)?;
     block_on(async {
-        let stop = ShutdownSignals::token()?;
-        lease_guard::run(&client, &me, &boot_id, stop).await.map_err(Failure::new)
+        let stop = ShutdownSignals::cancellation_token()?;
+        lease_guard::run(&client, &machine_id, &boot_id, stop).await.map_err(Failure::new)
     })
 }
 

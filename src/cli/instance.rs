@@ -20,45 +20,51 @@ use crate::config::ClientSettings;
 use crate::enrollment::DAEMON_USER;
 use crate::ids::MachineId;
 
-/// Attempts to identify the lock holder, which is impossible between its `bind` and `listen` and while it exits.
+/// Maximum number of attempts to take the lock or identify its holder. An attempt fails while the holder is between
+/// `bind` and `listen`, or is exiting.
 const MAX_ATTEMPTS: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Locks the role of `service` for one machine in one cluster, until the process exits.
+/// Ensures that only one instance of `service` runs for this machine ID and cluster. The lock is held until the process
+/// exits.
 pub(super) fn lock_identity(
     service: &str,
     machine: &MachineId,
-    store: &ClientSettings,
+    settings: &ClientSettings,
 ) -> Result<(), Failure> {
-    // The certificate identifies the cluster better than the endpoints, which change with the membership.
-    let cluster = match certificate_path(store) {
+    // Identify the cluster by the certificate's path if possible, because the endpoints change with the membership.
+    let cluster = match certificate_path(settings) {
         Some(path) => path.display().to_string(),
         None => {
-            let mut endpoints: Vec<&str> = store.endpoints.iter().map(url::Url::as_str).collect();
+            let mut endpoints: Vec<&str> = settings.endpoints.iter().map(url::Url::as_str).collect();
             endpoints.sort_unstable();
             endpoints.join(",")
         }
     };
-    lock(service, &format!("{machine} {cluster}"), &format!("for machine {}", machine.short()))
+    acquire_instance_lock(
+        service,
+        &format!("{machine} {cluster}"),
+        &format!("for machine {}", machine.short()),
+    )
 }
 
 /// Returns the path of the client certificate, if the client has one.
-pub(super) fn certificate_path(store: &ClientSettings) -> Option<&Path> {
-    store.tls.identity.as_ref().map(|pair| pair.cert.as_path())
+pub(super) fn certificate_path(settings: &ClientSettings) -> Option<&Path> {
+    settings.tls.identity.as_ref().map(|pair| pair.cert.as_path())
 }
 
 /// Locks `directory` for `service` until the process exits. Creates the directory if it is missing.
 pub(super) fn lock_directory(service: &str, directory: &Path) -> Result<(), Failure> {
-    let failed = |error| Failure::new(format!("cannot use {}: {error}", directory.display()));
-    std::fs::create_dir_all(directory).map_err(failed)?;
-    let path = directory.canonicalize().map_err(failed)?;
+    let to_failure = |error| Failure::new(format!("cannot use {}: {error}", directory.display()));
+    std::fs::create_dir_all(directory).map_err(to_failure)?;
+    let path = directory.canonicalize().map_err(to_failure)?;
     // Containers can share a network namespace and have different directories at the same path.
-    let metadata = path.metadata().map_err(failed)?;
+    let metadata = path.metadata().map_err(to_failure)?;
     let key = format!("{} {} {}", path.display(), metadata.dev(), metadata.ino());
-    lock(service, &key, &format!("in {}", directory.display()))
+    acquire_instance_lock(service, &key, &format!("in {}", directory.display()))
 }
 
-/// Adds the likely cause to a failure to listen on a port that is in use.
+/// If `failure` is an "address in use" error, appends a hint that `service` may already be running.
 pub(super) fn explain_port_conflict(service: &str, mut failure: Failure) -> Failure {
     if failure.message.contains(&io::Error::from(nix::errno::Errno::EADDRINUSE).to_string()) {
         failure.message +=
@@ -67,19 +73,20 @@ pub(super) fn explain_port_conflict(service: &str, mut failure: Failure) -> Fail
     failure
 }
 
-/// Takes the instance lock. A conflict fails with status 1, not 64, so that systemd retries until a manually started
-/// instance exits.
-fn lock(service: &str, key: &str, scope: &str) -> Result<(), Failure> {
-    let failed = |error| Failure::new(format!("cannot check whether {service} is already running: {error}"));
+/// Takes the lock that prevents a second instance of `service`. If another instance holds it, fails with status 1 rather
+/// than 64, so that systemd keeps retrying until a manually started instance has exited.
+fn acquire_instance_lock(service: &str, key: &str, scope: &str) -> Result<(), Failure> {
+    let to_failure =
+        |error| Failure::new(format!("cannot check whether {service} is already running: {error}"));
     let name = socket_name(service, key);
-    let address = SocketAddr::from_abstract_name(&name).map_err(failed)?;
+    let address = SocketAddr::from_abstract_name(&name).map_err(to_failure)?;
     for _ in 0..MAX_ATTEMPTS {
         match UnixListener::bind_addr(&address) {
-            Ok(listener) => return hold(listener).map_err(failed),
+            Ok(listener) => return hold_lock_socket(listener).map_err(to_failure),
             Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(to_failure(error)),
         }
-        match holder(&name) {
+        match holder_credentials(&name) {
             Ok(holder) if is_trusted(holder.uid()) => {
                 let pid = holder.pid();
                 return Err(Failure::new(format!(
@@ -106,7 +113,7 @@ fn socket_name(service: &str, key: &str) -> String {
 }
 
 /// Keeps the socket open and its backlog empty, so that later instances can connect and identify this process.
-fn hold(listener: UnixListener) -> io::Result<()> {
+fn hold_lock_socket(listener: UnixListener) -> io::Result<()> {
     let drain = move || {
         for _ in listener.incoming().filter(Result::is_err) {
             std::thread::sleep(RETRY_DELAY);
@@ -115,7 +122,7 @@ fn hold(listener: UnixListener) -> io::Result<()> {
     std::thread::Builder::new().name("instance-lock".into()).spawn(drain).map(drop)
 }
 
-fn holder(name: &str) -> io::Result<UnixCredentials> {
+fn holder_credentials(name: &str) -> io::Result<UnixCredentials> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
     socket.connect(&SockAddr::unix(format!("\0{name}"))?)?;
     Ok(getsockopt(&socket, PeerCredentials)?)
@@ -141,8 +148,9 @@ mod tests {
     fn only_the_same_service_machine_and_cluster_conflict() {
         let take = |service: &str, machine: &str, endpoints: &str| {
             let endpoints = Some(endpoints.split(',').map(Into::into).collect());
-            let store = ClientSettings::try_from(ClientFragment { endpoints, ..Default::default() }).unwrap();
-            lock_identity(service, &machine.parse().unwrap(), &store)
+            let settings =
+                ClientSettings::try_from(ClientFragment { endpoints, ..Default::default() }).unwrap();
+            lock_identity(service, &machine.parse().unwrap(), &settings)
         };
         let service = unique_service();
         take(&service, "m1", "a:1,b:1").unwrap();
@@ -167,6 +175,6 @@ mod tests {
         let service = unique_service();
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
         socket.bind(&SockAddr::unix(format!("\0{}", socket_name(&service, "key"))).unwrap()).unwrap();
-        lock(&service, "key", "here").unwrap();
+        acquire_instance_lock(&service, "key", "here").unwrap();
     }
 }

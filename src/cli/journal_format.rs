@@ -19,18 +19,18 @@ where
     fn format_event(
         &self,
         context: &FmtContext<'_, S, N>,
-        mut to: Writer<'_>,
+        mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
         let mut line = String::new();
         context.format_fields(Writer::new(&mut line), event)?;
         // A line feed would start another journal entry without a priority.
-        writeln!(to, "<{}>{}", priority(*event.metadata().level()), line.replace('\n', " "))
+        writeln!(writer, "<{}>{}", syslog_priority(*event.metadata().level()), line.replace('\n', " "))
     }
 }
 
 /// Maps a log level to a syslog(3) priority.
-fn priority(level: Level) -> u8 {
+fn syslog_priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,
         Level::WARN => 4,

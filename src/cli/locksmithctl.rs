@@ -61,9 +61,9 @@ const VALUE_FLAGS: [&str; 7] =
 
 /// Runs this process's command line; the exit status is locksmithctl's.
 pub(super) fn main() -> ExitCode {
-    let words: Vec<String> =
+    let argv: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
-    match run(&words) {
+    match run(&argv) {
         Ok(()) => ExitCode::SUCCESS,
         // locksmithctl prints errors without a program name.
         Err(Failure { code, message }) => {
@@ -84,24 +84,25 @@ struct LocksmithFlags {
 
 impl LocksmithFlags {
     /// Returns the values of a repeatable, comma-separated flag, falling back to its environment variable.
-    fn list(&self, name: &str) -> Vec<String> {
-        let given: Vec<String> = self
+    fn all_values(&self, name: &str) -> Vec<String> {
+        let explicit: Vec<String> = self
             .values
             .iter()
-            .filter(|(known, _)| known == name)
+            .filter(|(flag, _)| flag == name)
             .flat_map(|(_, value)| value.split(',').map(|part| part.trim().to_string()).collect::<Vec<_>>())
             .collect();
-        if !given.is_empty() {
-            return given;
+        if !explicit.is_empty() {
+            return explicit;
         }
         let text = std::env::var(env_var_name(name)).unwrap_or_default();
         text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(Into::into).collect()
     }
 
     /// Returns the last value of a flag, falling back to its environment variable.
-    fn value(&self, name: &str) -> Option<String> {
-        let given = self.values.iter().rev().find(|(known, _)| known == name).map(|(_, value)| value.clone());
-        given.or_else(|| std::env::var(env_var_name(name)).ok()).filter(|value| !value.is_empty())
+    fn last_value(&self, name: &str) -> Option<String> {
+        let explicit =
+            self.values.iter().rev().find(|(flag, _)| flag == name).map(|(_, value)| value.clone());
+        explicit.or_else(|| std::env::var(env_var_name(name)).ok()).filter(|value| !value.is_empty())
     }
 }
 
@@ -111,14 +112,14 @@ fn env_var_name(flag: &str) -> String {
 
 /// Parses flags like Go's `flag` package: one or two dashes, the value after `=` or in the next argument. Stops at the
 /// first non-flag.
-fn parse(words: &[String]) -> Result<(LocksmithFlags, &[String]), Failure> {
-    let (mut flags, mut rest) = (LocksmithFlags::default(), words);
-    while let Some((word, behind)) = rest.split_first() {
+fn parse_global_flags(argv: &[String]) -> Result<(LocksmithFlags, &[String]), Failure> {
+    let (mut flags, mut rest) = (LocksmithFlags::default(), argv);
+    while let Some((word, remaining)) = rest.split_first() {
         if word == "--" {
-            return Ok((flags, behind));
+            return Ok((flags, remaining));
         }
         let Some(text) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else { break };
-        rest = behind;
+        rest = remaining;
         let (name, value) = match text.split_once('=') {
             Some((name, value)) => (name, Some(value.to_string())),
             None => (text, None),
@@ -130,10 +131,10 @@ fn parse(words: &[String]) -> Result<(LocksmithFlags, &[String]), Failure> {
                 let value = match value {
                     Some(value) => value,
                     None => {
-                        let (next, behind) = rest.split_first().ok_or_else(|| {
+                        let (next, remaining) = rest.split_first().ok_or_else(|| {
                             Failure::with_code(USAGE_STATUS, format!("flag needs an argument: -{name}"))
                         })?;
-                        rest = behind;
+                        rest = remaining;
                         next.clone()
                     }
                 };
@@ -141,16 +142,16 @@ fn parse(words: &[String]) -> Result<(LocksmithFlags, &[String]), Failure> {
             }
             "h" | "help" => return Err(Failure::with_code(USAGE_STATUS, HELP.trim_end())),
             name => {
-                let why = format!("flag provided but not defined: -{name}");
-                return Err(Failure::with_code(USAGE_STATUS, why));
+                let reason = format!("flag provided but not defined: -{name}");
+                return Err(Failure::with_code(USAGE_STATUS, reason));
             }
         }
     }
     Ok((flags, rest))
 }
 
-fn run(words: &[String]) -> Result<(), Failure> {
-    let (flags, rest) = parse(words)?;
+fn run(argv: &[String]) -> Result<(), Failure> {
+    let (flags, rest) = parse_global_flags(argv)?;
     if flags.version {
         outln!("locksmithctl version 0.6.2");
         return Ok(());
@@ -170,7 +171,7 @@ fn run(words: &[String]) -> Result<(), Failure> {
             }
         },
         "status" | "lock" | "unlock" | "set-max" | "reboot" => {
-            let (lock, records) = connect(&flags)?;
+            let (lock, records) = open_reboot_group(&flags)?;
             block_on(dispatch(command, arguments, &lock, &records))
         }
         "send-need-reboot" => Err(Failure::new(
@@ -184,20 +185,21 @@ fn run(words: &[String]) -> Result<(), Failure> {
 }
 
 /// Opens the lock and reboot records of the selected group. Without an endpoint, uses this machine's configuration.
-fn connect(flags: &LocksmithFlags) -> Result<(RebootLock, RebootRecords), Failure> {
-    let failed = |why: &dyn std::fmt::Display| Failure::new(format!("Error initializing etcd client: {why}"));
-    let group = match flags.value("group") {
-        Some(text) if !text.is_empty() => text.parse().map_err(|error| failed(&error))?,
+fn open_reboot_group(flags: &LocksmithFlags) -> Result<(RebootLock, RebootRecords), Failure> {
+    let to_failure =
+        |reason: &dyn std::fmt::Display| Failure::new(format!("Error initializing etcd client: {reason}"));
+    let group = match flags.last_value("group") {
+        Some(text) if !text.is_empty() => text.parse().map_err(|error| to_failure(&error))?,
         _ => RebootGroup::default(),
     };
-    let endpoints = flags.list("endpoint");
+    let endpoints = flags.all_values("endpoint");
     let fragment = if endpoints.is_empty() {
-        let config = Config::load_default().map_err(|error| failed(&error))?;
-        config.section().map_err(|error| failed(&error))?
+        let config = Config::load_default().map_err(|error| to_failure(&error))?;
+        config.section().map_err(|error| to_failure(&error))?
     } else {
         ClientFragment { endpoints: Some(endpoints), ..ClientFragment::default() }
     };
-    let file = |name: &str| flags.value(name).map(Into::into);
+    let file = |name: &str| flags.last_value(name).map(Into::into);
     // Unlike locksmith, accept a CA file without a client certificate.
     let (authority, cert, key) = (file("etcd-cafile"), file("etcd-certfile"), file("etcd-keyfile"));
     let tls = match (&authority, &cert, &key) {
@@ -209,15 +211,15 @@ fn connect(flags: &LocksmithFlags) -> Result<(RebootLock, RebootRecords), Failur
             ..ClientTlsFragment::default()
         }),
     };
-    let (username, password) = (flags.value("etcd-username"), flags.value("etcd-password"));
+    let (username, password) = (flags.last_value("etcd-username"), flags.last_value("etcd-password"));
     let fragment = ClientFragment {
         tls,
         username: username.or(fragment.username.clone()),
         password: password.or(fragment.password.clone()),
         ..fragment
     };
-    let settings = ClientSettings::try_from(fragment).map_err(|error| failed(&error))?;
-    let client = Client::new(&settings).map_err(|error| failed(&error))?;
+    let settings = ClientSettings::try_from(fragment).map_err(|error| to_failure(&error))?;
+    let client = Client::new(&settings).map_err(|error| to_failure(&error))?;
     Ok((RebootLock::new(client.clone(), &group), RebootRecords::new(client, group)))
 }
 
@@ -239,51 +241,51 @@ async fn dispatch(
         return Err(Failure::new("Must be root to initiate reboot."));
     }
     lock.create().await.map_err(|error| {
-        let away = matches!(&error, RebootError::Store { cause, .. } if cause.is_unavailable());
-        let why = match away {
+        let is_unavailable = matches!(&error, RebootError::Store { cause, .. } if cause.is_unavailable());
+        let reason = match is_unavailable {
             true => "client: etcd cluster is unavailable or misconfigured".into(),
             false => error.to_string(),
         };
-        Failure::new(format!("Error initializing etcd client: {why}"))
+        Failure::new(format!("Error initializing etcd client: {reason}"))
     })?;
     match command {
-        "status" => status(lock).await,
+        "status" => print_lock_status(lock).await,
         "set-max" => {
             let changed = lock.set_max(max).await;
-            let failed = |error| Failure::new(format!("Error setting value: {error}"));
-            let changed = changed.map_err(failed)?;
+            let to_failure = |error| Failure::new(format!("Error setting value: {error}"));
+            let changed = changed.map_err(to_failure)?;
             // Remove any percentage limit, which would overwrite the new maximum.
-            records.put_percentage(None).await.map_err(failed)?;
+            records.put_percentage_limit(None).await.map_err(to_failure)?;
             outln!("Old-Max: {}\nMax: {}", changed.before.max(), changed.after.max());
             Ok(())
         }
         "unlock" => {
-            let given_back = lock.release(&machine(arguments)?).await;
-            match given_back.map(|changed| changed.outcome) {
+            let released = lock.release(&target_machine_id(arguments)?).await;
+            match released.map(|changed| changed.outcome) {
                 Ok(SemaphoreChange::Changed) => Ok(()),
                 Ok(SemaphoreChange::Unchanged) => Err(Failure::new("Error unlocking: holder does not exist")),
                 Err(error) => Err(Failure::new(format!("Error unlocking: {error}"))),
             }
         }
-        "lock" => acquire_slot(lock, &machine(arguments)?).await,
-        _ => reboot(lock, records, &machine(&[])?).await,
+        "lock" => acquire_slot(lock, &target_machine_id(arguments)?).await,
+        _ => lock_and_reboot(lock, records, &target_machine_id(&[])?).await,
     }
 }
 
-/// Acquires the lock and reboots this machine. locksmithd or rebootd releases the lock afterwards; rebootd needs the
-/// record written here.
-async fn reboot(lock: &RebootLock, records: &RebootRecords, id: &MachineId) -> Result<(), Failure> {
-    let failed = |error: &dyn std::fmt::Display| Failure::new(format!("Error rebooting: {error}"));
-    if let Some(other) = records.other_group(id).await.map_err(|error| failed(&error))? {
-        return Err(failed(&format!("this machine reboots with the group {other}: -group {other}")));
+/// Acquires the reboot lock and reboots this machine. After the boot, locksmithd or rebootd releases the lock. For
+/// rebootd to do so, this function also writes a reboot record.
+async fn lock_and_reboot(lock: &RebootLock, records: &RebootRecords, id: &MachineId) -> Result<(), Failure> {
+    let to_failure = |error: &dyn std::fmt::Display| Failure::new(format!("Error rebooting: {error}"));
+    if let Some(other) = records.other_group(id).await.map_err(|error| to_failure(&error))? {
+        return Err(to_failure(&format!("this machine reboots with the group {other}: -group {other}")));
     }
     acquire_slot(lock, id).await?;
-    let members = records.members().await.map_err(|error| failed(&error))?;
-    let is_ours = members.contains_key(id);
-    if is_ours {
+    let members = records.list_rebootd_infos().await.map_err(|error| to_failure(&error))?;
+    let uses_rebootd = members.contains_key(id);
+    if uses_rebootd {
         let now = RecordTime::new(wall_time());
-        let boot_id = systemd::boot_id().map_err(|error| failed(&error))?;
-        let request = records.request(id).await.map_err(|error| failed(&error))?.0;
+        let boot_id = systemd::boot_id().map_err(|error| to_failure(&error))?;
+        let request = records.read_request(id).await.map_err(|error| to_failure(&error))?.0;
         let holder = RebootRecord {
             phase: RebootPhase::Leaving,
             took_lock: true,
@@ -293,20 +295,20 @@ async fn reboot(lock: &RebootLock, records: &RebootRecords, id: &MachineId) -> R
             hostname: members.get(id).map(|(member, _)| member.hostname.clone()),
             ..RebootRecord::new(now, boot_id, "locksmithctl reboot".into())
         };
-        records.put_reboot(id, &holder).await.map_err(|error| failed(&error))?;
+        records.put_reboot(id, &holder).await.map_err(|error| to_failure(&error))?;
     }
     let Err(refusal) = login1::shut_down(&Bus::system(), login1::ShutdownMethod::Reboot).await else {
         return Ok(());
     };
-    if is_ours {
-        records.remove_reboot(id).await.map_err(|error| failed(&error))?;
+    if uses_rebootd {
+        records.remove_reboot(id).await.map_err(|error| to_failure(&error))?;
     }
-    lock.release(id).await.map_err(|error| failed(&error))?;
-    Err(failed(&refusal))
+    lock.release(id).await.map_err(|error| to_failure(&error))?;
+    Err(to_failure(&refusal))
 }
 
 /// Returns the machine id from the arguments or from `/etc/machine-id`.
-fn machine(arguments: &[String]) -> Result<MachineId, Failure> {
+fn target_machine_id(arguments: &[String]) -> Result<MachineId, Failure> {
     let text = match arguments.first() {
         Some(text) => text.clone(),
         None => std::fs::read_to_string("/etc/machine-id")
@@ -317,24 +319,24 @@ fn machine(arguments: &[String]) -> Result<MachineId, Failure> {
 
 /// Acquires a slot. Like locksmith, reports a full semaphore before checking whether the machine already holds it.
 async fn acquire_slot(lock: &RebootLock, id: &MachineId) -> Result<(), Failure> {
-    let failed = |why: &dyn std::fmt::Display| Failure::new(format!("Error locking: {why}"));
-    let semaphore = lock.read().await.map_err(|error| failed(&error))?.semaphore;
-    if semaphore.available() <= 0 {
-        return Err(failed(&format!("semaphore is at {}", semaphore.available())));
+    let to_failure = |reason: &dyn std::fmt::Display| Failure::new(format!("Error locking: {reason}"));
+    let semaphore = lock.read().await.map_err(|error| to_failure(&error))?.semaphore;
+    if semaphore.free_slots() <= 0 {
+        return Err(to_failure(&format!("semaphore is at {}", semaphore.free_slots())));
     }
     match lock.acquire(id).await {
         Ok(changed) if changed.outcome == SemaphoreChange::Changed => Ok(()),
-        Ok(_) => Err(failed(&"holder exists")),
+        Ok(_) => Err(to_failure(&"holder exists")),
         // Another client won the race.
-        Err(RebootError::Semaphore(_)) => Err(failed(&"semaphore is at 0")),
-        Err(error) => Err(failed(&error)),
+        Err(RebootError::Semaphore(_)) => Err(to_failure(&"semaphore is at 0")),
+        Err(error) => Err(to_failure(&error)),
     }
 }
 
-async fn status(lock: &RebootLock) -> Result<(), Failure> {
+async fn print_lock_status(lock: &RebootLock) -> Result<(), Failure> {
     let reading = lock.read().await;
     let semaphore = reading.map_err(|error| Failure::new(format!("Error reading value: {error}")))?.semaphore;
-    outln!("Available: {}\nMax: {}", semaphore.available(), semaphore.max());
+    outln!("Available: {}\nMax: {}", semaphore.free_slots(), semaphore.max());
     if semaphore.holders().next().is_some() {
         outln!("\nMACHINE ID");
         for id in semaphore.holders() {
@@ -355,13 +357,13 @@ mod tests {
     #[test]
     fn flags_are_gos() {
         let all = words("-endpoint=http://a:1 --endpoint http://b:1,http://c:1 -debug -group g lock -x");
-        let (flags, rest) = parse(&all).unwrap();
-        assert_eq!(flags.list("endpoint"), ["http://a:1", "http://b:1", "http://c:1"]);
-        assert_eq!((flags.value("group").as_deref(), rest), (Some("g"), &words("lock -x")[..]));
+        let (flags, rest) = parse_global_flags(&all).unwrap();
+        assert_eq!(flags.all_values("endpoint"), ["http://a:1", "http://b:1", "http://c:1"]);
+        assert_eq!((flags.last_value("group").as_deref(), rest), (Some("g"), &words("lock -x")[..]));
         let comma = words("-etcd-password=a,b status");
-        assert_eq!(parse(&comma).unwrap().0.value("etcd-password").as_deref(), Some("a,b"));
+        assert_eq!(parse_global_flags(&comma).unwrap().0.last_value("etcd-password").as_deref(), Some("a,b"));
         for bad in ["-nope lock", "-group"] {
-            assert_eq!(parse(&words(bad)).map(drop).unwrap_err().code, USAGE_STATUS, "{bad}");
+            assert_eq!(parse_global_flags(&words(bad)).map(drop).unwrap_err().code, USAGE_STATUS, "{bad}");
         }
     }
 }

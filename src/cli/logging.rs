@@ -15,7 +15,7 @@ use tracing_subscriber::{Layer, layer::SubscriberExt, reload, util::SubscriberIn
 use super::Failure;
 use super::audit_format::JsonAuditFormat;
 use super::journal_format::JournalLogFormat;
-use super::terminal::say::printable_lines;
+use super::terminal::say::strip_controls_per_line;
 use crate::store::audit::AUDIT_LOG_TARGET;
 use crate::store::log_level;
 
@@ -40,26 +40,28 @@ pub(super) fn init() -> Result<(), Failure> {
 /// Fails with status 64 if `MUSTER_LOG` is invalid.
 pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Failure> {
     let filter = match std::env::var(LEVEL_VARIABLE) {
-        Ok(wanted) if !wanted.is_empty() => parse_levels(&wanted)?,
-        Ok(_) | Err(VarError::NotPresent) => filter(level),
-        Err(error @ VarError::NotUnicode(_)) => return Err(invalid_levels(error)),
+        Ok(directives) if !directives.is_empty() => parse_levels(&directives)?,
+        Ok(_) | Err(VarError::NotPresent) => filter_for_level(level),
+        Err(error @ VarError::NotUnicode(_)) => return Err(invalid_levels_failure(error)),
     };
     let (filter, handle) = reload::Layer::new(filter);
-    log_level::install(move |level| handle.reload(self::filter(level)).map_err(|error| error.to_string()));
+    log_level::install(move |level| {
+        handle.reload(self::filter_for_level(level)).map_err(|error| error.to_string())
+    });
     let to_journal = output == LogOutput::Journal && connected_to_journal();
     let journal = tracing_journald::layer().ok().filter(|_| to_journal);
     let registry = tracing_subscriber::registry().with(filter);
     let (audit, rest) = (filter_fn(is_audit), filter_fn(|event| !is_audit(event)));
     match (journal, output) {
-        (Some(changes), _) => {
+        (Some(audit_layer), _) => {
             let log = layer()
                 .fmt_fields(PrintableFields)
                 .event_format(JournalLogFormat)
                 .with_writer(std::io::stderr)
                 .with_ansi(false);
             // Audit fields keep their names in the journal, without a prefix.
-            let changes = changes.with_syslog_identifier("muster".into()).with_field_prefix(None);
-            registry.with(log.with_filter(rest)).with(changes.with_filter(audit)).init();
+            let audit_layer = audit_layer.with_syslog_identifier("muster".into()).with_field_prefix(None);
+            registry.with(log.with_filter(rest)).with(audit_layer.with_filter(audit)).init();
         }
         (None, LogOutput::Stdout) => {
             let lines = layer()
@@ -75,22 +77,23 @@ pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Fai
                 .with_writer(std::io::stderr)
                 .with_ansi(colours)
                 .with_filter(rest);
-            let changes =
+            let audit_layer =
                 layer().event_format(JsonAuditFormat).with_writer(std::io::stderr).with_filter(audit);
-            registry.with(lines).with(changes).init();
+            registry.with(lines).with(audit_layer).init();
         }
     }
     Ok(())
 }
 
-/// Formats fields without escape sequences; the default formatter writes `%value` fields unchanged.
+/// Log field formatter that strips terminal escape sequences. The default formatter would write `%value` fields
+/// unfiltered.
 struct PrintableFields;
 
 impl<'writer> FormatFields<'writer> for PrintableFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&printable_lines(&text))
+        writer.write_str(&strip_controls_per_line(&text))
     }
 }
 
@@ -100,40 +103,40 @@ fn is_audit(event: &Metadata<'_>) -> bool {
 
 /// Parses the value of `MUSTER_LOG`. Rejects a bare word that is not a level: `tracing` would treat it as a module name
 /// and silently disable all other logging.
-fn parse_levels(wanted: &str) -> Result<Targets, Failure> {
-    for part in wanted.split(',').filter(|part| !part.trim().is_empty()) {
+fn parse_levels(directives: &str) -> Result<Targets, Failure> {
+    for part in directives.split(',').filter(|part| !part.trim().is_empty()) {
         let (module, level) =
             part.rsplit_once('=').map_or((None, part), |(module, level)| (Some(module), level));
         if level.trim().is_empty() || level.parse::<LevelFilter>().is_err() {
-            return Err(invalid_levels(format!("\"{}\" is no level", level.trim())));
+            return Err(invalid_levels_failure(format!("\"{}\" is no level", level.trim())));
         }
         if module.is_some_and(|module| module.trim().is_empty()) {
-            return Err(invalid_levels(format!("\"{part}\" names no module")));
+            return Err(invalid_levels_failure(format!("\"{part}\" names no module")));
         }
     }
     // A store setting controls audit logging, regardless of `MUSTER_LOG`.
-    wanted
+    directives
         .parse()
         .map(|targets: Targets| targets.with_target(AUDIT_LOG_TARGET, LevelFilter::INFO))
-        .map_err(invalid_levels)
+        .map_err(invalid_levels_failure)
 }
 
-fn invalid_levels(error: impl std::fmt::Display) -> Failure {
+fn invalid_levels_failure(error: impl std::fmt::Display) -> Failure {
     let expected = "expected levels such as debug or info,muster::raft=trace";
     Failure::usage(format!("{LEVEL_VARIABLE}: {expected}: {error}"))
 }
 
 /// Returns the filter for `level`, with noisy dependencies turned down. Openraft logs every step at `debug` and every
 /// lost connection at `warn`; the DNS server logs every query at `info`.
-fn filter(level: LevelFilter) -> Targets {
+fn filter_for_level(level: LevelFilter) -> Targets {
     let raft = match level {
         LevelFilter::TRACE => LevelFilter::TRACE,
         LevelFilter::DEBUG => LevelFilter::INFO,
         _ => LevelFilter::ERROR,
     };
-    let questions = if level >= LevelFilter::DEBUG { level } else { level.min(LevelFilter::WARN) };
+    let dns_level = if level >= LevelFilter::DEBUG { level } else { level.min(LevelFilter::WARN) };
     let all = Targets::new().with_default(level).with_target("openraft", raft);
-    all.with_target("hickory_server", questions).with_target(AUDIT_LOG_TARGET, LevelFilter::INFO)
+    all.with_target("hickory_server", dns_level).with_target(AUDIT_LOG_TARGET, LevelFilter::INFO)
 }
 
 /// Whether standard error is the journal's stream: `JOURNAL_STREAM` holds its device and inode (systemd.exec(5)).
@@ -181,10 +184,11 @@ mod tests {
 
     #[test]
     fn openraft_says_less_than_the_rest_unless_all_is_asked_for() {
-        let is_heard = |level: LevelFilter, of: Level| filter(level).would_enable("openraft::core", &of);
+        let is_heard =
+            |level: LevelFilter, of: Level| filter_for_level(level).would_enable("openraft::core", &of);
         assert!(is_heard(LevelFilter::INFO, Level::ERROR) && !is_heard(LevelFilter::INFO, Level::WARN));
         assert!(is_heard(LevelFilter::DEBUG, Level::INFO) && !is_heard(LevelFilter::DEBUG, Level::DEBUG));
         assert!(is_heard(LevelFilter::TRACE, Level::TRACE));
-        assert!(filter(LevelFilter::INFO).would_enable("muster::agent", &Level::INFO));
+        assert!(filter_for_level(LevelFilter::INFO).would_enable("muster::agent", &Level::INFO));
     }
 }

@@ -17,10 +17,11 @@ pub(super) struct MachineIdChange {
 }
 
 impl MachineIdChange {
-    /// Returns `None` also if either ID is unreadable; the code that needs that file reports the error.
+    /// Compares `/etc/machine-id` with the ID in the machine's certificate. Returns `None` if they match or if either is
+    /// unreadable. Read errors are left to the code that needs the file.
     pub fn detect() -> Option<Self> {
         let pem = EnrollmentDir::system().ok()?.read(EnrollmentFile::Machine).ok()??;
-        let name = Certificate::read_pem(&pem).ok()?.common_name?;
+        let name = Certificate::from_pem(&pem).ok()?.common_name?;
         let enrolled: MachineId = name.strip_prefix(builtin_roles::MACHINE_USER_PREFIX)?.parse().ok()?;
         let current = facts::machine_id().ok()?;
         (enrolled != current).then_some(Self { enrolled, current })
@@ -36,24 +37,26 @@ impl MachineIdChange {
     pub const RECOVERY: &str = "restore the old ID and reboot; or run muster leave (on a clone: muster leave --force, which keeps the \
                                 original in the cluster), then muster join with a new token";
 
-    fn failure(&self) -> Failure {
+    fn to_failure(&self) -> Failure {
         Failure::usage(format!("{}: {}", self.description(), Self::RECOVERY))
     }
 }
 
 /// Fails if the machine's ID has changed.
 pub(super) fn require_unchanged() -> Result<(), Failure> {
-    MachineIdChange::detect().map_or(Ok(()), |change| Err(change.failure()))
+    MachineIdChange::detect().map_or(Ok(()), |change| Err(change.to_failure()))
 }
 
-/// Fails if a service would act under the new ID with the certificate of the old one.
-pub(super) fn require_matching_certificate(id: &MachineId, store: &ClientSettings) -> Result<(), Failure> {
+/// Fails if the machine ID has changed to `id`, but the service would authenticate with the certificate issued for the
+/// previous ID.
+pub(super) fn require_matching_certificate(id: &MachineId, settings: &ClientSettings) -> Result<(), Failure> {
     let is_enrolled = |path: &std::path::Path| {
-        EnrollmentDir::system().is_ok_and(|folder| folder.path(EnrollmentFile::Machine).as_path() == path)
+        EnrollmentDir::system()
+            .is_ok_and(|directory| directory.path(EnrollmentFile::Machine).as_path() == path)
     };
-    if store.credentials.is_some() || !certificate_path(store).is_some_and(is_enrolled) {
+    if settings.credentials.is_some() || !certificate_path(settings).is_some_and(is_enrolled) {
         return Ok(());
     }
     let change = MachineIdChange::detect().filter(|change| change.current == *id);
-    change.map_or(Ok(()), |change| Err(change.failure()))
+    change.map_or(Ok(()), |change| Err(change.to_failure()))
 }

@@ -134,12 +134,14 @@ enum Command {
 ///
 /// When invoked through a link named after an emulated program, uses that program's syntax and exit statuses.
 pub fn main() -> ExitCode {
-    if let Some(code) = multicall::run().or_else(completion::complete).or_else(manual::help) {
+    if let Some(code) =
+        multicall::run().or_else(completion::handle_completion_request).or_else(manual::handle_help_topic)
+    {
         return code;
     }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(error) => return usage(&error),
+        Err(error) => return report_parse_error(&error),
     };
     exit_code(run(cli))
 }
@@ -205,11 +207,11 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
 }
 
 /// Prints clap's help or version output. Prints any other parse error as one line and returns status 64.
-fn usage(error: &clap::Error) -> ExitCode {
+fn report_parse_error(error: &clap::Error) -> ExitCode {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             // Ignore write errors: a reader such as `head` may close the pipe early.
-            let _ = terminal::say::text(format_args!("{error}"));
+            let _ = terminal::say::print_text(format_args!("{error}"));
             ExitCode::SUCCESS
         }
         _ => {

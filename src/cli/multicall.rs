@@ -7,8 +7,8 @@ use super::{etcd, etcdctl, fleetctl, locksmithctl};
 
 /// Runs the program named by `argv[0]`. Returns `None` if it is not an emulated program.
 pub(super) fn run() -> Option<ExitCode> {
-    let called = std::env::args_os().next()?;
-    match Path::new(&called).file_name()?.to_str()? {
+    let program = std::env::args_os().next()?;
+    match Path::new(&program).file_name()?.to_str()? {
         "etcd" | "etcd2" => Some(etcd::main()),
         "etcdctl" => Some(etcdctl::main()),
         "fleetctl" => Some(fleetctl::main()),

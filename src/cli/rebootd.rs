@@ -42,7 +42,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     block_on(async {
         let client = Client::new(&client_settings).map_err(Failure::new)?;
         tracing::info!(machine = %id, group = %settings.group, "reboot coordinator started");
-        let _learning = client.spawn_endpoint_refresh();
+        let _endpoint_refresh = client.spawn_endpoint_refresh();
         let (listen, secret) = (settings.listen.clone(), settings.listen_secret.clone());
         let coordinator = |settings| {
             RebootCoordinator::new(
@@ -53,7 +53,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             )
         };
         let driver = Arc::new(coordinator(settings.clone()));
-        let door = match &listen {
+        let server = match &listen {
             Some((url, tls)) => {
                 tracing::info!(%url, "starting the FleetLock server");
                 Some(
@@ -64,13 +64,13 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             None => None,
         };
-        let serving = door.map(|door| tokio::spawn(fleetlock::serve(door, driver.clone(), secret)));
+        let serving = server.map(|server| tokio::spawn(fleetlock::serve(server, driver.clone(), secret)));
         let _serving = serving.map(AbortOnDropHandle::new);
         let mut signals = crate::cli::terminal::signals::ShutdownSignals::listen()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
         notify::ready();
         tokio::select! {
-            error = coordinate(&driver, |group| coordinator(RebootdSettings { group, ..settings.clone() })) => Err(match error {
+            error = run_coordinator(&driver, |group| coordinator(RebootdSettings { group, ..settings.clone() })) => Err(match error {
                 // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
                 RebootError::Duplicate(_) => Failure::usage(error),
                 _ => Failure::new(error),
@@ -86,22 +86,22 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// Runs the coordinator. If the machine has an unfinished reboot in another group, finishes that reboot first.
-async fn coordinate(
+async fn run_coordinator(
     driver: &RebootCoordinator<SystemdRebootHost>,
-    of_group: impl Fn(RebootGroup) -> RebootCoordinator<SystemdRebootHost>,
+    coordinator_for: impl Fn(RebootGroup) -> RebootCoordinator<SystemdRebootHost>,
 ) -> RebootError {
     loop {
         let Err(error) = driver.run().await;
         let RebootError::Unfinished(group) = &error else { return error };
         tracing::info!(%error, "finishing a reboot in the machine's previous group first");
-        if let Err(error) = of_group(group.clone()).finish().await {
+        if let Err(error) = coordinator_for(group.clone()).finish().await {
             return error;
         }
     }
 }
 
-/// Returns status 1 for a bind error, so that systemd retries until the address exists. A certificate error needs an
-/// operator and gets status 64.
+/// Converts an error from starting the FleetLock server into a failure. A bind error gets status 1, so that systemd
+/// retries until the address exists. A certificate error needs an operator and gets status 64.
 fn listen_failure(error: HttpServerError) -> Failure {
     match error {
         HttpServerError::Listen { .. } => Failure::new(error),

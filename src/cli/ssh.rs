@@ -36,46 +36,48 @@ pub struct Args {
 pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
     let view = block_on(ClusterView::load(&client))?;
-    let machine = find(&view, &args.target)?;
-    let address = address(&view, &machine)
-        .ok_or_else(|| Failure::new(format!("{} says no address that can be one", view.name(&machine))))?;
+    let machine = resolve_target(&view, &args.target)?;
+    let address = ssh_address(&view, &machine).ok_or_else(|| {
+        Failure::new(format!("{} says no address that can be one", view.machine_name(&machine)))
+    })?;
     let mut ssh = Command::new("ssh");
     ssh.args(args.login.iter().flat_map(|user| ["-l", user.as_str()]));
     ssh.args(args.port.iter().flat_map(|port| ["-p".to_string(), port.to_string()]));
-    // The machine reports its own address, which must not be parsed as an option.
+    // `--` keeps ssh from parsing the address as an option. The address is untrusted, because the remote machine reports
+    // it.
     ssh.arg("--").arg(address).args((!args.command.is_empty()).then_some("--")).args(&args.command);
     let status = ssh.stdin(Stdio::inherit()).status();
     propagate_status(status.map_err(|error| Failure::new(format!("cannot run ssh: {error}")))?)
 }
 
-/// Resolves `target` as a machine, or else as a unit, in which case it returns the unit's machine.
-fn find(view: &ClusterView, target: &str) -> Result<MachineId, Failure> {
-    let unknown = match view.find(target) {
+/// Returns the machine named `target`. If there is none, treats `target` as a unit name and returns that unit's machine.
+fn resolve_target(view: &ClusterView, target: &str) -> Result<MachineId, Failure> {
+    let lookup_error = match view.find_machine(target) {
         Ok(machine) => return Ok(machine),
-        Err(unknown) => unknown,
+        Err(lookup_error) => lookup_error,
     };
-    let Ok(unit) = unit_name(target) else { return Err(unknown) };
+    let Ok(unit) = unit_name(target) else { return Err(lookup_error) };
     if !view.units.contains_key(&unit) {
-        return Err(unknown);
+        return Err(lookup_error);
     }
-    let home = view.running_on(&unit).or_else(|| view.placed_on(&unit)).cloned();
-    home.ok_or_else(|| Failure::new(format!("{unit} is on no machine")))
+    let unit_machine = view.running_on(&unit).or_else(|| view.placed_on(&unit)).cloned();
+    unit_machine.ok_or_else(|| Failure::new(format!("{unit} is on no machine")))
 }
 
 /// Returns the host of the machine's agent API, or else its first address.
-fn address(view: &ClusterView, machine: &MachineId) -> Option<String> {
+fn ssh_address(view: &ClusterView, machine: &MachineId) -> Option<String> {
     let info = view.machines.get(machine)?;
     let api = info.api.as_deref().and_then(|text| Url::parse(text).ok());
     let host = api.and_then(|url| Some(url.host_str()?.trim_matches(['[', ']']).to_string()));
     host.or_else(|| info.addresses.first().cloned()).filter(|host| is_host(host))
 }
 
-/// Returns whether `word` is a plain IP address or host name. Machines report these themselves, and ssh interprets
-/// special characters in a destination.
+/// Returns whether `word` is a plain IP address or host name, and so is safe to pass to ssh. Addresses reported by
+/// machines are untrusted, and ssh interprets special characters in a destination.
 pub(super) fn is_host(word: &str) -> bool {
     let is_name = |word: &str| {
-        let good = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-        !word.is_empty() && !word.starts_with('-') && word.chars().all(good)
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+        !word.is_empty() && !word.starts_with('-') && word.chars().all(is_allowed)
     };
     word.parse::<IpAddr>().is_ok() || is_name(word)
 }
@@ -86,8 +88,8 @@ mod tests {
 
     #[test]
     fn a_machine_cannot_have_ssh_do_something_else() {
-        for good in ["10.0.0.1", "fd00::1", "m1", "m1.example.com", "web_1"] {
-            assert!(is_host(good), "{good}");
+        for is_allowed in ["10.0.0.1", "fd00::1", "m1", "m1.example.com", "web_1"] {
+            assert!(is_host(is_allowed), "{is_allowed}");
         }
         for bad in ["", "-oProxyCommand=id", "-oProxyCommand=sh -c id", "a b", "root@m1", "m1;id", "ssh://m1"]
         {

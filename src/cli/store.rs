@@ -210,11 +210,11 @@ impl Args {
     }
 }
 
-/// Returns the client TLS settings for joining a cluster. Substitutes the peer certificate if the node cannot read the
-/// client key, which may be root's.
+/// Returns the TLS settings for the request to join a cluster. Uses the node's peer certificate instead of the client
+/// certificate if the client key is unreadable, for example because root owns it.
 fn join_tls(member: ClientTls, client: ClientTls) -> ClientTls {
-    let is_ours = client.identity.as_ref().is_none_or(|pair| File::open(&pair.key).is_ok());
-    if is_ours { client } else { ClientTls { identity: member.identity, ..client } }
+    let is_key_readable = client.identity.as_ref().is_none_or(|pair| File::open(&pair.key).is_ok());
+    if is_key_readable { client } else { ClientTls { identity: member.identity, ..client } }
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
@@ -232,23 +232,24 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
     require_own_data_dir(&settings.data_dir)?;
     logging::init()?;
-    serve(settings)
+    run_node(settings)
 }
 
 /// Refuses to run as root in the service user's data directory, because the service could not open the files that root
 /// creates.
 fn require_own_data_dir(data_dir: &Path) -> Result<(), Failure> {
     // If the directory does not exist yet, check its nearest existing ancestor.
-    let whole = std::path::absolute(data_dir).map_err(Failure::new)?;
-    let known = whole.ancestors().find_map(|folder| Some((folder, std::fs::metadata(folder).ok()?)));
-    let Some((data_dir, folder)) = known else { return Ok(()) };
+    let absolute = std::path::absolute(data_dir).map_err(Failure::new)?;
+    let existing =
+        absolute.ancestors().find_map(|ancestor| Some((ancestor, std::fs::metadata(ancestor).ok()?)));
+    let Some((data_dir, ancestor)) = existing else { return Ok(()) };
     let service = User::from_name(DAEMON_USER).ok().flatten();
-    if Uid::effective().is_root() && service.is_some_and(|user| user.uid.as_raw() == folder.uid()) {
-        if is_in_use(&whole) {
+    if Uid::effective().is_root() && service.is_some_and(|user| user.uid.as_raw() == ancestor.uid()) {
+        if is_in_use(&absolute) {
             return Err(Failure::usage(format!(
                 "a store node is already running in {} (systemctl status muster-store); to run it by hand, stop it \
                  and put runuser -u {DAEMON_USER} -- before this command",
-                whole.display()
+                absolute.display()
             )));
         }
         return Err(Failure::usage(format!(
@@ -260,17 +261,19 @@ fn require_own_data_dir(data_dir: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether a node runs in `data_dir`: sled holds an exclusive flock(2) on its file. Creates nothing.
+/// Returns whether a store node is running in `data_dir`, by testing the exclusive flock(2) that sled holds on its
+/// database file. Creates no files.
 fn is_in_use(data_dir: &Path) -> bool {
     File::open(data_dir.join("state/db"))
         .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
-/// Fails on a machine that joined a cluster without a store node, where a new node would bootstrap a second store.
+/// Fails if this machine belongs to a cluster but is not a store member. A node started here would bootstrap a second,
+/// separate store.
 fn require_no_cluster() -> Result<(), Failure> {
     // Without the service user, this machine cannot have joined a cluster.
-    let Ok(folder) = EnrollmentDir::system() else { return Ok(()) };
-    let has = |file| folder.read(file).is_ok_and(|text| text.is_some());
+    let Ok(directory) = EnrollmentDir::system() else { return Ok(()) };
+    let has = |file| directory.read(file).is_ok_and(|text| text.is_some());
     if has(enrollment::EnrollmentFile::Machine) && !has(enrollment::EnrollmentFile::Store) {
         return Err(Failure::usage(
             "this machine is in a cluster, and has no node of the store: to give it one, muster leave, and muster join with a token \
@@ -280,23 +283,24 @@ fn require_no_cluster() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reports the node as ready in every phase: a start job that waited for a quorum would hold up the machine's boot.
+/// Reports the node's phase to systemd. Signals readiness even before the node serves, because a start job that waited
+/// for a quorum would delay the machine's boot.
 fn notify_systemd(phase: store::StoreNodePhase) {
     notify::status(phase.status());
     notify::ready();
 }
 
 /// Runs a node until SIGTERM or SIGINT. Logging must already be initialized.
-pub(super) fn serve(settings: StoreSettings) -> Result<(), Failure> {
+pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
     let limits = ClientLimits::for_process(settings.max_connections).map_err(Failure::new)?;
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
-    // Raft keeps one processor busy.
+    // Leave one processor for Raft.
     let clients = thread_pool("clients", processors.saturating_sub(1).max(1)).map_err(Failure::new)?;
     let handshakes =
         low_priority_pool("handshakes", processors.min(MAX_HANDSHAKE_THREADS), HANDSHAKE_THREAD_NICE);
     let handshakes = handshakes.map_err(Failure::new)?;
     let watchers = thread_pool("watchers", processors.min(MAX_WATCHER_THREADS)).map_err(Failure::new)?;
-    let answers = low_priority_pool("answers", processors.min(MAX_RESPONSE_THREADS), RESPONSE_THREAD_NICE)
+    let responses = low_priority_pool("answers", processors.min(MAX_RESPONSE_THREADS), RESPONSE_THREAD_NICE)
         .map_err(Failure::new)?;
     let runtime = Builder::new_current_thread().enable_all().build().map_err(Failure::new)?;
     let result = runtime.block_on(async {
@@ -313,7 +317,7 @@ pub(super) fn serve(settings: StoreSettings) -> Result<(), Failure> {
             clients: clients.handle().clone(),
             handshakes: handshakes.handle().clone(),
             watchers: watchers.handle().clone(),
-            responses: answers.handle().clone(),
+            responses: responses.handle().clone(),
         };
         store::run(settings, limits, &threads, stop, notify_systemd).await.map_err(|error| match error {
             StoreNodeError::Removed { .. } => Failure::with_code(REMOVED_STATUS, error),
@@ -324,7 +328,7 @@ pub(super) fn serve(settings: StoreSettings) -> Result<(), Failure> {
     clients.shutdown_timeout(Duration::from_secs(1));
     handshakes.shutdown_timeout(Duration::from_secs(1));
     watchers.shutdown_timeout(Duration::from_secs(1));
-    answers.shutdown_timeout(Duration::from_secs(1));
+    responses.shutdown_timeout(Duration::from_secs(1));
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
 }

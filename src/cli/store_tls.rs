@@ -88,7 +88,7 @@ pub struct TlsArgs {
 impl TlsArgs {
     /// Overrides the TLS settings in `base` with the flags that were given.
     pub fn merge_over(self, base: StoreFragment) -> StoreFragment {
-        let both = ListenerTlsFragment {
+        let shared = ListenerTlsFragment {
             self_signed_cert_validity: self.self_signed_cert_validity,
             cipher_suites: self.cipher_suites,
             min_version: self.tls_min_version,
@@ -102,7 +102,7 @@ impl TlsArgs {
             crl_file: self.client_crl_file,
             allowed_hostname: self.client_cert_allowed_hostname,
             auto_tls: self.auto_tls,
-            ..both.clone()
+            ..shared.clone()
         };
         let peers = ListenerTlsFragment {
             cert_file: self.peer_cert_file,
@@ -113,7 +113,7 @@ impl TlsArgs {
             allowed_cn: self.peer_cert_allowed_cn,
             allowed_hostname: self.peer_cert_allowed_hostname,
             auto_tls: self.peer_auto_tls,
-            ..both
+            ..shared
         };
         StoreFragment {
             tls: Some(clients.merge_over(base.tls.unwrap_or_default())),

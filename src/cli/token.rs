@@ -7,7 +7,7 @@ use serde_json::json;
 use url::Url;
 
 use super::terminal::table;
-use super::terminal::tree::tree;
+use super::terminal::tree::read_tree;
 use super::{Context, Failure, Format, block_on};
 use crate::client::{Client, GetOptions, PutOptions};
 use crate::clock::wall_time;
@@ -97,25 +97,25 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
     match args.command {
         Command::Create(create) => {
-            let part = match (create.store, create.no_store) {
+            let role = match (create.store, create.no_store) {
                 (true, _) => JoinRole::Store,
                 (_, true) => JoinRole::Helper,
                 _ => JoinRole::Auto,
             };
-            let wish = TokenSpec { role: part, machines: create.machines.0, lifetime: create.ttl.0 };
+            let spec = TokenSpec { role, machines: create.machines.0, lifetime: create.ttl.0 };
             // Fails if the service user does not exist, in which case this machine has not joined a cluster.
-            let folder = EnrollmentDir::system().map_err(|_| {
+            let directory = EnrollmentDir::system().map_err(|_| {
                 Failure::new("make tokens on a machine that has joined by muster init or muster join")
             })?;
-            let made = block_on(self::create(&client, &folder, &wish))?;
+            let new_token = block_on(self::create_token(&client, &directory, &spec))?;
             match context.output {
-                Format::Json => jsonln!(made.to_json()),
-                Format::Simple | Format::Extended => outln!("{}", made.join_command()),
+                Format::Json => jsonln!(new_token.to_json()),
+                Format::Simple | Format::Extended => outln!("{}", new_token.join_command()),
             }
             Ok(())
         }
-        Command::Ls => block_on(ls(&client, context.output)),
-        Command::Revoke { token } => block_on(revoke(&client, &token)),
+        Command::Ls => block_on(list_tokens(&client, context.output)),
+        Command::Revoke { token } => block_on(revoke_token(&client, &token)),
     }
 }
 
@@ -125,7 +125,7 @@ pub(super) struct TokenSpec {
     pub role: JoinRole,
     /// Number of machines that may join; `None` for unlimited.
     pub machines: Option<u32>,
-    /// `None` if the token is valid until revoked.
+    /// Time until the token expires, or `None` if it is valid until revoked.
     pub lifetime: Option<Duration>,
 }
 
@@ -148,62 +148,63 @@ impl NewToken {
 }
 
 /// Creates and records a join token that pins the CA trusted by this machine.
-pub(super) async fn create(
+pub(super) async fn create_token(
     client: &Client,
-    folder: &EnrollmentDir,
-    wish: &TokenSpec,
+    directory: &EnrollmentDir,
+    spec: &TokenSpec,
 ) -> Result<NewToken, Failure> {
-    let authority = folder.read(EnrollmentFile::Authority).map_err(Failure::new)?.ok_or_else(|| {
+    let authority = directory.read(EnrollmentFile::Authority).map_err(Failure::new)?.ok_or_else(|| {
         Failure::new("this machine knows no authority: make tokens on one that has joined by muster init or muster join")
     })?;
-    let authority = Fingerprint::first(&authority)
+    let authority = Fingerprint::first_in_pem(&authority)
         .ok_or_else(|| Failure::new("the authority's certificate cannot be read"))?;
     let members = client.members().await.map_err(Failure::new)?;
     let urls = members.iter().flat_map(|member| &member.client_urls);
-    let mut addresses: Vec<TokenAddress> = urls.filter_map(|url| address(url)).collect();
+    let mut addresses: Vec<TokenAddress> = urls.filter_map(|url| parse_token_address(url)).collect();
     addresses.truncate(MAX_TOKEN_ADDRESSES);
     let secret = JoinSecret::generate().map_err(Failure::new)?;
     let id = secret.hash();
-    let word = ParsedJoinToken::new(addresses, authority, secret).map_err(Failure::new)?.reveal();
+    let text = ParsedJoinToken::new(addresses, authority, secret).map_err(Failure::new)?.reveal();
     let now = wall_time();
-    let until = wish.lifetime.map(|lasts| now.checked_add(lasts)).transpose();
+    let until = spec.lifetime.map(|lifetime| now.checked_add(lifetime)).transpose();
     let until = until.map_err(|_| Failure::usage("no token can last that long"))?;
     let record = JoinToken {
-        part: wish.role,
-        machines: wish.machines,
+        part: spec.role,
+        machines: spec.machines,
         since: RecordTime::new(now),
         until: until.map(RecordTime::new),
         revoked: false,
         used: Vec::new(),
     };
     let value = Some(serde_json::to_string(&record).map_err(Failure::new)?);
-    let ttl = wish.lifetime.map(|lasts| lasts.as_secs() + TOKEN_RETENTION_SECONDS);
+    let ttl = spec.lifetime.map(|lifetime| lifetime.as_secs() + TOKEN_RETENTION_SECONDS);
     let options = PutOptions { value, ttl, prev_exist: Some(false), ..PutOptions::default() };
     client.put(&records::key(&id), &options).await.map_err(Failure::new)?;
-    Ok(NewToken { text: word, id, record })
+    Ok(NewToken { text, id, record })
 }
 
 /// Returns the host and port of a client URL, or `None` if it is not a valid https URL.
-fn address(url: &str) -> Option<TokenAddress> {
+fn parse_token_address(url: &str) -> Option<TokenAddress> {
     let url = Url::parse(url).ok().filter(|url| url.scheme() == "https")?;
     TokenAddress::new(url.host_str()?, url.port_or_known_default()?).ok()
 }
 
-async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
-    let all = load_tokens(client).await?;
+async fn list_tokens(client: &Client, format: Format) -> Result<(), Failure> {
+    let tokens = load_tokens(client).await?;
     if format == Format::Json {
-        let documents: Vec<_> = all.iter().map(|(id, token)| json!({ "id": id, "token": token })).collect();
+        let documents: Vec<_> =
+            tokens.iter().map(|(id, token)| json!({ "id": id, "token": token })).collect();
         jsonln!(serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
         return Ok(());
     }
     let now = wall_time();
     let row = |(id, token): &(String, JoinToken)| {
-        let part = match token.part {
+        let role = match token.part {
             JoinRole::Auto => "store up to three",
             JoinRole::Store => "store",
             JoinRole::Helper => "no store",
         };
-        let left = token.remaining_uses().map_or("any number".into(), |left| left.to_string());
+        let uses_left = token.remaining_uses().map_or("any number".into(), |uses_left| uses_left.to_string());
         let state = match token.until {
             _ if token.revoked => "revoked".into(),
             None => "until it is revoked".into(),
@@ -211,19 +212,19 @@ async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
             Some(until) => table::format_duration(RecordTime::new(now).seconds_until(until.into())),
         };
         let users: Vec<String> = token.used.iter().map(|user| user.hostname.clone()).collect();
-        vec![id.get(..ID_PREFIX_LEN).unwrap_or(id).into(), part.into(), left, state, users.join(",")]
+        vec![id.get(..ID_PREFIX_LEN).unwrap_or(id).into(), role.into(), uses_left, state, users.join(",")]
     };
-    let rows: Vec<_> = all.iter().map(row).collect();
+    let rows: Vec<_> = tokens.iter().map(row).collect();
     out!("{}", table::render(&["ID", "FOR", "MACHINES LEFT", "LASTS", "USED BY"], &rows));
     Ok(())
 }
 
-async fn revoke(client: &Client, text: &str) -> Result<(), Failure> {
+async fn revoke_token(client: &Client, text: &str) -> Result<(), Failure> {
     let id =
         text.parse::<ParsedJoinToken>().map_or_else(|_| text.to_lowercase(), |token| token.secret.hash());
-    let all = load_tokens(client).await?;
+    let tokens = load_tokens(client).await?;
     let found: Vec<&String> =
-        all.iter().map(|(known, _)| known).filter(|known| known.starts_with(&id)).collect();
+        tokens.iter().map(|(known, _)| known).filter(|known| known.starts_with(&id)).collect();
     let id = match found[..] {
         [one] if !id.is_empty() => one,
         [] => return Err(Failure::new("there is no such token: muster token ls shows those that there are")),
@@ -268,7 +269,7 @@ async fn revoke_record(client: &Client, key: &str) -> Result<(), Failure> {
 
 /// Returns all tokens with their IDs. Skips unparsable records.
 async fn load_tokens(client: &Client) -> Result<Vec<(String, JoinToken)>, Failure> {
-    let files = tree(client, TOKENS).await?.files;
+    let files = read_tree(client, TOKENS).await?.files;
     let read = |key: &String, value: &str| {
         Some((key.strip_prefix(TOKENS)?.strip_prefix('/')?.to_string(), serde_json::from_str(value).ok()?))
     };
@@ -294,7 +295,10 @@ mod tests {
 
     #[test]
     fn only_addresses_with_tls_stand_in_a_token() {
-        assert_eq!(address("https://[fd00::1]:2379").unwrap().to_string(), "[fd00::1]:2379");
-        assert!(address("http://10.0.0.1:2379").is_none() && address("nonsense").is_none());
+        assert_eq!(parse_token_address("https://[fd00::1]:2379").unwrap().to_string(), "[fd00::1]:2379");
+        assert!(
+            parse_token_address("http://10.0.0.1:2379").is_none()
+                && parse_token_address("nonsense").is_none()
+        );
     }
 }

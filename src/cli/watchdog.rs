@@ -21,18 +21,18 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
             "agent.machine_watchdog is not set: this machine is not rebooted when it loses the cluster",
         ));
     }
-    let store = context.machine_settings()?;
-    let client = Client::new(&store).map_err(Failure::new)?;
+    let client_settings = context.machine_settings()?;
+    let client = Client::new(&client_settings).map_err(Failure::new)?;
     logging::init()?;
     instance::lock_identity(
         "muster-watchdog",
         &this_machine::or_local_id(settings.machine_id.clone())?,
-        &store,
+        &client_settings,
     )?;
     block_on(async {
         // Follow membership changes, so that replacing store members does not reboot this machine.
-        let _learning = client.spawn_endpoint_refresh();
-        let stop = ShutdownSignals::token()?;
+        let _endpoint_refresh = client.spawn_endpoint_refresh();
+        let stop = ShutdownSignals::cancellation_token()?;
         cluster_watchdog::run(&client, &settings.watchdog_device, stop).await.map_err(Failure::usage)
     })
 }

@@ -14,13 +14,13 @@ use crate::trust;
 const KEYS_PATH: &str = "/v2/keys";
 const UNAUTHORIZED: u16 = 401;
 
-/// Returns the user as which the store will see this client, or `None` if it is anonymous.
+/// Returns the name of the user that this client's requests act as, or `None` if the client is anonymous.
 pub(super) fn requesting_user(settings: &ClientSettings, tls: &trust::TlsClient) -> Option<Arc<str>> {
     let by_name = settings.credentials.as_ref().map(|credentials| credentials.username.clone());
     let by_name = settings.on_behalf_of.clone().or(by_name);
     let by_certificate = || {
-        let shown = settings.endpoints.iter().any(|url| url.scheme() == "https");
-        shown.then(|| tls.client_certificate()?.common_name)?
+        let uses_tls = settings.endpoints.iter().any(|url| url.scheme() == "https");
+        uses_tls.then(|| tls.client_certificate()?.common_name)?
     };
     by_name.or_else(by_certificate).map(Into::into)
 }
@@ -38,18 +38,18 @@ pub(super) fn tls_setup_error(error: trust::TrustError) -> ClientError {
 }
 
 impl Client {
-    /// Passes a reply and its endpoint through unless the status is 401. Denials are logged at most once a minute per
-    /// method and path.
+    /// Turns a 401 reply into an `AccessDenied` error, and returns any other reply with its endpoint. Denials are logged
+    /// at most once a minute per method and path.
     pub(super) fn require_authorized(
         &self,
         request: &EndpointRequest,
         reply: HttpReply,
-        from: &Url,
+        endpoint: &Url,
     ) -> Result<(HttpReply, Url), ClientError> {
         if reply.status != UNAUTHORIZED {
-            return Ok((reply, from.clone()));
+            return Ok((reply, endpoint.clone()));
         }
-        let error = self.access_denied(request, reply.to_error(from));
+        let error = self.access_denied_error(request, reply.to_error(endpoint));
         if let Some(before) = self.denials.should_log(&format!("{} {}", request.method, request.path)) {
             tracing::warn!(before, %error, "the store denied a request");
         }
@@ -57,14 +57,14 @@ impl Client {
     }
 
     /// Adds the user, the operation and advice to the server's error.
-    fn access_denied(&self, request: &EndpointRequest, refusal: ClientError) -> ClientError {
-        let reads = matches!(request.method, Method::GET | Method::HEAD);
-        let what = match request.path.strip_prefix(KEYS_PATH) {
-            Some(key) if reads => format!("read {}", percent_decode(key)),
+    fn access_denied_error(&self, request: &EndpointRequest, refusal: ClientError) -> ClientError {
+        let is_read = matches!(request.method, Method::GET | Method::HEAD);
+        let operation = match request.path.strip_prefix(KEYS_PATH) {
+            Some(key) if is_read => format!("read {}", percent_decode(key)),
             Some(key) => format!("write {}", percent_decode(key)),
             None => format!("{} {}, which takes the role root", request.method, request.path),
         };
-        let (who, advice) = match &self.user_name {
+        let (user, advice) = match &self.user_name {
             // A machine authenticates by certificate and has no password.
             Some(name) if name.starts_with(crate::model::builtin_roles::MACHINE_USER_PREFIX) => (
                 format!("user {name}"),
@@ -85,7 +85,7 @@ impl Client {
                     .into(),
             ),
         };
-        let text = format!("Insufficient credentials: {who} may not {what}{advice}").into();
+        let text = format!("Insufficient credentials: {user} may not {operation}{advice}").into();
         ClientError::AccessDenied { text, refusal: Box::new(refusal) }
     }
 }

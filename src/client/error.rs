@@ -89,7 +89,7 @@ pub enum ClientError {
     },
 
     /// No endpoint served the request. A write was certainly not applied, so it is safe to retry.
-    #[error("no endpoint of the store answers: {}", list(.attempts))]
+    #[error("no endpoint of the store answers: {}", format_attempts(.attempts))]
     Unavailable { attempts: Vec<FailedAttempt> },
 
     /// A write got no response. It may have been applied, or may be applied later. Do a quorum read before retrying.
@@ -108,16 +108,16 @@ pub enum ClientError {
     Setup { problem: String },
 }
 
-fn list(attempts: &[FailedAttempt]) -> String {
+fn format_attempts(attempts: &[FailedAttempt]) -> String {
     attempts.iter().map(FailedAttempt::to_string).collect::<Vec<_>>().join("; ")
 }
 
 impl ClientError {
     /// Returns the etcd error body, if the store sent one.
-    pub fn api(&self) -> Option<&EtcdError> {
+    pub fn etcd_error(&self) -> Option<&EtcdError> {
         match self {
             Self::Api(api) | Self::HistoryCleared { refusal: api } => Some(api),
-            Self::AccessDenied { refusal, .. } => refusal.api(),
+            Self::AccessDenied { refusal, .. } => refusal.etcd_error(),
             Self::Http { .. }
             | Self::Unavailable { .. }
             | Self::UnknownOutcome { .. }
@@ -138,7 +138,7 @@ impl ClientError {
     }
 
     /// Returns whether a create failed because the key exists.
-    pub fn is_exists(&self) -> bool {
+    pub fn is_already_exists(&self) -> bool {
         self.has_code(KEY_EXISTS)
     }
 
@@ -159,6 +159,6 @@ impl ClientError {
     }
 
     fn has_code(&self, code: u32) -> bool {
-        self.api().is_some_and(|api| api.code == code)
+        self.etcd_error().is_some_and(|api| api.code == code)
     }
 }

@@ -12,10 +12,12 @@ pub(super) fn builder(tls: &trust::TlsClient, uses_tls: bool) -> ClientBuilder {
         return builder;
     }
     let tls = tls.clone();
-    builder.connector_layer(MapFutureLayer::new(move |connecting| reload_before(tls.clone(), connecting)))
+    builder.connector_layer(MapFutureLayer::new(move |connecting| {
+        reload_tls_then_connect(tls.clone(), connecting)
+    }))
 }
 
-async fn reload_before<F: Future>(tls: trust::TlsClient, connecting: F) -> F::Output {
+async fn reload_tls_then_connect<F: Future>(tls: trust::TlsClient, connecting: F) -> F::Output {
     tls.reload().await;
     connecting.await
 }

@@ -25,7 +25,7 @@ pub use api::auth::{AuthRole, PermissionKind, RolePermissions, UserInfo};
 pub use api::backup::{BackupDownload, BackupTransferError, RestoreUpload};
 pub use api::batch::WriteOp;
 pub use api::directory::RemoteDirectory;
-pub use api::one_off::exchange;
+pub use api::one_off::send_json_request;
 pub use api::{probe, prometheus};
 pub use endpoints::srv;
 pub use error::{ClientError, EtcdError, FailedAttempt};
@@ -65,11 +65,12 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// A connection is closed when data or probes stay unacknowledged for this long.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Watches use shorter TCP limits: a watch on a partitioned node receives nothing while other clients already see keys
-/// expire. This is safe because watch requests are small.
+/// Interval of TCP keep-alive probes on watch connections. This interval and the timeout below are shorter than for
+/// other requests, so that a watch quickly leaves a partitioned node and does not miss key expirations that other
+/// clients already see. Short limits are safe because watch requests are small.
 const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const WATCH_TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
-/// Servers older than etcd 2.0 redirect to their leader.
+/// Maximum number of redirects to follow. Servers older than etcd 2.0 redirect requests to their leader.
 const MAX_REDIRECTS: usize = 3;
 
 /// Store client. Cheap to clone; clones share connections and endpoint state.
@@ -83,7 +84,7 @@ pub struct Client {
     timeout: Duration,
     /// Timeout of a request to one endpoint.
     attempt_timeout: Duration,
-    /// User as which the store sees this client; `None` if anonymous.
+    /// Name of the user that this client's requests act as; `None` if the client is anonymous.
     user_name: Option<Arc<str>>,
     /// Throttles log lines about denied requests.
     denials: Arc<LogThrottle<String>>,
@@ -102,37 +103,37 @@ impl Client {
         let tls = trust::TlsClient::new(&settings.tls);
         let tls = tls.map_err(access_denied::tls_setup_error)?;
         // With a single endpoint there is no failover, so connecting may use the whole timeout.
-        let alone = settings.endpoints.len() == 1;
-        let secure = settings.endpoints.iter().any(|url| url.scheme() == "https");
-        let connect = match (alone, secure) {
+        let has_one_endpoint = settings.endpoints.len() == 1;
+        let uses_tls = settings.endpoints.iter().any(|url| url.scheme() == "https");
+        let connect_timeout = match (has_one_endpoint, uses_tls) {
             (true, _) => settings.request_timeout,
             (false, true) => HANDSHAKE_TIMEOUT,
             (false, false) => CONNECT_TIMEOUT,
         };
-        let headers = headers(settings)?;
-        let connections = |keepalive, unacknowledged| {
-            http::builder(&tls, secure)
+        let headers = default_headers(settings)?;
+        let build_http = |keepalive, user_timeout| {
+            http::builder(&tls, uses_tls)
                 .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
                 .default_headers(headers.clone())
                 .tls_info(true)
                 .redirect(redirect::Policy::custom(redirect_policy))
-                .connect_timeout(connect.min(settings.request_timeout))
+                .connect_timeout(connect_timeout.min(settings.request_timeout))
                 .tcp_keepalive(keepalive)
                 .tcp_keepalive_interval(keepalive)
                 .tcp_keepalive_retries(3)
-                .tcp_user_timeout(unacknowledged)
+                .tcp_user_timeout(user_timeout)
                 .build()
                 .map_err(|error| ClientError::Setup { problem: error.to_string() })
         };
-        let http = connections(KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT)?;
-        let polls = connections(WATCH_KEEPALIVE_INTERVAL, WATCH_TCP_USER_TIMEOUT)?;
+        let http = build_http(KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT)?;
+        let watch_http = build_http(WATCH_KEEPALIVE_INTERVAL, WATCH_TCP_USER_TIMEOUT)?;
         if settings.endpoints.is_empty() {
             return Err(ClientError::Setup { problem: "no endpoint is known".into() });
         }
         let endpoints = Arc::new(Endpoints::new(settings.endpoints.clone()));
         Ok(Self {
             http,
-            watch_http: polls,
+            watch_http,
             endpoints,
             user_name: access_denied::requesting_user(settings, &tls),
             denials: Arc::default(),
@@ -144,8 +145,8 @@ impl Client {
     }
 
     /// Sets the timeout for each endpoint that a request tries.
-    pub fn with_attempt_timeout(self, attempt: Duration) -> Self {
-        Self { attempt_timeout: attempt, ..self }
+    pub fn with_attempt_timeout(self, attempt_timeout: Duration) -> Self {
+        Self { attempt_timeout, ..self }
     }
 
     /// Returns a clone that uses only `endpoint`.
@@ -154,10 +155,10 @@ impl Client {
     }
 
     /// Reads all files below `directory` with a quorum read. A missing directory gives an empty result.
-    pub async fn tree(&self, directory: &str) -> Result<DirectoryTree, ClientError> {
+    pub async fn read_tree(&self, directory: &str) -> Result<DirectoryTree, ClientError> {
         let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
         match self.get(directory, &options).await {
-            Ok(answer) => Ok(watch::tree(&answer)),
+            Ok(response) => Ok(watch::tree_from_response(&response)),
             Err(error) if error.is_not_found() => Ok(DirectoryTree::default()),
             Err(error) => Err(error),
         }
@@ -168,7 +169,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Api`] with code 100 if the key is missing.
     pub async fn get(&self, key: &str, options: &GetOptions) -> Result<KeyResponse, ClientError> {
-        self.send_key_request(EndpointRequest::key(Method::GET, key, options.query(), None), true).await
+        self.send_key_request(EndpointRequest::for_key(Method::GET, key, options.query(), None), true).await
     }
 
     /// Writes a key if the conditions in `options` hold.
@@ -178,7 +179,7 @@ impl Client {
     /// exists). [`ClientError::UnknownOutcome`] if the response is lost, except for an idempotent refresh, which is
     /// retried.
     pub async fn put(&self, key: &str, options: &PutOptions) -> Result<KeyResponse, ClientError> {
-        let request = EndpointRequest::key(Method::PUT, key, options.query(), Some(options.form()));
+        let request = EndpointRequest::for_key(Method::PUT, key, options.query(), Some(options.form_body()));
         self.send_key_request(request, options.is_idempotent()).await
     }
 
@@ -187,8 +188,9 @@ impl Client {
     /// # Errors
     /// As [`Client::put`]; code 104 if `dir` is a file.
     pub async fn post(&self, dir: &str, value: &str, ttl: Option<u64>) -> Result<KeyResponse, ClientError> {
-        let form = options::form(Some(value), ttl);
-        self.send_key_request(EndpointRequest::key(Method::POST, dir, String::new(), Some(form)), false).await
+        let form = options::encode_form(Some(value), ttl);
+        self.send_key_request(EndpointRequest::for_key(Method::POST, dir, String::new(), Some(form)), false)
+            .await
     }
 
     /// Removes a key, if the conditions hold.
@@ -196,7 +198,8 @@ impl Client {
     /// # Errors
     /// As [`Client::put`]; 108 when a directory is not empty.
     pub async fn delete(&self, key: &str, options: &DeleteOptions) -> Result<KeyResponse, ClientError> {
-        self.send_key_request(EndpointRequest::key(Method::DELETE, key, options.query(), None), false).await
+        self.send_key_request(EndpointRequest::for_key(Method::DELETE, key, options.query(), None), false)
+            .await
     }
 
     /// Watches a key, or its whole subtree with `recursive`. Reports the events after index `after`, or, if `None`,
@@ -208,27 +211,27 @@ impl Client {
     /// Sends `GET path` to one endpoint and returns the status and body, even for an error status.
     pub async fn get_raw(&self, endpoint: &Url, path: &str) -> Result<(u16, String), ClientError> {
         let request = EndpointRequest::get(path);
-        let whole = async { HttpReply::read(request.send(&self.http, endpoint).await?).await };
-        let reply = tokio::time::timeout(self.timeout, whole)
+        let read_reply = async { HttpReply::read(request.send(&self.http, endpoint).await?).await };
+        let reply = tokio::time::timeout(self.timeout, read_reply)
             .await
             .unwrap_or_else(|_| Err(request::RequestFailure::timed_out(self.timeout)))
-            .map_err(|problem| ClientError::Unavailable { attempts: vec![problem.into_attempt(endpoint)] })?;
+            .map_err(|failure| ClientError::Unavailable { attempts: vec![failure.into_attempt(endpoint)] })?;
         Ok((reply.status, String::from_utf8_lossy(&reply.body).into_owned()))
     }
 
     /// Returns an endpoint's time from its `Date` header (RFC 9110), in whole seconds; `None` without a response or the
     /// header.
-    pub async fn clock(&self, endpoint: &Url) -> Option<Timestamp> {
-        let answer = self.version_response(endpoint).await?;
-        let date = answer.headers().get(reqwest::header::DATE)?.to_str().ok()?;
+    pub async fn server_time(&self, endpoint: &Url) -> Option<Timestamp> {
+        let response = self.version_response(endpoint).await?;
+        let date = response.headers().get(reqwest::header::DATE)?.to_str().ok()?;
         jiff::fmt::rfc2822::parse(date).ok().map(|date| date.timestamp())
     }
 
     /// Returns an endpoint's server certificate; `None` without TLS or without a response.
-    pub async fn certificate(&self, endpoint: &Url) -> Option<Certificate> {
-        let answer = self.version_response(endpoint).await?;
-        let shown = answer.extensions().get::<reqwest::tls::TlsInfo>()?.peer_certificate()?;
-        Certificate::read(shown).ok()
+    pub async fn server_certificate(&self, endpoint: &Url) -> Option<Certificate> {
+        let response = self.version_response(endpoint).await?;
+        let der = response.extensions().get::<reqwest::tls::TlsInfo>()?.peer_certificate()?;
+        Certificate::from_der(der).ok()
     }
 
     /// Requests `/version`, which needs no credentials, and returns once the headers arrive.
@@ -245,16 +248,19 @@ impl Client {
     async fn send_key_request(
         &self,
         request: EndpointRequest,
-        repeatable: bool,
+        is_idempotent: bool,
     ) -> Result<KeyResponse, ClientError> {
-        let (reply, from) =
-            if repeatable { self.send_idempotent(&request).await? } else { self.send_once(&request).await? };
-        reply.key_response(&from)
+        let (reply, endpoint) = if is_idempotent {
+            self.send_idempotent(&request).await?
+        } else {
+            self.send_once(&request).await?
+        };
+        reply.key_response(&endpoint)
     }
 }
 
 /// Builds the headers for every request: basic authentication (RFC 7617) and impersonation, if configured.
-fn headers(settings: &ClientSettings) -> Result<HeaderMap, ClientError> {
+fn default_headers(settings: &ClientSettings) -> Result<HeaderMap, ClientError> {
     let value = |text: &str| {
         HeaderValue::from_str(text).map_err(|error| ClientError::Setup { problem: error.to_string() })
     };
@@ -272,6 +278,6 @@ fn headers(settings: &ClientSettings) -> Result<HeaderMap, ClientError> {
 
 /// Follows only redirects that keep method and body.
 fn redirect_policy(attempt: redirect::Attempt<'_>) -> redirect::Action {
-    let keeps = matches!(attempt.status().as_u16(), 307 | 308);
-    if keeps && attempt.previous().len() <= MAX_REDIRECTS { attempt.follow() } else { attempt.stop() }
+    let keeps_method = matches!(attempt.status().as_u16(), 307 | 308);
+    if keeps_method && attempt.previous().len() <= MAX_REDIRECTS { attempt.follow() } else { attempt.stop() }
 }

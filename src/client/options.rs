@@ -22,13 +22,13 @@ impl GetOptions {
         match self.quorum {
             // Like etcd's client, send all three parameters together.
             Some(quorum) => {
-                optional(&mut query, "quorum", Some(quorum));
-                optional(&mut query, "recursive", Some(self.recursive));
-                optional(&mut query, "sorted", Some(self.sorted));
+                append_optional(&mut query, "quorum", Some(quorum));
+                append_optional(&mut query, "recursive", Some(self.recursive));
+                append_optional(&mut query, "sorted", Some(self.sorted));
             }
             None => {
-                flag(&mut query, "recursive", self.recursive);
-                flag(&mut query, "sorted", self.sorted);
+                append_flag(&mut query, "recursive", self.recursive);
+                append_flag(&mut query, "sorted", self.sorted);
             }
         }
         query.finish()
@@ -38,7 +38,7 @@ impl GetOptions {
 /// Options for writing a key. All given conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutOptions {
-    /// `None` writes an empty value. Must be `None` with `dir` or `refresh`.
+    /// Value to write; `None` writes an empty value. Must be `None` if `dir` or `refresh` is set.
     pub value: Option<String>,
     /// Seconds until the key expires; `None` makes it permanent.
     pub ttl: Option<u64>,
@@ -58,23 +58,23 @@ pub struct PutOptions {
 impl PutOptions {
     pub(super) fn query(&self) -> String {
         let mut query = Serializer::new(String::new());
-        flag(&mut query, "dir", self.dir);
-        optional(&mut query, "prevExist", self.prev_exist);
-        optional(&mut query, "prevIndex", self.prev_index);
-        optional(&mut query, "prevValue", self.prev_value.as_ref());
-        flag(&mut query, "refresh", self.refresh);
+        append_flag(&mut query, "dir", self.dir);
+        append_optional(&mut query, "prevExist", self.prev_exist);
+        append_optional(&mut query, "prevIndex", self.prev_index);
+        append_optional(&mut query, "prevValue", self.prev_value.as_ref());
+        append_flag(&mut query, "refresh", self.refresh);
         query.finish()
     }
 
-    pub(super) fn form(&self) -> String {
-        let bare = self.dir || self.refresh;
+    pub(super) fn form_body(&self) -> String {
+        let omits_value = self.dir || self.refresh;
         let value =
-            if bare { self.value.as_deref() } else { Some(self.value.as_deref().unwrap_or_default()) };
-        form(value, self.ttl)
+            if omits_value { self.value.as_deref() } else { Some(self.value.as_deref().unwrap_or_default()) };
+        encode_form(value, self.ttl)
     }
 
-    /// Returns whether the write is safe to repeat despite concurrent writers. Only a refresh qualifies, and not with
-    /// `prev_index`, because the first refresh changes the index.
+    /// Returns whether the write is safe to repeat despite concurrent writers. That is true only for a TTL refresh
+    /// without a `prev_index` condition; the first attempt would change the index.
     pub(super) fn is_idempotent(&self) -> bool {
         self.refresh && self.prev_exist != Some(false) && self.prev_index.is_none()
     }
@@ -96,31 +96,31 @@ pub struct DeleteOptions {
 impl DeleteOptions {
     pub(super) fn query(&self) -> String {
         let mut query = Serializer::new(String::new());
-        flag(&mut query, "dir", self.dir);
-        optional(&mut query, "prevIndex", self.prev_index);
-        optional(&mut query, "prevValue", self.prev_value.as_ref());
-        flag(&mut query, "recursive", self.recursive);
+        append_flag(&mut query, "dir", self.dir);
+        append_optional(&mut query, "prevIndex", self.prev_index);
+        append_optional(&mut query, "prevValue", self.prev_value.as_ref());
+        append_flag(&mut query, "recursive", self.recursive);
         query.finish()
     }
 }
 
 /// The form body of a write.
-pub(super) fn form(value: Option<&str>, ttl: Option<u64>) -> String {
+pub(super) fn encode_form(value: Option<&str>, ttl: Option<u64>) -> String {
     let mut form = Serializer::new(String::new());
-    optional(&mut form, "ttl", ttl);
-    optional(&mut form, "value", value);
+    append_optional(&mut form, "ttl", ttl);
+    append_optional(&mut form, "value", value);
     form.finish()
 }
 
-fn flag(to: &mut Serializer<'_, String>, name: &str, on: bool) {
-    if on {
-        to.append_pair(name, "true");
+fn append_flag(serializer: &mut Serializer<'_, String>, name: &str, is_set: bool) {
+    if is_set {
+        serializer.append_pair(name, "true");
     }
 }
 
-fn optional(to: &mut Serializer<'_, String>, name: &str, value: Option<impl ToString>) {
+fn append_optional(serializer: &mut Serializer<'_, String>, name: &str, value: Option<impl ToString>) {
     if let Some(value) = value {
-        to.append_pair(name, &value.to_string());
+        serializer.append_pair(name, &value.to_string());
     }
 }
 
@@ -139,16 +139,16 @@ mod tests {
             ..PutOptions::default()
         };
         assert_eq!(options.query(), "prevExist=true&prevIndex=7&prevValue=x+y");
-        assert_eq!(options.form(), "ttl=5&value=a+b%26c%3Dd%C3%A4");
+        assert_eq!(options.form_body(), "ttl=5&value=a+b%26c%3Dd%C3%A4");
     }
 
     #[test]
     fn directories_and_refreshes_send_no_value_but_files_always_do() {
         let dir = PutOptions { dir: true, prev_exist: Some(false), ..PutOptions::default() };
-        assert_eq!((dir.query().as_str(), dir.form().as_str()), ("dir=true&prevExist=false", ""));
+        assert_eq!((dir.query().as_str(), dir.form_body().as_str()), ("dir=true&prevExist=false", ""));
         let refresh = PutOptions { refresh: true, ttl: Some(9), ..PutOptions::default() };
-        assert_eq!((refresh.query().as_str(), refresh.form().as_str()), ("refresh=true", "ttl=9"));
-        assert_eq!(PutOptions::default().form(), "value=");
+        assert_eq!((refresh.query().as_str(), refresh.form_body().as_str()), ("refresh=true", "ttl=9"));
+        assert_eq!(PutOptions::default().form_body(), "value=");
     }
 
     #[test]

@@ -21,26 +21,26 @@ pub(super) struct EndpointRequest {
     /// The query without `?`; empty for none.
     pub query: String,
     pub form: Option<String>,
-    pub json: Option<String>,
+    pub with_json: Option<String>,
     /// Binary body; never logged.
     pub raw_body: Option<Bytes>,
 }
 
 impl EndpointRequest {
-    pub fn key(method: Method, key: &str, query: String, form: Option<String>) -> Self {
-        Self { query, form, ..Self::bare(method, &format!("/v2/keys{}", key_path(key))) }
+    pub fn for_key(method: Method, key: &str, query: String, form: Option<String>) -> Self {
+        Self { query, form, ..Self::without_body(method, &format!("/v2/keys{}", key_path(key))) }
     }
 
     pub fn get(path: &str) -> Self {
-        Self::bare(Method::GET, path)
+        Self::without_body(Method::GET, path)
     }
 
-    pub fn bare(method: Method, path: &str) -> Self {
-        Self { method, path: path.into(), query: String::new(), form: None, json: None, raw_body: None }
+    pub fn without_body(method: Method, path: &str) -> Self {
+        Self { method, path: path.into(), query: String::new(), form: None, with_json: None, raw_body: None }
     }
 
-    pub fn json(method: Method, path: &str, json: String) -> Self {
-        Self { json: Some(json), ..Self::bare(method, path) }
+    pub fn with_json(method: Method, path: &str, json: String) -> Self {
+        Self { with_json: Some(json), ..Self::without_body(method, path) }
     }
 
     /// Sends the request and waits for the response headers.
@@ -48,23 +48,23 @@ impl EndpointRequest {
         let mut url = endpoint.clone();
         url.set_path(&format!("{}{}", endpoint.path().trim_end_matches('/'), self.path));
         url.set_query(Some(self.query.as_str()).filter(|query| !query.is_empty()));
-        self.trace(&url);
+        self.log_as_curl(&url);
         let mut builder = http.request(self.method.clone(), url);
         if let Some(form) = &self.form {
             builder = builder.header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form.clone());
         }
-        if let Some(json) = &self.json {
+        if let Some(json) = &self.with_json {
             builder = builder.header(CONTENT_TYPE, "application/json").body(json.clone());
         }
-        if let Some(octets) = &self.raw_body {
-            builder = builder.header(CONTENT_TYPE, "application/octet-stream").body(octets.clone());
+        if let Some(bytes) = &self.raw_body {
+            builder = builder.header(CONTENT_TYPE, "application/octet-stream").body(bytes.clone());
         }
         builder.send().await.map_err(RequestFailure::from_http)
     }
 
     /// Logs the request as a curl command.
-    fn trace(&self, url: &Url) {
-        let body = self.form.as_ref().or(self.json.as_ref()).filter(|body| !body.is_empty());
+    fn log_as_curl(&self, url: &Url) {
+        let body = self.form.as_ref().or(self.with_json.as_ref()).filter(|body| !body.is_empty());
         // The body of a user request may contain a password.
         let data = match body {
             Some(_) if self.path.starts_with("/v2/auth/users") => " -d …".into(),
@@ -74,20 +74,20 @@ impl EndpointRequest {
         tracing::debug!(target: super::CURL_LOG_TARGET, "cURL Command: curl -X {} {url}{data}", self.method);
     }
 
-    /// Sends the request and reads the whole response within `limit`. A 5xx status counts as a failure.
-    pub async fn exchange(
+    /// Sends the request and reads the whole response within `timeout`. A 5xx status counts as a failure.
+    pub async fn send_and_read(
         &self,
         http: &reqwest::Client,
         endpoint: &Url,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<HttpReply, RequestFailure> {
-        let whole = async {
+        let read_reply = async {
             let reply = HttpReply::read(self.send(http, endpoint).await?).await?;
             if reply.status >= 500 { Err(reply.to_failure()) } else { Ok(reply) }
         };
-        match tokio::time::timeout(limit, whole).await {
+        match tokio::time::timeout(timeout, read_reply).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(RequestFailure::timed_out(limit)),
+            Err(_) => Err(RequestFailure::timed_out(timeout)),
         }
     }
 }
@@ -103,12 +103,13 @@ pub(super) struct RequestFailure {
 }
 
 impl RequestFailure {
-    pub fn timed_out(limit: Duration) -> Self {
+    pub fn timed_out(timeout: Duration) -> Self {
         // Round the remaining timeout up to 10 ms for display.
-        let limit =
-            Duration::from_millis(u64::try_from(limit.as_millis().next_multiple_of(10)).unwrap_or(u64::MAX));
+        let timeout = Duration::from_millis(
+            u64::try_from(timeout.as_millis().next_multiple_of(10)).unwrap_or(u64::MAX),
+        );
         Self {
-            text: format!("no answer within {}", humantime::format_duration(limit)),
+            text: format!("no answer within {}", humantime::format_duration(timeout)),
             sent: true,
             disconnected: false,
         }
@@ -125,7 +126,7 @@ impl RequestFailure {
             !error.is_connect() && !error.is_builder() && !trust::is_client_certificate_rejected(&error);
         let disconnected = !error.is_builder() && !error.is_timeout();
         let error = error.without_url();
-        if let Some(text) = trust::explain(&error) {
+        if let Some(text) = trust::describe_tls_error(&error) {
             // A TLS error shows that the server is running.
             return Self { text, sent, disconnected: false };
         }
@@ -133,8 +134,8 @@ impl RequestFailure {
         let mut cause: Option<&dyn std::error::Error> = Some(&error);
         while let Some(next) = cause {
             text = next.to_string();
-            let broken = next.downcast_ref::<io::Error>().map(io::Error::kind);
-            if broken == Some(io::ErrorKind::UnexpectedEof) {
+            let io_error_kind = next.downcast_ref::<io::Error>().map(io::Error::kind);
+            if io_error_kind == Some(io::ErrorKind::UnexpectedEof) {
                 text = "the connection broke off".into();
                 break;
             }
@@ -177,7 +178,7 @@ impl HttpReply {
         if !(200..300).contains(&self.status) {
             return Err(self.to_error(endpoint));
         }
-        serde_json::from_slice(&self.body).map_err(|error| self.malformed(endpoint, &error.to_string()))
+        serde_json::from_slice(&self.body).map_err(|error| self.malformed_error(endpoint, &error.to_string()))
     }
 
     /// Like `parse`, for a body of concatenated JSON documents.
@@ -186,7 +187,9 @@ impl HttpReply {
             return Err(self.to_error(endpoint));
         }
         let documents = serde_json::Deserializer::from_slice(&self.body).into_iter();
-        documents.collect::<Result<_, _>>().map_err(|error| self.malformed(endpoint, &error.to_string()))
+        documents
+            .collect::<Result<_, _>>()
+            .map_err(|error| self.malformed_error(endpoint, &error.to_string()))
     }
 
     pub fn key_response(&self, endpoint: &Url) -> Result<KeyResponse, ClientError> {
@@ -210,14 +213,14 @@ impl HttpReply {
             Ok(refusal) => ClientError::Api(refusal),
             Err(_) => match serde_json::from_slice::<PlainErrorBody>(&self.body) {
                 Ok(PlainErrorBody { message }) => ClientError::Http { status: self.status, message },
-                Err(_) => self.malformed(endpoint, &format!("status {}", self.status)),
+                Err(_) => self.malformed_error(endpoint, &format!("status {}", self.status)),
             },
         }
     }
 
-    /// Builds a `Malformed` error from the description `what` and an excerpt of the body.
-    pub fn malformed(&self, endpoint: &Url, what: &str) -> ClientError {
-        let problem = format!("{what}: {}", self.excerpt());
+    /// Builds a `Malformed` error from the description `description` and an excerpt of the body.
+    pub fn malformed_error(&self, endpoint: &Url, description: &str) -> ClientError {
+        let problem = format!("{description}: {}", self.body_excerpt());
         ClientError::Malformed {
             attempt: FailedAttempt {
                 endpoint: endpoint.clone(),
@@ -227,14 +230,14 @@ impl HttpReply {
         }
     }
 
-    /// Converts a 5xx response, which usually reports a missing quorum or leader.
+    /// Converts a 5xx response to a request failure. Such a response usually reports a missing quorum or leader.
     pub fn to_failure(&self) -> RequestFailure {
         match serde_json::from_slice::<EtcdError>(&self.body) {
             Ok(api) => {
                 RequestFailure { text: api.to_string(), sent: !api.is_not_applied(), disconnected: false }
             }
             Err(_) => RequestFailure {
-                text: format!("status {}: {}", self.status, self.excerpt()),
+                text: format!("status {}: {}", self.status, self.body_excerpt()),
                 sent: true,
                 disconnected: false,
             },
@@ -242,7 +245,7 @@ impl HttpReply {
     }
 
     /// Returns the start of the body as one line.
-    fn excerpt(&self) -> String {
+    fn body_excerpt(&self) -> String {
         const LIMIT_CHARS: usize = 200;
         let text = String::from_utf8_lossy(&self.body);
         text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(LIMIT_CHARS).collect()
@@ -270,7 +273,7 @@ fn key_path(key: &str) -> String {
     let mut path = String::new();
     for component in components {
         path.push('/');
-        escape(component, &mut path);
+        percent_encode_into(component, &mut path);
     }
     if key.ends_with('/') {
         path.push('/');
@@ -281,34 +284,36 @@ fn key_path(key: &str) -> String {
 /// Percent-encodes `name` as one path segment.
 pub(super) fn path_segment(name: &str) -> String {
     let mut path = String::new();
-    escape(name, &mut path);
+    percent_encode_into(name, &mut path);
     path
 }
 
 pub(super) fn percent_decode(path: &str) -> String {
     let (mut bytes, mut rest) = (Vec::new(), path.as_bytes());
-    while let Some((first, behind)) = rest.split_first() {
-        let digits = behind.get(..2).filter(|_| *first == b'%').and_then(|two| std::str::from_utf8(two).ok());
-        match digits.and_then(|two| u8::from_str_radix(two, 16).ok()) {
+    while let Some((first, tail)) = rest.split_first() {
+        let digits = tail.get(..2).filter(|_| *first == b'%').and_then(|hex| std::str::from_utf8(hex).ok());
+        match digits.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
             Some(byte) => {
                 bytes.push(byte);
-                rest = &behind[2..];
+                rest = &tail[2..];
             }
             None => {
                 bytes.push(*first);
-                rest = behind;
+                rest = tail;
             }
         }
     }
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// RFC 3986: all but unreserved characters become `%XX`.
-fn escape(text: &str, to: &mut String) {
+/// Appends `text` to `output`, percent-encoding every byte that is not an unreserved character (RFC 3986).
+fn percent_encode_into(text: &str, output: &mut String) {
     for byte in text.bytes() {
         match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => to.push(char::from(byte)),
-            _ => to.push_str(&format!("%{byte:02X}")),
+            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
+                output.push(char::from(byte))
+            }
+            _ => output.push_str(&format!("%{byte:02X}")),
         }
     }
 }

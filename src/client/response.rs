@@ -26,10 +26,10 @@ pub struct KeyNode {
     /// Absolute path; empty for the root.
     pub key: String,
     pub dir: bool,
-    /// `None` for directories and in responses that omit the value.
+    /// Value of the key. `None` for directories and in responses that omit the value.
     pub value: Option<String>,
     /// Children, when a directory was listed.
-    #[serde(deserialize_with = "or_empty")]
+    #[serde(deserialize_with = "null_as_empty")]
     pub nodes: Vec<KeyNode>,
     pub created_index: u64,
     pub modified_index: u64,
@@ -61,11 +61,11 @@ pub struct WatchEvent {
 pub struct MemberInfo {
     /// Member id in hexadecimal.
     pub id: String,
-    /// Empty if the member has never started.
+    /// Name of the member; empty if the member has never started.
     pub name: String,
-    #[serde(rename = "peerURLs", deserialize_with = "or_empty")]
+    #[serde(rename = "peerURLs", deserialize_with = "null_as_empty")]
     pub peer_urls: Vec<String>,
-    #[serde(rename = "clientURLs", deserialize_with = "or_empty")]
+    #[serde(rename = "clientURLs", deserialize_with = "null_as_empty")]
     pub client_urls: Vec<String>,
     /// Whether the member is a read replica, which receives the log but never votes. Muster extension.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -96,10 +96,11 @@ pub struct MemberStatus {
     /// Highest version that the member supported at its last start; `None` if it has never started.
     #[serde(default)]
     pub version: Option<String>,
-    /// Result of the answering node's latest ping of this member; `None` for that node itself.
+    /// Result of the latest ping from the node that served this request to the member. `None` if the member is that
+    /// node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reachability: Option<Reachability>,
-    /// Usual round trip from the answering node, in milliseconds.
+    /// Typical round-trip time from the node that served this request to the member, in milliseconds.
     #[serde(default, rename = "roundTripMs", skip_serializing_if = "Option::is_none")]
     pub round_trip_ms: Option<u64>,
 }
@@ -118,7 +119,7 @@ pub enum Reachability {
 /// Response to `GET /muster/v1/members`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatuses {
-    /// Sorted by id.
+    /// All members, sorted by id.
     pub members: Vec<MemberStatus>,
     /// Cluster version, which all members support.
     #[serde(default)]
@@ -131,12 +132,14 @@ pub struct MemberStatuses {
 /// Response to `GET /v2/members`.
 #[derive(Deserialize)]
 pub(super) struct MembersResponse {
-    #[serde(deserialize_with = "or_empty")]
+    #[serde(deserialize_with = "null_as_empty")]
     pub members: Vec<MemberInfo>,
 }
 
 /// Reads `null` as an empty list, because Go servers encode nil slices that way.
-fn or_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
+fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 

@@ -25,7 +25,7 @@ pub(super) enum ScriptedReply {
 /// Listens on a free port and stops responding when the script is exhausted.
 pub(super) struct ScriptedServer {
     pub url: Url,
-    seen: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
     task: JoinHandle<()>,
 }
 
@@ -34,19 +34,19 @@ impl ScriptedServer {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
         let url = format!("http://{}", listener.local_addr().expect("its address"));
         let script = Arc::new(Mutex::new(script.into_iter().collect::<VecDeque<_>>()));
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let (acts, log) = (script, seen.clone());
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let (replies, log) = (script, requests.clone());
         let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(stream, acts.clone(), log.clone()));
+                tokio::spawn(serve(stream, replies.clone(), log.clone()));
             }
         });
-        Self { url: Url::parse(&url).expect("a URL"), seen, task }
+        Self { url: Url::parse(&url).expect("a URL"), requests, task }
     }
 
     /// Returns the method, target and body of each request so far.
-    pub fn seen(&self) -> Vec<String> {
-        self.seen.lock().expect("no test panicked").clone()
+    pub fn requests(&self) -> Vec<String> {
+        self.requests.lock().expect("no test panicked").clone()
     }
 }
 
@@ -59,16 +59,16 @@ impl Drop for ScriptedServer {
 async fn serve(
     stream: TcpStream,
     script: Arc<Mutex<VecDeque<ScriptedReply>>>,
-    seen: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 ) {
     let mut stream = BufReader::new(stream);
     while let Some(request) = read_request(&mut stream).await {
-        let act = {
-            seen.lock().expect("no test panicked").push(request);
+        let reply = {
+            requests.lock().expect("no test panicked").push(request);
             script.lock().expect("no test panicked").pop_front().unwrap_or(ScriptedReply::Silence)
         };
         let head = |status: u16, index: u64| format!("HTTP/1.1 {status} x\r\nX-Etcd-Index: {index}\r\n");
-        let text = match &act {
+        let text = match &reply {
             ScriptedReply::Answer(status, index, body) => {
                 format!("{}Content-Length: {}\r\n\r\n{body}", head(*status, *index), body.len())
             }
@@ -82,7 +82,7 @@ async fn serve(
         {
             return;
         }
-        match act {
+        match reply {
             ScriptedReply::Answer(..) => {}
             ScriptedReply::HangUp | ScriptedReply::AcceptThenHangUp(_) => return,
             // Wait until the client closes the connection.

@@ -58,11 +58,11 @@ async fn reads_pass_over_dead_endpoints_and_those_without_a_quorum_and_remember_
         (ScriptedServer::start([no_quorum()]).await, ScriptedServer::start([got("1"), got("2")]).await);
     let client = client(&[&dead().await, &isolated.url, &living.url], LIMIT);
     for expected in ["1", "2"] {
-        let answer = client.get("/k", &GetOptions::linearizable()).await.expect("the living one answers");
-        assert_eq!(answer.node.value.as_deref(), Some(expected));
+        let response = client.get("/k", &GetOptions::linearizable()).await.expect("the living one answers");
+        assert_eq!(response.node.value.as_deref(), Some(expected));
     }
-    assert_eq!(isolated.seen(), ["GET /v2/keys/k?quorum=true&recursive=false&sorted=false"]);
-    assert_eq!(living.seen().len(), 2);
+    assert_eq!(isolated.requests(), ["GET /v2/keys/k?quorum=true&recursive=false&sorted=false"]);
+    assert_eq!(living.requests().len(), 2);
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn a_silent_endpoint_costs_a_read_a_second_and_later_ones_nothing() {
     let first = started.elapsed();
     assert!(first >= Duration::from_millis(900) && first < Duration::from_secs(3), "{first:?}");
     client.get("/k", &GetOptions::default()).await.expect("the living one answers");
-    assert_eq!((silent.seen().len(), living.seen().len()), (1, 2));
+    assert_eq!((silent.requests().len(), living.requests().len()), (1, 2));
 }
 
 #[tokio::test]
@@ -118,7 +118,7 @@ async fn writes_go_on_when_nothing_was_sent_or_the_server_had_no_leader() {
         (ScriptedServer::start([election]).await, ScriptedServer::start([got("v")]).await);
     let client = client(&[&dead().await, &leaderless.url, &living.url], LIMIT);
     client.put("/k", &put()).await.expect("the living one takes it");
-    assert_eq!(living.seen(), ["PUT /v2/keys/k value=v"]);
+    assert_eq!(living.requests(), ["PUT /v2/keys/k value=v"]);
 }
 
 #[tokio::test]
@@ -129,7 +129,7 @@ async fn writes_without_an_answer_are_not_repeated_and_their_outcome_is_called_u
         let client = client(&[&bad.url, &living.url], Duration::from_millis(500));
         let error = client.put("/k", &put()).await.expect_err("nobody knows");
         assert!(matches!(error, ClientError::UnknownOutcome { .. }), "{act:?}: {error}");
-        assert!(living.seen().is_empty(), "{act:?} was repeated");
+        assert!(living.requests().is_empty(), "{act:?} was repeated");
         client.put("/k", &put()).await.expect("the next write goes to the other endpoint at once");
     }
 }
@@ -142,7 +142,7 @@ async fn refreshes_are_repeated_because_twice_is_as_good_as_once() {
     let refresh =
         PutOptions { refresh: true, ttl: Some(10), prev_exist: Some(true), ..PutOptions::default() };
     client.put("/k", &refresh).await.expect("the living one takes it");
-    assert_eq!(living.seen(), ["PUT /v2/keys/k?prevExist=true&refresh=true ttl=10"]);
+    assert_eq!(living.requests(), ["PUT /v2/keys/k?prevExist=true&refresh=true ttl=10"]);
 }
 
 #[tokio::test]
@@ -151,7 +151,7 @@ async fn a_refusal_is_final() {
         (ScriptedServer::start([refused(412, 101)]).await, ScriptedServer::start([got("v")]).await);
     let client = client(&[&first.url, &second.url], LIMIT);
     assert!(client.put("/k", &put()).await.expect_err("it said no").is_compare_failed());
-    assert!(second.seen().is_empty());
+    assert!(second.requests().is_empty());
 }
 
 #[tokio::test]
@@ -165,12 +165,12 @@ async fn redirects_to_the_leader_are_followed_with_the_body() {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let (mut stream, _) = listener.accept().await.expect("a connection");
         let _ = stream.read(&mut [0; 4096]).await;
-        let answer = format!("HTTP/1.1 307 x\r\nLocation: {target}\r\nContent-Length: 0\r\n\r\n");
-        stream.write_all(answer.as_bytes()).await.expect("sent");
+        let response = format!("HTTP/1.1 307 x\r\nLocation: {target}\r\nContent-Length: 0\r\n\r\n");
+        stream.write_all(response.as_bytes()).await.expect("sent");
     });
     client(&[&follower], LIMIT).put("/k", &put()).await.expect("the leader takes it");
     redirect.await.expect("the follower was asked");
-    assert_eq!(leader.seen(), ["PUT /v2/keys/k value=v"]);
+    assert_eq!(leader.requests(), ["PUT /v2/keys/k value=v"]);
 }
 
 #[tokio::test]
@@ -185,7 +185,10 @@ async fn a_watch_from_now_learns_the_index_first_so_that_a_broken_poll_skips_not
     let mut watch = client(&[&server.url], LIMIT).watch("/k", true, None);
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 12);
     let poll = "GET /v2/keys/k?burst=true&recursive=true&wait=true&waitIndex=10";
-    assert_eq!(server.seen(), ["GET /v2/keys/k?quorum=true&recursive=false&sorted=false", poll, poll, poll]);
+    assert_eq!(
+        server.requests(),
+        ["GET /v2/keys/k?quorum=true&recursive=false&sorted=false", poll, poll, poll]
+    );
     assert_eq!(watch.index(), Some(12));
 }
 
@@ -198,7 +201,7 @@ async fn a_watch_goes_on_at_another_endpoint_behind_its_last_event() {
     let mut watch = client(&[&first.url, &second.url], LIMIT).watch("/k", false, Some(4));
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 5);
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 8);
-    assert_eq!(second.seen(), ["GET /v2/keys/k?burst=true&recursive=false&wait=true&waitIndex=6"]);
+    assert_eq!(second.requests(), ["GET /v2/keys/k?burst=true&recursive=false&wait=true&waitIndex=6"]);
 }
 
 #[tokio::test]
@@ -227,7 +230,7 @@ async fn a_silent_poll_is_renewed_further_on_and_the_old_one_is_kept_when_histor
     let event = client.watch("/k", false, Some(4)).next().await.expect("an event");
     assert_eq!(event.node.modified_index, 100);
     let asked: Vec<String> = server
-        .seen()
+        .requests()
         .iter()
         .filter_map(|seen| seen.rsplit_once("waitIndex="))
         .map(|(_, n)| n.into())
@@ -245,7 +248,7 @@ async fn a_watch_that_is_refused_says_so_and_one_whose_history_is_gone_too() {
     .await;
     let client = client(&[&server.url], LIMIT);
     let mut watch = client.watch("/k", false, Some(4));
-    assert!(matches!(watch.next().await, Err(error) if error.is_denied() && error.api().is_some()));
+    assert!(matches!(watch.next().await, Err(error) if error.is_denied() && error.etcd_error().is_some()));
     assert!(matches!(watch.next().await, Err(ClientError::HistoryCleared { .. })));
     assert_eq!(watch.index(), Some(4));
 }
@@ -257,7 +260,7 @@ async fn a_copy_whose_watch_is_refused_each_time_is_read_anew_less_and_less_ofte
     let server = ScriptedServer::start(script).await;
     let started = Instant::now();
     let _mirror = crate::client::Mirror::open(&client(&[&server.url], LIMIT), "/d");
-    let watches = || server.seen().iter().filter(|seen| seen.contains("wait=true")).count();
+    let watches = || server.requests().iter().filter(|seen| seen.contains("wait=true")).count();
     while watches() < 5 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

@@ -63,11 +63,12 @@ pub struct AgentSettings {
     pub engine: bool,
     /// TTL of the engine's lease. Whole seconds.
     pub lease_ttl: Duration,
-    /// Delay between automatic rebalancing moves; `None` if rebalancing happens only on request.
+    /// Delay between two automatic unit moves that even out the load. `None` means that units are rebalanced only on
+    /// request.
     pub rebalance: Option<Duration>,
     /// Labels by which units and users select machines.
     pub metadata: BTreeMap<String, String>,
-    /// Host units for which the agent sends heartbeats.
+    /// Local systemd units for which the agent sends heartbeats.
     pub heartbeat_units: Vec<UnitName>,
     /// Network listener, in addition to the local Unix socket.
     pub listen: Option<ListenAddress>,
@@ -81,7 +82,8 @@ pub struct AgentSettings {
     pub machine_id: Option<MachineId>,
     /// Directory for unit files and agent state that last until the next boot.
     pub run_directory: PathBuf,
-    /// Directory that records which units ran here, for booting while the store is unavailable.
+    /// Directory in which the agent records the units that run on this machine. The record is used if the machine boots
+    /// while the store is unavailable.
     pub state_directory: PathBuf,
     /// Directory from which systemd reads runtime drop-ins.
     pub systemd_directory: PathBuf,
@@ -94,7 +96,7 @@ impl TryFrom<AgentFragment> for AgentSettings {
         let machine_id = fragment.machine_id.map(|text| text.parse()).transpose();
         let metadata = fragment.metadata.unwrap_or_default();
         if let Some(key) = metadata.keys().find(|key| key.is_empty() || key.contains('=')) {
-            return Err(ConfigError::key(
+            return Err(ConfigError::for_key(
                 "agent",
                 "metadata",
                 format!("\"{key}\" is no key: it must have no ="),
@@ -102,24 +104,32 @@ impl TryFrom<AgentFragment> for AgentSettings {
         }
         let moves = fragment.rebalance_moves.unwrap_or(6);
         if !(1..=600).contains(&moves) {
-            return Err(ConfigError::key("agent", "rebalance_moves", "expected a number from 1 to 600"));
+            return Err(ConfigError::for_key("agent", "rebalance_moves", "expected a number from 1 to 600"));
         }
         let gentle = fragment.rebalance.unwrap_or_default() == RebalancePolicy::Gentle;
         Ok(Self {
             rebalance: gentle.then(|| Duration::from_secs(60) / moves),
-            presence_ttl: ttl("presence_ttl", fragment.presence_ttl, 10)?,
+            presence_ttl: validate_ttl("presence_ttl", fragment.presence_ttl, 10)?,
             engine: fragment.engine.unwrap_or(true),
-            lease_ttl: ttl("lease_ttl", fragment.lease_ttl, 5)?,
+            lease_ttl: validate_ttl("lease_ttl", fragment.lease_ttl, 5)?,
             metadata,
-            heartbeat_units: units(fragment.beats.unwrap_or_default())?,
-            listen: secure_listener(fragment.listen.as_deref(), fragment.tls)?,
+            heartbeat_units: parse_unit_names(fragment.beats.unwrap_or_default())?,
+            listen: parse_secure_listener(fragment.listen.as_deref(), fragment.tls)?,
             machine_watchdog: fragment.machine_watchdog.unwrap_or_default(),
-            watchdog_device: directory("watchdog_device", fragment.watchdog_device, "/dev/watchdog")?,
+            watchdog_device: validate_absolute_path(
+                "watchdog_device",
+                fragment.watchdog_device,
+                "/dev/watchdog",
+            )?,
             hostname: fragment.hostname,
-            machine_id: machine_id.map_err(|error| ConfigError::key("agent", "machine_id", error))?,
-            run_directory: directory("run_directory", fragment.run_directory, "/run/muster")?,
-            state_directory: directory("state_directory", fragment.state_directory, "/var/lib/muster-agent")?,
-            systemd_directory: directory(
+            machine_id: machine_id.map_err(|error| ConfigError::for_key("agent", "machine_id", error))?,
+            run_directory: validate_absolute_path("run_directory", fragment.run_directory, "/run/muster")?,
+            state_directory: validate_absolute_path(
+                "state_directory",
+                fragment.state_directory,
+                "/var/lib/muster-agent",
+            )?,
+            systemd_directory: validate_absolute_path(
                 "systemd_directory",
                 fragment.systemd_directory,
                 "/run/systemd/system",
@@ -130,45 +140,49 @@ impl TryFrom<AgentFragment> for AgentSettings {
 
 /// Parses `agent.listen`. The API can change units, so any listener other than plain HTTP on loopback must require
 /// client certificates.
-fn secure_listener(
+fn parse_secure_listener(
     text: Option<&str>,
     tls: Option<ListenerTlsFragment>,
 ) -> Result<Option<ListenAddress>, ConfigError> {
-    let place = parse_listen(text, tls, ListenerKind::Agent, 2390)?;
-    let is_open = |(url, tls): &ListenAddress| match tls.as_ref().filter(|_| url.scheme() == "https") {
+    let address = parse_listen(text, tls, ListenerKind::Agent, 2390)?;
+    let is_unprotected = |(url, tls): &ListenAddress| match tls.as_ref().filter(|_| url.scheme() == "https") {
         Some(tls) => tls.auth != ClientCertAuth::Required,
         None => is_plaintext_remote(url),
     };
-    match place.filter(|place| !is_open(place)) {
-        None if text.is_some_and(|text| !text.is_empty()) => Err(ConfigError::key(
+    match address.filter(|address| !is_unprotected(address)) {
+        None if text.is_some_and(|text| !text.is_empty()) => Err(ConfigError::for_key(
             "agent",
             "listen",
             "beyond this machine it has to be https://, with agent.tls.trusted_ca_file and client_cert_auth = true",
         )),
-        place => Ok(place),
+        address => Ok(address),
     }
 }
 
 /// Validates a TTL. The store supports only whole seconds.
-fn ttl(key: &str, given: Option<HumanDuration>, default: u64) -> Result<Duration, ConfigError> {
+fn validate_ttl(key: &str, given: Option<HumanDuration>, default: u64) -> Result<Duration, ConfigError> {
     let ttl = given.map_or(Duration::from_secs(default), |span| span.0);
     if ttl.subsec_nanos() != 0 || ttl < Duration::from_secs(2) {
-        return Err(ConfigError::key("agent", key, "expected whole seconds, at least 2s"));
+        return Err(ConfigError::for_key("agent", key, "expected whole seconds, at least 2s"));
     }
     Ok(ttl)
 }
 
 /// Parses unit names, appending `.service` to names without a suffix.
-fn units(names: Vec<String>) -> Result<Vec<UnitName>, ConfigError> {
-    let whole = |name: String| if name.contains('.') { name } else { format!("{name}.service") };
-    let parsed = names.into_iter().map(|name| whole(name).parse());
-    parsed.collect::<Result<_, _>>().map_err(|error| ConfigError::key("agent", "beats", error))
+fn parse_unit_names(names: Vec<String>) -> Result<Vec<UnitName>, ConfigError> {
+    let with_suffix = |name: String| if name.contains('.') { name } else { format!("{name}.service") };
+    let parsed = names.into_iter().map(|name| with_suffix(name).parse());
+    parsed.collect::<Result<_, _>>().map_err(|error| ConfigError::for_key("agent", "beats", error))
 }
 
-fn directory(key: &str, given: Option<PathBuf>, default: &str) -> Result<PathBuf, ConfigError> {
+fn validate_absolute_path(key: &str, given: Option<PathBuf>, default: &str) -> Result<PathBuf, ConfigError> {
     let path = given.unwrap_or_else(|| default.into());
     if path.is_relative() {
-        return Err(ConfigError::key("agent", key, format!("{} is not an absolute path", path.display())));
+        return Err(ConfigError::for_key(
+            "agent",
+            key,
+            format!("{} is not an absolute path", path.display()),
+        ));
     }
     Ok(path)
 }

@@ -10,7 +10,7 @@ use super::lists::string_list;
 use super::store::urls::{host_and_port, parse_url, redact_userinfo};
 use super::{ClientTls, ClientTlsFragment, ConfigError, ConfigSection, HumanDuration};
 
-/// Has no scheme, so it uses TLS if certificates are configured.
+/// Endpoint used if none is configured. It has no scheme, so the client uses TLS if certificates are configured.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 const DEFAULT_PORT: u16 = 2379;
@@ -48,19 +48,19 @@ pub struct ClientSettings {
     pub credentials: Option<Credentials>,
     /// User to impersonate. The client itself must have the root role.
     pub on_behalf_of: Option<String>,
-    /// Applies to `https` endpoints.
+    /// TLS settings for `https` endpoints.
     pub tls: ClientTls,
 }
 
 /// Credentials for HTTP basic authentication.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// Contains no colon.
+    /// User name. It must not contain a colon, which separates it from the password in HTTP.
     pub username: String,
     pub password: String,
 }
 
-/// Omits the password.
+/// Formats the credentials without the password.
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Credentials").field("username", &self.username).finish_non_exhaustive()
@@ -77,18 +77,19 @@ impl TryFrom<ClientFragment> for ClientSettings {
             _ => "http",
         };
         let texts = fragment.endpoints.unwrap_or_else(|| vec![DEFAULT_ENDPOINT.into()]);
-        let endpoints = texts.iter().map(|text| endpoint(text, scheme)).collect::<Result<Vec<_>, _>>()?;
+        let endpoints =
+            texts.iter().map(|text| parse_endpoint(text, scheme)).collect::<Result<Vec<_>, _>>()?;
         if endpoints.is_empty() {
-            return Err(ConfigError::key("client", "endpoints", "at least one URL is needed"));
+            return Err(ConfigError::for_key("client", "endpoints", "at least one URL is needed"));
         }
         let request_timeout = fragment.request_timeout.map_or(Duration::from_secs(5), |s| s.0);
         if request_timeout.is_zero() {
-            return Err(ConfigError::key("client", "request_timeout", "must be longer than nothing"));
+            return Err(ConfigError::for_key("client", "request_timeout", "must be longer than nothing"));
         }
         let credentials = match (fragment.username, fragment.password) {
             (None, _) => None,
             (Some(username), _) if username.is_empty() || username.contains(':') => {
-                return Err(ConfigError::key(
+                return Err(ConfigError::for_key(
                     "client",
                     "username",
                     "must be a name without a colon, at which HTTP would end it: users such as machine:ID come by a certificate",
@@ -109,35 +110,35 @@ impl TryFrom<ClientFragment> for ClientSettings {
 
 fn read_password_file(file: &Path) -> Result<String, ConfigError> {
     let text = std::fs::read_to_string(file).map_err(|error| {
-        ConfigError::key("client", "password_file", format!("{} cannot be read: {error}", file.display()))
+        ConfigError::for_key("client", "password_file", format!("{} cannot be read: {error}", file.display()))
     })?;
     Ok(text.lines().next().unwrap_or_default().into())
 }
 
-/// Parses one endpoint; without a scheme it gets `scheme`, and [`DEFAULT_PORT`] if it has no port either.
-fn endpoint(text: &str, scheme: &str) -> Result<Url, ConfigError> {
-    let bad = |why: &dyn std::fmt::Display| {
-        ConfigError::key(
+/// Parses one endpoint. If `text` has no scheme, `scheme` is added and the port defaults to [`DEFAULT_PORT`].
+fn parse_endpoint(text: &str, scheme: &str) -> Result<Url, ConfigError> {
+    let invalid = |reason: &dyn std::fmt::Display| {
+        ConfigError::for_key(
             "client",
             "endpoints",
             format!(
-                "\"{}\" is not an endpoint such as http://{DEFAULT_ENDPOINT}: {why}",
+                "\"{}\" is not an endpoint such as http://{DEFAULT_ENDPOINT}: {reason}",
                 redact_userinfo(text)
             ),
         )
     };
     let full = if text.contains("://") { text.to_string() } else { format!("{scheme}://{text}") };
-    let mut url = parse_url(&full).map_err(|e| bad(&e))?;
+    let mut url = parse_url(&full).map_err(|e| invalid(&e))?;
     if !matches!(url.scheme(), "http" | "https") {
-        return Err(bad(&"the scheme must be http or https"));
+        return Err(invalid(&"the scheme must be http or https"));
     }
     if url.host().is_none() {
-        return Err(bad(&"it names no host"));
+        return Err(invalid(&"it names no host"));
     }
     let has_port =
         host_and_port(text.trim()).rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     if !has_port && !text.contains("://") {
-        url.set_port(Some(DEFAULT_PORT)).map_err(|()| bad(&"it cannot have a port"))?;
+        url.set_port(Some(DEFAULT_PORT)).map_err(|()| invalid(&"it cannot have a port"))?;
     }
     Ok(url)
 }
@@ -157,7 +158,7 @@ mod tests {
             ("store:443", "https://store/"),
             ("https://store", "https://store/"),
         ] {
-            assert_eq!(endpoint(text, "https").unwrap().as_str(), url);
+            assert_eq!(parse_endpoint(text, "https").unwrap().as_str(), url);
         }
     }
 
@@ -171,7 +172,7 @@ mod tests {
             ("[fe80::1%host0]:2379", "not link-local"),
             ("store:x", "invalid port number"),
         ] {
-            let error = endpoint(text, "https").unwrap_err().to_string();
+            let error = parse_endpoint(text, "https").unwrap_err().to_string();
             assert!(error.ends_with(advice) && !error.contains("secret"), "{error}");
         }
     }
@@ -196,8 +197,8 @@ mod tests {
 
     #[test]
     fn a_password_is_the_first_line_of_a_file_unless_it_is_given() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("password");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("password");
         let settings = |password: Option<&str>| {
             let (username, password) = (Some("ann".into()), password.map(Into::into));
             let password_file = Some(file.clone());

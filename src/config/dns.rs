@@ -42,12 +42,12 @@ impl TryFrom<DnsFragment> for DnsSettings {
     type Error = ConfigError;
 
     fn try_from(fragment: DnsFragment) -> Result<Self, ConfigError> {
-        let bad = |key: &str, message: String| ConfigError::key("dns", key, message);
+        let invalid = |key: &str, message: String| ConfigError::for_key("dns", key, message);
         let listen = fragment.listen.unwrap_or_else(|| vec!["127.0.0.1:8600".into()]);
         let address = |key: &str, text: String| {
             let expected = format!("expected ADDRESS:PORT, such as 127.0.0.1:8600, not \"{text}\"");
             text.parse()
-                .map_err(|_| bad(key, super::store::urls::missing_brackets(&text).unwrap_or(expected)))
+                .map_err(|_| invalid(key, super::store::urls::ipv6_syntax_hint(&text).unwrap_or(expected)))
         };
         let domain = fragment.domain.unwrap_or_else(|| "muster".into());
         let is_label = |label: &str| {
@@ -56,13 +56,13 @@ impl TryFrom<DnsFragment> for DnsSettings {
         };
         let domain = domain.trim_end_matches('.').to_string();
         if !domain.split('.').all(is_label) {
-            return Err(bad("domain", format!("\"{domain}\" is no domain")));
+            return Err(invalid("domain", format!("\"{domain}\" is no domain")));
         }
         let ttl = fragment.ttl.map_or(0, |span| span.0.as_secs());
         Ok(Self {
             listen: listen.into_iter().map(|text| address("listen", text)).collect::<Result<_, _>>()?,
             domain,
-            ttl: u32::try_from(ttl).map_err(|_| bad("ttl", "is too long".into()))?,
+            ttl: u32::try_from(ttl).map_err(|_| invalid("ttl", "is too long".into()))?,
             metrics: fragment.metrics.map(|text| address("metrics", text)).transpose()?,
             stale: fragment.stale.map_or(Duration::from_secs(24 * 60 * 60), |span| span.0),
         })

@@ -117,7 +117,7 @@ fn the_pages_defaults_are_those_of_the_code() {
             key_file: Some("/k".into()),
             ..Default::default()
         };
-        fragment.merge_over(shown).check(ListenerKind::Clients, "/f".into()).unwrap()
+        fragment.merge_over(shown).validate(ListenerKind::Clients, "/f".into()).unwrap()
     });
 }
 
@@ -132,9 +132,9 @@ fn the_example_is_taken_as_it_is_and_with_every_line_that_it_offers() {
         .collect();
     assert_ne!(offered, example);
     for text in [example, &offered] {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("muster.toml"), text).unwrap();
-        let config = Config::load(&[folder.path().into()], []).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("muster.toml"), text).unwrap();
+        let config = Config::load(&[directory.path().into()], []).unwrap();
         AgentSettings::try_from(config.section::<AgentFragment>().unwrap()).unwrap();
         RebootdSettings::try_from(config.section::<RebootdFragment>().unwrap()).unwrap();
         DnsSettings::try_from(config.section::<DnsFragment>().unwrap()).unwrap();

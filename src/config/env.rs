@@ -6,7 +6,7 @@ use super::sources::KeySources;
 use super::{ConfigError, ConfigSection};
 
 /// Puts every variable that belongs to section `T` into `merged`.
-pub(super) fn apply<T: ConfigSection>(
+pub(super) fn apply_variables<T: ConfigSection>(
     merged: &mut Table,
     sources: &mut KeySources,
     environment: &[(String, String)],
@@ -16,10 +16,10 @@ pub(super) fn apply<T: ConfigSection>(
         let (name, text) = environment.iter().find(|(name, text)| name == variable && !text.is_empty())?;
         Some((name.as_str(), key.to_string(), text.as_str()))
     });
-    let own = environment
+    let native = environment
         .iter()
         .filter_map(|(name, text)| Some((name.as_str(), key_of_variable::<T>(name)?, text.as_str())));
-    for (name, key, text) in aliases.chain(own) {
+    for (name, key, text) in aliases.chain(native) {
         let value = parse_value::<T>(&key, text).map_err(|e| ConfigError::Value {
             origin: format!("environment variable {name}"),
             message: format!("\"{text}\": {}", e.message()),
@@ -37,11 +37,11 @@ pub(super) fn apply<T: ConfigSection>(
 pub fn key_of_variable<T: ConfigSection>(variable: &str) -> Option<String> {
     let prefix = format!("MUSTER_{}_", T::NAME.to_uppercase());
     let key = variable.strip_prefix(&prefix)?.to_lowercase();
-    let inside = T::TABLES.iter().find_map(|table| {
-        let inside = key.strip_prefix(table)?.strip_prefix('_')?;
-        Some(format!("{table}.{inside}"))
+    let nested_key = T::TABLES.iter().find_map(|table| {
+        let nested_key = key.strip_prefix(table)?.strip_prefix('_')?;
+        Some(format!("{table}.{nested_key}"))
     });
-    Some(inside.unwrap_or(key))
+    Some(nested_key.unwrap_or(key))
 }
 
 /// Builds a section from `(origin, key, value)` strings; later entries win. Errors name the origin, such as a flag.
@@ -91,14 +91,14 @@ fn parse_value<T: ConfigSection>(key: &str, text: &str) -> Result<Value, toml::d
         T::deserialize(table).map(drop)
     };
     let string = Value::String(text.into());
-    let Err(refusal) = accepts(&string) else { return Ok(string) };
+    let Err(string_error) = accepts(&string) else { return Ok(string) };
     let literal = toml::from_str::<Table>(&format!("x = {text}")).ok().and_then(|mut t| t.remove("x"));
     let list = Value::Array(text.split(',').map(|part| Value::String(part.trim().into())).collect());
-    let switch = parse_bool(text).ok().map(Value::Boolean);
-    for candidate in literal.into_iter().chain(switch).chain([list]) {
+    let boolean = parse_bool(text).ok().map(Value::Boolean);
+    for candidate in literal.into_iter().chain(boolean).chain([list]) {
         if accepts(&candidate).is_ok() {
             return Ok(candidate);
         }
     }
-    Err(refusal)
+    Err(string_error)
 }

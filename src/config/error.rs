@@ -10,7 +10,7 @@ pub enum ConfigError {
     /// An unknown key or an invalid value.
     #[error("{origin}: {message}")]
     Value {
-        /// File and line, variable or flag.
+        /// Source of the invalid setting: a file and line, an environment variable or a flag.
         origin: String,
         message: String,
     },
@@ -18,7 +18,7 @@ pub enum ConfigError {
 
 impl ConfigError {
     /// Builds an error for an invalid value of `section.key`.
-    pub fn key(section: &str, key: &str, message: impl std::fmt::Display) -> Self {
+    pub fn for_key(section: &str, key: &str, message: impl std::fmt::Display) -> Self {
         Self::Value { origin: format!("{section}.{key}"), message: message.to_string() }
     }
 }

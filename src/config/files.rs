@@ -41,18 +41,18 @@ macro_rules! only {
 type SectionCheck = (&'static str, fn(&str) -> Result<(), toml::de::Error>);
 
 /// Replaces each directory in `paths` with its `*.toml` files, sorted by name. Skips missing paths.
-pub(super) fn expand(paths: &[PathBuf]) -> Result<Vec<PathBuf>, ConfigError> {
+pub(super) fn expand_directories(paths: &[PathBuf]) -> Result<Vec<PathBuf>, ConfigError> {
     let mut files = Vec::new();
     for path in paths {
         if path.is_dir() {
             let read = |cause| ConfigError::Read { path: path.clone(), cause };
-            let mut inside = Vec::new();
+            let mut entries = Vec::new();
             for entry in std::fs::read_dir(path).map_err(read)? {
-                inside.push(entry.map_err(read)?.path());
+                entries.push(entry.map_err(read)?.path());
             }
-            inside.retain(|file| file.extension().is_some_and(|e| e == "toml"));
-            inside.sort();
-            files.extend(inside);
+            entries.retain(|file| file.extension().is_some_and(|e| e == "toml"));
+            entries.sort();
+            files.extend(entries);
         } else if path.exists() {
             files.push(path.clone());
         }
@@ -66,7 +66,7 @@ pub(super) struct ParsedConfigFile {
     pub errors: Vec<(&'static str, ConfigError)>,
 }
 
-pub(super) fn read(path: &Path) -> Result<ParsedConfigFile, ConfigError> {
+pub(super) fn read_config_file(path: &Path) -> Result<ParsedConfigFile, ConfigError> {
     let text = std::fs::read_to_string(path)
         .map_err(|cause| ConfigError::Read { path: path.to_path_buf(), cause })?;
     parse(path, &text)
@@ -75,21 +75,21 @@ pub(super) fn read(path: &Path) -> Result<ParsedConfigFile, ConfigError> {
 /// Parses a file's text. Errors within a section are collected, so that they affect only the commands that use the
 /// section.
 pub(super) fn parse(path: &Path, text: &str) -> Result<ParsedConfigFile, ConfigError> {
-    let bad = |e: toml::de::Error| {
+    let to_error = |e: toml::de::Error| {
         let line = e.span().map_or(1, |span| 1 + text[..span.start.min(text.len())].matches('\n').count());
-        let shown = text.lines().nth(line - 1).unwrap_or_default().trim();
-        let message = match shown.split('=').next().map(str::trim) {
+        let line_text = text.lines().nth(line - 1).unwrap_or_default().trim();
+        let message = match line_text.split('=').next().map(str::trim) {
             // Both the line and the parser's message could reveal the password.
             Some("password" | "client.password") => "`password = …`: expected one text in quotes".into(),
-            _ if shown.contains("://") => {
-                format!("`{}`: {}", redact_userinfo(shown), redact_userinfo(e.message()))
+            _ if line_text.contains("://") => {
+                format!("`{}`: {}", redact_userinfo(line_text), redact_userinfo(e.message()))
             }
-            _ => format!("`{shown}`: {}", e.message()),
+            _ => format!("`{line_text}`: {}", e.message()),
         };
         ConfigError::Value { origin: format!("{}:{line}", path.display()), message }
     };
-    toml::from_str::<KnownSections>(text).map_err(bad)?;
-    let mut tables: Table = toml::from_str(text).map_err(bad)?;
+    toml::from_str::<KnownSections>(text).map_err(to_error)?;
+    let mut tables: Table = toml::from_str(text).map_err(to_error)?;
     let checks: [SectionCheck; 6] = [
         only!(store: StoreFragment),
         only!(agent: AgentFragment),
@@ -98,10 +98,11 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<ParsedConfigFile, ConfigE
         only!(heartbeat: HeartbeatFragment),
         only!(client: ClientFragment),
     ];
-    let fault = |(name, check): &SectionCheck| check(text).err().map(|error| (*name, bad(error)));
-    let faults: Vec<_> = checks.iter().filter_map(fault).collect();
-    for (name, _) in &faults {
+    let section_error =
+        |(name, check): &SectionCheck| check(text).err().map(|error| (*name, to_error(error)));
+    let errors: Vec<_> = checks.iter().filter_map(section_error).collect();
+    for (name, _) in &errors {
         tables.remove(*name);
     }
-    Ok(ParsedConfigFile { tables, errors: faults })
+    Ok(ParsedConfigFile { tables, errors })
 }

@@ -11,27 +11,30 @@ use super::{ConfigError, ListenerKind, ListenerTls, ListenerTlsFragment, is_plai
 pub type ListenAddress = (Url, Option<ListenerTls>);
 
 /// Parses a `listen` setting; an empty value counts as unset. A value without a scheme means plain HTTP and must be a
-/// loopback address, so that an omission cannot expose the listener. `usual` is the port that the error suggests if the
+/// loopback address, so that an omission cannot expose the listener. `suggested_port` is the port that the error suggests if the
 /// port is missing.
 pub fn parse_listen(
     text: Option<&str>,
     tls: Option<ListenerTlsFragment>,
     listener: ListenerKind,
-    usual: u16,
+    suggested_port: u16,
 ) -> Result<Option<ListenAddress>, ConfigError> {
     let section = listener.section();
-    let bad = |why: String| ConfigError::key(section, "listen", why);
+    let invalid = |reason: String| ConfigError::for_key(section, "listen", reason);
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
-    let whole = if text.contains("://") { text.to_string() } else { format!("http://{text}") };
-    let url = parse_url(&whole).map_err(|error| bad(format!("{text}: {error}")))?;
-    let tls = tls.unwrap_or_default().check(listener, PathBuf::from(format!("/run/muster/{section}-tls")))?;
+    let with_scheme = if text.contains("://") { text.to_string() } else { format!("http://{text}") };
+    let url = parse_url(&with_scheme).map_err(|error| invalid(format!("{text}: {error}")))?;
+    let tls =
+        tls.unwrap_or_default().validate(listener, PathBuf::from(format!("/run/muster/{section}-tls")))?;
     match url.scheme() {
-        "https" if tls.is_none() => Err(bad(format!("{text} needs {section}.tls.cert_file and key_file"))),
+        "https" if tls.is_none() => {
+            Err(invalid(format!("{text} needs {section}.tls.cert_file and key_file")))
+        }
         "http" if is_plaintext_remote(&url) && !text.contains("://") => {
-            Err(bad(format!("{text} is open to the network: say http:// if it is to be, or https://")))
+            Err(invalid(format!("{text} is open to the network: say http:// if it is to be, or https://")))
         }
         "http" | "https" if url.port().is_some() => Ok(Some((url, tls))),
-        "http" | "https" => Err(bad(format!("{text} names no port: {usual} is usual"))),
-        _ => Err(bad(format!("{text}: the scheme must be http or https"))),
+        "http" | "https" => Err(invalid(format!("{text} names no port: {suggested_port} is usual"))),
+        _ => Err(invalid(format!("{text}: the scheme must be http or https"))),
     }
 }

@@ -34,7 +34,7 @@ pub use error::ConfigError;
 pub use heartbeat::{HeartbeatFragment, HeartbeatSettings};
 pub use listen::ListenAddress;
 pub use rebootd::{RebootStrategy, RebootdFragment, RebootdSettings};
-pub use store::urls::{missing_brackets, parse_url};
+pub use store::urls::{ipv6_syntax_hint, parse_url};
 pub use store::{
     AuditScope, AuthorityFiles, AuthorityFragment, BootstrapMethod, DiscoveryFallback, SrvDiscovery,
     StoreFragment, StoreSettings, UrlDiscovery,
@@ -61,7 +61,8 @@ pub const DEFAULT_PATHS: [&str; 4] = [
 /// One table of the configuration, such as `[store]`.
 pub trait ConfigSection: DeserializeOwned + Default {
     const NAME: &'static str;
-    /// Variables of other programs that set a key of this table: `(variable, key)`.
+    /// Environment variables of other programs, such as etcd, that set a key of this section. Each pair is `(variable,
+    /// key)`.
     const ALIASES: &'static [(&'static str, &'static str)] = &[];
     /// Nested tables whose keys can be set by variables such as `MUSTER_STORE_PEER_TLS_CERT_FILE`.
     const TABLES: &'static [&'static str] = &[];
@@ -97,31 +98,31 @@ impl Config {
         environment: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, ConfigError> {
         let mut config = Self::default();
-        for file in files::expand(paths)? {
-            let read = files::read(&file)?;
-            config.sources.record_table("", &read.tables, &file.display().to_string());
-            config.add(read);
+        for file in files::expand_directories(paths)? {
+            let parsed = files::read_config_file(&file)?;
+            config.sources.record_table("", &parsed.tables, &file.display().to_string());
+            config.merge_file(parsed);
         }
         let environment: Vec<_> = environment.into_iter().collect();
-        config.apply::<StoreFragment>(&environment);
-        config.apply::<AgentFragment>(&environment);
-        config.apply::<RebootdFragment>(&environment);
-        config.apply::<HeartbeatFragment>(&environment);
-        config.apply::<DnsFragment>(&environment);
-        config.apply::<ClientFragment>(&environment);
+        config.apply_environment::<StoreFragment>(&environment);
+        config.apply_environment::<AgentFragment>(&environment);
+        config.apply_environment::<RebootdFragment>(&environment);
+        config.apply_environment::<HeartbeatFragment>(&environment);
+        config.apply_environment::<DnsFragment>(&environment);
+        config.apply_environment::<ClientFragment>(&environment);
         Ok(config)
     }
 
-    fn add(&mut self, read: files::ParsedConfigFile) {
-        merge(&mut self.merged, read.tables);
-        for (section, fault) in read.errors {
-            self.errors.entry(section).or_insert(fault);
+    fn merge_file(&mut self, parsed: files::ParsedConfigFile) {
+        merge_tables(&mut self.merged, parsed.tables);
+        for (section, error) in parsed.errors {
+            self.errors.entry(section).or_insert(error);
         }
     }
 
-    fn apply<T: ConfigSection>(&mut self, environment: &[(String, String)]) {
-        if let Err(fault) = env::apply::<T>(&mut self.merged, &mut self.sources, environment) {
-            self.errors.entry(T::NAME).or_insert(fault);
+    fn apply_environment<T: ConfigSection>(&mut self, environment: &[(String, String)]) {
+        if let Err(error) = env::apply_variables::<T>(&mut self.merged, &mut self.sources, environment) {
+            self.errors.entry(T::NAME).or_insert(error);
         }
     }
 
@@ -135,8 +136,8 @@ impl Config {
     /// # Errors
     /// The section has an unknown key or an invalid value. The message names the source and the key.
     pub fn section<T: ConfigSection>(&self) -> Result<T, ConfigError> {
-        if let Some(fault) = self.errors.get(T::NAME) {
-            return Err(ConfigError::Value { origin: format!("[{}]", T::NAME), message: fault.to_string() });
+        if let Some(error) = self.errors.get(T::NAME) {
+            return Err(ConfigError::Value { origin: format!("[{}]", T::NAME), message: error.to_string() });
         }
         match self.merged.get(T::NAME) {
             None => Ok(T::default()),
@@ -148,11 +149,11 @@ impl Config {
     }
 }
 
-/// Merges `over` into `base`. Tables merge key by key; other values are replaced.
-fn merge(base: &mut Table, over: Table) {
-    for (key, value) in over {
+/// Merges `overrides` into `base`. Tables merge key by key; other values are replaced.
+fn merge_tables(base: &mut Table, overrides: Table) {
+    for (key, value) in overrides {
         match (base.get_mut(&key), value) {
-            (Some(toml::Value::Table(below)), toml::Value::Table(above)) => merge(below, above),
+            (Some(toml::Value::Table(below)), toml::Value::Table(above)) => merge_tables(below, above),
             (_, value) => {
                 base.insert(key, value);
             }
@@ -165,12 +166,12 @@ mod tests {
     use super::*;
 
     fn load(files: &[(&str, &str)], env: &[(&str, &str)]) -> Result<Config, ConfigError> {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         for (name, text) in files {
-            std::fs::write(folder.path().join(name), text).unwrap();
+            std::fs::write(directory.path().join(name), text).unwrap();
         }
         let env = env.iter().map(|(k, v)| (k.to_string(), v.to_string()));
-        Config::load(&[folder.path().to_path_buf()], env)
+        Config::load(&[directory.path().to_path_buf()], env)
     }
 
     /// Returns the error message for an invalid section.

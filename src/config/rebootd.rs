@@ -23,7 +23,7 @@ pub const DEFAULT_SENTINELS: [&str; 3] =
 #[serde(deny_unknown_fields)]
 pub struct RebootdFragment {
     pub group: Option<String>,
-    /// `off`, `lock` or `reboot`.
+    /// Policy for automatic reboots: `off`, `lock` or `reboot`.
     pub strategy: Option<String>,
     #[serde(default, deserialize_with = "string_list")]
     pub sentinels: Option<Vec<String>>,
@@ -59,7 +59,7 @@ pub struct RebootdFragment {
     pub settle: Option<HumanDuration>,
     #[serde(default, deserialize_with = "command_words")]
     pub notify_command: Option<Vec<String>>,
-    /// Policy for the lock slot of a machine that does not return within `lost_after`: `hold` or `release`.
+    /// Whether to `hold` or `release` the reboot lock slot of a machine that is still down after `lost_after`.
     pub on_lost_holder: Option<String>,
     pub lost_after: Option<HumanDuration>,
     pub listen: Option<String>,
@@ -73,10 +73,10 @@ pub struct RebootdFragment {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WindowFragment {
-    /// A systemd calendar expression.
+    /// Time at which the window opens, as a systemd calendar expression.
     pub start: String,
     pub length: HumanDuration,
-    /// Defaults to the machine's time zone.
+    /// Time zone of `start`. Defaults to the machine's time zone.
     pub time_zone: Option<String>,
 }
 
@@ -108,16 +108,16 @@ pub enum RebootStrategy {
 /// Validated `[rebootd]` settings.
 #[derive(Clone, Debug)]
 pub struct RebootdSettings {
-    /// Machines of one group share one lock.
+    /// Reboot group of this machine. All machines in a group share one reboot lock.
     pub group: RebootGroup,
     pub strategy: RebootStrategy,
     /// Files whose existence requests a reboot.
     pub sentinels: Vec<PathBuf>,
-    /// Trigger command, the exit status that requests a reboot, and the interval between runs.
+    /// Command that checks whether a reboot is needed, the exit status that means yes, and the interval between checks.
     pub trigger: Option<(Vec<String>, i32, Duration)>,
     /// Times at which a reboot is requested regardless of other triggers.
     pub schedule: Option<CalendarSpec>,
-    /// `None` selects the fastest method that is sufficient.
+    /// Method used to reboot. `None` selects the fastest method that is sufficient.
     pub method: Option<RebootMethod>,
     /// Command to run for `method = "command"`.
     pub method_command: Vec<String>,
@@ -145,7 +145,8 @@ pub struct RebootdSettings {
     pub settle: Duration,
     /// Command to run when a rollout stalls.
     pub notify_command: Option<Vec<String>>,
-    /// Time after which the lock slot of a machine that has not returned is released; `None` means never.
+    /// Time after which a machine that is still down loses its reboot lock slot. With `None`, the machine keeps the slot
+    /// indefinitely.
     pub lost_after: Option<Duration>,
     /// FleetLock listener; `None` disables it.
     pub listen: Option<ListenAddress>,
@@ -163,34 +164,34 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
     fn try_from(fragment: RebootdFragment) -> Result<Self, ConfigError> {
         let group = match &fragment.group {
             None => RebootGroup::default(),
-            Some(text) => text.parse().map_err(|e| invalid("group", e))?,
+            Some(text) => text.parse().map_err(|e| setting_error("group", e))?,
         };
         let check_interval = duration_or(fragment.check_interval, 1);
         if check_interval.is_zero() {
-            return Err(invalid("check_interval", "must be longer than nothing"));
+            return Err(setting_error("check_interval", "must be longer than nothing"));
         }
         let trigger = validate_command("trigger_command", fragment.trigger_command.clone())?;
         let status = fragment.trigger_status.unwrap_or(1);
         if !(0..=255).contains(&status) {
-            return Err(invalid("trigger_status", format!("expected 0 to 255, not {status}")));
+            return Err(setting_error("trigger_status", format!("expected 0 to 255, not {status}")));
         }
-        let every = duration_or(fragment.trigger_interval, 60 * 60);
+        let interval = duration_or(fragment.trigger_interval, 60 * 60);
         let method_command = validate_command("method_command", fragment.method_command.clone())?;
         Ok(Self {
             method: parse_method(fragment.method.as_deref(), method_command.is_some())?,
             method_command: method_command.unwrap_or_default(),
-            strategy: strategy(fragment.strategy.as_deref())?,
-            sentinels: sentinels(fragment.sentinels.clone())?,
-            schedule: schedule(fragment.schedule.as_deref())?,
-            trigger: trigger.map(|command| (command, status, every.max(check_interval))),
-            windows: windows(&fragment)?,
-            blackout_dates: blackout_dates(&fragment.blackout_dates.unwrap_or_default())?,
+            strategy: parse_strategy(fragment.strategy.as_deref())?,
+            sentinels: parse_sentinels(fragment.sentinels.clone())?,
+            schedule: parse_schedule(fragment.schedule.as_deref())?,
+            trigger: trigger.map(|command| (command, status, interval.max(check_interval))),
+            windows: parse_windows(&fragment)?,
+            blackout_dates: parse_blackout_dates(&fragment.blackout_dates.unwrap_or_default())?,
             block_command: validate_command("block_command", fragment.block_command)?,
-            prometheus: prometheus(fragment.prometheus_url, fragment.prometheus_query)?,
-            metrics: metrics(fragment.metrics.unwrap_or_default(), fragment.listen.is_some())?,
+            prometheus: parse_prometheus(fragment.prometheus_url, fragment.prometheus_query)?,
+            metrics: validate_metrics(fragment.metrics.unwrap_or_default(), fragment.listen.is_some())?,
             users_wait: duration_or(fragment.users_wait, 0),
             drain: fragment.drain.unwrap_or(true).then(|| duration_or(fragment.drain_timeout, 5 * 60)),
-            hooks: hooks(fragment.hooks)?,
+            hooks: validate_hooks_dir(fragment.hooks)?,
             health_command: validate_command("health_command", fragment.health_command)?,
             health_timeout: duration_or(fragment.health_timeout, 10 * 60),
             settle: duration_or(fragment.settle, 0),
@@ -200,7 +201,7 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
                 duration_or(fragment.lost_after, 60 * 60),
             )?,
             listen: parse_listen(fragment.listen.as_deref(), fragment.tls, ListenerKind::FleetLock, 2391)?,
-            listen_secret: secret(fragment.listen_secret)?,
+            listen_secret: validate_listen_secret(fragment.listen_secret)?,
             group,
             check_interval,
             keep_quorum: fragment.keep_quorum.unwrap_or(true),
@@ -208,33 +209,33 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
     }
 }
 
-fn invalid(key: &str, message: impl std::fmt::Display) -> ConfigError {
-    ConfigError::key("rebootd", key, message)
+fn setting_error(key: &str, message: impl std::fmt::Display) -> ConfigError {
+    ConfigError::for_key("rebootd", key, message)
 }
 
 fn duration_or(given: Option<HumanDuration>, seconds: u64) -> Duration {
     given.map_or(Duration::from_secs(seconds), |span| span.0)
 }
 
-fn hooks(path: Option<PathBuf>) -> Result<PathBuf, ConfigError> {
+fn validate_hooks_dir(path: Option<PathBuf>) -> Result<PathBuf, ConfigError> {
     let path = path.unwrap_or_else(|| "/etc/muster".into());
     match path.is_absolute() {
         true => Ok(path),
-        false => Err(invalid("hooks", format!("expected an absolute path, not {}", path.display()))),
+        false => Err(setting_error("hooks", format!("expected an absolute path, not {}", path.display()))),
     }
 }
 
-fn strategy(text: Option<&str>) -> Result<RebootStrategy, ConfigError> {
+fn parse_strategy(text: Option<&str>) -> Result<RebootStrategy, ConfigError> {
     match text {
         None | Some("off") => Ok(RebootStrategy::Off),
         // `etcd-lock` is locksmith's name.
         Some("lock" | "etcd-lock") => Ok(RebootStrategy::Lock),
         Some("reboot") => Ok(RebootStrategy::Reboot),
-        Some("best-effort") => Err(invalid(
+        Some("best-effort") => Err(setting_error(
             "strategy",
             "best-effort rebooted without the lock whenever the store did not answer: expected off, lock or reboot",
         )),
-        Some(other) => Err(invalid("strategy", format!("\"{other}\": expected off, lock or reboot"))),
+        Some(other) => Err(setting_error("strategy", format!("\"{other}\": expected off, lock or reboot"))),
     }
 }
 
@@ -247,44 +248,44 @@ fn parse_method(text: Option<&str>, has_command: bool) -> Result<Option<RebootMe
         Some("kexec") => Some(RebootMethod::Kexec),
         Some("power-off" | "poweroff") => Some(RebootMethod::PowerOff),
         Some("command") if has_command => Some(RebootMethod::Command),
-        Some("command") => return Err(invalid("method", "command needs method_command")),
+        Some("command") => return Err(setting_error("method", "command needs method_command")),
         Some(other) => {
             let known = "auto, reboot, soft-reboot, kexec, power-off or command";
-            return Err(invalid("method", format!("\"{other}\": expected {known}")));
+            return Err(setting_error("method", format!("\"{other}\": expected {known}")));
         }
     };
     match (method, has_command) {
         (Some(RebootMethod::Command), _) | (_, false) => Ok(method),
-        _ => Err(invalid("method_command", "is of use to method = \"command\" alone")),
+        _ => Err(setting_error("method_command", "is of use to method = \"command\" alone")),
     }
 }
 
-fn schedule(text: Option<&str>) -> Result<Option<CalendarSpec>, ConfigError> {
+fn parse_schedule(text: Option<&str>) -> Result<Option<CalendarSpec>, ConfigError> {
     let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
     let parse = |text| CalendarSpec::parse(text, zone, |name| TimeZone::get(name).ok());
-    text.map(parse).transpose().map_err(|error| invalid("schedule", error))
+    text.map(parse).transpose().map_err(|error| setting_error("schedule", error))
 }
 
-fn blackout_dates(texts: &[String]) -> Result<Vec<CalendarSpec>, ConfigError> {
+fn parse_blackout_dates(texts: &[String]) -> Result<Vec<CalendarSpec>, ConfigError> {
     let parse = |text: &String| {
         let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
         let dates = CalendarSpec::parse(text, zone, |name| TimeZone::get(name).ok()).ok();
         let expected = "expected dates without a time, such as 2027-01-01 or 12-24..26; a range across \
                         months needs one entry per month, as in [\"12-24..31\", \"01-01..02\"]";
-        let error = || invalid("blackout_dates", format!("\"{text}\": {expected}"));
+        let error = || setting_error("blackout_dates", format!("\"{text}\": {expected}"));
         dates.filter(CalendarSpec::is_date_only).ok_or_else(error)
     };
     texts.iter().filter(|text| !text.is_empty()).map(parse).collect()
 }
 
-fn sentinels(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, ConfigError> {
+fn parse_sentinels(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, ConfigError> {
     let all = given.unwrap_or_else(|| DEFAULT_SENTINELS.map(Into::into).to_vec());
     let path = |text: String| {
         let path = PathBuf::from(&text);
         if path.is_absolute() {
             Ok(path)
         } else {
-            Err(invalid("sentinels", format!("{text} is no absolute path")))
+            Err(setting_error("sentinels", format!("{text} is no absolute path")))
         }
     };
     all.into_iter().filter(|text| !text.is_empty()).map(path).collect()
@@ -294,39 +295,43 @@ fn sentinels(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, ConfigError> {
 fn validate_command(key: &str, words: Option<Vec<String>>) -> Result<Option<Vec<String>>, ConfigError> {
     match &words {
         Some(words) if !words.first().is_some_and(|program| program.starts_with('/')) => {
-            Err(invalid(key, "expected a program by its absolute path, and its arguments"))
+            Err(setting_error(key, "expected a program by its absolute path, and its arguments"))
         }
         _ => Ok(words),
     }
 }
 
-fn prometheus(url: Option<String>, query: Option<String>) -> Result<Option<(Url, String)>, ConfigError> {
+fn parse_prometheus(
+    url: Option<String>,
+    query: Option<String>,
+) -> Result<Option<(Url, String)>, ConfigError> {
     match (url, query) {
         (None, None) => Ok(None),
         (Some(url), Some(query)) => match Url::parse(&url) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(Some((url, query))),
-            _ => Err(invalid("prometheus_url", format!("{url} is no URL with http or https"))),
+            _ => Err(setting_error("prometheus_url", format!("{url} is no URL with http or https"))),
         },
-        _ => Err(invalid("prometheus_url", "and prometheus_query need each other")),
+        _ => Err(setting_error("prometheus_url", "and prometheus_query need each other")),
     }
 }
 
-fn metrics(wanted: bool, listens: bool) -> Result<bool, ConfigError> {
-    if wanted && !listens {
-        Err(invalid("metrics", "are served where listen says, and that is not set"))
+fn validate_metrics(enabled: bool, has_listener: bool) -> Result<bool, ConfigError> {
+    if enabled && !has_listener {
+        Err(setting_error("metrics", "are served where listen says, and that is not set"))
     } else {
-        Ok(wanted)
+        Ok(enabled)
     }
 }
 
-fn secret(text: Option<String>) -> Result<Option<String>, ConfigError> {
-    let is_good = |text: &String| {
+fn validate_listen_secret(text: Option<String>) -> Result<Option<String>, ConfigError> {
+    let is_valid = |text: &String| {
         !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte))
     };
     match text {
-        Some(text) if !is_good(&text) => {
-            Err(invalid("listen_secret", "expected letters, digits, -, _, . and ~ as they stand in a path"))
-        }
+        Some(text) if !is_valid(&text) => Err(setting_error(
+            "listen_secret",
+            "expected letters, digits, -, _, . and ~ as they stand in a path",
+        )),
         text => Ok(text),
     }
 }
@@ -335,31 +340,31 @@ fn parse_lost_holder(text: Option<&str>, after: Duration) -> Result<Option<Durat
     match text {
         None | Some("hold") => Ok(None),
         Some("release") => Ok(Some(after)),
-        Some(other) => Err(invalid("on_lost_holder", format!("\"{other}\": expected hold or release"))),
+        Some(other) => Err(setting_error("on_lost_holder", format!("\"{other}\": expected hold or release"))),
     }
 }
 
-fn windows(fragment: &RebootdFragment) -> Result<Vec<TimeWindow>, ConfigError> {
-    let only = match (&fragment.window_start, fragment.window_length) {
+fn parse_windows(fragment: &RebootdFragment) -> Result<Vec<TimeWindow>, ConfigError> {
+    let single_window = match (&fragment.window_start, fragment.window_length) {
         (Some(start), Some(length)) => Some(WindowFragment { start: start.clone(), length, time_zone: None }),
         (None, None) => None,
-        _ => return Err(invalid("window_start", "and window_length need each other")),
+        _ => return Err(setting_error("window_start", "and window_length need each other")),
     };
-    let all = fragment.windows.iter().flatten().cloned().chain(only);
+    let all = fragment.windows.iter().flatten().cloned().chain(single_window);
     all.map(|window| {
         let zone = match &window.time_zone {
             None => TimeZone::try_system().unwrap_or(TimeZone::UTC),
-            Some(name) => TimeZone::get(name).map_err(|error| invalid("windows", error))?,
+            Some(name) => TimeZone::get(name).map_err(|error| setting_error("windows", error))?,
         };
         let start = CalendarSpec::parse(&window.start, zone, |name| TimeZone::get(name).ok());
         let length = window.length.0;
         if length.is_zero() || length > Duration::from_secs(7 * 24 * 60 * 60) {
-            return Err(invalid(
+            return Err(setting_error(
                 "windows",
                 "a length is expected that is more than nothing and at most 7days",
             ));
         }
-        Ok(TimeWindow { start: start.map_err(|error| invalid("windows", error))?, length })
+        Ok(TimeWindow { start: start.map_err(|error| setting_error("windows", error))?, length })
     })
     .collect()
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use toml::{Table, Value};
 
-/// The source of the effective value of each key, by dotted name such as `store.tls.cert_file`.
+/// Maps each dotted key, such as `store.tls.cert_file`, to the file or environment variable that last set it.
 #[derive(Debug, Default)]
 pub(super) struct KeySources(BTreeMap<String, String>);
 
@@ -25,7 +25,8 @@ impl KeySources {
         }
     }
 
-    /// Says where `key` is set. If it is unset, the error stems from a related key, so this describes the closest enclosing table.
+    /// Names the files or variables that set `key`, for an error message. If `key` is not set, a related key caused the
+    /// error, so the sources of the closest enclosing table are named instead.
     pub fn describe(&self, key: &str) -> Option<String> {
         let prefix = format!("{key}.");
         let matching = self.0.iter().filter(|(name, _)| *name == key || name.starts_with(&prefix));

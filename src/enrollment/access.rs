@@ -11,10 +11,16 @@ use crate::trust::authority::STORE_DNS_NAME;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl EnrollmentDir {
-    /// Returns settings that trust the cluster's CA and present the certificate `shown`, if given.
-    pub fn client_settings(&self, endpoints: Vec<Url>, shown: Option<EnrollmentFile>) -> ClientSettings {
-        let identity =
-            shown.map(|shown| KeyPairFiles { cert: self.path(shown), key: self.path(shown.key()) });
+    /// Returns settings that trust the cluster's CA and present the certificate `certificate`, if given.
+    pub fn client_settings(
+        &self,
+        endpoints: Vec<Url>,
+        certificate: Option<EnrollmentFile>,
+    ) -> ClientSettings {
+        let identity = certificate.map(|certificate| KeyPairFiles {
+            cert: self.path(certificate),
+            key: self.path(certificate.key_file()),
+        });
         let tls = ClientTls {
             trusted_ca_file: Some(self.path(EnrollmentFile::Authority)),
             identity,

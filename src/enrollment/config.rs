@@ -68,7 +68,7 @@ impl GeneratedConfig {
     }
 
     /// Extracts the host from a URL built by `client_url`.
-    pub(super) fn host(endpoint: &str) -> Option<&str> {
+    pub(super) fn host_of_client_url(endpoint: &str) -> Option<&str> {
         endpoint.strip_prefix("https://")?.strip_suffix(&format!(":{CLIENT_PORT}"))
     }
 
@@ -76,40 +76,42 @@ impl GeneratedConfig {
     ///
     /// # Errors
     /// The existing file was written or edited by hand, or I/O fails.
-    pub fn write(&self, folder: &EnrollmentDir) -> Result<bool, EnrollmentError> {
-        require_generated(folder)?;
-        let text = self.text(folder);
+    pub fn write(&self, directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
+        require_generated(directory)?;
+        let text = self.to_toml(directory);
         let text = format!("{CHECKSUM_LINE_PREFIX}{:08x}\n{text}", crc32fast::hash(text.as_bytes()));
-        if folder.read(EnrollmentFile::Config)?.as_ref() == Some(&text) {
+        if directory.read(EnrollmentFile::Config)?.as_ref() == Some(&text) {
             return Ok(false);
         }
-        folder.write(EnrollmentFile::Config, &text).map(|()| true)
+        directory.write(EnrollmentFile::Config, &text).map(|()| true)
     }
 
-    fn text(&self, folder: &EnrollmentDir) -> String {
-        let path = |file| quoted(&folder.path(file).display().to_string());
+    fn to_toml(&self, directory: &EnrollmentDir) -> String {
+        let path = |file| toml_string(&directory.path(file).display().to_string());
         let mut text =
             "# Settings of your own belong into a file in muster.toml.d beside this one: they win over it.\n"
                 .to_string();
         match &self.role {
-            MachineRole::FirstMember(FirstMemberConfig { name, host, token, is_local_only: closed }) => {
-                text += &store(name, host, *closed);
-                text +=
-                    &format!("initial_cluster = {}\n", quoted(&format!("{name}=https://{host}:{PEER_PORT}")));
-                text += &format!("initial_cluster_token = {}\n", quoted(token));
-                text += &listeners(&path, *closed);
+            MachineRole::FirstMember(FirstMemberConfig { name, host, token, is_local_only }) => {
+                text += &store_section(name, host, *is_local_only);
+                text += &format!(
+                    "initial_cluster = {}\n",
+                    toml_string(&format!("{name}=https://{host}:{PEER_PORT}"))
+                );
+                text += &format!("initial_cluster_token = {}\n", toml_string(token));
+                text += &store_tls_sections(&path, *is_local_only);
             }
-            MachineRole::Member(JoiningMemberConfig { name, host, members, is_read_replica: follows }) => {
-                text += &store(name, host, false);
-                text += &format!("join = {}\n", list(members));
-                if *follows {
+            MachineRole::Member(JoiningMemberConfig { name, host, members, is_read_replica }) => {
+                text += &store_section(name, host, false);
+                text += &format!("join = {}\n", toml_array(members));
+                if *is_read_replica {
                     text += "# Until there are three members.\nread_replica = true\n";
                 }
-                text += &listeners(&path, false);
+                text += &store_tls_sections(&path, false);
             }
             MachineRole::Helper => {}
         }
-        text += &format!("\n[client]\nendpoints = {}\n\n[client.tls]\n", list(&self.endpoints));
+        text += &format!("\n[client]\nendpoints = {}\n\n[client.tls]\n", toml_array(&self.endpoints));
         text += &format!(
             "trusted_ca_file = {}\nserver_name = \"{STORE_DNS_NAME}\"\n",
             path(EnrollmentFile::Authority)
@@ -138,39 +140,41 @@ impl GeneratedConfig {
 ///
 /// # Errors
 /// The file was written or edited by hand, or is unreadable.
-pub fn require_generated(folder: &EnrollmentDir) -> Result<bool, EnrollmentError> {
-    let Some(text) = folder.read(EnrollmentFile::Config)? else { return Ok(false) };
-    let own = text.strip_prefix(CHECKSUM_LINE_PREFIX).and_then(|rest| rest.split_once('\n'));
-    match own {
-        Some((sum, rest)) if *sum == format!("{:08x}", crc32fast::hash(rest.as_bytes())) => Ok(true),
-        _ => Err(EnrollmentError::ForeignConfig { path: folder.path(EnrollmentFile::Config) }),
+pub fn require_generated(directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
+    let Some(text) = directory.read(EnrollmentFile::Config)? else { return Ok(false) };
+    let checksum_and_body = text.strip_prefix(CHECKSUM_LINE_PREFIX).and_then(|rest| rest.split_once('\n'));
+    match checksum_and_body {
+        Some((checksum, rest)) if *checksum == format!("{:08x}", crc32fast::hash(rest.as_bytes())) => {
+            Ok(true)
+        }
+        _ => Err(EnrollmentError::ForeignConfig { path: directory.path(EnrollmentFile::Config) }),
     }
 }
 
 /// Returns whether the newly bootstrapped store still listens for clients only on loopback.
-pub fn is_store_local_only(folder: &EnrollmentDir) -> Result<bool, EnrollmentError> {
-    Ok(folder.read(EnrollmentFile::Config)?.is_some_and(|text| text.contains(LOCAL_ONLY_COMMENT)))
+pub fn is_store_local_only(directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
+    Ok(directory.read(EnrollmentFile::Config)?.is_some_and(|text| text.contains(LOCAL_ONLY_COMMENT)))
 }
 
-fn store(name: &str, host: &str, closed: bool) -> String {
+fn store_section(name: &str, host: &str, is_local_only: bool) -> String {
     let urls = |port: u16| format!("[\"https://{host}:{port}\"]");
-    let here = format!("\"https://127.0.0.1:{CLIENT_PORT}\"");
-    let listen = if closed {
-        format!("[{here}] {LOCAL_ONLY_COMMENT}")
+    let loopback_url = format!("\"https://127.0.0.1:{CLIENT_PORT}\"");
+    let listen = if is_local_only {
+        format!("[{loopback_url}] {LOCAL_ONLY_COMMENT}")
     } else {
-        format!("[\"https://{host}:{CLIENT_PORT}\", {here}]")
+        format!("[\"https://{host}:{CLIENT_PORT}\", {loopback_url}]")
     };
     format!(
         "\n[store]\nname = {}\ndata_dir = \"{STORE_DATA_DIR}\"\nlisten_client_urls = {listen}\nadvertise_client_urls = {}\n\
          listen_peer_urls = {}\ninitial_advertise_peer_urls = {}\n",
-        quoted(name),
+        toml_string(name),
         urls(CLIENT_PORT),
         urls(PEER_PORT),
         urls(PEER_PORT)
     )
 }
 
-fn listeners(path: &impl Fn(EnrollmentFile) -> String, closed: bool) -> String {
+fn store_tls_sections(path: &impl Fn(EnrollmentFile) -> String, is_local_only: bool) -> String {
     let files = format!(
         "cert_file = {}\nkey_file = {}\ntrusted_ca_file = {}\n",
         path(EnrollmentFile::Store),
@@ -178,23 +182,23 @@ fn listeners(path: &impl Fn(EnrollmentFile) -> String, closed: bool) -> String {
         path(EnrollmentFile::Authority)
     );
     // Until access control is enabled, every client has root access, so require a certificate.
-    let callers = match closed {
+    let client_auth = match is_local_only {
         true => "client_cert_auth = true",
         false => "# Who shows none may do nothing but join.\nclient_cert_auth = \"optional\"",
     };
     format!(
-        "\n[store.tls]\n{files}{callers}\n\
+        "\n[store.tls]\n{files}{client_auth}\n\
          renewal_grace = \"{RENEWAL_GRACE_PERIOD}\"\n\n[store.peer_tls]\n{files}client_cert_auth = true\n\
          allowed_hostname = \"{STORE_DNS_NAME}\"\nserver_name = \"{STORE_DNS_NAME}\"\nskip_client_san_verification = true\n"
     )
 }
 
-fn quoted(text: &str) -> String {
+fn toml_string(text: &str) -> String {
     toml::Value::from(text).to_string()
 }
 
-fn list(texts: &[String]) -> String {
-    format!("[{}]", texts.iter().map(|text| quoted(text)).collect::<Vec<_>>().join(", "))
+fn toml_array(texts: &[String]) -> String {
+    format!("[{}]", texts.iter().map(|text| toml_string(text)).collect::<Vec<_>>().join(", "))
 }
 
 #[cfg(test)]
@@ -205,25 +209,25 @@ mod tests {
         StoreSettings,
     };
 
-    fn write(folder: &EnrollmentDir, role: MachineRole) -> Config {
+    fn write(directory: &EnrollmentDir, role: MachineRole) -> Config {
         let endpoints =
             vec![GeneratedConfig::client_url("10.0.0.1"), GeneratedConfig::client_url("[fd00::1]")];
-        GeneratedConfig { role, endpoints }.write(folder).unwrap();
-        Config::load(&[folder.path(EnrollmentFile::Config)], []).unwrap()
+        GeneratedConfig { role, endpoints }.write(directory).unwrap();
+        Config::load(&[directory.path(EnrollmentFile::Config)], []).unwrap()
     }
 
     #[test]
     fn what_is_written_is_a_configuration_that_can_be_used() {
         let place = tempfile::tempdir().unwrap();
-        let folder = EnrollmentDir::at(place.path());
+        let directory = EnrollmentDir::at(place.path());
         let first = FirstMemberConfig {
             name: "m\"1".into(),
             host: "10.0.0.1".into(),
             token: "t".into(),
             is_local_only: true,
         };
-        let config = write(&folder, MachineRole::FirstMember(first.clone()));
-        assert!(is_store_local_only(&folder).unwrap());
+        let config = write(&directory, MachineRole::FirstMember(first.clone()));
+        assert!(is_store_local_only(&directory).unwrap());
         let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
         assert_eq!(store.listen_client.len(), 1);
         assert_eq!(
@@ -232,8 +236,8 @@ mod tests {
             "nobody else on this machine may be first"
         );
         let config =
-            write(&folder, MachineRole::FirstMember(FirstMemberConfig { is_local_only: false, ..first }));
-        assert!(!is_store_local_only(&folder).unwrap());
+            write(&directory, MachineRole::FirstMember(FirstMemberConfig { is_local_only: false, ..first }));
+        assert!(!is_store_local_only(&directory).unwrap());
         let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
         assert_eq!((store.name.as_str(), store.is_new_cluster), ("m\"1", true));
         assert_eq!(store.advertise_client, ["https://10.0.0.1:2379"]);
@@ -245,11 +249,11 @@ mod tests {
         let host = "[fd00::2]".to_string();
         let members = vec!["https://10.0.0.1:2379".into()];
         let member = JoiningMemberConfig { name: "m2".into(), host, members, is_read_replica: true };
-        let config = write(&folder, MachineRole::Member(member));
+        let config = write(&directory, MachineRole::Member(member));
         let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
         assert!(store.read_replica && store.join.is_some());
 
-        let config = write(&folder, MachineRole::Helper);
+        let config = write(&directory, MachineRole::Helper);
         let client: ClientSettings = config.section::<ClientFragment>().unwrap().try_into().unwrap();
         assert!(client.tls.identity.is_none(), "people show their own certificates");
         let agent: AgentSettings = config.section::<AgentFragment>().unwrap().try_into().unwrap();
@@ -259,16 +263,19 @@ mod tests {
     #[test]
     fn a_configuration_that_somebody_has_written_or_changed_is_left_alone() {
         let place = tempfile::tempdir().unwrap();
-        let folder = EnrollmentDir::at(place.path());
+        let directory = EnrollmentDir::at(place.path());
         let settings =
             GeneratedConfig { role: MachineRole::Helper, endpoints: vec![GeneratedConfig::client_url("a")] };
-        settings.write(&folder).unwrap();
-        settings.write(&folder).unwrap();
-        let changed = folder.read(EnrollmentFile::Config).unwrap().unwrap().replace("//a:", "//b:");
+        settings.write(&directory).unwrap();
+        settings.write(&directory).unwrap();
+        let changed = directory.read(EnrollmentFile::Config).unwrap().unwrap().replace("//a:", "//b:");
         for text in [changed.as_str(), "", "[store]\nname = \"a\"\n"] {
-            folder.write(EnrollmentFile::Config, text).unwrap();
-            assert!(matches!(settings.write(&folder), Err(EnrollmentError::ForeignConfig { .. })), "{text}");
-            assert_eq!(folder.read(EnrollmentFile::Config).unwrap().as_deref(), Some(text));
+            directory.write(EnrollmentFile::Config, text).unwrap();
+            assert!(
+                matches!(settings.write(&directory), Err(EnrollmentError::ForeignConfig { .. })),
+                "{text}"
+            );
+            assert_eq!(directory.read(EnrollmentFile::Config).unwrap().as_deref(), Some(text));
         }
     }
 }

@@ -59,12 +59,12 @@ enum FileAccess {
 pub struct EnrollmentDir {
     etc: PathBuf,
     /// uid of the daemon user and gid of the keys group. `None` in tests, where the caller owns all files.
-    daemons: Option<(u32, u32)>,
+    daemon_ids: Option<(u32, u32)>,
 }
 
 impl EnrollmentFile {
-    /// All files, in the order in which they are removed on leaving the cluster. The files needed to resume after a
-    /// failure come last.
+    /// All enrollment files, in the order in which they are removed when the machine leaves the cluster. The files
+    /// needed to retry an interrupted leave come last.
     pub const ALL: [Self; 10] = [
         Self::AuthorityKey,
         Self::SealedKey,
@@ -79,7 +79,7 @@ impl EnrollmentFile {
     ];
 
     /// Returns the key file for a certificate, or `self` for other files.
-    pub fn key(self) -> Self {
+    pub fn key_file(self) -> Self {
         match self {
             Self::Authority => Self::AuthorityKey,
             Self::Machine => Self::MachineKey,
@@ -111,37 +111,39 @@ impl EnrollmentDir {
     pub fn system() -> Result<Self, EnrollmentError> {
         let user = User::from_name(DAEMON_USER).ok().flatten().ok_or(EnrollmentError::NoUser)?;
         let group = Group::from_name(KEYS_GROUP).ok().flatten().ok_or(EnrollmentError::NoUser)?;
-        Ok(Self { etc: CONFIG_DIR.into(), daemons: Some((user.uid.as_raw(), group.gid.as_raw())) })
+        Ok(Self { etc: CONFIG_DIR.into(), daemon_ids: Some((user.uid.as_raw(), group.gid.as_raw())) })
     }
 
     /// Uses the directory `etc`, with all files owned by the caller.
     pub fn at(etc: impl Into<PathBuf>) -> Self {
-        Self { etc: etc.into(), daemons: None }
+        Self { etc: etc.into(), daemon_ids: None }
     }
 
     pub fn path(&self, file: EnrollmentFile) -> PathBuf {
         match (file.path_and_access().0.strip_prefix("../"), self.etc.parent()) {
-            (Some(beside), Some(parent)) => parent.join(beside),
+            (Some(sibling), Some(parent)) => parent.join(sibling),
             _ => self.etc.join(file.path_and_access().0),
         }
     }
 
     /// Returns whether `file` exists. Fails if it exists but is unreadable.
-    pub fn has(&self, file: EnrollmentFile) -> Result<bool, EnrollmentError> {
+    pub fn has_file(&self, file: EnrollmentFile) -> Result<bool, EnrollmentError> {
         self.read(file).map(|text| text.is_some())
     }
 
     /// Returns whether this machine has any certificate from a cluster.
     pub fn is_admitted(&self) -> Result<bool, EnrollmentError> {
-        Ok(self.has(EnrollmentFile::Machine)?
-            || self.has(EnrollmentFile::Store)?
-            || self.has(EnrollmentFile::Root)?)
+        Ok(self.has_file(EnrollmentFile::Machine)?
+            || self.has_file(EnrollmentFile::Store)?
+            || self.has_file(EnrollmentFile::Root)?)
     }
 
-    /// Returns whether the directory holds at most the leftovers of a failed join.
+    /// Returns whether the directory is free for a new enrollment: it is empty, or contains only files left by a failed
+    /// join.
     pub fn is_unused(&self) -> Result<bool, EnrollmentError> {
-        let has_key = self.has(EnrollmentFile::AuthorityKey)? || self.has(EnrollmentFile::SealedKey)?;
-        let has_more = has_key || self.is_admitted()? || self.has(EnrollmentFile::Config)?;
+        let has_key =
+            self.has_file(EnrollmentFile::AuthorityKey)? || self.has_file(EnrollmentFile::SealedKey)?;
+        let has_more = has_key || self.is_admitted()? || self.has_file(EnrollmentFile::Config)?;
         // The CA file may belong to an external CA that the operator installed.
         Ok(!has_more && self.read(EnrollmentFile::Authority)?.is_none_or(|text| is_cluster_ca(&text)))
     }
@@ -159,8 +161,8 @@ impl EnrollmentDir {
     /// Replaces `file` atomically and durably.
     pub fn write(&self, file: EnrollmentFile, text: &str) -> Result<(), EnrollmentError> {
         let path = self.path(file);
-        let (_, readers) = file.path_and_access();
-        replace(&path, text.as_bytes(), self.mode(readers), self.owner(readers))
+        let (_, access) = file.path_and_access();
+        replace_atomically(&path, text.as_bytes(), self.mode(access), self.owner(access))
             .map_err(|cause| EnrollmentError::Write { path, cause })
     }
 
@@ -177,63 +179,66 @@ impl EnrollmentDir {
     pub fn load_or_create_key(&self, file: EnrollmentFile) -> Result<PrivateKey, EnrollmentError> {
         // During a renewal the file holds two keys; the first belongs to the current certificate.
         if let Some(text) = self.read(file)? {
-            return Ok(PrivateKey::read_all(&text)?.into_iter().next().ok_or(AuthorityError::NoKeyFound)?);
+            return Ok(PrivateKey::all_from_pem(&text)?
+                .into_iter()
+                .next()
+                .ok_or(AuthorityError::NoKeyFound)?);
         }
         let key = PrivateKey::generate()?;
-        self.write(file, &key.pem())?;
+        self.write(file, &key.to_pem())?;
         Ok(key)
     }
 
     /// Atomically writes a file outside the enrollment directory, such as a user's key.
     pub fn export(path: &Path, text: &str, mode: u32) -> Result<(), EnrollmentError> {
-        replace(path, text.as_bytes(), mode, None)
+        replace_atomically(path, text.as_bytes(), mode, None)
             .map_err(|cause| EnrollmentError::Write { path: path.into(), cause })
     }
 
     /// Blocks until it holds the exclusive lock on the local CA keys. Dropping the returned file releases the lock.
     pub fn lock_keys(&self) -> Result<fs::File, EnrollmentError> {
         let path = self.path(EnrollmentFile::Authority).parent().unwrap_or(&self.etc).to_path_buf();
-        let locked = fs::File::open(&path).and_then(|folder| folder.lock().map(|()| folder));
+        let locked = fs::File::open(&path).and_then(|directory| directory.lock().map(|()| directory));
         locked.map_err(|cause| EnrollmentError::Read { path, cause })
     }
 
     /// Waits for the exclusive lock on certificate renewal. Dropping the returned file releases the lock.
     pub(super) async fn lock_certificates(&self) -> Result<fs::File, EnrollmentError> {
-        let failed = |cause| EnrollmentError::Read { path: self.etc.clone(), cause };
-        let folder = fs::File::open(&self.etc).map_err(failed)?;
+        let read_error = |cause| EnrollmentError::Read { path: self.etc.clone(), cause };
+        let directory = fs::File::open(&self.etc).map_err(read_error)?;
         loop {
-            match folder.try_lock() {
-                Ok(()) => return Ok(folder),
+            match directory.try_lock() {
+                Ok(()) => return Ok(directory),
                 // Poll instead of blocking, because the holder may be waiting for the store.
                 Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_POLL_INTERVAL).await,
-                Err(TryLockError::Error(cause)) => return Err(failed(cause)),
+                Err(TryLockError::Error(cause)) => return Err(read_error(cause)),
             }
         }
     }
 
     /// Writes a secret to `path`, readable only by the store node's user.
     pub(super) fn write_for_store(&self, path: &Path, text: &str) -> Result<(), EnrollmentError> {
-        let readers = FileAccess::Store;
-        replace(path, text.as_bytes(), self.mode(readers), self.owner(readers))
+        let access = FileAccess::Store;
+        replace_atomically(path, text.as_bytes(), self.mode(access), self.owner(access))
             .map_err(|cause| EnrollmentError::Write { path: path.into(), cause })
     }
 
     /// Returns whether this is the machine's real directory and not a test directory.
     pub(super) fn is_system(&self) -> bool {
-        self.daemons.is_some()
+        self.daemon_ids.is_some()
     }
 
-    fn mode(&self, readers: FileAccess) -> u32 {
-        match readers {
+    fn mode(&self, access: FileAccess) -> u32 {
+        match access {
             FileAccess::All => 0o644,
             FileAccess::Daemons => 0o640,
             FileAccess::Store | FileAccess::Root => 0o600,
         }
     }
 
-    fn owner(&self, readers: FileAccess) -> Option<(u32, u32)> {
-        let (user, group) = self.daemons?;
-        Some(match readers {
+    fn owner(&self, access: FileAccess) -> Option<(u32, u32)> {
+        let (user, group) = self.daemon_ids?;
+        Some(match access {
             // No chown is needed: the writer is root, and the group has no extra permissions.
             FileAccess::All | FileAccess::Root => return None,
             FileAccess::Daemons => (0, group),
@@ -243,25 +248,25 @@ impl EnrollmentDir {
 }
 
 /// Replaces a file atomically by writing and renaming a temporary file.
-fn replace(path: &Path, bytes: &[u8], mode: u32, owner: Option<(u32, u32)>) -> io::Result<()> {
-    let folder = path.parent().ok_or(ErrorKind::InvalidInput)?;
-    fs::create_dir_all(folder)?;
+fn replace_atomically(path: &Path, bytes: &[u8], mode: u32, owner: Option<(u32, u32)>) -> io::Result<()> {
+    let directory = path.parent().ok_or(ErrorKind::InvalidInput)?;
+    fs::create_dir_all(directory)?;
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
-    let new = folder.join(name);
+    let temporary = directory.join(name);
     // A temporary file left by a crash may have the wrong permissions.
-    let _ = fs::remove_file(&new);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-    let own = file.metadata()?;
-    // Skip a redundant chown: the agent also renews certificates and is not allowed to call it.
-    if let Some((user, group)) = owner.filter(|owner| *owner != (own.uid(), own.gid())) {
+    let _ = fs::remove_file(&temporary);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    let metadata = file.metadata()?;
+    // Call chown only if the owner differs. The agent also renews certificates, and it is not permitted to call chown.
+    if let Some((user, group)) = owner.filter(|owner| *owner != (metadata.uid(), metadata.gid())) {
         fchown(&file, Some(user), Some(group))?;
     }
     file.set_permissions(Permissions::from_mode(mode))?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&new, path)?;
-    fs::File::open(folder)?.sync_all()
+    fs::rename(&temporary, path)?;
+    fs::File::open(directory)?.sync_all()
 }
 
 #[cfg(test)]
@@ -271,7 +276,7 @@ mod tests {
     #[test]
     fn files_are_replaced_as_a_whole_and_read_by_whom_they_are_for() {
         let place = tempfile::tempdir().unwrap();
-        let folder = EnrollmentDir::at(place.path());
+        let directory = EnrollmentDir::at(place.path());
         for (file, mode) in [
             (EnrollmentFile::Authority, 0o644),
             (EnrollmentFile::AuthorityKey, 0o600),
@@ -279,15 +284,15 @@ mod tests {
             (EnrollmentFile::RootKey, 0o600),
             (EnrollmentFile::Config, 0o644),
         ] {
-            assert_eq!(folder.read(file).unwrap(), None);
+            assert_eq!(directory.read(file).unwrap(), None);
             for text in ["one", "two"] {
-                folder.write(file, text).unwrap();
-                assert_eq!(folder.read(file).unwrap().as_deref(), Some(text));
+                directory.write(file, text).unwrap();
+                assert_eq!(directory.read(file).unwrap().as_deref(), Some(text));
             }
-            let path = folder.path(file);
+            let path = directory.path(file);
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, mode, "{file:?}");
-            folder.remove(file).unwrap();
-            folder.remove(file).unwrap();
+            directory.remove(file).unwrap();
+            directory.remove(file).unwrap();
         }
         assert_eq!(fs::read_dir(place.path().join("tls")).unwrap().count(), 0, "nothing is left over");
     }
@@ -295,12 +300,12 @@ mod tests {
     #[test]
     fn a_key_is_made_once() {
         let place = tempfile::tempdir().unwrap();
-        let folder = EnrollmentDir::at(place.path());
-        let first = folder.load_or_create_key(EnrollmentFile::MachineKey).unwrap().pem();
-        assert_eq!(folder.load_or_create_key(EnrollmentFile::MachineKey).unwrap().pem(), first);
-        folder.write(EnrollmentFile::MachineKey, "nonsense").unwrap();
+        let directory = EnrollmentDir::at(place.path());
+        let first = directory.load_or_create_key(EnrollmentFile::MachineKey).unwrap().to_pem();
+        assert_eq!(directory.load_or_create_key(EnrollmentFile::MachineKey).unwrap().to_pem(), first);
+        directory.write(EnrollmentFile::MachineKey, "nonsense").unwrap();
         assert!(matches!(
-            folder.load_or_create_key(EnrollmentFile::MachineKey),
+            directory.load_or_create_key(EnrollmentFile::MachineKey),
             Err(EnrollmentError::Authority(_))
         ));
     }

@@ -26,39 +26,34 @@ struct ExistingStoreSection {
 
 /// Writes the current members into the generated configuration, for processes that start later. Returns whether the file
 /// changed. A file edited by hand is left alone.
-pub fn update_endpoints(folder: &EnrollmentDir, members: &[MemberInfo]) -> Result<bool, EnrollmentError> {
-    if !matches!(require_generated(folder), Ok(true)) || is_store_local_only(folder)? {
+pub fn update_endpoints(directory: &EnrollmentDir, members: &[MemberInfo]) -> Result<bool, EnrollmentError> {
+    if !matches!(require_generated(directory), Ok(true)) || is_store_local_only(directory)? {
         return Ok(false);
     }
-    let text = folder.read(EnrollmentFile::Config)?.unwrap_or_default();
+    let text = directory.read(EnrollmentFile::Config)?.unwrap_or_default();
     let Ok(ExistingConfig { store }) = toml::from_str(&text) else { return Ok(false) };
     let mut urls: Vec<String> = members.iter().flat_map(|member| member.client_urls.clone()).collect();
     urls.sort();
     let role = match store {
         None => MachineRole::Helper,
-        Some(ExistingStoreSection { name, advertise_client_urls: own }) => {
-            let all = urls.len();
-            urls.retain(|url| !own.contains(url));
-            let host = own.first().and_then(|url| GeneratedConfig::host(url));
+        Some(ExistingStoreSection { name, advertise_client_urls: own_urls }) => {
+            let total_urls = urls.len();
+            urls.retain(|url| !own_urls.contains(url));
+            let host = own_urls.first().and_then(|url| GeneratedConfig::host_of_client_url(url));
             // Keep the file if this member was removed or is the only one.
-            let (Some(host), true) = (host, urls.len() < all) else { return Ok(false) };
-            let (members, follows) = (urls.clone(), members.len() < AUTO_STORE_MEMBERS);
+            let (Some(host), true) = (host, urls.len() < total_urls) else { return Ok(false) };
+            let (members, is_read_replica) = (urls.clone(), members.len() < AUTO_STORE_MEMBERS);
             if members.is_empty() {
                 return Ok(false);
             }
             urls.insert(0, GeneratedConfig::client_url(host));
-            MachineRole::Member(JoiningMemberConfig {
-                name,
-                host: host.into(),
-                members,
-                is_read_replica: follows,
-            })
+            MachineRole::Member(JoiningMemberConfig { name, host: host.into(), members, is_read_replica })
         }
     };
     if urls.is_empty() {
         return Ok(false);
     }
-    GeneratedConfig { role, endpoints: urls }.write(folder)
+    GeneratedConfig { role, endpoints: urls }.write(directory)
 }
 
 #[cfg(test)]
@@ -75,8 +70,8 @@ mod tests {
         hosts.iter().map(member).collect()
     }
 
-    fn endpoints(folder: &EnrollmentDir) -> Vec<String> {
-        let config = Config::load(&[folder.path(EnrollmentFile::Config)], []).unwrap();
+    fn endpoints(directory: &EnrollmentDir) -> Vec<String> {
+        let config = Config::load(&[directory.path(EnrollmentFile::Config)], []).unwrap();
         let client: ClientSettings = config.section::<ClientFragment>().unwrap().try_into().unwrap();
         client.endpoints.iter().filter_map(|url| url.host_str().map(str::to_string)).collect()
     }
@@ -84,8 +79,8 @@ mod tests {
     #[test]
     fn the_first_machine_becomes_one_of_many() {
         let place = tempfile::tempdir().unwrap();
-        let folder = EnrollmentDir::at(place.path());
-        assert!(!update_endpoints(&folder, &members(&["10.0.0.1"])).unwrap(), "there is nothing");
+        let directory = EnrollmentDir::at(place.path());
+        assert!(!update_endpoints(&directory, &members(&["10.0.0.1"])).unwrap(), "there is nothing");
         let founding = FirstMemberConfig {
             name: "m1".into(),
             host: "10.0.0.1".into(),
@@ -96,15 +91,18 @@ mod tests {
             role: MachineRole::FirstMember(founding),
             endpoints: vec![GeneratedConfig::client_url("10.0.0.1")],
         };
-        first.write(&folder).unwrap();
-        assert!(!update_endpoints(&folder, &members(&["10.0.0.1"])).unwrap(), "it is alone");
-        assert!(!update_endpoints(&folder, &members(&["10.0.0.2", "10.0.0.3"])).unwrap(), "it was removed");
+        first.write(&directory).unwrap();
+        assert!(!update_endpoints(&directory, &members(&["10.0.0.1"])).unwrap(), "it is alone");
+        assert!(
+            !update_endpoints(&directory, &members(&["10.0.0.2", "10.0.0.3"])).unwrap(),
+            "it was removed"
+        );
 
         for hosts in [&["10.0.0.2", "10.0.0.1"][..], &["10.0.0.2", "10.0.0.1", "10.0.0.3"]] {
-            assert!(update_endpoints(&folder, &members(hosts)).unwrap());
-            assert!(!update_endpoints(&folder, &members(hosts)).unwrap(), "once is enough");
-            assert_eq!(endpoints(&folder)[..2], ["10.0.0.1", "10.0.0.2"], "its own node is asked first");
-            let config = Config::load(&[folder.path(EnrollmentFile::Config)], []).unwrap();
+            assert!(update_endpoints(&directory, &members(hosts)).unwrap());
+            assert!(!update_endpoints(&directory, &members(hosts)).unwrap(), "once is enough");
+            assert_eq!(endpoints(&directory)[..2], ["10.0.0.1", "10.0.0.2"], "its own node is asked first");
+            let config = Config::load(&[directory.path(EnrollmentFile::Config)], []).unwrap();
             let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
             assert_eq!(store.advertise_client, ["https://10.0.0.1:2379"]);
             assert_eq!(
@@ -119,15 +117,15 @@ mod tests {
     #[test]
     fn machines_without_a_node_follow_and_configurations_of_others_stay() {
         let place = tempfile::tempdir().unwrap();
-        let folder = EnrollmentDir::at(place.path());
+        let directory = EnrollmentDir::at(place.path());
         GeneratedConfig { role: MachineRole::Helper, endpoints: vec![GeneratedConfig::client_url("a")] }
-            .write(&folder)
+            .write(&directory)
             .unwrap();
-        assert!(!update_endpoints(&folder, &[]).unwrap());
-        assert!(update_endpoints(&folder, &members(&["c", "b"])).unwrap());
-        assert_eq!(endpoints(&folder), ["b", "c"]);
-        folder.write(EnrollmentFile::Config, "[client]\nendpoints = [\"https://a:2379\"]\n").unwrap();
-        assert!(!update_endpoints(&folder, &members(&["c", "b"])).unwrap());
-        assert_eq!(endpoints(&folder), ["a"]);
+        assert!(!update_endpoints(&directory, &[]).unwrap());
+        assert!(update_endpoints(&directory, &members(&["c", "b"])).unwrap());
+        assert_eq!(endpoints(&directory), ["b", "c"]);
+        directory.write(EnrollmentFile::Config, "[client]\nendpoints = [\"https://a:2379\"]\n").unwrap();
+        assert!(!update_endpoints(&directory, &members(&["c", "b"])).unwrap());
+        assert_eq!(endpoints(&directory), ["a"]);
     }
 }

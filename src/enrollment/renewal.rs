@@ -49,15 +49,15 @@ pub enum RenewalReason {
 
 impl LocalCertificate {
     /// Loads all certificates of this machine.
-    pub fn all(folder: &EnrollmentDir) -> Result<Vec<Self>, EnrollmentError> {
-        let authorities = folder.read(EnrollmentFile::Authority)?.unwrap_or_default();
-        let signs = Fingerprint::first(&authorities);
+    pub fn load_all(directory: &EnrollmentDir) -> Result<Vec<Self>, EnrollmentError> {
+        let authorities = directory.read(EnrollmentFile::Authority)?.unwrap_or_default();
+        let signing_ca = Fingerprint::first_in_pem(&authorities);
         let mut all = Vec::new();
         for file in CERTIFICATES {
-            if let Some(text) = folder.read(file)? {
-                let certificate = Certificate::read_pem(&text)?;
+            if let Some(text) = directory.read(file)? {
+                let certificate = Certificate::from_pem(&text)?;
                 let signed_by = issuer_fingerprint(&text, &authorities);
-                all.push(Self { file, certificate, signed_by, has_old_signer: signed_by != signs });
+                all.push(Self { file, certificate, signed_by, has_old_signer: signed_by != signing_ca });
             }
         }
         Ok(all)
@@ -80,106 +80,119 @@ impl LocalCertificate {
     }
 }
 
-/// Renews a certificate through the store, authenticating with the old one. The new certificate has a new key, which
-/// limits the use of a stolen key. If the store is unavailable and this machine has the CA key, it signs the certificate
-/// locally.
+/// Renews a certificate through the store, authenticating with the current certificate. Each renewal uses a new key,
+/// which limits how long a stolen key is useful. If the store is unavailable and this machine has the CA key, the
+/// certificate is signed locally.
 pub async fn renew(
-    folder: &EnrollmentDir,
-    held: &LocalCertificate,
+    directory: &EnrollmentDir,
+    local: &LocalCertificate,
     endpoints: &[Url],
     hostname: &str,
     addresses: &[IpAddr],
     now: Timestamp,
 ) -> Result<(), EnrollmentError> {
-    let _alone = folder.lock_certificates().await?;
+    let _lock = directory.lock_certificates().await?;
     // Another process may have renewed it while this one waited for the lock.
-    if !LocalCertificate::all(folder)?.iter().any(|now| now.certificate == held.certificate) {
+    if !LocalCertificate::load_all(directory)?.iter().any(|now| now.certificate == local.certificate) {
         return Ok(());
     }
-    let next = next_key(folder, held)?;
-    let path = folder.path(held.file);
-    let advice = if held.certificate.is_expired(now.as_second()) { EXPIRED_ADVICE } else { "" };
-    let refused = |cause| EnrollmentError::Renewal { path: path.clone(), advice, cause: Box::new(cause) };
-    let client =
-        Client::new(&folder.client_settings(endpoints.to_vec(), Some(held.file))).map_err(refused)?;
-    let asked = RenewRequest { request: request(&next, held, addresses)?, hostname: hostname.into() };
-    match client.renew(&asked).await {
-        Ok(answer) => {
-            if folder.read(EnrollmentFile::Authority)?.as_deref() != Some(&answer.authority) {
-                folder.write(EnrollmentFile::Authority, &answer.authority)?;
+    let new_key = next_key(directory, local)?;
+    let path = directory.path(local.file);
+    let advice = if local.certificate.is_expired(now.as_second()) { EXPIRED_ADVICE } else { "" };
+    let renewal_error =
+        |cause| EnrollmentError::Renewal { path: path.clone(), advice, cause: Box::new(cause) };
+    let client = Client::new(&directory.client_settings(endpoints.to_vec(), Some(local.file)))
+        .map_err(renewal_error)?;
+    let renew_request = RenewRequest {
+        request: build_signing_request(&new_key, local, addresses)?,
+        hostname: hostname.into(),
+    };
+    match client.renew(&renew_request).await {
+        Ok(response) => {
+            if directory.read(EnrollmentFile::Authority)?.as_deref() != Some(&response.authority) {
+                directory.write(EnrollmentFile::Authority, &response.authority)?;
             }
-            folder.write(held.file, &answer.certificate)?;
-            folder.write(held.file.key(), &next.pem())
+            directory.write(local.file, &response.certificate)?;
+            directory.write(local.file.key_file(), &new_key.to_pem())
         }
-        // The certificates of all members may have expired. Keep the old key, because it is the only one that the store
-        // knows.
-        Err(cause) if cause.is_unavailable() => match folder.authority()? {
-            Some(authority) => {
-                folder.write(held.file, &sign(folder, &authority, held, hostname, addresses, now)?)
-            }
-            None => Err(refused(cause)),
+        // The store may be unavailable because the certificates of all members have expired, so sign locally. Keep the
+        // current key, because the store has no record of the new key.
+        Err(cause) if cause.is_unavailable() => match directory.load_signing_ca()? {
+            Some(authority) => directory.write(
+                local.file,
+                &sign_renewed_certificate(directory, &authority, local, hostname, addresses, now)?,
+            ),
+            None => Err(renewal_error(cause)),
         },
-        Err(cause) => Err(refused(cause)),
+        Err(cause) => Err(renewal_error(cause)),
     }
 }
 
-/// Returns the key for the next certificate. It is saved after the current key in the same file, so that the key file
-/// matches the certificate at every step.
-fn next_key(folder: &EnrollmentDir, held: &LocalCertificate) -> Result<PrivateKey, EnrollmentError> {
-    let mut keys = keys(folder, held)?;
+/// Returns the private key for the renewed certificate. The key is appended to the current key file, so that the file
+/// contains a matching key both before and after the certificate is replaced.
+fn next_key(directory: &EnrollmentDir, local: &LocalCertificate) -> Result<PrivateKey, EnrollmentError> {
+    let mut keys = load_keys(directory, local)?;
     // Reuse a key from an earlier attempt, because the store may already have signed it.
-    let next = if keys.len() > 1 { keys.remove(1) } else { PrivateKey::generate()? };
-    folder.write(held.file.key(), &format!("{}{}", keys[0].pem(), next.pem()))?;
-    Ok(next)
+    let new_key = if keys.len() > 1 { keys.remove(1) } else { PrivateKey::generate()? };
+    directory.write(local.file.key_file(), &format!("{}{}", keys[0].to_pem(), new_key.to_pem()))?;
+    Ok(new_key)
 }
 
 /// Loads the keys in a certificate's key file, the matching key first. Never empty.
-fn keys(folder: &EnrollmentDir, held: &LocalCertificate) -> Result<Vec<PrivateKey>, EnrollmentError> {
-    let file = held.file.key();
-    let mut keys = PrivateKey::read_all(&folder.read(file)?.unwrap_or_default())?;
-    let own = keys.iter().position(|key| key.id() == held.certificate.key_id);
-    if let Some(place @ 1..) = own {
+fn load_keys(
+    directory: &EnrollmentDir,
+    local: &LocalCertificate,
+) -> Result<Vec<PrivateKey>, EnrollmentError> {
+    let file = local.file.key_file();
+    let mut keys = PrivateKey::all_from_pem(&directory.read(file)?.unwrap_or_default())?;
+    let matching = keys.iter().position(|key| key.id() == local.certificate.key_id);
+    if let Some(position @ 1..) = matching {
         // Earlier keys belong to replaced certificates.
-        keys.drain(..place);
+        keys.drain(..position);
     }
     if keys.is_empty() {
-        keys.push(folder.load_or_create_key(file)?);
+        keys.push(directory.load_or_create_key(file)?);
     }
     Ok(keys)
 }
 
 /// Renews a certificate with the local CA key, without contacting the store.
 pub async fn sign_locally(
-    folder: &EnrollmentDir,
+    directory: &EnrollmentDir,
     authority: &CertificateAuthority,
-    held: &LocalCertificate,
+    local: &LocalCertificate,
     hostname: &str,
     addresses: &[IpAddr],
     now: Timestamp,
 ) -> Result<(), EnrollmentError> {
-    let _alone = folder.lock_certificates().await?;
-    folder.write(held.file, &sign(folder, authority, held, hostname, addresses, now)?)
+    let _lock = directory.lock_certificates().await?;
+    directory
+        .write(local.file, &sign_renewed_certificate(directory, authority, local, hostname, addresses, now)?)
 }
 
 /// Builds the signing request for a renewal. Only a store certificate includes `addresses`.
-fn request(
+fn build_signing_request(
     key: &PrivateKey,
-    held: &LocalCertificate,
+    local: &LocalCertificate,
     addresses: &[IpAddr],
 ) -> Result<String, EnrollmentError> {
-    Ok(key.signing_request(if held.file == EnrollmentFile::Store { addresses } else { &[] })?)
+    Ok(key.signing_request(if local.file == EnrollmentFile::Store { addresses } else { &[] })?)
 }
 
-fn sign(
-    folder: &EnrollmentDir,
+fn sign_renewed_certificate(
+    directory: &EnrollmentDir,
     authority: &CertificateAuthority,
-    held: &LocalCertificate,
+    local: &LocalCertificate,
     hostname: &str,
     addresses: &[IpAddr],
     now: Timestamp,
 ) -> Result<String, EnrollmentError> {
-    let request = SigningRequest::read(&request(&keys(folder, held)?[0], held, addresses)?)?;
-    let (name, unit) = (&held.certificate.common_name, &held.certificate.organizational_unit);
+    let request = SigningRequest::from_pem(&build_signing_request(
+        &load_keys(directory, local)?[0],
+        local,
+        addresses,
+    )?)?;
+    let (name, unit) = (&local.certificate.common_name, &local.certificate.organizational_unit);
     let admission: Option<AdmissionId> = unit.as_ref().and_then(|unit| unit.parse().ok());
     // A certificate from an external CA has no admission id, so generate one.
     let admission = match admission {
@@ -204,34 +217,34 @@ mod tests {
 
     #[tokio::test]
     async fn a_member_of_the_store_renews_its_own_certificate_also_when_it_has_ended() {
-        let place = tempfile::tempdir().unwrap();
-        let (folder, begin) = (EnrollmentDir::at(place.path()), at("2026-12-17T12:00:00Z"));
+        let position = tempfile::tempdir().unwrap();
+        let (directory, begin) = (EnrollmentDir::at(position.path()), at("2026-12-17T12:00:00Z"));
         let authority = CertificateAuthority::create(begin).unwrap();
-        folder.write(EnrollmentFile::Authority, authority.pem()).unwrap();
-        folder.write(EnrollmentFile::AuthorityKey, &authority.key_pem()).unwrap();
+        directory.write(EnrollmentFile::Authority, authority.pem()).unwrap();
+        directory.write(EnrollmentFile::AuthorityKey, &authority.key_pem()).unwrap();
         let id = "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap();
         let one: IpAddr = "10.0.0.1".parse().unwrap();
         let request =
-            folder.load_or_create_key(EnrollmentFile::StoreKey).unwrap().signing_request(&[one]).unwrap();
+            directory.load_or_create_key(EnrollmentFile::StoreKey).unwrap().signing_request(&[one]).unwrap();
         let subject = CertificateSubject::Store { id, hostname: "m1".into(), addresses: vec![one] };
-        let (request, admission) = (SigningRequest::read(&request).unwrap(), AdmissionId::new(7));
+        let (request, admission) = (SigningRequest::from_pem(&request).unwrap(), AdmissionId::new(7));
         let signed = authority.sign(&request, &subject, &admission, begin).unwrap();
-        folder.write(EnrollmentFile::Store, &signed).unwrap();
+        directory.write(EnrollmentFile::Store, &signed).unwrap();
 
-        let held = || LocalCertificate::all(&folder).unwrap().remove(0);
+        let local = || LocalCertificate::load_all(&directory).unwrap().remove(0);
         let two: IpAddr = "10.0.0.2".parse().unwrap();
-        assert_eq!(held().renewal_reason(begin, &[one]), None);
-        assert_eq!(held().renewal_reason(begin, &[one, two]), Some(RenewalReason::Moved));
+        assert_eq!(local().renewal_reason(begin, &[one]), None);
+        assert_eq!(local().renewal_reason(begin, &[one, two]), Some(RenewalReason::Moved));
         assert_eq!(
-            held().renewal_reason(begin + CERTIFICATE_LIFETIME / 2, &[one]),
+            local().renewal_reason(begin + CERTIFICATE_LIFETIME / 2, &[one]),
             Some(RenewalReason::Half)
         );
-        assert_eq!(held().renewal_reason(begin - CERTIFICATE_LIFETIME, &[one]), Some(RenewalReason::Early));
+        assert_eq!(local().renewal_reason(begin - CERTIFICATE_LIFETIME, &[one]), Some(RenewalReason::Early));
 
         let late = begin + CERTIFICATE_LIFETIME + Duration::from_secs(90 * 24 * 60 * 60);
         let nobody = [Url::parse("https://127.0.0.1:1").unwrap()];
-        renew(&folder, &held(), &nobody, "m1", &[two], late).await.unwrap();
-        let renewed = held();
+        renew(&directory, &local(), &nobody, "m1", &[two], late).await.unwrap();
+        let renewed = local();
         assert_eq!(renewed.renewal_reason(late, &[two]), None);
         assert_eq!(renewed.certificate.organizational_unit.as_deref(), Some("0000000000000007"));
         assert!(!renewed.certificate.addresses.contains(&one));

@@ -14,39 +14,40 @@ use crate::trust::authority::{CertificateAuthority, PrivateKey};
 
 const CREDENTIAL_NAME_ARG: &str = "--name=muster-authority.key";
 
-/// Binds the seal to no TPM PCRs, so that the key survives firmware updates.
+/// Argument for systemd-creds that disables binding to TPM PCRs, so that the key can still be unsealed after a firmware
+/// update.
 const NO_PCRS_ARG: &str = "--tpm2-pcrs=";
 
 /// Path at which the store node reads the unsealed keys. systemd keeps the directory only while the node runs.
 const RUNTIME_KEY_PATH: &str = "/run/muster-store/authority.key";
 
 impl EnrollmentDir {
-    /// Loads the CA keys. The result is empty if there are none or the caller may not read them, like the agent, which
-    /// is root without capabilities.
+    /// Loads the CA's private keys. The result is empty if there are none or the caller may not read them. The agent may
+    /// not, because it runs as root without capabilities.
     ///
     /// # Errors
     /// The keys are invalid or cannot be unsealed on this machine.
     pub fn authority_keys(&self) -> Result<Vec<PrivateKey>, EnrollmentError> {
         let text = match self.read(EnrollmentFile::AuthorityKey) {
             Ok(Some(text)) => Some(text),
-            Ok(None) => self.unsealed()?,
+            Ok(None) => self.unseal_keys()?,
             Err(EnrollmentError::Read { cause, .. }) if cause.kind() == ErrorKind::PermissionDenied => {
-                self.unsealed()?
+                self.unseal_keys()?
             }
             Err(error) => return Err(error),
         };
-        Ok(PrivateKey::read_all(&text.unwrap_or_default())?)
+        Ok(PrivateKey::all_from_pem(&text.unwrap_or_default())?)
     }
 
     /// Loads the signing CA, or returns `None` if this machine has no CA keys.
     ///
     /// # Errors
     /// The keys cannot be loaded, or none of them belongs to the signing CA.
-    pub fn authority(&self) -> Result<Option<CertificateAuthority>, EnrollmentError> {
+    pub fn load_signing_ca(&self) -> Result<Option<CertificateAuthority>, EnrollmentError> {
         let keys = self.authority_keys()?;
         match self.read(EnrollmentFile::Authority)? {
             Some(certificates) if !keys.is_empty() => {
-                Ok(Some(CertificateAuthority::read(&certificates, &keys)?))
+                Ok(Some(CertificateAuthority::from_pem(&certificates, &keys)?))
             }
             _ => Ok(None),
         }
@@ -58,8 +59,8 @@ impl EnrollmentDir {
         &self,
         keys: impl IntoIterator<Item = &'a PrivateKey>,
     ) -> Result<(), EnrollmentError> {
-        let text: String = keys.into_iter().map(PrivateKey::pem).collect();
-        if self.is_system() && self.seal(&text).is_ok() {
+        let text: String = keys.into_iter().map(PrivateKey::to_pem).collect();
+        if self.is_system() && self.seal_keys(&text).is_ok() {
             self.remove(EnrollmentFile::AuthorityKey)?;
         } else {
             self.write(EnrollmentFile::AuthorityKey, &text)?;
@@ -70,46 +71,48 @@ impl EnrollmentDir {
 
     /// Unseals the CA keys for the starting or running store node. Returns false if there are no sealed keys.
     pub fn unseal_keys_for_store(&self) -> Result<bool, EnrollmentError> {
-        let Some(text) = self.unsealed()? else { return Ok(false) };
+        let Some(text) = self.unseal_keys()? else { return Ok(false) };
         self.write_runtime_keys(&text).map(|()| true)
     }
 
     fn write_runtime_keys(&self, text: &str) -> Result<(), EnrollmentError> {
-        let place = Path::new(RUNTIME_KEY_PATH);
-        let runs = place.parent().is_some_and(Path::exists);
-        if self.is_system() && runs { self.write_for_store(place, text) } else { Ok(()) }
+        let path = Path::new(RUNTIME_KEY_PATH);
+        let is_store_running = path.parent().is_some_and(Path::exists);
+        if self.is_system() && is_store_running { self.write_for_store(path, text) } else { Ok(()) }
     }
 
-    fn unsealed(&self) -> Result<Option<String>, EnrollmentError> {
+    fn unseal_keys(&self) -> Result<Option<String>, EnrollmentError> {
         let sealed = self.path(EnrollmentFile::SealedKey);
         if !sealed.exists() {
             return Ok(None);
         }
-        let opened = creds(&["decrypt", CREDENTIAL_NAME_ARG], &sealed, Path::new("-"), "");
-        opened.map(Some).map_err(|cause| EnrollmentError::Seal { path: sealed, cause })
+        let decrypted = run_systemd_creds(&["decrypt", CREDENTIAL_NAME_ARG], &sealed, Path::new("-"), "");
+        decrypted.map(Some).map_err(|cause| EnrollmentError::Seal { path: sealed, cause })
     }
 
     /// Seals `keys` and verifies that they unseal before replacing the old file.
-    fn seal(&self, keys: &str) -> io::Result<()> {
+    fn seal_keys(&self, keys: &str) -> io::Result<()> {
         let sealed = self.path(EnrollmentFile::SealedKey);
-        let (folder, new) = (sealed.parent().ok_or(ErrorKind::InvalidInput)?, sealed.with_extension("new"));
-        std::fs::create_dir_all(folder)?;
-        creds(&["encrypt", CREDENTIAL_NAME_ARG, NO_PCRS_ARG], Path::new("-"), &new, keys)?;
-        if creds(&["decrypt", CREDENTIAL_NAME_ARG], &new, Path::new("-"), "")? != keys {
+        let (directory, new) =
+            (sealed.parent().ok_or(ErrorKind::InvalidInput)?, sealed.with_extension("new"));
+        std::fs::create_dir_all(directory)?;
+        run_systemd_creds(&["encrypt", CREDENTIAL_NAME_ARG, NO_PCRS_ARG], Path::new("-"), &new, keys)?;
+        if run_systemd_creds(&["decrypt", CREDENTIAL_NAME_ARG], &new, Path::new("-"), "")? != keys {
             return Err(io::Error::other("they are others when they are unsealed"));
         }
-        let sealed_now = Open::open(&new)?;
-        sealed_now.set_permissions(Permissions::from_mode(0o600))?;
-        sealed_now.sync_all()?;
+        let file = Open::open(&new)?;
+        file.set_permissions(Permissions::from_mode(0o600))?;
+        file.sync_all()?;
         std::fs::rename(&new, &sealed)?;
-        Open::open(folder)?.sync_all()
+        Open::open(directory)?.sync_all()
     }
 }
 
-/// Runs `systemd-creds`. The path `-` stands for `input` as the source and for the returned string as the destination.
-fn creds(words: &[&str], from: &Path, to: &Path, input: &str) -> io::Result<String> {
+/// Runs `systemd-creds` and returns its standard output. If `from` is `-`, the command reads `input`. If `to` is `-`, it
+/// writes to standard output.
+fn run_systemd_creds(arguments: &[&str], from: &Path, to: &Path, input: &str) -> io::Result<String> {
     let mut command = Command::new("systemd-creds");
-    command.args(words).arg(from).arg(to);
+    command.args(arguments).arg(from).arg(to);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     if let Some(mut pipe) = child.stdin.take() {

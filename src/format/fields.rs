@@ -26,8 +26,8 @@ pub enum DecodeError {
 }
 
 impl serde::de::Error for DecodeError {
-    fn custom<T: fmt::Display>(what: T) -> Self {
-        Self::Malformed(what.to_string())
+    fn custom<T: fmt::Display>(message: T) -> Self {
+        Self::Malformed(message.to_string())
     }
 }
 
@@ -67,7 +67,7 @@ pub struct FieldDeserializer<'a, 'de> {
 
 impl<'de> FieldDeserializer<'_, 'de> {
     /// Decodes one value with postcard.
-    fn take<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, DecodeError> {
+    fn decode_field<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, DecodeError> {
         let mut postcard = postcard::Deserializer::from_bytes(self.rest);
         let value = seed.deserialize(&mut postcard)?;
         *self.rest = postcard.finalize()?;
@@ -75,10 +75,10 @@ impl<'de> FieldDeserializer<'_, 'de> {
     }
 }
 
-/// Yields up to `left` fields and stops early at the end of the input.
+/// Yields the fields of a struct or variant, and stops early if the input ends.
 struct FieldSequence<'a, 'de> {
     fields: FieldDeserializer<'a, 'de>,
-    left: usize,
+    remaining: usize,
 }
 
 impl<'de> SeqAccess<'de> for FieldSequence<'_, 'de> {
@@ -88,18 +88,18 @@ impl<'de> SeqAccess<'de> for FieldSequence<'_, 'de> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, DecodeError> {
-        if self.left == 0 || self.fields.rest.is_empty() {
+        if self.remaining == 0 || self.fields.rest.is_empty() {
             return Ok(None);
         }
-        self.left -= 1;
-        self.fields.take(seed).map(Some)
+        self.remaining -= 1;
+        self.fields.decode_field(seed).map(Some)
     }
 }
 
-/// Reads a variant index, which must be below `known`, then the variant's fields.
+/// Deserializer for an enum. It reads the variant index, rejects an unknown index, and then reads the variant's fields.
 struct VariantDeserializer<'a, 'de> {
     fields: FieldDeserializer<'a, 'de>,
-    known: usize,
+    variant_count: usize,
 }
 
 impl<'a, 'de> EnumAccess<'de> for VariantDeserializer<'a, 'de> {
@@ -110,8 +110,8 @@ impl<'a, 'de> EnumAccess<'de> for VariantDeserializer<'a, 'de> {
         mut self,
         seed: T,
     ) -> Result<(T::Value, Self::Variant), DecodeError> {
-        let kind: u32 = self.fields.take(PhantomData)?;
-        if kind as usize >= self.known {
+        let kind: u32 = self.fields.decode_field(PhantomData)?;
+        if kind as usize >= self.variant_count {
             return Err(DecodeError::UnknownKind { kind });
         }
         let kind: U32Deserializer<DecodeError> = kind.into_deserializer();
@@ -126,13 +126,13 @@ impl<'de> VariantAccess<'de> for FieldDeserializer<'_, 'de> {
         Ok(())
     }
 
-    /// Treats the content of a newtype variant as outermost, so it may also lack trailing fields.
+    /// Decodes the content of a newtype variant. The content may lack trailing fields, like a top-level struct.
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, DecodeError> {
         seed.deserialize(self)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, DecodeError> {
-        visitor.visit_seq(FieldSequence { fields: self, left: len })
+        visitor.visit_seq(FieldSequence { fields: self, remaining: len })
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -140,7 +140,7 @@ impl<'de> VariantAccess<'de> for FieldDeserializer<'_, 'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
-        visitor.visit_seq(FieldSequence { fields: self, left: fields.len() })
+        visitor.visit_seq(FieldSequence { fields: self, remaining: fields.len() })
     }
 }
 
@@ -184,7 +184,7 @@ impl<'de> Deserializer<'de> for FieldDeserializer<'_, 'de> {
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, DecodeError> {
-        visitor.visit_seq(FieldSequence { fields: self, left: len })
+        visitor.visit_seq(FieldSequence { fields: self, remaining: len })
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -193,7 +193,7 @@ impl<'de> Deserializer<'de> for FieldDeserializer<'_, 'de> {
         len: usize,
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
-        visitor.visit_seq(FieldSequence { fields: self, left: len })
+        visitor.visit_seq(FieldSequence { fields: self, remaining: len })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -202,7 +202,7 @@ impl<'de> Deserializer<'de> for FieldDeserializer<'_, 'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
-        visitor.visit_seq(FieldSequence { fields: self, left: fields.len() })
+        visitor.visit_seq(FieldSequence { fields: self, remaining: fields.len() })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -211,7 +211,7 @@ impl<'de> Deserializer<'de> for FieldDeserializer<'_, 'de> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
-        visitor.visit_enum(VariantDeserializer { fields: self, known: variants.len() })
+        visitor.visit_enum(VariantDeserializer { fields: self, variant_count: variants.len() })
     }
 
     fn is_human_readable(&self) -> bool {

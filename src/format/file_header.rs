@@ -3,7 +3,7 @@
 use super::next_version::max_supported_version;
 use super::version::{MIN_VERSION, Version};
 
-/// Includes the line feed.
+/// Maximum length of the header line, including the line feed.
 const MAX_HEADER_BYTES: usize = 64;
 
 /// The first line of a file, such as `muster snapshot 2 0.1`.
@@ -11,7 +11,7 @@ const MAX_HEADER_BYTES: usize = 64;
 pub struct FileHeader {
     pub kind: &'static str,
     /// Format number of the file's layout.
-    pub form: u16,
+    pub format_version: u16,
     /// Oldest version that can read the contents.
     pub version: Version,
 }
@@ -56,7 +56,7 @@ pub enum FileFormatError {
 
 impl FileFormatError {
     /// Checks that this process can read data of `version`.
-    pub fn check(version: Version) -> Result<(), Self> {
+    pub fn check_version(version: Version) -> Result<(), Self> {
         if version > max_supported_version() {
             return Err(Self::TooNew { needed: version, can: max_supported_version() });
         }
@@ -70,28 +70,28 @@ impl FileFormatError {
 impl FileHeader {
     /// Encodes the header, including its line feed.
     pub fn to_bytes(self) -> Vec<u8> {
-        format!("muster {} {} {}\n", self.kind, self.form, self.version).into_bytes()
+        format!("muster {} {} {}\n", self.kind, self.format_version, self.version).into_bytes()
     }
 
     /// Parses the header at the start of `bytes` and returns it with its length; `None` if the line is incomplete.
     pub fn parse(
-        what: &'static str,
+        kind: &'static str,
         form: u16,
         bytes: &[u8],
     ) -> Result<Option<(Self, usize)>, FileFormatError> {
-        let foreign = FileFormatError::WrongKind { what };
-        let begin = format!("muster {what} ");
-        let known = bytes.len().min(begin.len());
-        if bytes[..known] != begin.as_bytes()[..known] {
-            return Err(foreign);
+        let wrong_kind = FileFormatError::WrongKind { what: kind };
+        let prefix = format!("muster {kind} ");
+        let prefix_len = bytes.len().min(prefix.len());
+        if bytes[..prefix_len] != prefix.as_bytes()[..prefix_len] {
+            return Err(wrong_kind);
         }
         let line = &bytes[..bytes.len().min(MAX_HEADER_BYTES)];
         let Some(end) = line.iter().position(|byte| *byte == b'\n') else {
-            return if line.len() < MAX_HEADER_BYTES { Ok(None) } else { Err(foreign) };
+            return if line.len() < MAX_HEADER_BYTES { Ok(None) } else { Err(wrong_kind) };
         };
-        let words = std::str::from_utf8(&line[begin.len()..end]).map_err(|_| foreign)?;
+        let words = std::str::from_utf8(&line[prefix.len()..end]).map_err(|_| wrong_kind)?;
         let mut words = words.split(' ');
-        let found: u16 = words.next().and_then(|word| word.parse().ok()).ok_or(foreign)?;
+        let found: u16 = words.next().and_then(|word| word.parse().ok()).ok_or(wrong_kind)?;
         // Check the format first: the rest of the line may differ in other formats.
         match found.cmp(&form) {
             std::cmp::Ordering::Less => return Err(FileFormatError::OldFormat { form: found, read: form }),
@@ -100,12 +100,12 @@ impl FileHeader {
             }
             std::cmp::Ordering::Equal => {}
         }
-        let version = words.next().and_then(Version::parse).ok_or(foreign)?;
+        let version = words.next().and_then(Version::parse).ok_or(wrong_kind)?;
         if words.next().is_some() {
-            return Err(foreign);
+            return Err(wrong_kind);
         }
-        FileFormatError::check(version)?;
-        Ok(Some((Self { kind: what, form, version }, end + 1)))
+        FileFormatError::check_version(version)?;
+        Ok(Some((Self { kind, format_version: form, version }, end + 1)))
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_line_is_read_as_it_was_written_and_not_before_its_end() {
-        let line = FileHeader { kind: "thing", form: 2, version: MIN_VERSION };
+        let line = FileHeader { kind: "thing", format_version: 2, version: MIN_VERSION };
         let text = String::from_utf8(line.to_bytes()).unwrap();
         for length in 0..text.len() {
             assert_eq!(parse(&text[..length]), Ok(None), "{length} bytes");
@@ -137,12 +137,12 @@ mod tests {
             Err(FileFormatError::TooNew { needed: Version::new(9, 9), can })
         );
         assert!(matches!(parse("muster thing 2 0.0\n"), Err(FileFormatError::TooOld { .. })));
-        let foreign = Err(FileFormatError::WrongKind { what: "thing" });
+        let wrong_kind = Err(FileFormatError::WrongKind { what: "thing" });
         for text in
             ["x", "muster think 2 0.1\n", "muster thing x 0.1\n", "muster thing 2\n", "muster thing 2 0.1 \n"]
         {
-            assert_eq!(parse(text), foreign, "{text}");
+            assert_eq!(parse(text), wrong_kind, "{text}");
         }
-        assert_eq!(parse(&format!("muster thing 2 {}", "0".repeat(99))), foreign);
+        assert_eq!(parse(&format!("muster thing 2 {}", "0".repeat(99))), wrong_kind);
     }
 }

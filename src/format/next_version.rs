@@ -1,5 +1,5 @@
-//! A simulated next version, with one more command and field, for upgrade and downgrade tests. Debug builds enable it on
-//! request, so the tests need no second build. Release builds omit it.
+//! Simulates the next Muster version, which has one more command and one more field, so that upgrade and downgrade tests
+//! need no second build. Only debug builds contain the simulation.
 
 use super::version::{CURRENT_VERSION, Version};
 
@@ -24,10 +24,11 @@ pub fn is_before_next<T>(_: &T) -> bool {
     super::version::is_encoding_older_than(VERSION)
 }
 
-/// Returns the value of the member attribute that the simulated version adds; `None` unless it is enabled.
+/// Returns `text` if the simulated next version is enabled, and `None` otherwise. The result fills the member attribute
+/// that this version adds.
 #[cfg(debug_assertions)]
-pub fn remark(how: &str) -> Option<String> {
-    is_simulated().then(|| how.into())
+pub fn simulated_attribute(text: &str) -> Option<String> {
+    is_simulated().then(|| text.into())
 }
 
 #[cfg(not(debug_assertions))]

@@ -1,4 +1,4 @@
-//! Data versions, and the thread-local version that encoding targets.
+//! Data format versions, and the thread-local setting that selects which version to encode for.
 
 use std::cell::Cell;
 use std::fmt;

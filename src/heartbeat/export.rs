@@ -48,50 +48,57 @@ const RESERVED_VARIABLE_PREFIXES: [&str; 6] = ["BASH_", "GLIBC_", "LC_", "LD_", 
 
 /// Formats the services, with host names under `domain`. Omits instances that lack an address, or a port if the format
 /// needs one.
-pub fn render(lines: &[HeartbeatStatus], form: ServiceListFormat, domain: &str) -> String {
+pub fn render_services(instances: &[HeartbeatStatus], style: ServiceListFormat, domain: &str) -> String {
     let mut services: BTreeMap<&str, Vec<&HeartbeatStatus>> = BTreeMap::new();
     // An invalid host name could inject lines or names into hosts(5).
-    let is_shown = |line: &&HeartbeatStatus| {
-        target(line, form).is_some()
-            && (form != ServiceListFormat::Hosts || is_valid_hostname(line.service()))
+    let is_shown = |instance: &&HeartbeatStatus| {
+        target_address(instance, style).is_some()
+            && (style != ServiceListFormat::Hosts || is_valid_hostname(instance.service()))
     };
-    for line in lines.iter().filter(is_shown) {
-        services.entry(line.service()).or_default().push(line);
+    for instance in instances.iter().filter(is_shown) {
+        services.entry(instance.service()).or_default().push(instance);
     }
-    match form {
-        ServiceListFormat::Env => render_each(rename_services(services, variable_name), |service, lines| {
-            let targets: Vec<String> = lines.iter().filter_map(|line| target(line, form)).collect();
-            format!("{service}=\"{}\"\n", targets.join(" "))
-        }),
+    match style {
+        ServiceListFormat::Env => {
+            concat_service_sections(rename_services(services, variable_name), |service, instances| {
+                let targets: Vec<String> =
+                    instances.iter().filter_map(|instance| target_address(instance, style)).collect();
+                format!("{service}=\"{}\"\n", targets.join(" "))
+            })
+        }
         ServiceListFormat::Hosts => {
-            render_each(rename_services(services, str::to_string), |service, lines| {
-                let names = |line: &&HeartbeatStatus| {
-                    let address = line.address.as_deref().unwrap_or_default();
+            concat_service_sections(rename_services(services, str::to_string), |service, instances| {
+                let names = |instance: &&HeartbeatStatus| {
+                    let address = instance.address.as_deref().unwrap_or_default();
                     // Add the bare name only if it cannot shadow a dotted DNS name or localhost.
                     let is_short = !service.contains('.') && !service.eq_ignore_ascii_case("localhost");
                     let short = if is_short { format!(" {service}") } else { String::new() };
                     format!("{address}\t{service}.service.{domain}{short}\n")
                 };
-                lines.iter().map(names).collect()
+                instances.iter().map(names).collect()
             })
         }
         ServiceListFormat::Haproxy => {
-            render_each(rename_services(services, haproxy_name), |service, lines| {
+            concat_service_sections(rename_services(services, haproxy_name), |service, instances| {
                 let mut taken = BTreeSet::new();
-                let mut server = |line: &&HeartbeatStatus| {
-                    let target = target(line, form).unwrap_or_default();
-                    let name = format!("{}-{}", haproxy_name(line.host()), haproxy_name(line.name.as_str()));
+                let mut server = |instance: &&HeartbeatStatus| {
+                    let target = target_address(instance, style).unwrap_or_default();
+                    let name =
+                        format!("{}-{}", haproxy_name(instance.host()), haproxy_name(instance.name.as_str()));
                     let name = unique_name(name, &mut taken);
                     format!("    server {name} {target} check\n")
                 };
-                format!("backend {service}\n{}", lines.iter().map(&mut server).collect::<String>())
+                format!("backend {service}\n{}", instances.iter().map(&mut server).collect::<String>())
             })
         }
         ServiceListFormat::Prometheus => {
-            let group = |line: &HeartbeatStatus| {
-                Some(json!({ "targets": [target(line, form)?], "labels": labels(line) }))
+            let group = |instance: &HeartbeatStatus| {
+                Some(
+                    json!({ "targets": [target_address(instance, style)?], "labels": prometheus_labels(instance) }),
+                )
             };
-            let groups: Vec<Value> = services.values().flatten().filter_map(|line| group(line)).collect();
+            let groups: Vec<Value> =
+                services.values().flatten().filter_map(|instance| group(instance)).collect();
             format!("{:#}\n", Value::Array(groups))
         }
     }
@@ -103,7 +110,10 @@ fn rename_services<'a>(
     name: impl Fn(&str) -> String,
 ) -> BTreeMap<String, Vec<&'a HeartbeatStatus>> {
     let mut taken = BTreeSet::new();
-    services.into_iter().map(|(service, lines)| (unique_name(name(service), &mut taken), lines)).collect()
+    services
+        .into_iter()
+        .map(|(service, instances)| (unique_name(name(service), &mut taken), instances))
+        .collect()
 }
 
 /// Appends underscores until `name` is not in `taken`, then inserts it.
@@ -114,39 +124,39 @@ fn unique_name(mut name: String, taken: &mut BTreeSet<String>) -> String {
     name
 }
 
-fn render_each(
+fn concat_service_sections(
     services: BTreeMap<String, Vec<&HeartbeatStatus>>,
     render: impl Fn(&str, &[&HeartbeatStatus]) -> String,
 ) -> String {
-    services.iter().map(|(service, lines)| render(service, lines)).collect()
+    services.iter().map(|(service, instances)| render(service, instances)).collect()
 }
 
 /// Returns `address[:port]`, or `None` if a part that the format needs is missing.
-fn target(line: &HeartbeatStatus, form: ServiceListFormat) -> Option<String> {
-    let address = line.address.as_deref()?;
+fn target_address(instance: &HeartbeatStatus, style: ServiceListFormat) -> Option<String> {
+    let address = instance.address.as_deref()?;
     let address = if address.contains(':') { format!("[{address}]") } else { address.to_string() };
-    match (line.port(), form) {
+    match (instance.port(), style) {
         (Some(port), _) => Some(format!("{address}:{port}")),
         (None, ServiceListFormat::Env | ServiceListFormat::Hosts) => Some(address),
         (None, ServiceListFormat::Haproxy | ServiceListFormat::Prometheus) => None,
     }
 }
 
-fn labels(line: &HeartbeatStatus) -> Value {
+fn prometheus_labels(instance: &HeartbeatStatus) -> Value {
     let mut labels = Map::new();
-    labels.insert("service".into(), line.service().into());
-    labels.insert("machine".into(), line.host().into());
-    let mut words = Vec::new();
-    for tag in line.beat.iter().flat_map(|beat| &beat.place.tags) {
+    labels.insert("service".into(), instance.service().into());
+    labels.insert("machine".into(), instance.host().into());
+    let mut plain_tags = Vec::new();
+    for tag in instance.beat.iter().flat_map(|beat| &beat.place.tags) {
         match tag.split_once('=') {
             Some((key, value)) => {
-                labels.insert(format!("tag_{}", sanitize(key).replace('-', "_")), value.into());
+                labels.insert(format!("tag_{}", sanitize_name(key).replace('-', "_")), value.into());
             }
-            None => words.push(tag.as_str()),
+            None => plain_tags.push(tag.as_str()),
         }
     }
-    if !words.is_empty() {
-        labels.insert("tags".into(), words.join(",").into());
+    if !plain_tags.is_empty() {
+        labels.insert("tags".into(), plain_tags.join(",").into());
     }
     Value::Object(labels)
 }
@@ -157,9 +167,9 @@ fn is_valid_hostname(name: &str) -> bool {
 
 /// Converts a service name to a safe shell variable name.
 fn variable_name(service: &str) -> String {
-    let name = sanitize(service).replace('-', "_").to_uppercase();
+    let name = sanitize_name(service).replace('-', "_").to_uppercase();
     let is_special = RESERVED_VARIABLES.contains(&name.as_str())
-        || RESERVED_VARIABLE_PREFIXES.iter().any(|kind| name.starts_with(kind));
+        || RESERVED_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     match name.starts_with(|first: char| first.is_ascii_digit()) || is_special {
         true => format!("_{name}"),
         false => name,
@@ -172,7 +182,7 @@ fn haproxy_name(text: &str) -> String {
 }
 
 /// Replaces all characters except letters, digits, `-` and `_`.
-fn sanitize(text: &str) -> String {
+fn sanitize_name(text: &str) -> String {
     text.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_', "_")
 }
 
@@ -181,7 +191,7 @@ mod tests {
     use super::*;
 
     fn lines() -> Vec<HeartbeatStatus> {
-        let line = |name: &str, machine: &str, address: &str, place: &str| {
+        let instance = |name: &str, machine: &str, address: &str, place: &str| {
             let beat = format!(r#"{{"since":"2026-01-31T12:00:00Z","ttl":5,"source":"agent"{place}}}"#);
             HeartbeatStatus {
                 name: name.parse().unwrap(),
@@ -194,20 +204,20 @@ mod tests {
             }
         };
         vec![
-            line("backup.timer", "m1", "10.0.0.1", ""),
-            line("web@1.service", "m1", "10.0.0.1", r#","port":80,"tags":["rack=7","primary"]"#),
-            line("web@2.service", "m2", "fd00::2", r#","port":80"#),
+            instance("backup.timer", "m1", "10.0.0.1", ""),
+            instance("web@1.service", "m1", "10.0.0.1", r#","port":80,"tags":["rack=7","primary"]"#),
+            instance("web@2.service", "m2", "fd00::2", r#","port":80"#),
         ]
     }
 
     #[test]
     fn shells_and_resolvers_find_every_service() {
         assert_eq!(
-            render(&lines(), ServiceListFormat::Env, "muster"),
+            render_services(&lines(), ServiceListFormat::Env, "muster"),
             "BACKUP_TIMER=\"10.0.0.1\"\nWEB=\"10.0.0.1:80 [fd00::2]:80\"\n"
         );
         assert_eq!(
-            render(&lines(), ServiceListFormat::Hosts, "muster"),
+            render_services(&lines(), ServiceListFormat::Hosts, "muster"),
             "10.0.0.1\tbackup.timer.service.muster\n\
              10.0.0.1\tweb.service.muster web\nfd00::2\tweb.service.muster web\n"
         );
@@ -217,30 +227,31 @@ mod tests {
     fn names_that_do_not_fit_spoil_nothing() {
         let mut lines = lines();
         lines[0].name = "x localhost".parse().unwrap();
-        assert!(!render(&lines, ServiceListFormat::Hosts, "muster").contains("localhost"));
+        assert!(!render_services(&lines, ServiceListFormat::Hosts, "muster").contains("localhost"));
         (lines[1].name, lines[2].name) = ("my-web".parse().unwrap(), "my_web".parse().unwrap());
         assert_eq!(
-            render(&lines[1..], ServiceListFormat::Env, "muster"),
+            render_services(&lines[1..], ServiceListFormat::Env, "muster"),
             "MY_WEB=\"10.0.0.1:80\"\nMY_WEB_=\"[fd00::2]:80\"\n"
         );
         let mut special = lines.clone();
         (special[1].name, special[2].name) = ("path".parse().unwrap(), "ld-preload".parse().unwrap());
         assert_eq!(
-            render(&special[1..], ServiceListFormat::Env, "muster"),
+            render_services(&special[1..], ServiceListFormat::Env, "muster"),
             "_LD_PRELOAD=\"[fd00::2]:80\"\n_PATH=\"10.0.0.1:80\"\n"
         );
         // Two machines may have the same host name.
         (lines[1].name, lines[1].hostname) = (lines[2].name.clone(), lines[2].hostname.clone());
-        let proxy = render(&lines[1..], ServiceListFormat::Haproxy, "muster");
+        let proxy = render_services(&lines[1..], ServiceListFormat::Haproxy, "muster");
         assert!(proxy.contains("server m2-my_web 10") && proxy.contains("server m2-my_web_ [fd"), "{proxy}");
     }
 
     #[test]
     fn load_balancers_and_monitors_find_those_with_a_port() {
         let text = "backend web\n    server m1-web_1.service 10.0.0.1:80 check\n    server m2-web_2.service [fd00::2]:80 check\n";
-        assert_eq!(render(&lines(), ServiceListFormat::Haproxy, "muster"), text);
+        assert_eq!(render_services(&lines(), ServiceListFormat::Haproxy, "muster"), text);
         let groups: Value =
-            serde_json::from_str(&render(&lines(), ServiceListFormat::Prometheus, "muster")).unwrap();
+            serde_json::from_str(&render_services(&lines(), ServiceListFormat::Prometheus, "muster"))
+                .unwrap();
         let first = json!({ "targets": ["10.0.0.1:80"], "labels": { "service": "web", "machine": "m1", "tag_rack": "7", "tags": "primary" } });
         assert_eq!((groups.as_array().unwrap().len(), &groups[0]), (2, &first));
     }

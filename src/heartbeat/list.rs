@@ -46,7 +46,8 @@ impl HeartbeatStatus {
         self.hostname.as_deref().unwrap_or(self.machine.as_str())
     }
 
-    /// Returns whether `name` matches the declared service or the heartbeat name (see [`HeartbeatName::is_called`]).
+    /// Returns whether `name` matches the declared service or the heartbeat name (see
+    /// [`HeartbeatName::matches_service`]).
     pub fn matches_name(&self, name: &str) -> bool {
         let service = self.beat.as_ref().and_then(|beat| beat.place.service.as_deref());
         self.name.matches_service(name) || service == Some(name)
@@ -55,25 +56,26 @@ impl HeartbeatStatus {
 
 #[derive(Clone, Debug, Default)]
 pub struct HeartbeatList {
-    /// Sorted by name and machine.
+    /// The heartbeats, sorted by name and machine.
     pub heartbeats: Vec<HeartbeatStatus>,
     /// Store keys of the heartbeats.
     pub keys: BTreeSet<String>,
-    /// Index of the earlier of the two store reads. Later changes may or may not be included.
+    /// Store index up to which the list includes every change. It may include some later changes, because it comes from
+    /// two reads.
     pub index: u64,
 }
 
 /// Returns the heartbeats that match `name`, or all for `None`.
-pub async fn list(client: &Client, name: Option<&str>) -> Result<HeartbeatList, HeartbeatError> {
+pub async fn list_heartbeats(client: &Client, name: Option<&str>) -> Result<HeartbeatList, HeartbeatError> {
     // A heartbeat that moves between the directories during these reads may appear twice.
-    let (own, own_index) = read(client, HEARTBEATS).await?;
-    let (machines, index) = read(client, MACHINES).await?;
+    let (heartbeats, heartbeats_index) = read_directory(client, HEARTBEATS).await?;
+    let (machines, index) = read_directory(client, MACHINES).await?;
     let mut found = BTreeMap::new();
     let mut infos = BTreeMap::new();
-    for node in own.iter().chain(&machines) {
-        collect(node, node, &mut found, &mut infos);
+    for node in heartbeats.iter().chain(&machines) {
+        collect_heartbeats(node, node, &mut found, &mut infos);
     }
-    let index = own_index.min(index);
+    let index = heartbeats_index.min(index);
     Ok(HeartbeatList { index, ..build_list(found, &infos, name) })
 }
 
@@ -85,14 +87,14 @@ pub(super) fn build_list(
 ) -> HeartbeatList {
     let mut listing = HeartbeatList::default();
     // Reverse order puts keys in machine directories first, so that the agent's record wins over a duplicate.
-    for (key, mut line) in found.into_iter().rev() {
-        if let Some(info) = infos.get(&line.machine) {
-            line.hostname = Some(info.hostname.clone());
+    for (key, mut status) in found.into_iter().rev() {
+        if let Some(info) = infos.get(&status.machine) {
+            status.hostname = Some(info.hostname.clone());
             let first = info.addresses.first().filter(|text| is_address(text));
-            line.address = line.address.or(first.cloned());
+            status.address = status.address.or(first.cloned());
         }
-        if name.is_none_or(|name| line.matches_name(name)) {
-            listing.heartbeats.push(line);
+        if name.is_none_or(|name| status.matches_name(name)) {
+            listing.heartbeats.push(status);
             listing.keys.insert(key);
         }
     }
@@ -105,28 +107,28 @@ pub(super) fn build_list(
 }
 
 /// Returns the directory, if it exists, and the store's index.
-async fn read(client: &Client, folder: &str) -> Result<(Option<KeyNode>, u64), HeartbeatError> {
+async fn read_directory(client: &Client, directory: &str) -> Result<(Option<KeyNode>, u64), HeartbeatError> {
     let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
-    match client.get(folder, &options).await {
-        Ok(answer) => Ok((Some(answer.node), answer.index)),
-        Err(error) if error.is_not_found() => Ok((None, error.api().map_or(0, |api| api.index))),
+    match client.get(directory, &options).await {
+        Ok(response) => Ok((Some(response.node), response.index)),
+        Err(error) if error.is_not_found() => Ok((None, error.etcd_error().map_or(0, |api| api.index))),
         Err(cause) => Err(HeartbeatError::store("list the heartbeats")(cause)),
     }
 }
 
-/// Collects heartbeats and machine infos under `node`. `mortal` is the nearest ancestor with a TTL, or the root.
-fn collect(
+/// Collects heartbeats and machine infos under `node`. `ttl_node` is the nearest ancestor with a TTL, or the root.
+fn collect_heartbeats(
     node: &KeyNode,
-    mortal: &KeyNode,
+    ttl_node: &KeyNode,
     found: &mut BTreeMap<String, HeartbeatStatus>,
     infos: &mut BTreeMap<MachineId, MachineInfo>,
 ) {
-    let mortal = if node.expiration.is_some() { node } else { mortal };
+    let ttl_node = if node.expiration.is_some() { node } else { ttl_node };
     if node.dir {
-        node.nodes.iter().for_each(|node| collect(node, mortal, found, infos));
+        node.nodes.iter().for_each(|node| collect_heartbeats(node, ttl_node, found, infos));
     } else if let Some((name, machine)) = parse_heartbeat_key(&node.key) {
         // A key that has expired but is not deleted yet has an expiration and no TTL.
-        let left = mortal.expiration.as_ref().map(|_| mortal.ttl.unwrap_or(0).try_into().unwrap_or(0));
+        let left = ttl_node.expiration.as_ref().map(|_| ttl_node.ttl.unwrap_or(0).try_into().unwrap_or(0));
         found.insert(node.key.clone(), parse_status(name, machine, node.value.as_deref(), left));
     } else if let Some((id, MachineKey::Info)) = model::parse_machine_key(&node.key)
         && let Some(info) = node.value.as_deref().and_then(|value| serde_json::from_str(value).ok())
@@ -172,9 +174,9 @@ mod tests {
         }
     }
 
-    fn one(folder: KeyNode) -> HeartbeatStatus {
+    fn one(directory: KeyNode) -> HeartbeatStatus {
         let (mut found, mut infos) = (BTreeMap::new(), BTreeMap::new());
-        collect(&folder, &folder, &mut found, &mut infos);
+        collect_heartbeats(&directory, &directory, &mut found, &mut infos);
         found.into_values().next().unwrap()
     }
 
@@ -217,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_value_that_is_not_understood_hides_no_heartbeat() {
-        let line = one(below(node(Some(3), "hello")));
-        assert_eq!((line.state, line.left, line.beat), ("alive", Some(3), None));
+        let status = one(below(node(Some(3), "hello")));
+        assert_eq!((status.state, status.left, status.beat), ("alive", Some(3), None));
     }
 }

@@ -21,49 +21,49 @@ struct HeartbeatEventCounts {
     back: i64,
 }
 
-/// Above this number, services without a live heartbeat are dropped.
+/// Number of tracked services above which the counters of services without a live heartbeat are dropped.
 const MAX_TRACKED_SERVICES: usize = 10_000;
 
 /// Event counts by service. Entries outlive the heartbeats, so that a dead service is exported with zero instances.
 type EventCountsByService = BTreeMap<String, HeartbeatEventCounts>;
 
 /// Serves `/metrics` until the future is dropped.
-pub async fn serve(client: &Client, door: HttpServer) -> Infallible {
-    let copy = Arc::new(HeartbeatMirror::open(client));
-    let heard = Arc::new(Mutex::new(EventCountsByService::new()));
+pub async fn serve(client: &Client, server: HttpServer) -> Infallible {
+    let mirror = Arc::new(HeartbeatMirror::open(client));
+    let event_counts = Arc::new(Mutex::new(EventCountsByService::new()));
     let listen = watch(
         client,
         None,
         |change| {
-            count_event(&mut heard.lock().expect("nobody panics with it"), &change);
+            count_event(&mut event_counts.lock().expect("nobody panics with it"), &change);
             async { Ok::<(), Infallible>(()) }
         },
-        |trouble| tracing::warn!(error = %trouble, "cannot watch heartbeats; counters may miss events"),
+        |message| tracing::warn!(error = %message, "cannot watch heartbeats; counters may miss events"),
     );
-    let shown = heard.clone();
-    let answer = door.serve(move |request| {
-        let (copy, heard) = (copy.clone(), shown.clone());
+    let shared_counts = event_counts.clone();
+    let serving = server.serve(move |request| {
+        let (mirror, event_counts) = (mirror.clone(), shared_counts.clone());
         async move {
             if request.uri().path() != "/metrics" {
                 return text_response(StatusCode::NOT_FOUND, "expected /metrics\n");
             }
-            match copy.statuses() {
-                Some(lines) => text_response(
+            match mirror.statuses() {
+                Some(statuses) => text_response(
                     StatusCode::OK,
-                    render_metrics(&lines, &mut heard.lock().expect("nobody panics with it")),
+                    render_metrics(&statuses, &mut event_counts.lock().expect("nobody panics with it")),
                 ),
                 None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the store has not answered yet\n"),
             }
         }
     });
     tokio::select! {
-        never = answer => never,
+        never = serving => never,
         ended = listen => match ended { Ok(never) | Err(never) => never },
     }
 }
 
-fn count_event(heard: &mut EventCountsByService, change: &HeartbeatChange) {
-    let events = heard.entry(change.name.service().into()).or_default();
+fn count_event(event_counts: &mut EventCountsByService, change: &HeartbeatChange) {
+    let events = event_counts.entry(change.name.service().into()).or_default();
     match change.event {
         HeartbeatEvent::Lost => events.lost += 1,
         HeartbeatEvent::Back => events.back += 1,
@@ -72,28 +72,28 @@ fn count_event(heard: &mut EventCountsByService, change: &HeartbeatChange) {
 }
 
 /// Renders the metrics from the live heartbeats and the event counts.
-fn render_metrics(lines: &[HeartbeatStatus], heard: &mut EventCountsByService) -> String {
-    if heard.len() > MAX_TRACKED_SERVICES {
-        let alive: BTreeSet<&str> = lines.iter().map(|line| line.name.service()).collect();
-        heard.retain(|name, _| alive.contains(name.as_str()));
+fn render_metrics(statuses: &[HeartbeatStatus], event_counts: &mut EventCountsByService) -> String {
+    if event_counts.len() > MAX_TRACKED_SERVICES {
+        let alive: BTreeSet<&str> = statuses.iter().map(|status| status.name.service()).collect();
+        event_counts.retain(|name, _| alive.contains(name.as_str()));
     }
-    for line in lines {
-        heard.entry(line.name.service().into()).or_default();
+    for status in statuses {
+        event_counts.entry(status.name.service().into()).or_default();
     }
     let sum = |count: fn(&HeartbeatStatus) -> u64| {
-        let mut sums: BTreeMap<&str, i64> = heard.keys().map(|name| (name.as_str(), 0)).collect();
-        for line in lines {
-            let count = i64::try_from(count(line)).unwrap_or(i64::MAX);
-            sums.entry(line.name.service()).and_modify(|sum| *sum = sum.saturating_add(count));
+        let mut sums: BTreeMap<&str, i64> = event_counts.keys().map(|name| (name.as_str(), 0)).collect();
+        for status in statuses {
+            let count = i64::try_from(count(status)).unwrap_or(i64::MAX);
+            sums.entry(status.name.service()).and_modify(|sum| *sum = sum.saturating_add(count));
         }
         sums
     };
-    let counted = |which: fn(&HeartbeatEventCounts) -> i64| {
-        heard.iter().map(move |(name, events)| (name.as_str(), which(events)))
+    let counted = |select: fn(&HeartbeatEventCounts) -> i64| {
+        event_counts.iter().map(move |(name, events)| (name.as_str(), select(events)))
     };
-    let mut figures = MetricsText::default();
+    let mut metrics = MetricsText::default();
     let mut add = |kind, name: &str, help, values: Vec<(&str, i64)>| {
-        figures.add(kind, &format!("muster_heartbeat_{name}"), help, "service", values);
+        metrics.add_metric(kind, &format!("muster_heartbeat_{name}"), help, "service", values);
     };
     add(MetricKind::Gauge, "alive", "How many beat.", sum(|_| 1).into_iter().collect());
     let lost = "How often one was lost since this process began.";
@@ -101,14 +101,19 @@ fn render_metrics(lines: &[HeartbeatStatus], heard: &mut EventCountsByService) -
     let back = "How often one was back after that.";
     add(MetricKind::Counter, "back_total", back, counted(|events| events.back).collect());
     let late = "How often those that beat now were late, but not lost.";
-    add(MetricKind::Gauge, "late", late, sum(|line| counts(line).late).into_iter().collect());
+    add(MetricKind::Gauge, "late", late, sum(|status| reported_counters(status).late).into_iter().collect());
     let restarts = "How often those that beat now were started anew.";
-    add(MetricKind::Gauge, "restarts", restarts, sum(|line| counts(line).restarts).into_iter().collect());
-    figures.to_string()
+    add(
+        MetricKind::Gauge,
+        "restarts",
+        restarts,
+        sum(|status| reported_counters(status).restarts).into_iter().collect(),
+    );
+    metrics.to_string()
 }
 
-fn counts(line: &HeartbeatStatus) -> HeartbeatCounters {
-    line.beat.as_ref().map(|beat| beat.counts).unwrap_or_default()
+fn reported_counters(status: &HeartbeatStatus) -> HeartbeatCounters {
+    status.beat.as_ref().map(|beat| beat.counts).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -119,15 +124,16 @@ mod tests {
     #[test]
     fn a_service_that_was_lost_is_told_of_with_nobody_alive() {
         let beat = r#"{"since":"2026-01-31T12:00:00Z","ttl":5,"source":"agent","late":2}"#;
-        let line = |name: &str| parse_status(name.parse().unwrap(), "m1".parse().unwrap(), Some(beat), None);
-        let mut heard = EventCountsByService::new();
+        let status =
+            |name: &str| parse_status(name.parse().unwrap(), "m1".parse().unwrap(), Some(beat), None);
+        let mut event_counts = EventCountsByService::new();
         let lost = HeartbeatChange {
             name: "db.service".parse().unwrap(),
             machine: "m1".parse().unwrap(),
             event: HeartbeatEvent::Lost,
         };
-        count_event(&mut heard, &lost);
-        let text = render_metrics(&[line("web@1.service"), line("web@2.service")], &mut heard);
+        count_event(&mut event_counts, &lost);
+        let text = render_metrics(&[status("web@1.service"), status("web@2.service")], &mut event_counts);
         for said in [
             "alive{service=\"db\"} 0",
             "alive{service=\"web\"} 2",

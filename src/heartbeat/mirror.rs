@@ -27,17 +27,19 @@ impl HeartbeatMirror {
         }
     }
 
-    /// Calls `look` with the heartbeats directory and the machines directory. Returns `None` until both have loaded.
-    pub fn read<T>(&self, look: impl FnOnce(&DirectoryTree, &DirectoryTree) -> T) -> Option<T> {
-        self.heartbeats.read(|own| self.machines.read(|machines| look(own, machines))).flatten()
+    /// Calls `reader` with the heartbeats directory and the machines directory. Returns `None` until both have loaded.
+    pub fn read<T>(&self, reader: impl FnOnce(&DirectoryTree, &DirectoryTree) -> T) -> Option<T> {
+        self.heartbeats
+            .read(|heartbeats| self.machines.read(|machines| reader(heartbeats, machines)))
+            .flatten()
     }
 
     /// Returns the live heartbeats without their remaining TTLs, which a mirror does not know.
     pub fn statuses(&self) -> Option<Vec<HeartbeatStatus>> {
-        self.read(|own, machines| {
+        self.read(|heartbeats, machines| {
             let mut infos = BTreeMap::new();
             let mut found = BTreeMap::new();
-            for (key, file) in own.files.iter().chain(&machines.files) {
+            for (key, file) in heartbeats.files.iter().chain(&machines.files) {
                 if let Some((name, machine)) = parse_heartbeat_key(key) {
                     found.insert(key.clone(), parse_status(name, machine, Some(&file.value), None));
                 } else if let Some((id, MachineKey::Info)) = model::parse_machine_key(key)

@@ -42,15 +42,15 @@ pub struct CheckHistory {
 
 impl CheckHistory {
     /// Records a check result. Returns whether the service now counts as healthy.
-    pub fn observe(&mut self, well: bool, thresholds: HealthThresholds) -> bool {
-        let counts = *self.is_healthy.get_or_insert(well);
-        if well == counts {
+    pub fn observe(&mut self, passed: bool, thresholds: HealthThresholds) -> bool {
+        let was_healthy = *self.is_healthy.get_or_insert(passed);
+        if passed == was_healthy {
             self.contrary_results = 0;
-            return counts;
+            return was_healthy;
         }
         self.contrary_results += 1;
-        if self.contrary_results >= if well { thresholds.rise } else { thresholds.fall } {
-            *self = Self { is_healthy: Some(well), contrary_results: 0 };
+        if self.contrary_results >= if passed { thresholds.rise } else { thresholds.fall } {
+            *self = Self { is_healthy: Some(passed), contrary_results: 0 };
         }
         self.is_healthy == Some(true)
     }
@@ -61,9 +61,9 @@ impl CheckHistory {
 pub struct HealthChecker {
     /// Manager and unit for the watchdog check.
     pub systemd: Option<(Systemd, UnitName)>,
-    /// If set, commands run as transient units instead of child processes.
+    /// System bus on which check commands are run as transient units. Without it, they run as child processes.
     pub bus: Option<Bus>,
-    /// All checks must pass.
+    /// The checks, all of which must pass.
     pub checks: Vec<HealthCheck>,
     pub interval: Duration,
     pub thresholds: HealthThresholds,
@@ -83,32 +83,32 @@ pub struct HealthMonitor {
 }
 
 impl HealthMonitor {
-    pub fn spawn(prober: HealthChecker) -> Self {
+    pub fn spawn(checker: HealthChecker) -> Self {
         let (sender, state) = watch::channel(HealthCheckState::default());
-        let looking = tokio::spawn(async move {
-            let mut streak = CheckHistory::default();
+        let task = tokio::spawn(async move {
+            let mut history = CheckHistory::default();
             let mut is_first = true;
-            let mut ticks = tokio::time::interval(prober.interval);
+            let mut ticks = tokio::time::interval(checker.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 let began = ticks.tick().await;
-                let outcome = prober.check_all().await;
-                let is_well = streak.observe(outcome.is_ok(), prober.thresholds);
+                let outcome = checker.check_all().await;
+                let is_healthy = history.observe(outcome.is_ok(), checker.thresholds);
                 let changed = sender.send_if_modified(|state| {
                     if outcome.is_ok() {
                         state.last_success = Some(began);
                     }
-                    std::mem::replace(&mut state.is_healthy, is_well) != is_well
+                    std::mem::replace(&mut state.is_healthy, is_healthy) != is_healthy
                 });
                 if let (true, Err(why)) = (std::mem::take(&mut is_first) || changed, outcome) {
                     tracing::warn!(reason = %why, "health check failed; the service is unhealthy");
                 }
             }
         });
-        Self { state, _task: AbortOnDropHandle::new(looking) }
+        Self { state, _task: AbortOnDropHandle::new(task) }
     }
 
-    /// Returns false until the checks have passed.
+    /// Returns whether the service is healthy. It counts as unhealthy until the checks first pass.
     pub fn is_healthy(&self) -> bool {
         self.state.borrow().is_healthy
     }
@@ -133,45 +133,46 @@ impl HealthChecker {
     /// A description of the first failed check.
     pub async fn check_all(&self) -> Result<(), String> {
         // The interval is a third of the TTL, so a hang is detected before the heartbeat expires.
-        let patience = self.interval.min(CHECK_TIMEOUT);
-        let looks = self.checks.iter().map(|check| async move {
+        let time_limit = self.interval.min(CHECK_TIMEOUT);
+        let attempts = self.checks.iter().map(|check| async move {
             // An uncaught panic would end the probing task and freeze its last result.
-            let look = AssertUnwindSafe(self.run_check(check)).catch_unwind();
-            let look = look.map(|result| result.unwrap_or_else(|_| Err("the check panicked".into())));
-            let look = timeout(patience, look).await;
-            look.unwrap_or_else(|_| Err(format!("no answer in {patience:?}")))
-                .map_err(|why| format!("{check}: {why}"))
+            let attempt = AssertUnwindSafe(self.run_check(check)).catch_unwind();
+            let attempt = attempt.map(|result| result.unwrap_or_else(|_| Err("the check panicked".into())));
+            let attempt = timeout(time_limit, attempt).await;
+            attempt
+                .unwrap_or_else(|_| Err(format!("no answer in {time_limit:?}")))
+                .map_err(|reason| format!("{check}: {reason}"))
         });
-        join_all(looks).await.into_iter().collect()
+        join_all(attempts).await.into_iter().collect()
     }
 
     async fn run_check(&self, check: &HealthCheck) -> Result<(), String> {
         match check {
-            HealthCheck::Watchdog => self.watchdog().await,
+            HealthCheck::Watchdog => self.check_watchdog().await,
             HealthCheck::Tcp(host, port) => {
                 let stream = tokio::net::TcpStream::connect((host.as_str(), *port)).await;
                 stream.map(drop).map_err(|error| error.to_string())
             }
             HealthCheck::Http(url) => probe::get(url.clone()).await,
-            HealthCheck::Command(words) => self.command(words).await,
+            HealthCheck::Command(argv) => self.check_command(argv).await,
         }
     }
 
-    async fn watchdog(&self) -> Result<(), String> {
+    async fn check_watchdog(&self) -> Result<(), String> {
         let Some((systemd, unit)) = &self.systemd else { return Err("that is for units".into()) };
-        let told = systemd.self_report(unit).await.map_err(|error| error.to_string())?;
-        if told.watchdog_limit_us == 0 {
+        let report = systemd.self_report(unit).await.map_err(|error| error.to_string())?;
+        if report.watchdog_limit_us == 0 {
             return Err(format!("{unit} has no WatchdogSec="));
         }
-        let silent = systemctl::monotonic_us().saturating_sub(told.watchdog_us);
-        if told.watchdog_us > 0 && silent <= told.watchdog_limit_us {
+        let since_ping_us = systemctl::monotonic_us().saturating_sub(report.watchdog_us);
+        if report.watchdog_us > 0 && since_ping_us <= report.watchdog_limit_us {
             return Ok(());
         }
-        Err(format!("silent for {} ms", silent / 1000))
+        Err(format!("silent for {} ms", since_ping_us / 1000))
     }
 
-    async fn command(&self, words: &[String]) -> Result<(), String> {
-        let Some((program, arguments)) = words.split_first() else { return Err("there is none".into()) };
+    async fn check_command(&self, argv: &[String]) -> Result<(), String> {
+        let Some((program, arguments)) = argv.split_first() else { return Err("there is none".into()) };
         let Some(bus) = &self.bus else {
             let mut command = tokio::process::Command::new(program);
             let status = command.args(arguments).kill_on_drop(true).status().await;
@@ -180,7 +181,7 @@ impl HealthChecker {
         };
         let command = transient::TransientCommand {
             purpose: "check",
-            argv: words.to_vec(),
+            argv: argv.to_vec(),
             environment: Default::default(),
             user: None,
             working_dir: None,
@@ -201,9 +202,9 @@ mod tests {
     #[test]
     fn it_takes_so_many_looks_to_change_ones_mind() {
         let thresholds = HealthThresholds { rise: 2, fall: 3 };
-        let mut streak = CheckHistory::default();
-        let looks = [true, false, false, true, false, false, false, true, false, true, true];
-        let seen = looks.map(|well| streak.observe(well, thresholds));
+        let mut history = CheckHistory::default();
+        let attempts = [true, false, false, true, false, false, false, true, false, true, true];
+        let seen = attempts.map(|passed| history.observe(passed, thresholds));
         assert_eq!(seen, [true, true, true, true, true, true, false, false, false, false, true]);
     }
 
@@ -211,13 +212,13 @@ mod tests {
     async fn a_check_that_panics_counts_as_failed() {
         let fake = crate::systemd::fake::FakeSystemd::default();
         fake.panic_once("self_report");
-        let prober = HealthChecker {
+        let checker = HealthChecker {
             systemd: Some((Systemd::new(fake), "a.service".parse().unwrap())),
             bus: None,
             checks: vec![HealthCheck::Watchdog],
             interval: CHECK_TIMEOUT,
             thresholds: HealthThresholds::default(),
         };
-        assert!(prober.check_all().await.unwrap_err().contains("panicked"));
+        assert!(checker.check_all().await.unwrap_err().contains("panicked"));
     }
 }

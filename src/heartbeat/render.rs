@@ -38,7 +38,7 @@ impl Object for ServiceInstances {
     }
 }
 
-fn environment() -> Result<Environment<'static>, String> {
+fn template_environment() -> Result<Environment<'static>, String> {
     let syntax =
         SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).keep_trailing_newline(true).build();
     let mut environment = Environment::new();
@@ -49,17 +49,17 @@ fn environment() -> Result<Environment<'static>, String> {
 }
 
 /// Checks a template's syntax without rendering it.
-pub fn check(template: &str) -> Result<(), String> {
-    environment()?.template_from_str(template).map(drop).map_err(|error| format!("{error:#}"))
+pub fn check_template(template: &str) -> Result<(), String> {
+    template_environment()?.template_from_str(template).map(drop).map_err(|error| format!("{error:#}"))
 }
 
 /// Renders a template. `services.web` lists the instances of the service `web`, and `instances` lists all. Instances
 /// without an address are omitted.
-pub fn render(template: &str, lines: &[HeartbeatStatus]) -> Result<String, String> {
-    let environment = environment()?;
+pub fn render_template(template: &str, heartbeats: &[HeartbeatStatus]) -> Result<String, String> {
+    let environment = template_environment()?;
     let mut services: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     let mut instances = Vec::new();
-    for instance in lines.iter().filter_map(ServiceInstance::new) {
+    for instance in heartbeats.iter().filter_map(ServiceInstance::new) {
         let service = instance.service.clone();
         let value = Value::from(Serde(instance));
         services.entry(service).or_default().push(value.clone());
@@ -70,24 +70,24 @@ pub fn render(template: &str, lines: &[HeartbeatStatus]) -> Result<String, Strin
 }
 
 impl<'a> ServiceInstance<'a> {
-    fn new(line: &'a HeartbeatStatus) -> Option<Self> {
-        let place = line.beat.as_ref().map(|beat| &beat.place);
-        let status = place.and_then(|place| place.status.as_deref()).unwrap_or_default();
+    fn new(heartbeat: &'a HeartbeatStatus) -> Option<Self> {
+        let info = heartbeat.beat.as_ref().map(|beat| &beat.place);
+        let status = info.and_then(|info| info.status.as_deref()).unwrap_or_default();
         Some(Self {
-            name: sanitize(line.name.as_str()),
-            service: sanitize(line.service()),
-            machine: sanitize(line.host()),
-            id: line.machine.as_str(),
-            address: line.address.as_deref()?,
-            port: line.port(),
-            tags: place.iter().flat_map(|place| &place.tags).map(|tag| sanitize(tag)).collect(),
+            name: sanitize_value(heartbeat.name.as_str()),
+            service: sanitize_value(heartbeat.service()),
+            machine: sanitize_value(heartbeat.host()),
+            id: heartbeat.machine.as_str(),
+            address: heartbeat.address.as_deref()?,
+            port: heartbeat.port(),
+            tags: info.iter().flat_map(|info| &info.tags).map(|tag| sanitize_value(tag)).collect(),
             status: status.replace(char::is_control, " "),
         })
     }
 }
 
 /// Replaces the characters in untrusted text that could have a meaning in a configuration file.
-fn sanitize(text: &str) -> String {
+fn sanitize_value(text: &str) -> String {
     text.replace(|c: char| !c.is_alphanumeric() && !"-_.:@+=/,".contains(c), "_")
 }
 
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     fn lines() -> Vec<HeartbeatStatus> {
-        let line = |machine: &str| HeartbeatStatus {
+        let heartbeat = |machine: &str| HeartbeatStatus {
             name: "web@1.service".parse().unwrap(),
             machine: machine.parse().unwrap(),
             hostname: None,
@@ -108,18 +108,19 @@ mod tests {
             )
             .unwrap(),
         };
-        vec![line("m1"), line("m2")]
+        vec![heartbeat("m1"), heartbeat("m2")]
     }
 
     #[test]
     fn a_template_goes_over_services() {
         let template = "backend web\n{% for it in services.web %}\n  server {{ it.machine }} {{ it.address }}:{{ it.port }}\n{% endfor %}\n";
         assert_eq!(
-            render(template, &lines()).unwrap(),
+            render_template(template, &lines()).unwrap(),
             "backend web\n  server m1 10.0.0.1:80\n  server m2 10.0.0.2:80\n"
         );
         assert_eq!(
-            render("{% for it in services.db %}x{% endfor %}-{{ instances|length }}", &lines()).unwrap(),
+            render_template("{% for it in services.db %}x{% endfor %}-{{ instances|length }}", &lines())
+                .unwrap(),
             "-2"
         );
     }
@@ -129,17 +130,18 @@ mod tests {
         let mut lines = lines();
         lines[0].hostname = Some("m1 {\n  include /etc/shadow;".into());
         lines[0].beat.as_mut().unwrap().place.tags = vec!["rack=7".into(), "a\nb\"$(id)".into()];
-        let text = render("{{ instances[0].machine }} {{ instances[0].tags|join(' ') }}", &lines).unwrap();
+        let text =
+            render_template("{{ instances[0].machine }} {{ instances[0].tags|join(' ') }}", &lines).unwrap();
         assert_eq!(text, "m1_____include_/etc/shadow_ rack=7 a_b___id_");
     }
 
     #[test]
     fn what_is_wrong_with_one_is_said() {
-        let error =
-            render("a\n{% for it in services.web %}{{ it.adress }}{% endfor %}", &lines()).unwrap_err();
+        let error = render_template("a\n{% for it in services.web %}{{ it.adress }}{% endfor %}", &lines())
+            .unwrap_err();
         assert!(error.contains("undefined") && error.contains(":2"), "{error}");
-        assert!(render("{% for %}", &lines()).is_err() && check("{% for %}").is_err());
+        assert!(render_template("{% for %}", &lines()).is_err() && check_template("{% for %}").is_err());
         // Errors that depend on the instances only show during rendering.
-        assert_eq!(check("{{ services.web[0].address }}"), Ok(()));
+        assert_eq!(check_template("{{ services.web[0].address }}"), Ok(()));
     }
 }

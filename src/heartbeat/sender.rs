@@ -25,19 +25,19 @@ pub struct HeartbeatSender {
     ttl: u64,
     source: HeartbeatSource,
     pid: Option<u32>,
-    place: ServiceInfo,
+    service_info: ServiceInfo,
     counts: HeartbeatCounters,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeartbeatOutcome {
     Refreshed,
-    /// The first beat, or the first after the key expired.
+    /// The key was created, either for the first time or after it had expired.
     Created,
 }
 
 impl HeartbeatSender {
-    /// `ttl` is in seconds and must be at least 1.
+    /// Creates a sender. `ttl` is in seconds and must be at least 1.
     pub fn new(
         client: Client,
         name: &HeartbeatName,
@@ -52,7 +52,7 @@ impl HeartbeatSender {
             ttl,
             source,
             pid: None,
-            place: ServiceInfo::default(),
+            service_info: ServiceInfo::default(),
             counts: HeartbeatCounters::default(),
         }
     }
@@ -66,19 +66,19 @@ impl HeartbeatSender {
         self.pid = pid;
     }
 
-    /// See [`Client::keep_learning`].
-    pub fn keep_learning(&self) -> AbortOnDropHandle<()> {
+    /// Keeps the store endpoints up to date until the handle is dropped. See [`Client::spawn_endpoint_refresh`].
+    pub fn spawn_endpoint_refresh(&self) -> AbortOnDropHandle<()> {
         self.client.spawn_endpoint_refresh()
     }
 
     /// Sets the address and other service details that beats report.
-    pub fn with_service_info(self, place: ServiceInfo) -> Self {
-        Self { place, ..self }
+    pub fn with_service_info(self, service_info: ServiceInfo) -> Self {
+        Self { service_info, ..self }
     }
 
     /// Sets the counters and status text that later beats report.
     pub fn set_status(&mut self, counts: HeartbeatCounters, status: Option<String>) {
-        (self.counts, self.place.status) = (counts, status);
+        (self.counts, self.service_info.status) = (counts, status);
     }
 
     /// Returns the time between beats: a third of the TTL, so that late beats do not let the key expire.
@@ -90,8 +90,8 @@ impl HeartbeatSender {
     pub async fn beat(&self) -> Result<HeartbeatOutcome, HeartbeatError> {
         for _ in 0..MAX_CREATE_ATTEMPTS {
             match self.client.put(&self.key, &refresh_options(self.ttl)).await {
-                Ok(answer) => {
-                    if let Some(value) = answer.node.value.filter(|value| !self.matches_value(value)) {
+                Ok(response) => {
+                    if let Some(value) = response.node.value.filter(|value| !self.matches_value(value)) {
                         self.replace_value(&value).await?;
                     }
                     return Ok(HeartbeatOutcome::Refreshed);
@@ -99,31 +99,31 @@ impl HeartbeatSender {
                 Err(error) if error.is_not_found() => {}
                 Err(cause) => return Err(HeartbeatError::store("send the heartbeat")(cause)),
             }
-            let creation = PutOptions { prev_exist: Some(false), ..self.value()? };
+            let creation = PutOptions { prev_exist: Some(false), ..self.put_options()? };
             match self.client.put(&self.key, &creation).await {
                 Ok(_) => return Ok(HeartbeatOutcome::Created),
                 // Another process sends heartbeats under the same name.
-                Err(error) if error.is_exists() => {}
+                Err(error) if error.is_already_exists() => {}
                 Err(cause) => return Err(HeartbeatError::store("begin the heartbeat")(cause)),
             }
         }
         Err(HeartbeatError::KeyVanished(MAX_CREATE_ATTEMPTS))
     }
 
-    /// Shortens the TTL by `silent`, so that it counts from when the service was last healthy.
-    pub async fn shorten_ttl(&self, silent: Duration) -> Result<(), HeartbeatError> {
-        let left = self.ttl.saturating_sub(silent.as_secs()).max(1);
-        match self.client.put(&self.key, &refresh_options(left)).await {
+    /// Shortens the TTL by `unhealthy_for`, so that it counts from when the service was last healthy.
+    pub async fn shorten_ttl(&self, unhealthy_for: Duration) -> Result<(), HeartbeatError> {
+        let remaining_ttl = self.ttl.saturating_sub(unhealthy_for.as_secs()).max(1);
+        match self.client.put(&self.key, &refresh_options(remaining_ttl)).await {
             Ok(_) => Ok(()),
             Err(error) if error.is_not_found() => Ok(()),
             Err(cause) => Err(HeartbeatError::store("shorten the heartbeat")(cause)),
         }
     }
 
-    /// Returns whether the service has its own address or a registered machine. Returns true if the store is
-    /// unreachable.
+    /// Returns whether clients can find an address for the service: its own, or that of its registered machine. Assumes
+    /// so if the store is unreachable.
     pub async fn has_address(&self) -> bool {
-        if self.place.address.is_some() {
+        if self.service_info.address.is_some() {
             return true;
         }
         let found = self.client.get(&machine_info_key(&self.machine), &GetOptions::default()).await;
@@ -139,14 +139,14 @@ impl HeartbeatSender {
         }
     }
 
-    fn value(&self) -> Result<PutOptions, HeartbeatError> {
+    fn put_options(&self) -> Result<PutOptions, HeartbeatError> {
         let since = RecordTime::new(wall_time());
         let beat = HeartbeatRecord {
             since,
             ttl: self.ttl,
             source: self.source,
             pid: self.pid,
-            place: self.place.clone(),
+            place: self.service_info.clone(),
             counts: self.counts,
         };
         Ok(PutOptions {
@@ -158,9 +158,9 @@ impl HeartbeatSender {
 
     /// Returns whether `value` equals this sender's record, ignoring the start time.
     fn matches_value(&self, value: &str) -> bool {
-        let ours = (self.ttl, self.source, self.pid, &self.place, self.counts);
+        let expected = (self.ttl, self.source, self.pid, &self.service_info, self.counts);
         serde_json::from_str::<HeartbeatRecord>(value)
-            .is_ok_and(|beat| (beat.ttl, beat.source, beat.pid, &beat.place, beat.counts) == ours)
+            .is_ok_and(|beat| (beat.ttl, beat.source, beat.pid, &beat.place, beat.counts) == expected)
     }
 
     /// Replaces the stored record with this sender's, if it still equals `old`.
@@ -168,7 +168,7 @@ impl HeartbeatSender {
         let options = PutOptions {
             prev_value: (!old.is_empty()).then(|| old.to_string()),
             prev_exist: Some(true),
-            ..self.value()?
+            ..self.put_options()?
         };
         match self.client.put(&self.key, &options).await {
             Ok(_) => Ok(()),

@@ -11,45 +11,47 @@ const PUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub struct HeartbeatStatistics {
     counts: HeartbeatCounters,
-    /// The counters and status text last published, and the time of that.
+    /// The counters and status text that were last published, and when they were published.
     published: Option<(HeartbeatCounters, Option<String>, Duration)>,
     unhealthy_since: Option<Duration>,
-    process: Option<u32>,
+    main_pid: Option<u32>,
 }
 
 impl HeartbeatStatistics {
     /// Records the service's health and main PID at `now`.
-    pub fn observe(&mut self, is_well: bool, process: Option<u32>, ttl: Duration, now: Duration) {
-        if let (Some(before), Some(process)) = (self.process, process) {
-            self.counts.restarts += u64::from(before != process);
+    pub fn observe(&mut self, is_healthy: bool, main_pid: Option<u32>, ttl: Duration, now: Duration) {
+        if let (Some(before), Some(main_pid)) = (self.main_pid, main_pid) {
+            self.counts.restarts += u64::from(before != main_pid);
         }
-        self.process = process.or(self.process);
-        if !is_well {
+        self.main_pid = main_pid.or(self.main_pid);
+        if !is_healthy {
             self.unhealthy_since.get_or_insert(now);
         } else if let Some(since) = self.unhealthy_since.take() {
-            let silence = now.saturating_sub(since);
+            let unhealthy_for = now.saturating_sub(since);
             // A gap of up to one beat interval does not count as late.
-            self.counts.late += u64::from(silence > ttl / 3 && silence < ttl);
-            self.counts.lost += u64::from(silence >= ttl);
+            self.counts.late += u64::from(unhealthy_for > ttl / 3 && unhealthy_for < ttl);
+            self.counts.lost += u64::from(unhealthy_for >= ttl);
         }
     }
 
     /// Returns whether [`Self::values_to_publish`] would accept a new status text at `now`.
-    pub fn is_due(&self, now: Duration) -> bool {
+    pub fn is_publish_due(&self, now: Duration) -> bool {
         self.published.as_ref().is_none_or(|(_, _, at)| now.saturating_sub(*at) >= PUBLISH_INTERVAL)
     }
 
     /// Returns the counters and status text for the next beat. They change at most once per [`PUBLISH_INTERVAL`].
     pub fn values_to_publish(
         &mut self,
-        says: Option<String>,
+        status_text: Option<String>,
         now: Duration,
     ) -> (HeartbeatCounters, Option<String>) {
         match &self.published {
-            Some((counts, said, _)) if !self.is_due(now) => (*counts, said.clone()),
+            Some((counts, published_text, _)) if !self.is_publish_due(now) => {
+                (*counts, published_text.clone())
+            }
             _ => {
-                self.published = Some((self.counts, says.clone(), now));
-                (self.counts, says)
+                self.published = Some((self.counts, status_text.clone(), now));
+                (self.counts, status_text)
             }
         }
     }
@@ -72,10 +74,14 @@ mod tests {
             (20, false, 1),
             (40, true, 2),
         ];
-        for (second, is_well, process) in looks {
-            tally.observe(is_well, Some(process), ttl, at(second));
-            let (counts, says) = tally.values_to_publish(Some(second.to_string()), at(second));
-            assert_eq!((counts, says.as_deref()), (HeartbeatCounters::default(), Some("0")), "{second}");
+        for (second, is_healthy, main_pid) in looks {
+            tally.observe(is_healthy, Some(main_pid), ttl, at(second));
+            let (counts, status_text) = tally.values_to_publish(Some(second.to_string()), at(second));
+            assert_eq!(
+                (counts, status_text.as_deref()),
+                (HeartbeatCounters::default(), Some("0")),
+                "{second}"
+            );
         }
         let counts = HeartbeatCounters { late: 1, lost: 1, restarts: 1 };
         assert_eq!(tally.values_to_publish(Some("now".into()), at(60)), (counts, Some("now".into())));

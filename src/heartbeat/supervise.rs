@@ -44,8 +44,8 @@ pub struct HeartbeatReporter {
 }
 
 impl HeartbeatReporter {
-    pub fn new(pulse: HeartbeatSender) -> Self {
-        Self { sender: pulse, is_failing: false, has_started: false, is_ttl_shortened: false }
+    pub fn new(sender: HeartbeatSender) -> Self {
+        Self { sender, is_failing: false, has_started: false, is_ttl_shortened: false }
     }
 
     /// Returns whether any beat has reached the store.
@@ -57,12 +57,12 @@ impl HeartbeatReporter {
     pub async fn beat(&mut self) {
         self.is_ttl_shortened = false;
         match self.sender.beat().await {
-            Ok(beaten) => {
+            Ok(outcome) => {
                 self.has_started = true;
                 if std::mem::take(&mut self.is_failing) {
                     tracing::info!("the heartbeat reaches the store again");
                 }
-                if beaten == HeartbeatOutcome::Created {
+                if outcome == HeartbeatOutcome::Created {
                     tracing::info!("created the heartbeat key");
                 }
             }
@@ -70,10 +70,10 @@ impl HeartbeatReporter {
         }
     }
 
-    /// Shortens the TTL by `silent`, the time for which the service has been unhealthy. Acts at most once between beats.
-    pub async fn shorten_ttl(&mut self, silent: Duration) {
+    /// Shortens the TTL by `unhealthy_time`, the time for which the service has been unhealthy. Acts at most once between beats.
+    pub async fn shorten_ttl(&mut self, unhealthy_time: Duration) {
         if self.has_started && !self.is_ttl_shortened {
-            match self.sender.shorten_ttl(silent).await {
+            match self.sender.shorten_ttl(unhealthy_time).await {
                 Ok(()) => self.is_ttl_shortened = true,
                 Err(error) => self.log_failure(&error.to_string()),
             }
@@ -95,9 +95,9 @@ impl HeartbeatReporter {
         self.sender.interval()
     }
 
-    fn log_failure(&mut self, trouble: &str) {
+    fn log_failure(&mut self, message: &str) {
         if !std::mem::replace(&mut self.is_failing, true) {
-            tracing::warn!(error = %trouble, "heartbeat request failed; retrying at every beat");
+            tracing::warn!(error = %message, "heartbeat request failed; retrying at every beat");
         }
     }
 }
@@ -105,25 +105,25 @@ impl HeartbeatReporter {
 /// Sends heartbeats while `unit` is active and passes its checks, until the future is dropped. Reads the unit's state
 /// before each beat and after each change.
 pub async fn supervise_unit(
-    beater: &mut HeartbeatReporter,
+    reporter: &mut HeartbeatReporter,
     systemd: &Systemd,
     unit: &UnitName,
     mut health: Option<HealthMonitor>,
 ) {
     let mut changes = systemd.changes();
-    let (mut tally, epoch) = (HeartbeatStatistics::default(), Instant::now());
-    let ttl = 3 * beater.interval();
+    let (mut statistics, epoch) = (HeartbeatStatistics::default(), Instant::now());
+    let ttl = 3 * reporter.interval();
     let mut last = None;
     let mut ended = false;
     loop {
-        let status = status(systemd, unit).await;
-        let process = status.as_ref().ok().and_then(|status| status.main_pid);
+        let status = read_unit_status(systemd, unit).await;
+        let main_pid = status.as_ref().ok().and_then(|status| status.main_pid);
         if status.is_ok() {
-            beater.sender.set_pid(process);
+            reporter.sender.set_pid(main_pid);
         }
-        let now = status.map(|status| status.active);
-        if last.as_ref() != Some(&now) {
-            match &now {
+        let active_state = status.map(|status| status.active);
+        if last.as_ref() != Some(&active_state) {
+            match &active_state {
                 Ok(active) => tracing::info!(%unit, state = %active, "supervised unit changed state"),
                 Err(error) => {
                     tracing::warn!(%error, "cannot read the supervised unit's state; its heartbeat may expire")
@@ -131,30 +131,30 @@ pub async fn supervise_unit(
             }
         }
         // If systemd does not respond, the heartbeat is left to expire.
-        let is_well = health.as_ref().is_none_or(HealthMonitor::is_healthy);
-        let judged = match now.as_deref().map_or(UnitHealth::Unhealthy, unit_health) {
-            UnitHealth::Healthy if !is_well => UnitHealth::Unhealthy,
-            judged => judged,
+        let is_healthy = health.as_ref().is_none_or(HealthMonitor::is_healthy);
+        let verdict = match active_state.as_deref().map_or(UnitHealth::Unhealthy, unit_health) {
+            UnitHealth::Healthy if !is_healthy => UnitHealth::Unhealthy,
+            verdict => verdict,
         };
         let time = epoch.elapsed();
-        tally.observe(judged == UnitHealth::Healthy, process, ttl, time);
-        let says = if tally.is_due(time) { status_text(systemd, unit).await } else { None };
-        let (counts, says) = tally.values_to_publish(says, time);
-        beater.sender.set_status(counts, says);
-        match judged {
-            UnitHealth::Healthy => beater.beat().await,
-            UnitHealth::Stopped if !ended => ended = beater.stop().await,
-            UnitHealth::Unhealthy if !is_well => beater.shorten_ttl(unhealthy_for(&health)).await,
+        statistics.observe(verdict == UnitHealth::Healthy, main_pid, ttl, time);
+        let text = if statistics.is_publish_due(time) { status_text(systemd, unit).await } else { None };
+        let (counts, text) = statistics.values_to_publish(text, time);
+        reporter.sender.set_status(counts, text);
+        match verdict {
+            UnitHealth::Healthy => reporter.beat().await,
+            UnitHealth::Stopped if !ended => ended = reporter.stop().await,
+            UnitHealth::Unhealthy if !is_healthy => reporter.shorten_ttl(unhealthy_for(&health)).await,
             UnitHealth::Stopped | UnitHealth::Unhealthy => {}
         }
-        ended &= judged == UnitHealth::Stopped;
-        last = Some(now);
-        let next = tokio::time::sleep_until(epoch + time + beater.interval());
+        ended &= verdict == UnitHealth::Stopped;
+        last = Some(active_state);
+        let next = tokio::time::sleep_until(epoch + time + reporter.interval());
         tokio::pin!(next);
         loop {
             tokio::select! {
                 () = &mut next => break,
-                () = changed(&mut health) => break,
+                () = health_changed(&mut health) => break,
                 change = changes.recv() => match change {
                     Ok(UnitChange::Unit(name)) if name != *unit => {}
                     Ok(_) | Err(RecvError::Lagged(_)) => break,
@@ -176,21 +176,21 @@ pub async fn status_text(systemd: &Systemd, unit: &UnitName) -> Option<String> {
         return None;
     }
     let report = systemd.self_report(unit).await.ok()?;
-    Some(report.status).filter(|says| !says.is_empty())
+    Some(report.status).filter(|text| !text.is_empty())
 }
 
 /// Waits for a change of health. Never resolves without checks.
-pub async fn changed(health: &mut Option<HealthMonitor>) {
+pub async fn health_changed(health: &mut Option<HealthMonitor>) {
     match health {
         Some(health) => health.changed().await,
         None => std::future::pending().await,
     }
 }
 
-async fn status(systemd: &Systemd, unit: &UnitName) -> Result<UnitStatus, String> {
-    let told = systemd.status(std::slice::from_ref(unit)).await;
+async fn read_unit_status(systemd: &Systemd, unit: &UnitName) -> Result<UnitStatus, String> {
+    let result = systemd.status(std::slice::from_ref(unit)).await;
     let text = |error: BusError| format!("{unit}: {error}");
-    let status = told.map_err(text)?.into_iter().find(|status| status.name == *unit);
+    let status = result.map_err(text)?.into_iter().find(|status| status.name == *unit);
     status.ok_or_else(|| format!("{unit}: systemd says nothing of it"))
 }
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::ids::MachineId;
 use crate::model::heartbeat_record::{HeartbeatName, parse_heartbeat_key};
 
-/// Bounds the set of lost heartbeats, some of which never return.
+/// Maximum number of lost heartbeats to remember. A limit is needed because some never come back.
 const MAX_LOST_TRACKED: usize = 100_000;
 
 /// One service on one machine.
@@ -37,7 +37,7 @@ pub struct HeartbeatTracker {
     /// Live keys. A heartbeat may have two: one in the heartbeats directory and one in its machine's directory.
     alive: BTreeMap<String, HeartbeatId>,
     /// Number of live keys per heartbeat.
-    keys: BTreeMap<HeartbeatId, usize>,
+    key_counts: BTreeMap<HeartbeatId, usize>,
     /// Heartbeats that were lost and have not come back.
     lost: BTreeSet<HeartbeatId>,
 }
@@ -54,7 +54,7 @@ impl HeartbeatTracker {
 
     /// Resynchronizes with the live keys after missed events. Missing keys count as lost, because a deletion can no
     /// longer be told from an expiry.
-    pub fn relist(&mut self, alive: &BTreeSet<String>) -> Vec<HeartbeatChange> {
+    pub fn resync(&mut self, alive: &BTreeSet<String>) -> Vec<HeartbeatChange> {
         let gone: Vec<String> = self.alive.keys().filter(|key| !alive.contains(*key)).cloned().collect();
         let mut changes: Vec<HeartbeatChange> =
             gone.iter().flat_map(|key| self.mark_ended(key, HeartbeatEvent::Lost)).collect();
@@ -63,39 +63,39 @@ impl HeartbeatTracker {
     }
 
     fn mark_alive(&mut self, key: &str) -> Option<HeartbeatChange> {
-        let who = parse_heartbeat_key(key)?;
-        if self.alive.insert(key.into(), who.clone()).is_none() {
-            *self.keys.entry(who.clone()).or_default() += 1;
+        let id = parse_heartbeat_key(key)?;
+        if self.alive.insert(key.into(), id.clone()).is_none() {
+            *self.key_counts.entry(id.clone()).or_default() += 1;
         }
-        self.lost.remove(&who).then(|| change(who, HeartbeatEvent::Back))
+        self.lost.remove(&id).then(|| new_change(id, HeartbeatEvent::Back))
     }
 
-    fn mark_ended(&mut self, key: &str, what: HeartbeatEvent) -> Vec<HeartbeatChange> {
+    fn mark_ended(&mut self, key: &str, event: HeartbeatEvent) -> Vec<HeartbeatChange> {
         // `0` follows `/` in ASCII, so this range is the directory's contents.
         let below = self.alive.range(format!("{key}/")..format!("{key}0")).map(|(key, _)| key.clone());
         let gone: Vec<String> =
             self.alive.get_key_value(key).map(|(key, _)| key.clone()).into_iter().chain(below).collect();
         let mut changes = Vec::new();
-        for who in gone.iter().filter_map(|key| self.alive.remove(key)) {
-            let left = self.keys.get(&who).map_or(0, |count| count - 1);
-            if left > 0 {
-                self.keys.insert(who, left);
+        for id in gone.iter().filter_map(|key| self.alive.remove(key)) {
+            let remaining = self.key_counts.get(&id).map_or(0, |count| count - 1);
+            if remaining > 0 {
+                self.key_counts.insert(id, remaining);
                 continue;
             }
-            self.keys.remove(&who);
-            if what == HeartbeatEvent::Lost {
+            self.key_counts.remove(&id);
+            if event == HeartbeatEvent::Lost {
                 if self.lost.len() == MAX_LOST_TRACKED {
                     self.lost.pop_first();
                 }
-                self.lost.insert(who.clone());
+                self.lost.insert(id.clone());
             }
-            changes.push(change(who, what));
+            changes.push(new_change(id, event));
         }
         changes
     }
 }
 
-fn change((name, machine): HeartbeatId, event: HeartbeatEvent) -> HeartbeatChange {
+fn new_change((name, machine): HeartbeatId, event: HeartbeatEvent) -> HeartbeatChange {
     HeartbeatChange { name, machine, event }
 }
 
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn the_end_of_a_directory_is_the_end_of_all_below_it() {
         let mut tracker = HeartbeatTracker::default();
-        tracker.relist(&keys(&["web/m1", "web/m2", "web2/m1"]));
+        tracker.resync(&keys(&["web/m1", "web/m2", "web2/m1"]));
         let changes = told(tracker.handle_event("delete", "/muster/heartbeats/web"));
         assert_eq!(changes, ["web m1 stopped", "web m2 stopped"]);
     }
@@ -160,9 +160,9 @@ mod tests {
     #[test]
     fn a_list_tells_what_was_missed() {
         let mut tracker = HeartbeatTracker::default();
-        assert!(tracker.relist(&keys(&["a/m", "b/m"])).is_empty());
-        assert_eq!(told(tracker.relist(&keys(&["b/m", "c/m"]))), ["a m lost"]);
-        assert_eq!(told(tracker.relist(&keys(&["a/m", "c/m"]))), ["b m lost", "a m back"]);
+        assert!(tracker.resync(&keys(&["a/m", "b/m"])).is_empty());
+        assert_eq!(told(tracker.resync(&keys(&["b/m", "c/m"]))), ["a m lost"]);
+        assert_eq!(told(tracker.resync(&keys(&["a/m", "c/m"]))), ["b m lost", "a m back"]);
     }
 
     #[test]

@@ -12,68 +12,68 @@ use crate::model::{HEARTBEATS, MACHINES};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Calls `tell` in order for each change of the heartbeats that match `name`, or of all for `None`. Reports a store
-/// outage to `trouble` and catches up afterwards.
+/// Calls `on_change` in order for each change of the heartbeats that match `name`, or of all for `None`. Reports a store
+/// outage to `on_error` and catches up afterwards.
 ///
 /// # Errors
-/// Returns only when `tell` fails.
+/// Returns only when `on_change` fails.
 pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
     client: &Client,
     name: Option<&str>,
-    mut tell: impl FnMut(HeartbeatChange) -> Told,
-    mut trouble: impl FnMut(String),
+    mut on_change: impl FnMut(HeartbeatChange) -> Told,
+    mut on_error: impl FnMut(String),
 ) -> Result<Infallible, E> {
     let mut services = ServiceNames::default();
     let mut tracker = HeartbeatTracker::default();
-    let mut silent = false;
+    let mut outage_reported = false;
     loop {
-        let listing = match list::list(client, None).await {
+        let listing = match list::list_heartbeats(client, None).await {
             Ok(listing) => listing,
             Err(error) => {
-                if !std::mem::replace(&mut silent, true) {
-                    trouble(error.to_string());
+                if !std::mem::replace(&mut outage_reported, true) {
+                    on_error(error.to_string());
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         };
-        silent = false;
-        services
-            .0
-            .extend(listing.heartbeats.iter().map(|line| (line.name.clone(), line.service().to_string())));
+        outage_reported = false;
+        services.0.extend(
+            listing.heartbeats.iter().map(|status| (status.name.clone(), status.service().to_string())),
+        );
         for change in
-            tracker.relist(&listing.keys).into_iter().filter(|change| services.matches(change, name))
+            tracker.resync(&listing.keys).into_iter().filter(|change| services.matches(change, name))
         {
-            tell(change).await?;
+            on_change(change).await?;
         }
-        let mut own = client.watch(HEARTBEATS, true, Some(listing.index));
+        let mut heartbeats = client.watch(HEARTBEATS, true, Some(listing.index));
         let mut machines = client.watch(MACHINES, true, Some(listing.index));
-        let mut heard = false;
+        let mut has_events = false;
         loop {
             // Both watches are cancel-safe.
             let event = tokio::select! {
-                event = own.next() => event,
+                event = heartbeats.next() => event,
                 event = machines.next() => event,
             };
             match event {
                 Ok(event) => {
-                    heard = true;
+                    has_events = true;
                     services.record(&event.node);
                     let changes = tracker.handle_event(&event.action, &event.node.key).into_iter();
                     for change in changes.filter(|change| services.matches(change, name)) {
-                        tell(change).await?;
+                        on_change(change).await?;
                     }
                 }
                 // Events were missed, so list the heartbeats again.
                 Err(ClientError::HistoryCleared { .. }) => {
                     // Avoid a busy loop if the event history is too short for any watch.
-                    if !heard {
+                    if !has_events {
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
                     break;
                 }
                 Err(error) => {
-                    trouble(error.to_string());
+                    on_error(error.to_string());
                     tokio::time::sleep(RETRY_DELAY).await;
                     break;
                 }

@@ -40,14 +40,15 @@ pub fn encode(commands: &[Command], cluster: Version) -> Result<Vec<u8>, BatchEr
     if needed > cluster {
         return Err(BatchError::ClusterVersionTooLow { needed, cluster });
     }
-    // Mark the batch with the raised version, so that a member that is too old stops before applying it.
+    // A batch that raises the cluster version is marked with the new version, so that a member that is too old stops
+    // before applying the batch.
     let raised = commands.iter().filter_map(|command| match command {
         Command::RaiseVersion { version } => Some(*version),
         _ => None,
     });
     let version = raised.max().unwrap_or(cluster).max(cluster);
-    let room = commands.len() * TYPICAL_COMMAND_BYTES;
-    let mut bytes = Vec::with_capacity(VERSION_BYTES + room);
+    let capacity = commands.len() * TYPICAL_COMMAND_BYTES;
+    let mut bytes = Vec::with_capacity(VERSION_BYTES + capacity);
     bytes.extend_from_slice(&version.number().to_le_bytes());
     with_encoding_version(cluster, || {
         commands.iter().try_fold(bytes, record::push).map_err(|error| BatchError::Damaged(error.to_string()))
@@ -55,20 +56,20 @@ pub fn encode(commands: &[Command], cluster: Version) -> Result<Vec<u8>, BatchEr
 }
 
 /// Returns the version needed to decode the batch.
-pub fn version(bytes: &[u8]) -> Result<Version, BatchError> {
-    Ok(split(bytes)?.0)
+pub fn required_version(bytes: &[u8]) -> Result<Version, BatchError> {
+    Ok(split_version(bytes)?.0)
 }
 
 /// Returns the batch's version, or `TooNew` if this process does not support it.
-pub fn check(bytes: &[u8]) -> Result<Version, BatchError> {
-    let (needed, can) = (version(bytes)?, max_supported_version());
+pub fn check_version(bytes: &[u8]) -> Result<Version, BatchError> {
+    let (needed, can) = (required_version(bytes)?, max_supported_version());
     if needed > can { Err(BatchError::TooNew { needed, can }) } else { Ok(needed) }
 }
 
 /// Decodes a batch. Fails as a whole if any command cannot be decoded.
 pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, BatchError> {
-    let version = check(bytes)?;
-    let mut rest = split(bytes)?.1;
+    let version = check_version(bytes)?;
+    let mut rest = split_version(bytes)?.1;
     let count = std::iter::successors(record::split(rest), |(_, after)| record::split(after)).count();
     let mut commands = Vec::with_capacity(count);
     while !rest.is_empty() {
@@ -85,7 +86,7 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, BatchError> {
     Ok(commands)
 }
 
-fn split(bytes: &[u8]) -> Result<(Version, &[u8]), BatchError> {
+fn split_version(bytes: &[u8]) -> Result<(Version, &[u8]), BatchError> {
     let (version, rest) = bytes
         .split_first_chunk::<VERSION_BYTES>()
         .ok_or_else(|| BatchError::Damaged("it has no version".into()))?;
@@ -114,7 +115,7 @@ mod tests {
     fn commands_come_back_in_order() {
         for commands in [commands(), Vec::new()] {
             let bytes = encode(&commands, CURRENT_VERSION).unwrap();
-            assert_eq!(version(&bytes), Ok(CURRENT_VERSION));
+            assert_eq!(required_version(&bytes), Ok(CURRENT_VERSION));
             assert_eq!(decode(&bytes), Ok(commands));
         }
     }
@@ -145,7 +146,7 @@ mod tests {
     fn what_raises_the_version_needs_it() {
         let raise = [Command::RaiseVersion { version: LATER }];
         let bytes = encode(&raise, CURRENT_VERSION).unwrap();
-        assert_eq!(version(&bytes), Ok(LATER));
+        assert_eq!(required_version(&bytes), Ok(LATER));
         assert!(matches!(decode(&bytes), Err(BatchError::TooNew { .. })));
     }
 

@@ -76,8 +76,8 @@ pub enum Command {
         key: Key,
         compare: CompareCondition,
     },
-    /// Removes up to several thousand keys that have expired at the entry's timestamp. Every other command first removes
-    /// up to several hundred.
+    /// Removes up to several thousand keys that have expired at the entry's timestamp. Other commands also remove
+    /// expired keys before they run, but only a few hundred.
     Expire,
     /// Publishes a member's name, client URLs and version.
     Publish {
@@ -86,7 +86,7 @@ pub enum Command {
         client_urls: Vec<String>,
         /// Highest version that the member supports.
         version: Version,
-        /// Field of the simulated next version, for upgrade tests.
+        /// Dummy field that upgrade tests use to simulate a newer Muster version.
         #[cfg(debug_assertions)]
         #[serde(default, skip_serializing_if = "crate::format::is_before_next")]
         remark: Option<String>,
@@ -94,7 +94,7 @@ pub enum Command {
     Auth(Box<AuthCommand>),
     /// Adds a member. Consumes one store index.
     AddMember {
-        /// Must never have been used in this cluster.
+        /// Id of the new member. It must differ from the ids of all current and removed members.
         id: u64,
         peer_urls: Vec<String>,
         /// Whether the member is a read replica, which does not vote.
@@ -121,27 +121,27 @@ pub enum Command {
         peer_urls: Vec<String>,
     },
     Restore(RestoreStep),
-    /// Records a bootstrap, including a forced one from a single member's data. First command after the bootstrap;
-    /// consumes no store index.
+    /// Records that the cluster was bootstrapped, either normally or by `--force-new-cluster`. This is the first command
+    /// after a bootstrap. Consumes no store index.
     Found {
         /// Random bootstrap id, never 0.
         incarnation: u64,
         /// Data directory id of each member that took part, by member id.
         folders: BTreeMap<u64, u64>,
     },
-    /// Binds a starting member to its data directory and records its start epoch. Consumes no store index.
+    /// Records which data directory a starting member uses, and the member's start counter. Consumes no store index.
     Introduce {
         id: u64,
         /// Data directory id, never 0.
         folder: u64,
-        /// Start epoch; grows with each start on the same data directory.
+        /// Counter that grows each time the member starts on this data directory (the start epoch).
         run: u64,
     },
     /// Raises the cluster version to one that all members support. Consumes no store index.
     RaiseVersion {
         version: Version,
     },
-    /// Command of the simulated next version, for upgrade tests. Must remain the last variant.
+    /// Dummy command that upgrade tests use to simulate a newer Muster version. Must remain the last variant.
     #[cfg(debug_assertions)]
     Remark {
         id: u64,

@@ -49,8 +49,9 @@ impl OperationCounters {
                 }
             }
             Command::Update { .. } => {
-                let unnoticed = matches!(error, Some(KeyError::RootReadOnly | KeyError::NotFile { .. }));
-                self.updates.count(error.is_none() || unnoticed);
+                let counts_as_success =
+                    matches!(error, Some(KeyError::RootReadOnly | KeyError::NotFile { .. }));
+                self.updates.count(error.is_none() || counts_as_success);
             }
             Command::CompareAndSwap { .. } => {
                 self.swaps.count(matches!(error, None | Some(KeyError::RootReadOnly)));
@@ -69,8 +70,8 @@ impl OperationCounters {
                 self.deletes.success += u64::from(error.is_none());
                 self.creates.success += u64::from(error.is_none());
             }
-            // The first three are counted where they are applied, and a new member when it publishes. The last six do
-            // not exist in etcd.
+            // `Expire`, `Publish` and `Auth` are counted where they are applied. `AddMember` is counted when the new
+            // member publishes its attributes. The other commands do not exist in etcd.
             Command::Expire
             | Command::Publish { .. }
             | Command::Auth(_)
@@ -97,8 +98,8 @@ impl OperationCounters {
         }
     }
 
-    /// Counts a member's publish as one set. Adds a create for a `new` member, and a set of the cluster version for the
-    /// cluster's `first` publish.
+    /// Counts the operations that etcd performs when a member publishes its attributes. That is one set, plus one create
+    /// if the member is `new`, plus one set of the cluster version if the member is the `first` to publish.
     pub(super) fn count_publish(&mut self, new: bool, first: bool) {
         self.sets.success += 1 + u64::from(first);
         self.creates.success += u64::from(new);

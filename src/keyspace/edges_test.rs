@@ -82,7 +82,7 @@ fn actions_have_etcds_names_and_only_three_remove() {
         (EventAction::Expire, "expire", true),
     ];
     for (action, name, removes) in all {
-        assert_eq!((action.as_str(), action.removes()), (name, removes));
+        assert_eq!((action.as_str(), action.is_removal()), (name, removes));
     }
     assert_eq!(all.iter().map(|(_, name, _)| *name).collect::<BTreeSet<_>>().len(), all.len());
 }

@@ -32,7 +32,7 @@ impl EventAction {
     }
 
     /// Whether the action removes the node.
-    pub fn removes(self) -> bool {
+    pub fn is_removal(self) -> bool {
         matches!(self, Self::Delete | Self::CompareAndDelete | Self::Expire)
     }
 }
@@ -66,7 +66,7 @@ impl KeyspaceEvent {
             prev.as_ref().is_none_or(|prev| prev.node.key == node.node.key),
             "{action:?} of {node:?} has {prev:?} before it"
         );
-        debug_assert!(!action.removes() || prev.is_some(), "{action:?} of {node:?} removes nothing");
+        debug_assert!(!action.is_removal() || prev.is_some(), "{action:?} of {node:?} removes nothing");
         Self { action, index, node, prev, silent }
     }
 

@@ -19,8 +19,9 @@ const REMEMBERED: u64 = 5;
 /// A wall clock reading in 2026, in nanoseconds.
 const WALL: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
-/// Fuzzes commands. The input is an encoded batch, or parts that each hold a byte of elapsed time and a command. A
-/// second keyspace, loaded from a snapshot, also applies half of the commands and must not diverge.
+/// Fuzzes commands. The input is either an encoded batch or a sequence of parts, each with one byte of elapsed time and
+/// a command. Also checks that a copy loaded from a snapshot stays identical to the original when both apply the
+/// remaining commands.
 pub fn command(input: &[u8]) {
     if let Ok(commands) = batch::decode(input) {
         let written = batch::encode(&commands, CURRENT_VERSION).expect("commands can be written");
@@ -70,14 +71,14 @@ fn copy(keyspace: &Keyspace) -> Keyspace {
     let mut copy = Keyspace::new(REMEMBERED);
     for record in keyspace.snapshot().records() {
         let bytes = format::encode(&record).expect("a record can be written");
-        copy.restore(format::decode(&bytes).expect("and read")).expect("and taken in");
+        copy.load_record(format::decode(&bytes).expect("and read")).expect("and taken in");
     }
     copy
 }
 
 /// Returns the snapshot records, without events that are too old to be watched.
 fn records(keyspace: &Keyspace) -> Vec<KeyspaceRecord> {
-    let oldest = keyspace.history().oldest(keyspace.index());
+    let oldest = keyspace.history().oldest_index(keyspace.index());
     let counts = |record: KeyspaceRecord| match record {
         KeyspaceRecord::Event(event) if event.index < oldest => None,
         KeyspaceRecord::Past(past) => Some(KeyspaceRecord::Past(HistoryState { cleared: 0, ..past }))
@@ -88,7 +89,7 @@ fn records(keyspace: &Keyspace) -> Vec<KeyspaceRecord> {
 }
 
 fn check_json(change: &AppliedChange) {
-    let line = change.event.encoded();
+    let line = change.event.to_json_line();
     assert!(serde_json::from_slice::<IgnoredAny>(&line).is_ok(), "{}", String::from_utf8_lossy(&line));
 }
 
@@ -132,7 +133,7 @@ pub fn backup(input: &[u8]) {
 }
 
 fn made_of<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    let mut file = format::FileHeader { kind: "backup", form: 2, version: MIN_VERSION }.to_bytes();
+    let mut file = format::FileHeader { kind: "backup", format_version: 2, version: MIN_VERSION }.to_bytes();
     let mut frame = |bytes: &[u8]| {
         file.extend(FrameHeader::encode(bytes).expect("it is short"));
         file.extend(bytes);
@@ -180,7 +181,7 @@ fn written(keyspace: &Keyspace, summary: &BackupSummary) -> Vec<u8> {
     let info = BackupInfo { cluster: 1, member: 2, wall: WALL, version: summary.info.version.clone() };
     let (mut writer, begin) = BackupEncoder::begin(&info, CURRENT_VERSION).expect("a short version");
     let mut file = begin.to_vec();
-    for record in keyspace.snapshot_keys().backup(keyspace.now().clock) {
+    for record in keyspace.snapshot_keys().backup_records(keyspace.now().clock) {
         file.extend(writer.push(&record).expect("a short record").unwrap_or_default());
     }
     file.extend(writer.end().expect("short records"));

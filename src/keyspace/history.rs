@@ -30,7 +30,7 @@ pub(super) type EventChunks = VecDeque<Arc<VecDeque<Arc<KeyspaceEvent>>>>;
 /// The most recent events. A clone is cheap and unaffected by later changes.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// Invariant: no chunk is empty.
+    /// The events, oldest first, in chunks that clones share. Every chunk holds at least one event.
     chunks: EventChunks,
     /// Total number of events.
     count: usize,
@@ -38,24 +38,24 @@ pub struct History {
     /// Approximate total size of the events.
     bytes: u64,
     /// Highest index whose event was dropped or cleared.
-    dropped: u64,
+    last_dropped_index: u64,
 }
 
 impl History {
-    pub fn new(memory: HistoryLimits) -> Self {
-        Self { chunks: VecDeque::new(), count: 0, limits: memory, bytes: 0, dropped: 0 }
+    pub fn new(limits: HistoryLimits) -> Self {
+        Self { chunks: VecDeque::new(), count: 0, limits, bytes: 0, last_dropped_index: 0 }
     }
 
     /// Returns the index of the newest event, or 0 if there is none.
-    pub fn newest(&self) -> u64 {
+    pub fn newest_index(&self) -> u64 {
         self.chunks.back().and_then(|chunk| chunk.back()).map_or(0, |event| event.index)
     }
 
     /// Appends an event and drops the oldest ones that exceed the limits.
     pub fn push(&mut self, event: Arc<KeyspaceEvent>) {
-        let last = self.newest();
+        let last = self.newest_index();
         assert!(event.index > last, "history went from index {last} to {}", event.index);
-        let oldest = self.oldest(event.index);
+        let oldest = self.oldest_index(event.index);
         self.bytes += event.approx_bytes();
         self.count += 1;
         match self.chunks.back_mut().filter(|chunk| chunk.len() < CHUNK_EVENTS) {
@@ -67,18 +67,18 @@ impl History {
             && (front.index < oldest || self.bytes > self.limits.bytes)
         {
             self.bytes -= front.approx_bytes();
-            self.dropped = front.index;
+            self.last_dropped_index = front.index;
             self.pop();
         }
     }
 
     /// Drops the oldest events until the rest fit in about `bytes`.
-    pub(super) fn shorten(&mut self, bytes: u64) {
+    pub(super) fn shrink_to_bytes(&mut self, bytes: u64) {
         while self.bytes > bytes
             && let Some(front) = self.chunks.front().and_then(|chunk| chunk.front())
         {
             self.bytes -= front.approx_bytes();
-            self.dropped = front.index;
+            self.last_dropped_index = front.index;
             self.pop();
         }
     }
@@ -96,26 +96,26 @@ impl History {
     pub(super) fn clear(&mut self, index: u64) -> EventChunks {
         self.count = 0;
         self.bytes = 0;
-        self.dropped = self.dropped.max(index);
+        self.last_dropped_index = self.last_dropped_index.max(index);
         mem::take(&mut self.chunks)
     }
 
     /// Returns a partial clone for [`Self::next_event`], with at least the events from index `since` on. Cheaper than a
     /// full clone.
-    pub fn since(&self, since: u64) -> Self {
-        let chunks = self.chunks.range(self.chunk_of(since)..).cloned().collect();
-        let &Self { count, limits: memory, bytes, dropped, .. } = self;
-        Self { chunks, count, limits: memory, bytes, dropped }
+    pub fn clone_since(&self, since: u64) -> Self {
+        let chunks = self.chunks.range(self.chunk_position(since)..).cloned().collect();
+        let &Self { count, limits, bytes, last_dropped_index: dropped, .. } = self;
+        Self { chunks, count, limits, bytes, last_dropped_index: dropped }
     }
 
     /// Returns the position of the first chunk with an event at or after `since`.
-    fn chunk_of(&self, since: u64) -> usize {
+    fn chunk_position(&self, since: u64) -> usize {
         self.chunks.partition_point(|chunk| chunk.back().is_some_and(|event| event.index < since))
     }
 
     /// Returns the highest index whose event was dropped, or 0 if none was.
-    pub fn dropped(&self) -> u64 {
-        self.dropped
+    pub fn last_dropped_index(&self) -> u64 {
+        self.last_dropped_index
     }
 
     pub fn len(&self) -> usize {
@@ -132,8 +132,8 @@ impl History {
     }
 
     /// Returns the oldest index that can be watched, given the current store `index`.
-    pub fn oldest(&self, index: u64) -> u64 {
-        (index + 1).saturating_sub(self.limits.events.max(1)).max(self.dropped + 1)
+    pub fn oldest_index(&self, index: u64) -> u64 {
+        (index + 1).saturating_sub(self.limits.events.max(1)).max(self.last_dropped_index + 1)
     }
 
     /// Returns the first event at or after `since` that matches a watch on `path`, if any. `index` is the current store
@@ -148,11 +148,11 @@ impl History {
         since: u64,
         index: u64,
     ) -> Result<Option<Arc<KeyspaceEvent>>, KeyError> {
-        let oldest = self.oldest(index);
+        let oldest = self.oldest_index(index);
         if since < oldest {
             return Err(KeyError::HistoryCleared { oldest, asked: since });
         }
-        let mut later = self.chunks.range(self.chunk_of(since)..).flat_map(|chunk| {
+        let mut later = self.chunks.range(self.chunk_position(since)..).flat_map(|chunk| {
             let start = chunk.partition_point(|event| event.index < since);
             chunk.range(start..)
         });
@@ -178,10 +178,10 @@ fn matches_watch(event: &KeyspaceEvent, path: &[u8], recursive: bool) -> bool {
     if recursive && key.is_below(path) {
         return !key.is_hidden_from(path);
     }
-    event.node.node.kind == NodeKind::GoneDir && lies_below(path, key.as_bytes())
+    event.node.node.kind == NodeKind::GoneDir && is_descendant(path, key.as_bytes())
 }
 
-fn lies_below(path: &[u8], dir: &[u8]) -> bool {
+fn is_descendant(path: &[u8], dir: &[u8]) -> bool {
     path.strip_prefix(dir).is_some_and(|rest| rest.starts_with(b"/"))
 }
 

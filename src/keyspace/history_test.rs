@@ -14,7 +14,7 @@ fn event(
     value: usize,
     silent: bool,
 ) -> Arc<KeyspaceEvent> {
-    let kind = match (action.removes(), dir) {
+    let kind = match (action.is_removal(), dir) {
         (true, true) => NodeKind::GoneDir,
         (true, false) => NodeKind::GoneFile,
         (false, true) => NodeKind::Dir,
@@ -24,7 +24,7 @@ fn event(
     let node =
         |kind| Arc::new(TreeNode { key: key.clone(), kind, created: index, modified: index, deadline: None });
     let before = if dir { NodeKind::Dir } else { NodeKind::File("before".into()) };
-    let prev = action.removes().then(|| NodeView { node: node(before), ttl: 0 });
+    let prev = action.is_removal().then(|| NodeView { node: node(before), ttl: 0 });
     Arc::new(KeyspaceEvent::new(action, index, NodeView { node: node(kind), ttl: 0 }, prev, silent))
 }
 
@@ -72,7 +72,7 @@ proptest! {
         prop_assert!(kept.len() <= 1 || fits(&kept));
         let more = &list[list.len() - (kept.len() + 1).min(list.len())..];
         prop_assert!(more.len() == kept.len() || !fits(more), "{} of {} are kept", kept.len(), list.len());
-        prop_assert_eq!(history.dropped(), list[..list.len() - kept.len()].last().map_or(0, |event| event.index));
+        prop_assert_eq!(history.last_dropped_index(), list[..list.len() - kept.len()].last().map_or(0, |event| event.index));
     }
 
     #[test]
@@ -83,7 +83,7 @@ proptest! {
         since in 0u64..80,
     ) {
         let (history, list, index) = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
-        let oldest = history.oldest(index);
+        let oldest = history.oldest_index(index);
         let found = history.next_event(path.as_bytes(), recursive, since, index);
         if since < oldest {
             prop_assert_eq!(found, Err(KeyError::HistoryCleared { oldest, asked: since }));
@@ -106,7 +106,7 @@ proptest! {
         let (mut history, _, index) = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
         history.clear(at);
         prop_assert!(history.is_empty() && history.bytes() == 0);
-        prop_assert!(history.oldest(index.max(at)) > at);
+        prop_assert!(history.oldest_index(index.max(at)) > at);
         prop_assert!(history.next_event(b"/a", true, at, index.max(at)).is_err());
         let next = index.max(at) + 1;
         history.push(event(next, "/a", EventAction::Set, false, 1, false));

@@ -6,18 +6,18 @@ use super::{Blob, KeyspaceEvent, NodeKind, NodeView, TreeNode};
 
 pub(super) trait JsonSink {
     /// Returns the buffer for text that needs no escaping.
-    fn text(&mut self) -> &mut Vec<u8>;
+    fn raw_buffer(&mut self) -> &mut Vec<u8>;
 
     /// Writes arbitrary bytes as a JSON string.
-    fn value(&mut self, value: &Blob);
+    fn write_value(&mut self, value: &Blob);
 }
 
 impl JsonSink for Vec<u8> {
-    fn text(&mut self) -> &mut Vec<u8> {
+    fn raw_buffer(&mut self) -> &mut Vec<u8> {
         self
     }
 
-    fn value(&mut self, value: &Blob) {
+    fn write_value(&mut self, value: &Blob) {
         string(self, value);
     }
 }
@@ -25,9 +25,9 @@ impl JsonSink for Vec<u8> {
 impl KeyspaceEvent {
     /// Returns the event as a line of JSON, for writers and watchers. Not cached, because the JSON would use more memory
     /// in the history than the event itself.
-    pub fn encoded(&self) -> Vec<u8> {
+    pub fn to_json_line(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(256 + self.value_bytes());
-        event(&mut out, self);
+        write_event(&mut out, self);
         out
     }
 
@@ -38,51 +38,51 @@ impl KeyspaceEvent {
 }
 
 /// Writes `{"action":…,"node":…,"prevNode":…}` and a newline.
-pub(super) fn event(out: &mut impl JsonSink, event: &KeyspaceEvent) {
-    out.text().extend_from_slice(b"{\"action\":\"");
-    out.text().extend_from_slice(event.action.as_str().as_bytes());
-    out.text().extend_from_slice(b"\",\"node\":{");
-    node_fields(out, &event.node);
-    out.text().push(b'}');
+pub(super) fn write_event(out: &mut impl JsonSink, event: &KeyspaceEvent) {
+    out.raw_buffer().extend_from_slice(b"{\"action\":\"");
+    out.raw_buffer().extend_from_slice(event.action.as_str().as_bytes());
+    out.raw_buffer().extend_from_slice(b"\",\"node\":{");
+    write_node_fields(out, &event.node);
+    out.raw_buffer().push(b'}');
     if let Some(prev) = &event.prev {
-        out.text().extend_from_slice(b",\"prevNode\":{");
-        node_fields(out, prev);
-        out.text().push(b'}');
+        out.raw_buffer().extend_from_slice(b",\"prevNode\":{");
+        write_node_fields(out, prev);
+        out.raw_buffer().push(b'}');
     }
-    out.text().extend_from_slice(b"}\n");
+    out.raw_buffer().extend_from_slice(b"}\n");
 }
 
 /// Writes a node's JSON fields in etcd's order.
-fn node_fields(out: &mut impl JsonSink, view: &NodeView) {
-    leading_fields(out, &view.node, view.ttl);
-    index_fields(out.text(), &view.node);
+fn write_node_fields(out: &mut impl JsonSink, view: &NodeView) {
+    write_leading_fields(out, &view.node, view.ttl);
+    write_index_fields(out.raw_buffer(), &view.node);
 }
 
 /// Writes the fields that precede `nodes`. `ttl` is the remaining TTL in seconds.
-pub(super) fn leading_fields(out: &mut impl JsonSink, node: &TreeNode, ttl: i64) {
-    key(out.text(), node);
+pub(super) fn write_leading_fields(out: &mut impl JsonSink, node: &TreeNode, ttl: i64) {
+    write_key_field(out.raw_buffer(), node);
     match &node.kind {
         NodeKind::File(value) => {
-            out.text().extend_from_slice(b",\"value\":");
-            out.value(value);
+            out.raw_buffer().extend_from_slice(b",\"value\":");
+            out.write_value(value);
         }
-        NodeKind::Dir | NodeKind::GoneDir => out.text().extend_from_slice(b",\"dir\":true"),
+        NodeKind::Dir | NodeKind::GoneDir => out.raw_buffer().extend_from_slice(b",\"dir\":true"),
         NodeKind::GoneFile => {}
     }
-    ttl_fields(out.text(), node, ttl);
+    write_ttl_fields(out.raw_buffer(), node, ttl);
 }
 
 /// Writes the `key` field, which comes first.
-pub(super) fn key(out: &mut Vec<u8>, node: &TreeNode) {
+pub(super) fn write_key_field(out: &mut Vec<u8>, node: &TreeNode) {
     out.extend_from_slice(b"\"key\":");
     string(out, node.key.as_bytes());
 }
 
 /// Writes the `expiration` and `ttl` fields if the node has a TTL.
-pub(super) fn ttl_fields(out: &mut Vec<u8>, node: &TreeNode, ttl: i64) {
+pub(super) fn write_ttl_fields(out: &mut Vec<u8>, node: &TreeNode, ttl: i64) {
     if let Some(deadline) = &node.deadline {
         out.extend_from_slice(b",\"expiration\":\"");
-        out.extend_from_slice(timestamp(deadline.wall).as_bytes());
+        out.extend_from_slice(format_rfc3339(deadline.wall).as_bytes());
         out.push(b'"');
         if ttl != 0 {
             let _ = write!(out, ",\"ttl\":{ttl}");
@@ -91,12 +91,12 @@ pub(super) fn ttl_fields(out: &mut Vec<u8>, node: &TreeNode, ttl: i64) {
 }
 
 /// Writes `modifiedIndex` and `createdIndex`, which follow `nodes`.
-pub(super) fn index_fields(out: &mut Vec<u8>, node: &TreeNode) {
+pub(super) fn write_index_fields(out: &mut Vec<u8>, node: &TreeNode) {
     let _ = write!(out, ",\"modifiedIndex\":{},\"createdIndex\":{}", node.modified, node.created);
 }
 
 /// Formats nanoseconds since 1970 as RFC 3339 in UTC, without trailing zeros in the fraction.
-pub fn timestamp(nanos: i64) -> String {
+pub fn format_rfc3339(nanos: i64) -> String {
     match jiff::Timestamp::from_nanosecond(nanos.into()) {
         Ok(time) => time.to_string(),
         Err(_) => "0001-01-01T00:00:00Z".into(),
@@ -107,30 +107,32 @@ pub fn timestamp(nanos: i64) -> String {
 /// characters are escaped, and each byte of invalid UTF-8 becomes an escaped U+FFFD.
 pub fn string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
-    escaped(out, bytes);
+    write_escaped(out, bytes);
     out.push(b'"');
 }
 
-/// Like [`string`], without the quotes. Input may be split at a [`floor_char_boundary`] without changing the output.
-pub(super) fn escaped(out: &mut Vec<u8>, bytes: &[u8]) {
+/// Writes the escaped contents of a JSON string, without the quotes. The input may be split at a [`floor_char_boundary`]
+/// without changing the output.
+pub(super) fn write_escaped(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.iter().all(|byte| is_plain(*byte)) {
         out.extend_from_slice(bytes);
         return;
     }
     for chunk in bytes.utf8_chunks() {
-        escape(out, chunk.valid());
+        write_escaped_str(out, chunk.valid());
         for _ in chunk.invalid() {
             out.extend_from_slice(b"\\ufffd");
         }
     }
 }
 
-/// Returns the last offset at or before `at` that does not split a UTF-8 character. Steps back at most three bytes.
-pub(super) fn floor_char_boundary(bytes: &[u8], at: usize) -> usize {
-    let continues = |place: usize| bytes.get(place).is_some_and(|byte| (0x80..0xc0).contains(byte));
+/// Returns the last offset at or before `offset` that does not split a UTF-8 character. Steps back at most three bytes.
+pub(super) fn floor_char_boundary(bytes: &[u8], offset: usize) -> usize {
+    let is_continuation =
+        |position: usize| bytes.get(position).is_some_and(|byte| (0x80..0xc0).contains(byte));
     // A character has at most three continuation bytes, so splitting before a fourth is safe.
-    let at = at.min(bytes.len());
-    (at.saturating_sub(3)..=at).rev().find(|place| !continues(*place)).unwrap_or(at)
+    let offset = offset.min(bytes.len());
+    (offset.saturating_sub(3)..=offset).rev().find(|position| !is_continuation(*position)).unwrap_or(offset)
 }
 
 /// Whether `byte` is ASCII that needs no escaping.
@@ -138,35 +140,35 @@ fn is_plain(byte: u8) -> bool {
     matches!(byte, 0x20..0x80) && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
 }
 
-fn escape(out: &mut Vec<u8>, text: &str) {
+fn write_escaped_str(out: &mut Vec<u8>, text: &str) {
     let bytes = text.as_bytes();
     let mut plain = 0;
-    let mut at = 0;
-    while at < bytes.len() {
-        let byte = bytes[at];
+    let mut offset = 0;
+    while offset < bytes.len() {
+        let byte = bytes[offset];
         let width = match byte {
             b'"' | b'\\' | b'<' | b'>' | b'&' | 0..0x20 => 1,
-            0xe2 if bytes[at..].starts_with("\u{2028}".as_bytes()) => 3,
-            0xe2 if bytes[at..].starts_with("\u{2029}".as_bytes()) => 3,
+            0xe2 if bytes[offset..].starts_with("\u{2028}".as_bytes()) => 3,
+            0xe2 if bytes[offset..].starts_with("\u{2029}".as_bytes()) => 3,
             _ => {
-                at += 1;
+                offset += 1;
                 continue;
             }
         };
-        out.extend_from_slice(&bytes[plain..at]);
+        out.extend_from_slice(&bytes[plain..offset]);
         match byte {
             b'"' => out.extend_from_slice(b"\\\""),
             b'\\' => out.extend_from_slice(b"\\\\"),
             b'\n' => out.extend_from_slice(b"\\n"),
             b'\r' => out.extend_from_slice(b"\\r"),
             b'\t' => out.extend_from_slice(b"\\t"),
-            0xe2 => out.extend_from_slice(if bytes[at + 2] == 0xa8 { b"\\u2028" } else { b"\\u2029" }),
+            0xe2 => out.extend_from_slice(if bytes[offset + 2] == 0xa8 { b"\\u2028" } else { b"\\u2029" }),
             _ => {
                 let _ = write!(out, "\\u{byte:04x}");
             }
         }
-        at += width;
-        plain = at;
+        offset += width;
+        plain = offset;
     }
     out.extend_from_slice(&bytes[plain..]);
 }
@@ -194,8 +196,8 @@ mod tests {
 
     #[test]
     fn timestamps_trim_zeros() {
-        assert_eq!(timestamp(1_500_000_000), "1970-01-01T00:00:01.5Z");
-        assert_eq!(timestamp(2_000_000_000), "1970-01-01T00:00:02Z");
-        assert_eq!(timestamp(123_456_789), "1970-01-01T00:00:00.123456789Z");
+        assert_eq!(format_rfc3339(1_500_000_000), "1970-01-01T00:00:01.5Z");
+        assert_eq!(format_rfc3339(2_000_000_000), "1970-01-01T00:00:02Z");
+        assert_eq!(format_rfc3339(123_456_789), "1970-01-01T00:00:00.123456789Z");
     }
 }

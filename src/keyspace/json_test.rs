@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::{json_string as string, timestamp};
+use super::{format_rfc3339, json_string as string};
 
 fn written(bytes: &[u8]) -> String {
     let mut out = Vec::new();
@@ -42,7 +42,7 @@ proptest! {
 
     #[test]
     fn times_are_those_of_the_calendar(seconds in -2_000_000_000i64..4_000_000_000, nanos in 0i64..1_000_000_000) {
-        let text = timestamp(seconds * 1_000_000_000 + nanos);
+        let text = format_rfc3339(seconds * 1_000_000_000 + nanos);
         let read: jiff::Timestamp = text.parse().expect("RFC 3339");
         prop_assert_eq!(read.as_nanosecond(), i128::from(seconds) * 1_000_000_000 + i128::from(nanos));
         prop_assert!(text.ends_with('Z'));
@@ -71,7 +71,7 @@ fn escapes_are_gos() {
 
 #[test]
 fn a_time_out_of_the_calendars_range_is_gos_zero_time() {
-    assert_eq!(timestamp(i64::MIN), "1677-09-21T00:12:43.145224192Z");
-    assert_eq!(timestamp(0), "1970-01-01T00:00:00Z");
-    assert_eq!(timestamp(i64::MAX), "2262-04-11T23:47:16.854775807Z");
+    assert_eq!(format_rfc3339(i64::MIN), "1677-09-21T00:12:43.145224192Z");
+    assert_eq!(format_rfc3339(0), "1970-01-01T00:00:00Z");
+    assert_eq!(format_rfc3339(i64::MAX), "2262-04-11T23:47:16.854775807Z");
 }

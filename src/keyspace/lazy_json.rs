@@ -1,4 +1,5 @@
-//! JSON that encodes long values on demand. Until then it shares them with their nodes and uses little memory.
+//! JSON output whose long values are encoded only when they are sent. The unencoded values are shared with the tree's
+//! nodes, so a waiting response uses little memory.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -7,7 +8,7 @@ use super::json::{self, JsonSink};
 use super::mismatch::{CausePart, CompareMismatch};
 use super::{Blob, KeyspaceEvent};
 
-/// Shorter values are encoded immediately.
+/// Minimum size of a value whose encoding is deferred. Shorter values are encoded immediately.
 const MIN_LAZY_BYTES: usize = 4 << 10;
 
 /// Bytes of a value that are encoded per step. Escaping can expand them sixfold.
@@ -25,13 +26,13 @@ pub struct LazyJson {
 }
 
 impl JsonSink for LazyJson {
-    fn text(&mut self) -> &mut Vec<u8> {
+    fn raw_buffer(&mut self) -> &mut Vec<u8> {
         &mut self.end
     }
 
-    fn value(&mut self, value: &Blob) {
+    fn write_value(&mut self, value: &Blob) {
         self.end.push(b'"');
-        self.escaped(value);
+        self.push_escaped(value);
         self.end.push(b'"');
     }
 }
@@ -45,18 +46,18 @@ impl LazyJson {
     /// Appends the cause of a failed comparison as a JSON string.
     pub fn push_mismatch(&mut self, mismatch: &CompareMismatch) {
         self.end.push(b'"');
-        for part in mismatch.parts() {
+        for part in mismatch.cause_parts() {
             match part {
-                CausePart::Text(words) => json::escaped(&mut self.end, words.as_bytes()),
-                CausePart::Value(value) => self.escaped(value),
+                CausePart::Text(text) => json::write_escaped(&mut self.end, text.as_bytes()),
+                CausePart::Value(value) => self.push_escaped(value),
             }
         }
         self.end.push(b'"');
     }
 
-    fn escaped(&mut self, value: &Blob) {
+    fn push_escaped(&mut self, value: &Blob) {
         if value.len() < MIN_LAZY_BYTES {
-            json::escaped(&mut self.end, value);
+            json::write_escaped(&mut self.end, value);
         } else {
             self.parts.push_back((mem::take(&mut self.end), value.clone()));
         }
@@ -87,7 +88,7 @@ impl LazyJson {
             };
             out.append(text);
             let to = json::floor_char_boundary(value, self.offset + STEP_BYTES);
-            json::escaped(&mut out, &value[self.offset..to]);
+            json::write_escaped(&mut out, &value[self.offset..to]);
             self.offset = to;
             if to == value.len() {
                 self.offset = 0;
@@ -102,7 +103,7 @@ impl KeyspaceEvent {
     /// Returns the same JSON as [`Self::encoded`], for output in chunks.
     pub fn lazy_json(&self) -> LazyJson {
         let mut out = LazyJson::default();
-        json::event(&mut out, self);
+        json::write_event(&mut out, self);
         out
     }
 }

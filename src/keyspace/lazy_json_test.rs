@@ -37,9 +37,9 @@ fn pieces_of_a_change_give_what_it_gives_at_once() {
             let mut keyspace = Keyspace::new(10);
             for event in [set(&mut keyspace, before), set(&mut keyspace, after)] {
                 let outline = event.lazy_json();
-                assert!(outline.len() <= event.encoded().len());
+                assert!(outline.len() <= event.to_json_line().len());
                 for bytes in [1, 64 << 10, usize::MAX >> 1] {
-                    assert!(whole(event.lazy_json(), bytes) == event.encoded(), "{bytes}");
+                    assert!(whole(event.lazy_json(), bytes) == event.to_json_line(), "{bytes}");
                 }
             }
         }

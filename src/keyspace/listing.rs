@@ -20,7 +20,7 @@ const MAX_PREALLOCATED_BYTES: usize = 128 << 10;
 pub struct ListingRenderer {
     /// Snapshot of the whole tree; empty if a file was requested.
     tree: KeyTree,
-    walk: RenderState,
+    state: RenderState,
 }
 
 /// Part of the response to write next.
@@ -45,48 +45,48 @@ struct RenderState {
     /// Last visited node, and whether to skip its descendants; `None` before the first node.
     cursor: Option<(Arc<TreeNode>, bool)>,
     /// Directories between the requested one and the cursor, outermost first.
-    open: Vec<Arc<TreeNode>>,
+    open_directories: Vec<Arc<TreeNode>>,
     /// True until a child of the innermost open directory has been written.
-    first: bool,
+    is_first_child: bool,
     /// Whether the `nodes` array of the requested directory has been opened.
-    opened: bool,
+    has_nodes_array: bool,
 }
 
 impl ListingRenderer {
-    /// Creates a renderer for the node `asked` (`None` for the root) and its children, or all descendants if
+    /// Creates a renderer for the node `requested` (`None` for the root) and its children, or all descendants if
     /// `recursive`. Omits hidden nodes and computes TTLs at cluster time `clock`.
-    pub(super) fn new(tree: &KeyTree, asked: Option<Arc<TreeNode>>, recursive: bool, clock: i64) -> Self {
-        let is_file = asked.as_ref().is_some_and(|node| !node.is_dir());
+    pub(super) fn new(tree: &KeyTree, requested: Option<Arc<TreeNode>>, recursive: bool, clock: i64) -> Self {
+        let is_file = requested.as_ref().is_some_and(|node| !node.is_dir());
         let tree = if is_file { KeyTree::default() } else { tree.clone() };
-        let place = asked.clone().map(|node| (node, false));
-        let walk = RenderState {
-            requested: asked,
+        let cursor = requested.clone().map(|node| (node, false));
+        let state = RenderState {
+            requested,
             recursive,
             clock,
             stage: RenderStage::Begin,
-            cursor: place,
-            open: Vec::new(),
-            first: true,
-            opened: false,
+            cursor,
+            open_directories: Vec::new(),
+            is_first_child: true,
+            has_nodes_array: false,
         };
-        Self { tree, walk }
+        Self { tree, state }
     }
 
     pub fn is_finished(&self) -> bool {
-        matches!(self.walk.stage, RenderStage::End)
+        matches!(self.state.stage, RenderStage::End)
     }
 
     /// Renders about `bytes` of JSON, exceeding that by up to roughly 100 KiB. The work per call is bounded, so a run of
     /// hidden nodes can yield a short or empty chunk.
     pub fn next_chunk(&mut self, bytes: usize) -> Vec<u8> {
-        let Self { tree, walk } = self;
-        let mut out = Vec::with_capacity(walk.capacity_hint().min(bytes).min(MAX_PREALLOCATED_BYTES));
-        let mut left = MAX_NODES_PER_CHUNK;
-        while out.len() < bytes && left > 0 {
-            match mem::replace(&mut walk.stage, RenderStage::End) {
-                RenderStage::Begin => walk.begin(&mut out, bytes),
-                RenderStage::Value(node, from) => walk.value(node, from, &mut out, bytes),
-                RenderStage::Nodes => walk.nodes(tree, &mut out, bytes, &mut left),
+        let Self { tree, state } = self;
+        let mut out = Vec::with_capacity(state.capacity_hint().min(bytes).min(MAX_PREALLOCATED_BYTES));
+        let mut node_budget = MAX_NODES_PER_CHUNK;
+        while out.len() < bytes && node_budget > 0 {
+            match mem::replace(&mut state.stage, RenderStage::End) {
+                RenderStage::Begin => state.write_start(&mut out, bytes),
+                RenderStage::Value(node, from) => state.write_value_part(node, from, &mut out, bytes),
+                RenderStage::Nodes => state.write_nodes(tree, &mut out, bytes, &mut node_budget),
                 RenderStage::End => break,
             }
         }
@@ -104,7 +104,7 @@ impl RenderState {
         }
     }
 
-    fn begin(&mut self, out: &mut Vec<u8>, limit: usize) {
+    fn write_start(&mut self, out: &mut Vec<u8>, limit: usize) {
         out.extend_from_slice(b"{\"action\":\"get\",\"node\":{");
         self.stage = match self.requested.clone() {
             None => {
@@ -112,126 +112,131 @@ impl RenderState {
                 RenderStage::Nodes
             }
             Some(node) if node.is_dir() => {
-                json::leading_fields(out, &node, node.seconds_left(self.clock));
+                json::write_leading_fields(out, &node, node.seconds_left(self.clock));
                 RenderStage::Nodes
             }
-            Some(node) => return self.file(node, out, limit),
+            Some(node) => return self.write_file(node, out, limit),
         };
     }
 
     /// Writes a file node. Stops before a long value, which is then written in steps.
-    fn file(&mut self, node: Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
-        if node.value().len() <= value_bytes(limit) {
-            json::leading_fields(out, &node, node.seconds_left(self.clock));
+    fn write_file(&mut self, node: Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
+        if node.value().len() <= value_step_bytes(limit) {
+            json::write_leading_fields(out, &node, node.seconds_left(self.clock));
             return self.end_file(&node, out);
         }
-        json::key(out, &node);
+        json::write_key_field(out, &node);
         out.extend_from_slice(b",\"value\":\"");
         self.stage = RenderStage::Value(node, 0);
     }
 
-    fn value(&mut self, node: Arc<TreeNode>, from: usize, out: &mut Vec<u8>, limit: usize) {
+    fn write_value_part(&mut self, node: Arc<TreeNode>, from: usize, out: &mut Vec<u8>, limit: usize) {
         let value = node.value();
-        let to = json::floor_char_boundary(value, from + value_bytes(limit));
-        json::escaped(out, &value[from..to]);
+        let to = json::floor_char_boundary(value, from + value_step_bytes(limit));
+        json::write_escaped(out, &value[from..to]);
         if to < value.len() {
             self.stage = RenderStage::Value(node, to);
             return;
         }
         out.push(b'"');
-        json::ttl_fields(out, &node, node.seconds_left(self.clock));
+        json::write_ttl_fields(out, &node, node.seconds_left(self.clock));
         self.end_file(&node, out);
     }
 
     fn end_file(&mut self, node: &TreeNode, out: &mut Vec<u8>) {
-        json::index_fields(out, node);
+        json::write_index_fields(out, node);
         out.push(b'}');
         self.stage = RenderStage::Nodes;
-        if self.requested.as_ref().is_some_and(|asked| !asked.is_dir()) {
+        if self.requested.as_ref().is_some_and(|requested| !requested.is_dir()) {
             out.extend_from_slice(b"}\n");
             self.stage = RenderStage::End;
         }
     }
 
     /// Writes nodes until the chunk is full or a long value follows. Iterative, so deep trees cannot overflow the stack.
-    fn nodes(&mut self, tree: &KeyTree, out: &mut Vec<u8>, limit: usize, left: &mut usize) {
+    fn write_nodes(&mut self, tree: &KeyTree, out: &mut Vec<u8>, limit: usize, node_budget: &mut usize) {
         self.stage = RenderStage::Nodes;
-        let asked = self.requested.clone();
-        let dir = asked.as_ref().map_or(&b""[..], |node| node.key.as_bytes());
+        let requested = self.requested.clone();
+        let dir = requested.as_ref().map_or(&b""[..], |node| node.key.as_bytes());
         let start = self.cursor.take();
-        let mut place = start.as_ref().map(|(node, behind)| (node, *behind));
+        let mut cursor = start.as_ref().map(|(node, skip_subtree)| (node, *skip_subtree));
         let path = start.as_ref().map_or(dir, |(node, _)| node.key.as_bytes());
-        let mut following = tree.following(path, start.as_ref().is_some_and(|(_, behind)| *behind));
-        while out.len() < limit && *left > 0 && matches!(self.stage, RenderStage::Nodes) {
+        let mut following =
+            tree.nodes_after(path, start.as_ref().is_some_and(|(_, skip_subtree)| *skip_subtree));
+        while out.len() < limit && *node_budget > 0 && matches!(self.stage, RenderStage::Nodes) {
             let Some(node) = following.next().filter(|node| node.key.is_below(dir)) else {
-                self.end(out);
+                self.write_end(out);
                 return;
             };
-            *left -= 1;
+            *node_budget -= 1;
             let path = node.key.as_bytes();
-            while self.open.last().is_some_and(|above| !node.key.is_below(above.key.as_bytes())) {
-                self.close(out);
+            while self
+                .open_directories
+                .last()
+                .is_some_and(|ancestor| !node.key.is_below(ancestor.key.as_bytes()))
+            {
+                self.close_directory(out);
             }
             let hidden = node.key.is_hidden_from(parent(path));
             if !hidden {
                 self.write_child(node, out, limit);
             }
-            let behind = node.is_dir() && (hidden || !self.recursive);
-            place = Some((node, behind));
-            if behind {
-                following = tree.following(path, true);
+            let skip_subtree = node.is_dir() && (hidden || !self.recursive);
+            cursor = Some((node, skip_subtree));
+            if skip_subtree {
+                following = tree.nodes_after(path, true);
             }
         }
-        self.cursor = place.map(|(node, behind)| (node.clone(), behind));
+        self.cursor = cursor.map(|(node, skip_subtree)| (node.clone(), skip_subtree));
     }
 
     /// Writes one child node. In a recursive listing a directory stays open for its children.
     fn write_child(&mut self, node: &Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
-        out.extend_from_slice(if self.first { b",\"nodes\":[{" } else { b",{" });
-        self.first = false;
-        self.opened |= self.open.is_empty();
+        out.extend_from_slice(if self.is_first_child { b",\"nodes\":[{" } else { b",{" });
+        self.is_first_child = false;
+        self.has_nodes_array |= self.open_directories.is_empty();
         if !node.is_dir() {
-            return self.file(node.clone(), out, limit);
+            return self.write_file(node.clone(), out, limit);
         }
-        json::leading_fields(out, node, node.seconds_left(self.clock));
+        json::write_leading_fields(out, node, node.seconds_left(self.clock));
         if self.recursive {
-            self.open.push(node.clone());
-            self.first = true;
+            self.open_directories.push(node.clone());
+            self.is_first_child = true;
         } else {
-            json::index_fields(out, node);
+            json::write_index_fields(out, node);
             out.push(b'}');
         }
     }
 
     /// Closes the JSON object of the innermost open directory.
-    fn close(&mut self, out: &mut Vec<u8>) {
-        if !mem::take(&mut self.first) {
+    fn close_directory(&mut self, out: &mut Vec<u8>) {
+        if !mem::take(&mut self.is_first_child) {
             out.push(b']');
         }
-        if let Some(node) = self.open.pop() {
-            json::index_fields(out, &node);
+        if let Some(node) = self.open_directories.pop() {
+            json::write_index_fields(out, &node);
         }
         out.push(b'}');
     }
 
-    fn end(&mut self, out: &mut Vec<u8>) {
-        while !self.open.is_empty() {
-            self.close(out);
+    fn write_end(&mut self, out: &mut Vec<u8>) {
+        while !self.open_directories.is_empty() {
+            self.close_directory(out);
         }
-        if self.opened {
+        if self.has_nodes_array {
             out.push(b']');
         }
-        if let Some(asked) = &self.requested {
-            json::index_fields(out, asked);
+        if let Some(requested) = &self.requested {
+            json::write_index_fields(out, requested);
         }
         out.extend_from_slice(b"}}\n");
         self.stage = RenderStage::End;
     }
 }
 
-/// Returns the value bytes to write per step for chunks of `limit` bytes. At least four, so that any UTF-8 character
-/// fits.
-fn value_bytes(limit: usize) -> usize {
+/// Returns how many bytes of a value to write per step, given a chunk size of `limit` bytes. The result is at least
+/// four, so that any UTF-8 character fits.
+fn value_step_bytes(limit: usize) -> usize {
     limit.clamp(4, VALUE_STEP_BYTES)
 }
 

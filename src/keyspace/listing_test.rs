@@ -34,9 +34,9 @@ fn naive(nodes: &[Arc<TreeNode>], asked: &Key, recursive: bool) -> Vec<u8> {
         children(&mut out, nodes, b"", recursive);
     } else {
         let node = nodes.iter().find(|node| node.key == *asked).unwrap();
-        json::leading_fields(&mut out, node, node.seconds_left(CLOCK));
+        json::write_leading_fields(&mut out, node, node.seconds_left(CLOCK));
         children(&mut out, nodes, asked.as_bytes(), recursive);
-        json::index_fields(&mut out, node);
+        json::write_index_fields(&mut out, node);
     }
     out.extend_from_slice(b"}}\n");
     out
@@ -47,11 +47,11 @@ fn children(out: &mut Vec<u8>, nodes: &[Arc<TreeNode>], dir: &[u8], recursive: b
     let shown = nodes.iter().filter(right_below).filter(|node| !node.key.is_hidden_from(dir));
     for (place, node) in shown.enumerate() {
         out.extend_from_slice(if place == 0 { b",\"nodes\":[{" } else { b",{" });
-        json::leading_fields(out, node, node.seconds_left(CLOCK));
+        json::write_leading_fields(out, node, node.seconds_left(CLOCK));
         if recursive {
             children(out, nodes, node.key.as_bytes(), true);
         }
-        json::index_fields(out, node);
+        json::write_index_fields(out, node);
         out.push(b'}');
     }
     if nodes.iter().filter(right_below).any(|node| !node.key.is_hidden_from(dir)) {
@@ -160,7 +160,7 @@ fn what_is_applied_later_does_not_change_it() {
 fn what_it_keeps_alone_is_free_when_it_is_dropped_and_was_counted() {
     let mut keyspace = keyspace((0..500).map(|n| (format!("/d/{n}"), vec![b'x'; 5000], false, None)));
     let nodes: Vec<_> = nodes(&keyspace).iter().map(Arc::downgrade).collect();
-    let before = keyspace.overwritten();
+    let before = keyspace.overwritten_bytes();
     let mut listing = keyspace.listing(&key("/d"), true, CLOCK).unwrap();
     keyspace.track_listing(keyspace.index());
     listing.next_chunk(1000);
@@ -170,7 +170,7 @@ fn what_it_keeps_alone_is_free_when_it_is_dropped_and_was_counted() {
     let kept =
         || nodes.iter().filter_map(std::sync::Weak::upgrade).map(|node| node.value().len()).sum::<usize>();
     assert_eq!(kept(), 500 * 5000);
-    let counted = keyspace.overwritten() - before;
+    let counted = keyspace.overwritten_bytes() - before;
     assert!((500 * 5000..500 * 5500).contains(&counted), "{counted}");
     let rewrite = Command::Set {
         key: key("/new"),
@@ -180,7 +180,7 @@ fn what_it_keeps_alone_is_free_when_it_is_dropped_and_was_counted() {
     for _ in 0..10 {
         keyspace.apply(&rewrite, Stamp { clock: 0, wall: WALL }, &mut Vec::new()).unwrap();
     }
-    assert_eq!(keyspace.overwritten() - before, counted, "it has nothing of what came later");
+    assert_eq!(keyspace.overwritten_bytes() - before, counted, "it has nothing of what came later");
     drop(listing);
     assert!(kept() <= 10 * 5000, "what the history has is in use");
 }

@@ -191,7 +191,7 @@ proptest! {
             prop_assert_eq!(roster.version() > version, is_change);
         }
         let mut copy = Keyspace::new(10);
-        keyspace.snapshot().records().for_each(|record| copy.restore(record).expect("a record"));
+        keyspace.snapshot().records().for_each(|record| copy.load_record(record).expect("a record"));
         prop_assert_eq!((copy.member_list(), copy.members(), copy.index()), (keyspace.member_list(), keyspace.members(), naive.index));
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{Blob, CompareCondition, Key, TreeNode};
 
-/// Expected and actual state of a file. Shares the values with the command and the node, so a failed comparison copies
-/// none.
+/// Expected and actual state of a key whose comparison failed. The values are shared with the command and the node, to
+/// avoid copying them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompareMismatch {
     /// Expected value, if it differs from the node's.
@@ -25,7 +25,7 @@ pub enum CausePart<'a> {
 
 impl CompareMismatch {
     /// Compares a file with the conditions. Returns `None` if they all hold.
-    pub(super) fn of(compare: &CompareCondition, node: &Arc<TreeNode>) -> Option<Self> {
+    pub(super) fn detect(compare: &CompareCondition, node: &Arc<TreeNode>) -> Option<Self> {
         let value = compare.value.as_ref().filter(|value| Some(*value) != node.blob()).cloned();
         let index = compare.index.filter(|index| *index != node.modified);
         (value.is_some() || index.is_some()).then(|| Self { value, index, node: node.clone() })
@@ -37,27 +37,27 @@ impl CompareMismatch {
 
     /// Returns the segments of etcd's `cause` text: the value mismatch, then the index mismatch. Values are arbitrary
     /// bytes.
-    pub fn parts(&self) -> impl Iterator<Item = CausePart<'_>> {
+    pub fn cause_parts(&self) -> impl Iterator<Item = CausePart<'_>> {
         let text = |text: &str| CausePart::Text(text.into());
-        let values = self.value.iter().flat_map(move |given| {
-            let is = self.node.blob().map(CausePart::Value);
-            let begin = [text("["), CausePart::Value(given), text(" != ")];
-            begin.into_iter().chain(is).chain([text("]")])
+        let values = self.value.iter().flat_map(move |expected| {
+            let actual = self.node.blob().map(CausePart::Value);
+            let begin = [text("["), CausePart::Value(expected), text(" != ")];
+            begin.into_iter().chain(actual).chain([text("]")])
         });
-        let between = if self.value.is_some() { " " } else { "" };
-        let indexes = self.index.map(|given| format!("{between}[{given} != {}]", self.node.modified));
+        let separator = if self.value.is_some() { " " } else { "" };
+        let indexes = self.index.map(|expected| format!("{separator}[{expected} != {}]", self.node.modified));
         values.chain(indexes.map(CausePart::Text))
     }
 
     /// Returns etcd's complete `cause` text.
     pub fn cause(&self) -> Vec<u8> {
-        let mut words = Vec::new();
-        for part in self.parts() {
+        let mut output = Vec::new();
+        for part in self.cause_parts() {
             match part {
-                CausePart::Text(text) => words.extend_from_slice(text.as_bytes()),
-                CausePart::Value(value) => words.extend_from_slice(value),
+                CausePart::Text(text) => output.extend_from_slice(text.as_bytes()),
+                CausePart::Value(value) => output.extend_from_slice(value),
             }
         }
-        words
+        output
     }
 }

@@ -36,7 +36,7 @@ pub use counters::{OperationCount, OperationCounters};
 pub use error::{CommandError, KeyError};
 pub use event::{AppliedChange, EventAction, KeyspaceEvent};
 pub use history::{History, HistoryLimits};
-pub use json::{string as json_string, timestamp};
+pub use json::{format_rfc3339, string as json_string};
 pub use lazy_json::LazyJson;
 pub use listing::ListingRenderer;
 pub use members::{
@@ -89,7 +89,7 @@ pub struct Keyspace {
     ttl_base: Option<i64>,
     version: Version,
     deferred_drops: DeferredDrops,
-    overwritten: OverwrittenBytes,
+    overwritten_bytes: OverwrittenBytes,
 }
 
 /// Result of a successful command.
@@ -121,7 +121,7 @@ impl Keyspace {
             ttl_base: None,
             version: MIN_VERSION,
             deferred_drops: DeferredDrops::default(),
-            overwritten: OverwrittenBytes::default(),
+            overwritten_bytes: OverwrittenBytes::default(),
         }
     }
 
@@ -144,8 +144,8 @@ impl Keyspace {
     /// has not published its version.
     pub fn next_version(&self) -> Option<Version> {
         let members = self.member_list.members().keys();
-        let can = members.map(|id| self.members.get(*id).map(|attributes| attributes.version));
-        let lowest = can.min().flatten()?;
+        let supported = members.map(|id| self.members.get(*id).map(|attributes| attributes.version));
+        let lowest = supported.min().flatten()?;
         (lowest > self.version).then_some(lowest)
     }
 
@@ -193,15 +193,16 @@ impl Keyspace {
         self.tree.size()
     }
 
-    /// Returns a running total of overwritten bytes that [tracked listings](Self::track_listing) may still pin. Its
-    /// growth since a listing began bounds the memory pinned by that listing and all later ones.
-    pub fn overwritten(&self) -> u64 {
-        self.overwritten.bytes()
+    /// Returns a running total of the overwritten bytes that [listings in progress](Self::track_listing) may keep alive.
+    /// Subtract the total at the start of a listing to get an upper bound on the memory retained by that listing and all
+    /// later ones.
+    pub fn overwritten_bytes(&self) -> u64 {
+        self.overwritten_bytes.bytes()
     }
 
     /// Records that a listing holds a snapshot of the tree at `index`.
     pub fn track_listing(&self, index: u64) {
-        self.overwritten.track_snapshot(index);
+        self.overwritten_bytes.track_snapshot(index);
     }
 
     pub fn keys_with_ttl(&self) -> usize {
@@ -215,7 +216,7 @@ impl Keyspace {
 
     /// Takes the data that is slow to free, if any, so that the caller can drop it on another thread.
     pub fn take_deferred_drops(&mut self) -> Option<DeferredDrops> {
-        Some(std::mem::take(&mut self.deferred_drops)).filter(|outdated| !outdated.is_empty())
+        Some(std::mem::take(&mut self.deferred_drops)).filter(|drops| !drops.is_empty())
     }
 
     /// Applies a committed command at the leader's timestamp `at`, after expiring a bounded number of due keys. Appends
@@ -232,13 +233,19 @@ impl Keyspace {
         let before = self.index;
         self.now = Stamp { clock: at.clock.max(self.now.clock), wall: at.wall };
         self.advance_restore_timers();
-        let most =
+        let max_expired =
             if matches!(command, Command::Expire) { MAX_EXPIRED_PER_SWEEP } else { MAX_EXPIRED_PER_COMMAND };
-        self.expire(most, changes);
-        let (told, reached) = (changes.len(), self.index);
-        let result = self.run(command, changes);
-        debug_assert!(result.is_ok() || changes.len() == told, "{command:?} is refused and told of");
-        debug_assert!(result.is_ok() || self.index == reached, "{command:?} is refused and takes an index");
+        self.expire_due_keys(max_expired, changes);
+        let (changes_before, index_after_expiry) = (changes.len(), self.index);
+        let result = self.execute_command(command, changes);
+        debug_assert!(
+            result.is_ok() || changes.len() == changes_before,
+            "{command:?} is refused and told of"
+        );
+        debug_assert!(
+            result.is_ok() || self.index == index_after_expiry,
+            "{command:?} is refused and takes an index"
+        );
         self.counters.count_command(command, &result);
         debug_assert!(
             self.tree.len() > MAX_DEBUG_CHECK_NODES
@@ -249,13 +256,13 @@ impl Keyspace {
         result.map_err(|error| CommandError { error, index: self.index })
     }
 
-    fn run(
+    fn execute_command(
         &mut self,
         command: &Command,
         changes: &mut Vec<AppliedChange>,
     ) -> Result<AppliedCommand, KeyError> {
         let change = match command {
-            Command::Expire => return Ok(self.applied(None)),
+            Command::Expire => return Ok(self.command_result(None)),
             Command::Publish { .. }
             | Command::AddMember { .. }
             | Command::UpdateMember { .. }
@@ -265,17 +272,17 @@ impl Keyspace {
             | Command::Found { .. }
             | Command::Introduce { .. } => {
                 self.index += self.change_members(command)?;
-                return Ok(self.applied(None));
+                return Ok(self.command_result(None));
             }
             Command::Restore(step) => return Ok(self.run_restore(step)?),
             Command::RaiseVersion { version } => {
                 self.raise_version(*version);
-                return Ok(self.applied(None));
+                return Ok(self.command_result(None));
             }
             #[cfg(debug_assertions)]
             Command::Remark { id, text } => {
-                self.members.remark(*id, text);
-                return Ok(self.applied(None));
+                self.members.set_remark(*id, text);
+                return Ok(self.command_result(None));
             }
             Command::Set { key, dir, content } => self.set(key, *dir, content)?,
             Command::Create { key, dir, content } => self.create(key, *dir, content)?,
@@ -291,12 +298,12 @@ impl Keyspace {
             Command::CompareAndDelete { key, compare } => self.compare_and_delete(key, compare)?,
             Command::Auth(command) => {
                 let result = self.change_auth(command);
-                return Ok(AppliedCommand { auth: Some(Box::new(result)), ..self.applied(None) });
+                return Ok(AppliedCommand { auth: Some(Box::new(result)), ..self.command_result(None) });
             }
         };
         let event = change.event.clone();
-        self.record(change, changes);
-        Ok(self.applied(Some(event)))
+        self.record_change(change, changes);
+        Ok(self.command_result(Some(event)))
     }
 
     /// Raises the cluster version if all members still support it; one may have been downgraded since the proposal.
@@ -306,11 +313,11 @@ impl Keyspace {
         }
     }
 
-    fn applied(&self, event: Option<Arc<KeyspaceEvent>>) -> AppliedCommand {
+    fn command_result(&self, event: Option<Arc<KeyspaceEvent>>) -> AppliedCommand {
         AppliedCommand { event, index: self.index, auth: None }
     }
 
-    /// Applies an auth command. The first one can consume indexes even if it is rejected.
+    /// Applies an auth command. The cluster's first auth command can advance the store index even if it is rejected.
     fn change_auth(&mut self, command: &AuthCommand) -> Result<AuthChange, AuthError> {
         let before = self.auth.clone();
         let outcome = Arc::make_mut(&mut self.auth).apply(command, &mut self.counters);
@@ -357,9 +364,9 @@ impl Keyspace {
                 return Ok(2);
             }
             Command::KeepOnlyMember { id, peer_urls } => {
-                let gone = self.member_list.keep_only(*id, peer_urls);
-                gone.iter().for_each(|id| self.members.remove(*id));
-                return Ok(2 * gone.len() as u64);
+                let removed_ids = self.member_list.keep_only(*id, peer_urls);
+                removed_ids.iter().for_each(|id| self.members.remove(*id));
+                return Ok(2 * removed_ids.len() as u64);
             }
             Command::Found { incarnation, folders } => {
                 self.member_list.record_bootstrap(*incarnation, folders);
@@ -374,17 +381,17 @@ impl Keyspace {
         Ok(1)
     }
 
-    /// Expires up to `most` due keys, earliest first, each at its own index.
-    fn expire(&mut self, most: usize, changes: &mut Vec<AppliedChange>) {
-        for _ in 0..most {
-            let Some(key) = self.deadlines.due(self.now.clock).cloned() else { return };
+    /// Expires up to `max_expired` due keys, earliest first, each at its own index.
+    fn expire_due_keys(&mut self, max_expired: usize, changes: &mut Vec<AppliedChange>) {
+        for _ in 0..max_expired {
+            let Some(key) = self.deadlines.next_due_key(self.now.clock).cloned() else { return };
             let change = self.remove(&key, EventAction::Expire);
             self.counters.expired += 1;
-            self.record(change, changes);
+            self.record_change(change, changes);
         }
     }
 
-    fn record(&mut self, change: AppliedChange, changes: &mut Vec<AppliedChange>) {
+    fn record_change(&mut self, change: AppliedChange, changes: &mut Vec<AppliedChange>) {
         assert_eq!(change.event.index, self.index + 1, "a change must take the next index");
         self.index = change.event.index;
         self.history.push(change.event.clone());
@@ -402,8 +409,8 @@ impl Keyspace {
     }
 
     /// Returns a directory's descendants in tree order; empty if it does not exist.
-    pub fn below<'a>(&'a self, directory: &'a [u8]) -> impl Iterator<Item = &'a Arc<TreeNode>> {
-        self.tree.below(directory)
+    pub fn descendants<'a>(&'a self, directory: &'a [u8]) -> impl Iterator<Item = &'a Arc<TreeNode>> {
+        self.tree.descendants(directory)
     }
 
     /// Returns the node at `key`, which must not be the root.

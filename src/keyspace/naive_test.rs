@@ -12,7 +12,7 @@ use crate::clock::NANOS_PER_SECOND;
 /// A wall clock reading in 2026, in nanoseconds.
 const WALL: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
-/// Short enough that events get dropped.
+/// History length, short enough that events get dropped.
 const HISTORY_EVENTS: u64 = 12;
 
 /// Path components; empty for the root. A directory sorts before its descendants.
@@ -20,11 +20,11 @@ type Path = Vec<&'static str>;
 
 #[derive(Clone, Debug, PartialEq)]
 struct ModelNode {
-    /// `None` for a directory.
+    /// The key's value; `None` for a directory.
     value: Option<String>,
     created: u64,
     modified: u64,
-    /// On the cluster clock, in nanoseconds.
+    /// Expiry time on the cluster clock, in nanoseconds.
     deadline: Option<i64>,
 }
 
@@ -62,7 +62,7 @@ enum KeyOp {
 #[derive(Clone, Debug)]
 struct ModelContent {
     value: &'static str,
-    /// In seconds.
+    /// TTL in seconds.
     ttl: Option<u64>,
     refresh: bool,
 }
@@ -298,7 +298,7 @@ impl KeyspaceModel {
             None => text += ",\"dir\":true",
         }
         if let Some(deadline) = item.deadline {
-            text += &format!(",\"expiration\":\"{}\"", timestamp(WALL + deadline));
+            text += &format!(",\"expiration\":\"{}\"", format_rfc3339(WALL + deadline));
             text += &if ttl == 0 { String::new() } else { format!(",\"ttl\":{ttl}") };
         }
         text + children + &format!(",\"modifiedIndex\":{},\"createdIndex\":{}", item.modified, item.created)
@@ -409,7 +409,7 @@ fn no(error: &KeyError) -> ModelError {
 }
 
 fn words(event: &KeyspaceEvent) -> String {
-    String::from_utf8(event.encoded()).expect("JSON")
+    String::from_utf8(event.to_json_line()).expect("JSON")
 }
 
 // ---- random requests
@@ -540,7 +540,7 @@ proptest! {
             let mut copy = Keyspace::new(HISTORY_EVENTS);
             for record in replicas[1].snapshot().records() {
                 let bytes = postcard::to_allocvec(&record).expect("a record");
-                copy.restore(postcard::from_bytes(&bytes).expect("the record again")).expect("a restored record");
+                copy.load_record(postcard::from_bytes(&bytes).expect("the record again")).expect("a restored record");
             }
             replicas[1] = copy;
             naive.advance_clock(one.1 * NANOS_PER_SECOND / 4);

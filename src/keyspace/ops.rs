@@ -24,22 +24,22 @@ impl Keyspace {
         if old.as_ref().is_some_and(|old| old.is_dir()) {
             return Err(KeyError::NotFile { key: key.clone() });
         }
-        let value = value(old.as_deref(), content);
+        let value = value_to_store(old.as_deref(), content);
         let kind = if dir { NodeKind::Dir } else { NodeKind::File(value) };
         // The ancestors of an existing node exist already.
         if old.is_none() {
             self.make_parents(key)?;
         }
-        let prev = old.map(|old| self.view(&old));
+        let prev = old.map(|old| self.node_view(&old));
         let index = self.index + 1;
-        let node = self.put(TreeNode {
+        let node = self.put_node(TreeNode {
             key: key.clone(),
             kind,
             created: index,
             modified: index,
-            deadline: self.deadline(content),
+            deadline: self.deadline_for(content),
         });
-        Ok(self.change(EventAction::Set, &node, prev, content.refresh))
+        Ok(self.build_change(EventAction::Set, &node, prev, content.refresh))
     }
 
     pub(super) fn create(
@@ -57,14 +57,14 @@ impl Keyspace {
         self.make_parents(key)?;
         let index = self.index + 1;
         let kind = if dir { NodeKind::Dir } else { NodeKind::File(content.value.clone()) };
-        let node = self.put(TreeNode {
+        let node = self.put_node(TreeNode {
             key: key.clone(),
             kind,
             created: index,
             modified: index,
-            deadline: self.deadline(content),
+            deadline: self.deadline_for(content),
         });
-        Ok(self.change(EventAction::Create, &node, None, false))
+        Ok(self.build_change(EventAction::Create, &node, None, false))
     }
 
     pub(super) fn update(&mut self, key: &Key, content: &WriteContent) -> Result<AppliedChange, KeyError> {
@@ -73,8 +73,8 @@ impl Keyspace {
         if old.is_dir() {
             return self.update_dir(&old, content);
         }
-        let node = self.rewrite(&old, content);
-        Ok(self.change(EventAction::Update, &node, Some(self.view(&old)), content.refresh))
+        let node = self.rewrite_file(&old, content);
+        Ok(self.build_change(EventAction::Update, &node, Some(self.node_view(&old)), content.refresh))
     }
 
     /// Updates a directory's TTL. As in etcd, the event shows a new modified index, but the stored directory keeps its
@@ -83,10 +83,10 @@ impl Keyspace {
         if !content.value.is_empty() {
             return Err(KeyError::NotFile { key: old.key.clone() });
         }
-        let stored = TreeNode { deadline: self.deadline(content), ..TreeNode::clone(old) };
-        let shown = Arc::new(TreeNode { modified: self.index + 1, ..stored.clone() });
-        self.put(stored);
-        Ok(self.change(EventAction::Update, &shown, Some(self.view(old)), content.refresh))
+        let stored = TreeNode { deadline: self.deadline_for(content), ..TreeNode::clone(old) };
+        let event_node = Arc::new(TreeNode { modified: self.index + 1, ..stored.clone() });
+        self.put_node(stored);
+        Ok(self.build_change(EventAction::Update, &event_node, Some(self.node_view(old)), content.refresh))
     }
 
     pub(super) fn compare_and_swap(
@@ -97,9 +97,9 @@ impl Keyspace {
     ) -> Result<AppliedChange, KeyError> {
         refuse_root(key)?;
         let old = self.tree.find(key)?.clone();
-        check(&old, compare)?;
-        let node = self.rewrite(&old, content);
-        Ok(self.change(EventAction::CompareAndSwap, &node, Some(self.view(&old)), content.refresh))
+        check_condition(&old, compare)?;
+        let node = self.rewrite_file(&old, content);
+        Ok(self.build_change(EventAction::CompareAndSwap, &node, Some(self.node_view(&old)), content.refresh))
     }
 
     pub(super) fn delete(
@@ -127,57 +127,57 @@ impl Keyspace {
         if key.is_root() {
             return Err(KeyError::NotFile { key: Key::root() });
         }
-        check(self.tree.find(key)?, compare)?;
+        check_condition(self.tree.find(key)?, compare)?;
         Ok(self.remove(key, EventAction::CompareAndDelete))
     }
 
     /// Removes the node at `key`, which must exist, and its descendants.
     pub(super) fn remove(&mut self, key: &Key, action: EventAction) -> AppliedChange {
         let path = key.as_bytes();
-        let below = self.tree.remove_descendants(path);
-        for node in &below {
+        let descendants = self.tree.remove_descendants(path);
+        for node in &descendants {
             self.deadlines.remove(node);
-            self.overwritten.count_node(node, None);
+            self.overwritten_bytes.count_node(node, None);
         }
-        let removed = below.iter().map(|node| node.key.clone()).collect();
-        self.deferred_drops.nodes(below);
+        let removed = descendants.iter().map(|node| node.key.clone()).collect();
+        self.deferred_drops.nodes(descendants);
         debug_assert!(!self.tree.has_children(path), "something is left below {key:?}");
         let old = self.tree.remove(path).expect("only existing nodes are removed");
         self.deadlines.remove(&old);
-        self.overwritten.count_node(&old, None);
-        let gone = Arc::new(old.tombstone(self.index + 1));
+        self.overwritten_bytes.count_node(&old, None);
+        let tombstone = Arc::new(old.tombstone(self.index + 1));
         let event = KeyspaceEvent::new(
             action,
             self.index + 1,
-            NodeView { node: gone, ttl: 0 },
-            Some(self.view(&old)),
+            NodeView { node: tombstone, ttl: 0 },
+            Some(self.node_view(&old)),
             false,
         );
         AppliedChange { event: Arc::new(event), removed }
     }
 
     /// Replaces a file's value and TTL but keeps its created index.
-    fn rewrite(&mut self, old: &Arc<TreeNode>, content: &WriteContent) -> Arc<TreeNode> {
-        let value = value(Some(old), content);
-        self.put(TreeNode {
+    fn rewrite_file(&mut self, old: &Arc<TreeNode>, content: &WriteContent) -> Arc<TreeNode> {
+        let value = value_to_store(Some(old), content);
+        self.put_node(TreeNode {
             key: old.key.clone(),
             kind: NodeKind::File(value),
             created: old.created,
             modified: self.index + 1,
-            deadline: self.deadline(content),
+            deadline: self.deadline_for(content),
         })
     }
 
     /// Creates the missing ancestors of `key`, without TTLs or events.
     fn make_parents(&mut self, key: &Key) -> Result<(), KeyError> {
         let index = self.index + 1;
-        for above in key.ancestors() {
-            match self.tree.get(above) {
+        for ancestor in key.ancestors() {
+            match self.tree.get(ancestor) {
                 Some(node) if node.is_dir() => {}
                 Some(node) => return Err(KeyError::NotDirectory { file: node.key.clone() }),
                 None => {
-                    let key = Key::parse(above).expect("what lies above a key is a key");
-                    self.put(TreeNode {
+                    let key = Key::parse(ancestor).expect("what lies above a key is a key");
+                    self.put_node(TreeNode {
                         key,
                         kind: NodeKind::Dir,
                         created: index,
@@ -191,7 +191,7 @@ impl Keyspace {
     }
 
     /// Inserts or replaces a node and updates the deadline index.
-    fn put(&mut self, node: TreeNode) -> Arc<TreeNode> {
+    fn put_node(&mut self, node: TreeNode) -> Arc<TreeNode> {
         assert!(!node.key.is_root(), "the root has no node, and {node:?} was to be one");
         debug_assert!(
             node.created <= node.modified && node.modified <= self.index + 1,
@@ -201,28 +201,28 @@ impl Keyspace {
         let node = Arc::new(node);
         if let Some(old) = self.tree.insert(node.clone()) {
             self.deadlines.remove(&old);
-            self.overwritten.count_node(&old, Some(&node));
+            self.overwritten_bytes.count_node(&old, Some(&node));
         }
         self.deadlines.insert(&node);
         node
     }
 
-    fn deadline(&self, content: &WriteContent) -> Option<Box<Deadline>> {
+    fn deadline_for(&self, content: &WriteContent) -> Option<Box<Deadline>> {
         Deadline::new(content.ttl, self.now).map(Box::new)
     }
 
-    fn view(&self, node: &Arc<TreeNode>) -> NodeView {
+    fn node_view(&self, node: &Arc<TreeNode>) -> NodeView {
         NodeView::new(node.clone(), self.now.clock)
     }
 
-    fn change(
+    fn build_change(
         &self,
         action: EventAction,
         node: &Arc<TreeNode>,
         prev: Option<NodeView>,
         silent: bool,
     ) -> AppliedChange {
-        let event = KeyspaceEvent::new(action, self.index + 1, self.view(node), prev, silent);
+        let event = KeyspaceEvent::new(action, self.index + 1, self.node_view(node), prev, silent);
         AppliedChange { event: Arc::new(event), removed: Vec::new() }
     }
 }
@@ -232,17 +232,17 @@ fn refuse_root(key: &Key) -> Result<(), KeyError> {
 }
 
 /// Returns the value to store: the old one for a refresh, otherwise the new one.
-fn value(old: Option<&TreeNode>, content: &WriteContent) -> Blob {
+fn value_to_store(old: Option<&TreeNode>, content: &WriteContent) -> Blob {
     match old.and_then(TreeNode::blob) {
         Some(value) if content.refresh => value.clone(),
         _ => content.value.clone(),
     }
 }
 
-fn check(node: &Arc<TreeNode>, compare: &CompareCondition) -> Result<(), KeyError> {
+fn check_condition(node: &Arc<TreeNode>, compare: &CompareCondition) -> Result<(), KeyError> {
     if node.is_dir() {
         return Err(KeyError::NotFile { key: node.key.clone() });
     }
-    CompareMismatch::of(compare, node)
+    CompareMismatch::detect(compare, node)
         .map_or(Ok(()), |mismatch| Err(KeyError::CompareFailed(Box::new(mismatch))))
 }

@@ -7,13 +7,13 @@ use super::{KeyTree, TreeNode};
 /// Approximate memory use of a node, excluding its key and value.
 const NODE_OVERHEAD_BYTES: u64 = 200;
 
-/// Running total of the bytes of replaced or removed nodes that a tree snapshot may still pin. Its growth since a
-/// snapshot bounds the memory pinned by that snapshot and all later ones.
+/// Running total of the bytes in replaced or removed nodes that a tree snapshot may keep alive. Subtract the total at
+/// the time of a snapshot to get an upper bound on the memory retained by that snapshot and all later ones.
 #[derive(Debug, Default)]
 pub struct OverwrittenBytes {
     bytes: u64,
-    /// Store index of the latest snapshot; newer nodes are in no snapshot.
-    copied_at: AtomicU64,
+    /// Store index of the latest tree snapshot. Nodes written after this index cannot be retained by a snapshot.
+    snapshot_index: AtomicU64,
 }
 
 impl OverwrittenBytes {
@@ -23,17 +23,17 @@ impl OverwrittenBytes {
 
     /// Records that a reader holds a snapshot of the tree at `index`.
     pub fn track_snapshot(&self, index: u64) {
-        self.copied_at.fetch_max(index, Ordering::Relaxed);
+        self.snapshot_index.fetch_max(index, Ordering::Relaxed);
     }
 
     /// Counts the replaced or removed node `old`. Its value is not counted if `new` shares it.
     pub fn count_node(&mut self, old: &TreeNode, new: Option<&TreeNode>) {
-        if old.modified > *self.copied_at.get_mut() {
+        if old.modified > *self.snapshot_index.get_mut() {
             return;
         }
         let value = new.and_then(TreeNode::blob);
-        let goes_on = old.blob().zip(value).is_some_and(|(old, new)| old.is_shared_with(new));
-        let value = if goes_on { 0 } else { old.value().len() };
+        let is_shared = old.blob().zip(value).is_some_and(|(old, new)| old.is_shared_with(new));
+        let value = if is_shared { 0 } else { old.value().len() };
         self.bytes += NODE_OVERHEAD_BYTES + (old.key.as_bytes().len() + value) as u64;
     }
 

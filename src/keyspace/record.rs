@@ -26,7 +26,7 @@ pub struct HistoryState {
 /// One record of a snapshot or backup, encoded as in [`crate::format`]. Append new variants and fields at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyspaceRecord {
-    /// Always the first record.
+    /// Store index, time and member attributes. Always the first record.
     Head {
         index: u64,
         /// Timestamp of the snapshot or backup.
@@ -40,7 +40,7 @@ pub enum KeyspaceRecord {
     Auth(Arc<AuthState>),
     Counters(OperationCounters),
     Roster(MemberList),
-    /// Must precede the `Event` records.
+    /// Start of the event history, and the state left by restores. Must precede the `Event` records.
     Past(HistoryState),
     /// Header of a restore in progress.
     Staging(StagingHeader),

@@ -21,10 +21,10 @@ pub struct KeyspaceSnapshot {
     members: MemberAttributeMap,
     auth: Arc<AuthState>,
     counters: OperationCounters,
-    roster: MemberList,
+    member_list: MemberList,
     index: u64,
     now: Stamp,
-    past: HistoryState,
+    history_state: HistoryState,
     version: Version,
     staging: Option<(StagingHeader, Option<Box<KeyspaceSnapshot>>)>,
 }
@@ -33,24 +33,25 @@ impl KeyspaceSnapshot {
     /// Returns the records of a Raft snapshot: the head, nodes in tree order, auth, events from the oldest, then the
     /// remaining state.
     pub fn records(&self) -> impl Iterator<Item = KeyspaceRecord> {
-        let past =
-            Some(KeyspaceRecord::Past(self.past.clone())).filter(|_| self.past != HistoryState::default());
-        let staging = self.staging.iter().flat_map(|(head, frozen)| {
+        let history_state = Some(KeyspaceRecord::Past(self.history_state.clone()))
+            .filter(|_| self.history_state != HistoryState::default());
+        let staging = self.staging.iter().flat_map(|(head, snapshot)| {
             let head = KeyspaceRecord::Staging(head.clone());
-            let keys = frozen.iter().flat_map(|frozen| frozen.state_records(frozen.now));
-            std::iter::once(head).chain(keys.map(|record| KeyspaceRecord::Staged(encode(&record))))
+            let keys = snapshot.iter().flat_map(|snapshot| snapshot.state_records(snapshot.now));
+            std::iter::once(head)
+                .chain(keys.map(|record| KeyspaceRecord::Staged(encode_staged_record(&record))))
         });
         self.state_records(self.now)
-            .chain(past)
+            .chain(history_state)
             .chain(self.history.iter().map(|event| KeyspaceRecord::Event(event.clone())))
             .chain(std::iter::once(KeyspaceRecord::Counters(self.counters)))
-            .chain(std::iter::once(KeyspaceRecord::Roster(self.roster.clone())))
+            .chain(std::iter::once(KeyspaceRecord::Roster(self.member_list.clone())))
             .chain(std::iter::once(KeyspaceRecord::Version(self.version)))
             .chain(staging)
     }
 
     /// Returns the records of a backup taken at cluster time `clock`: only the head, nodes and auth.
-    pub fn backup(&self, clock: i64) -> impl Iterator<Item = KeyspaceRecord> {
+    pub fn backup_records(&self, clock: i64) -> impl Iterator<Item = KeyspaceRecord> {
         self.state_records(Stamp { clock: clock.max(self.now.clock), wall: self.now.wall })
     }
 
@@ -62,8 +63,8 @@ impl KeyspaceSnapshot {
     /// Drops the oldest events until the rest fit in about `bytes`. A keyspace loaded from this snapshot reports them as
     /// cleared.
     pub fn shorten_history(&mut self, bytes: u64) {
-        self.history.shorten(bytes);
-        self.past.cleared = self.history.dropped();
+        self.history.shrink_to_bytes(bytes);
+        self.history_state.cleared = self.history.last_dropped_index();
     }
 
     pub fn index(&self) -> u64 {
@@ -74,13 +75,16 @@ impl KeyspaceSnapshot {
     pub fn empty_directories<'a>(&'a self, path: &'a str) -> impl Iterator<Item = Key> + use<'a> {
         let path = path.as_bytes();
         let next = move |node: &&'a Arc<TreeNode>| {
-            self.tree.following(node.key.as_bytes(), true).next().filter(move |next| next.key.is_below(path))
+            self.tree
+                .nodes_after(node.key.as_bytes(), true)
+                .next()
+                .filter(move |next| next.key.is_below(path))
         };
-        let folders = std::iter::successors(self.tree.below(path).next(), next);
+        let children = std::iter::successors(self.tree.descendants(path).next(), next);
         let is_empty = |node: &&Arc<TreeNode>| {
             node.is_dir() && node.deadline.is_none() && !self.tree.has_children(node.key.as_bytes())
         };
-        folders.filter(is_empty).map(|node| node.key.clone())
+        children.filter(is_empty).map(|node| node.key.clone())
     }
 
     /// Returns the head, node and auth records.
@@ -96,15 +100,15 @@ impl Keyspace {
     pub fn snapshot(&self) -> KeyspaceSnapshot {
         KeyspaceSnapshot {
             history: self.history.clone(),
-            past: HistoryState {
-                cleared: self.history.dropped(),
+            history_state: HistoryState {
+                cleared: self.history.last_dropped_index(),
                 restored: self.restored,
                 base: self.ttl_base,
             },
             staging: self
                 .staging
                 .as_ref()
-                .map(|staging| (staging.head.clone(), staged(staging).map(Box::new))),
+                .map(|staging| (staging.head.clone(), snapshot_staged_keys(staging).map(Box::new))),
             ..self.snapshot_keys()
         }
     }
@@ -118,10 +122,10 @@ impl Keyspace {
             members: self.members.clone(),
             auth: self.auth.clone(),
             counters: self.counters,
-            roster: self.member_list.clone(),
+            member_list: self.member_list.clone(),
             index: self.index,
             now: self.now,
-            past: HistoryState::default(),
+            history_state: HistoryState::default(),
             version: self.version,
             staging: None,
         }
@@ -131,23 +135,23 @@ impl Keyspace {
     ///
     /// # Errors
     /// A staged record is invalid, or events are out of order.
-    pub fn restore(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
+    pub fn load_record(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
         match record {
             KeyspaceRecord::Head { index, now, members } => {
                 self.index = index;
                 self.now = now;
                 self.members = members;
             }
-            KeyspaceRecord::Roster(roster) => self.member_list = roster,
+            KeyspaceRecord::Roster(member_list) => self.member_list = member_list,
             KeyspaceRecord::Node(node) => {
                 self.deadlines.insert(&node);
                 self.tree.insert(node);
             }
             KeyspaceRecord::Event(event) => {
-                if event.index > self.index || event.index <= self.history.newest() {
+                if event.index > self.index || event.index <= self.history.newest_index() {
                     return Err(BackupError::Damaged { what: "its changes are not in order".into() });
                 }
-                if event.index >= self.history.oldest(self.index) {
+                if event.index >= self.history.oldest_index(self.index) {
                     self.history.push(event);
                 }
             }
@@ -160,7 +164,8 @@ impl Keyspace {
             }
             KeyspaceRecord::Staging(head) => self.staging = Some(StagedRestore::new(head)),
             KeyspaceRecord::Staged(bytes) => {
-                let damaged = |what: &dyn std::fmt::Display| BackupError::Damaged { what: what.to_string() };
+                let damaged =
+                    |detail: &dyn std::fmt::Display| BackupError::Damaged { what: detail.to_string() };
                 let record = format::decode(&bytes).map_err(|e| damaged(&e))?;
                 let staging = self.staging.as_mut().ok_or_else(|| damaged(&"nothing is staged"))?;
                 staging.add_record(record)?;
@@ -172,11 +177,11 @@ impl Keyspace {
 }
 
 /// Takes a snapshot of the staged keys; `None` if no record is staged yet.
-fn staged(staging: &StagedRestore) -> Option<KeyspaceSnapshot> {
+fn snapshot_staged_keys(staging: &StagedRestore) -> Option<KeyspaceSnapshot> {
     staging.validator.index().map(|_| staging.keyspace.snapshot())
 }
 
 /// Encodes a staged record. Cannot fail, because the record was decoded from the log.
-fn encode(record: &KeyspaceRecord) -> Blob {
+fn encode_staged_record(record: &KeyspaceRecord) -> Blob {
     format::encode(record).unwrap_or_default().into()
 }

@@ -50,7 +50,7 @@ impl Fixture {
 
     fn json(&mut self, command: Command) -> String {
         let event = self.apply(command).unwrap().event.unwrap();
-        String::from_utf8(event.encoded()).unwrap()
+        String::from_utf8(event.to_json_line()).unwrap()
     }
 
     fn code(&mut self, command: Command) -> (u16, String) {
@@ -261,21 +261,21 @@ fn history_is_bound_in_bytes_as_well_and_a_copy_knows_what_was_dropped() {
     let history = f.keyspace.history();
     assert!(history.bytes() <= 10_000 && history.len() >= 3, "{} in {}", history.bytes(), history.len());
     let oldest = 21 - history.len() as u64;
-    assert_eq!(history.oldest(20), oldest);
+    assert_eq!(history.oldest_index(20), oldest);
     let cleared = Err(KeyError::HistoryCleared { oldest, asked: oldest - 1 });
     assert_eq!(history.next_event(b"/big", false, oldest - 1, 20), cleared);
     assert_eq!(history.next_event(b"/big", false, oldest, 20).unwrap().unwrap().index, oldest);
 
     let mut copy = Keyspace::new(1000);
-    f.keyspace.snapshot().records().for_each(|record| copy.restore(record).unwrap());
-    assert_eq!(copy.history().oldest(20), oldest);
+    f.keyspace.snapshot().records().for_each(|record| copy.load_record(record).unwrap());
+    assert_eq!(copy.history().oldest_index(20), oldest);
 
     // A snapshot can hold a shorter history; its receiver reports the missing events as cleared.
     let mut frozen = f.keyspace.snapshot();
     frozen.shorten_history(4000);
     let mut copy = Keyspace::new(1000);
-    frozen.records().for_each(|record| copy.restore(record).unwrap());
-    let (length, later) = (copy.history().len() as u64, copy.history().oldest(20));
+    frozen.records().for_each(|record| copy.load_record(record).unwrap());
+    let (length, later) = (copy.history().len() as u64, copy.history().oldest_index(20));
     assert!(length >= 1 && length < f.keyspace.history().len() as u64 && copy.history().bytes() <= 4000);
     assert_eq!(later, 21 - length);
     let cleared = Err(KeyError::HistoryCleared { oldest: later, asked: later - 1 });
@@ -283,7 +283,7 @@ fn history_is_bound_in_bytes_as_well_and_a_copy_knows_what_was_dropped() {
     assert_eq!(copy.find(&key("/big")), f.keyspace.find(&key("/big")));
 
     f.apply(set("/huge", content(&"x".repeat(100_000)))).unwrap();
-    assert_eq!((f.keyspace.history().len(), f.keyspace.history().oldest(21)), (1, 21));
+    assert_eq!((f.keyspace.history().len(), f.keyspace.history().oldest_index(21)), (1, 21));
 }
 
 #[test]
@@ -313,7 +313,7 @@ fn a_frozen_keyspace_stays_as_it_was_and_builds_an_equal_one() {
     let mut restored = Keyspace::new(1000);
     for record in frozen.records() {
         let bytes = format::encode(&record).unwrap();
-        restored.restore(format::decode(&bytes).unwrap()).unwrap();
+        restored.load_record(format::decode(&bytes).unwrap()).unwrap();
     }
     assert_eq!(restored.index(), 2);
     assert_eq!(restored.next_expiry(), Some(50 * NANOS_PER_SECOND));
@@ -360,8 +360,8 @@ fn a_copy_of_the_history_stays_as_it_was_and_finds_what_the_whole_finds() {
         write(&mut f, n);
     }
     let (whole, index) = (f.keyspace.history().clone(), f.keyspace.index());
-    assert_eq!((whole.len(), whole.oldest(index)), (600, 401));
-    let parts: Vec<History> = (401..=1001).map(|since| whole.since(since)).collect();
+    assert_eq!((whole.len(), whole.oldest_index(index)), (600, 401));
+    let parts: Vec<History> = (401..=1001).map(|since| whole.clone_since(since)).collect();
     for n in 0..700 {
         write(&mut f, n);
     }
@@ -410,7 +410,7 @@ fn what_keeps_or_asks_for_a_large_value_copies_none() {
     }
     for refused in refused {
         let KeyError::CompareFailed(mismatch) = refused.unwrap_err().error else { panic!("it compares") };
-        let values = mismatch.parts().filter_map(|part| match part {
+        let values = mismatch.cause_parts().filter_map(|part| match part {
             mismatch::CausePart::Value(value) => Some(value.clone()),
             mismatch::CausePart::Text(_) => None,
         });

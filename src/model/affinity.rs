@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 const DEFAULT_WEIGHT: i64 = 10;
-/// Larger than the number of units on any machine.
+/// Largest weight of a `Prefer=` or `Avoid=` rule. It exceeds the number of units on any machine, so a rule can outweigh
+/// any difference in load.
 const MAX_WEIGHT: i64 = 100_000;
 
 /// Criteria for choosing among eligible machines.
@@ -15,7 +16,7 @@ pub struct Affinity {
     /// Maximum number of instances of the template on one machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_per_machine: Option<u32>,
-    /// Metadata keys across whose values instances are spread evenly, the most important first.
+    /// Metadata keys, such as `rack`, in order of priority. Instances are spread evenly across the values of each key.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub spread: Vec<String>,
     /// `Prefer=` and `Avoid=` rules.
@@ -23,7 +24,8 @@ pub struct Affinity {
     pub wishes: Vec<AffinityRule>,
 }
 
-/// Ranks a machine with the metadata `key=value` as if it ran `weight` fewer units.
+/// A `Prefer=` or `Avoid=` rule. The scheduler ranks a machine that has the metadata `key=value` as if it ran `weight`
+/// fewer units.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AffinityRule {
     pub key: String,
@@ -49,10 +51,10 @@ impl Affinity {
                 self.max_per_machine = Some(count.ok_or("expected a number from 1 on")?);
             }
             ("Spread", "") => self.spread.clear(),
-            ("Spread", key) if is_key(key) => self.spread.push(key.into()),
+            ("Spread", key) if is_metadata_key(key) => self.spread.push(key.into()),
             ("Spread", _) => return Err("expected a key of machines' metadata, such as rack".into()),
-            ("Prefer", "") => self.wishes.retain(|wish| wish.weight < 0),
-            ("Avoid", "") => self.wishes.retain(|wish| wish.weight > 0),
+            ("Prefer", "") => self.wishes.retain(|rule| rule.weight < 0),
+            ("Avoid", "") => self.wishes.retain(|rule| rule.weight > 0),
             _ => {
                 let AffinityRule { key, value, weight } = parse_rule(value)?;
                 let weight = if option == "Avoid" { -weight } else { weight };
@@ -63,31 +65,31 @@ impl Affinity {
     }
 
     /// Formats the options as unit file lines.
-    pub fn lines(&self) -> Vec<String> {
-        let most = self.max_per_machine.map(|count| format!("MaxPerMachine={count}"));
+    pub fn to_unit_file_lines(&self) -> Vec<String> {
+        let max_per_machine = self.max_per_machine.map(|count| format!("MaxPerMachine={count}"));
         let spread = self.spread.iter().map(|key| format!("Spread={key}"));
-        let wishes = self.wishes.iter().map(|AffinityRule { key, value, weight }| {
+        let rules = self.wishes.iter().map(|AffinityRule { key, value, weight }| {
             let option = if *weight < 0 { "Avoid" } else { "Prefer" };
             format!("{option}={key}={value}:{}", weight.abs())
         });
-        most.into_iter().chain(spread).chain(wishes).collect()
+        max_per_machine.into_iter().chain(spread).chain(rules).collect()
     }
 
     /// Returns the amount to add to a machine's unit count when ranking it; negative for preferred machines.
     pub fn penalty(&self, metadata: &BTreeMap<String, String>) -> i64 {
-        let fits = |wish: &&AffinityRule| metadata.get(&wish.key) == Some(&wish.value);
-        -self.wishes.iter().filter(fits).map(|wish| wish.weight).sum::<i64>()
+        let applies = |rule: &&AffinityRule| metadata.get(&rule.key) == Some(&rule.value);
+        -self.wishes.iter().filter(applies).map(|rule| rule.weight).sum::<i64>()
     }
 }
 
-fn is_key(text: &str) -> bool {
+fn is_metadata_key(text: &str) -> bool {
     !text.is_empty() && !text.contains(['=', ':', ' '])
 }
 
 /// Parses `KEY=VALUE` or `KEY=VALUE:WEIGHT`.
 fn parse_rule(text: &str) -> Result<AffinityRule, String> {
     let expected = || format!("expected KEY=VALUE or KEY=VALUE:WEIGHT, the weight from 1 to {MAX_WEIGHT}");
-    let (key, rest) = text.split_once('=').filter(|(key, _)| is_key(key)).ok_or_else(expected)?;
+    let (key, rest) = text.split_once('=').filter(|(key, _)| is_metadata_key(key)).ok_or_else(expected)?;
     let (value, weight) = match rest.rsplit_once(':') {
         Some((value, weight)) => (value, weight.parse().map_err(|_| expected())?),
         None => (rest, DEFAULT_WEIGHT),
@@ -116,10 +118,10 @@ mod tests {
         let lines =
             ["MaxPerMachine=2", "Spread=zone", "Spread=rack", "Prefer=disk=ssd:5", "Avoid=spot=yes:20"];
         let all = taste(&lines).unwrap();
-        assert_eq!(all.lines(), lines);
-        assert_eq!(taste(&["Prefer=a=b"]).unwrap().lines(), ["Prefer=a=b:10"]);
+        assert_eq!(all.to_unit_file_lines(), lines);
+        assert_eq!(taste(&["Prefer=a=b"]).unwrap().to_unit_file_lines(), ["Prefer=a=b:10"]);
         let back = [&lines[..], &["MaxPerMachine=", "Spread=", "Prefer="]].concat();
-        assert_eq!(taste(&back).unwrap().lines(), ["Avoid=spot=yes:20"]);
+        assert_eq!(taste(&back).unwrap().to_unit_file_lines(), ["Avoid=spot=yes:20"]);
     }
 
     #[test]

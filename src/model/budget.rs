@@ -27,7 +27,8 @@ pub struct Budget {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub only: BTreeSet<MachineId>,
     pub max_unavailable: MaxUnavailable,
-    /// Machines covered so far. They are remembered because an absent machine has no metadata to match.
+    /// Machines that the budget has covered so far. The list is stored because an absent machine has no metadata to
+    /// match against.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub known: BTreeSet<MachineId>,
     /// Slots reserved for current or imminent disruptions.
@@ -76,16 +77,17 @@ pub struct ParseMaxUnavailableError(String);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BudgetMembers {
     pub members: BTreeSet<String>,
-    /// Members that are not running or are absent, regardless of reserved slots.
+    /// Covered units that are not running and covered machines that are absent, whether or not they have a reserved
+    /// slot.
     pub down: BTreeSet<String>,
 }
 
 impl MaxUnavailable {
-    /// Returns the limit as a count, for a budget with `all` members.
-    pub fn resolve(self, all: usize) -> usize {
+    /// Returns the limit as a count, for a budget with `total` members.
+    pub fn resolve(self, total: usize) -> usize {
         match self {
             Self::Count(count) => count as usize,
-            Self::Percent(percent) => (all * usize::from(percent) / 100).max(1),
+            Self::Percent(percent) => (total * usize::from(percent) / 100).max(1),
         }
     }
 }
@@ -94,15 +96,15 @@ impl FromStr for MaxUnavailable {
     type Err = ParseMaxUnavailableError;
 
     fn from_str(text: &str) -> Result<Self, ParseMaxUnavailableError> {
-        let bad = || ParseMaxUnavailableError(text.into());
+        let parse_error = || ParseMaxUnavailableError(text.into());
         match text.strip_suffix('%') {
             Some(percent) => percent
                 .parse()
                 .ok()
                 .filter(|percent| (1..=100).contains(percent))
                 .map(Self::Percent)
-                .ok_or_else(bad),
-            None => text.parse().map(Self::Count).map_err(|_| bad()),
+                .ok_or_else(parse_error),
+            None => text.parse().map(Self::Count).map_err(|_| parse_error()),
         }
     }
 }
@@ -152,30 +154,32 @@ impl Budget {
     }
 
     /// Returns the members that are down or have a reserved slot.
-    pub fn unavailable(&self, account: &BudgetMembers) -> BTreeSet<String> {
-        let taken = self.holders.iter().map(|slot| &slot.what).filter(|what| account.members.contains(*what));
-        account.down.iter().chain(taken).cloned().collect()
+    pub fn unavailable(&self, covered: &BudgetMembers) -> BTreeSet<String> {
+        let reserved =
+            self.holders.iter().map(|slot| &slot.what).filter(|what| covered.members.contains(*what));
+        covered.down.iter().chain(reserved).cloned().collect()
     }
 
-    /// Reserves those of `slots` that the budget covers. Returns whether any slot was added.
+    /// Reserves each slot in `slots` whose unit or machine the budget covers. Returns whether any slot was added.
     ///
     /// # Errors
     /// A human-readable message if the limit would be exceeded. The budget is then unchanged.
-    pub fn reserve_slots(&mut self, account: &BudgetMembers, slots: &[BudgetSlot]) -> Result<bool, String> {
+    pub fn reserve_slots(&mut self, covered: &BudgetMembers, slots: &[BudgetSlot]) -> Result<bool, String> {
         let counted: Vec<&BudgetSlot> =
-            slots.iter().filter(|slot| account.members.contains(&slot.what)).collect();
+            slots.iter().filter(|slot| covered.members.contains(&slot.what)).collect();
         if counted.is_empty() {
             return Ok(false);
         }
-        let away = self.unavailable(account);
-        let mut then = away.clone();
-        then.extend(counted.iter().map(|slot| slot.what.clone()));
-        let most = self.max_unavailable.resolve(account.members.len());
+        let unavailable = self.unavailable(covered);
+        let mut unavailable_after = unavailable.clone();
+        unavailable_after.extend(counted.iter().map(|slot| slot.what.clone()));
+        let limit = self.max_unavailable.resolve(covered.members.len());
         // Reserving a member that is already unavailable is always allowed.
-        if then.len() > most && then != away {
-            let names = away.iter().cloned().collect::<Vec<_>>().join(", ");
-            let away = if names.is_empty() { "nothing is away yet".into() } else { format!("away: {names}") };
-            return Err(format!("at most {most} of {} may be away, {away}", account.members.len()));
+        if unavailable_after.len() > limit && unavailable_after != unavailable {
+            let names = unavailable.iter().cloned().collect::<Vec<_>>().join(", ");
+            let unavailable =
+                if names.is_empty() { "nothing is away yet".into() } else { format!("away: {names}") };
+            return Err(format!("at most {limit} of {} may be away, {unavailable}", covered.members.len()));
         }
         let is_new = |slot: &&BudgetSlot| {
             !self.holders.iter().any(|held| (&held.what, held.by) == (&slot.what, slot.by))
@@ -216,40 +220,43 @@ mod tests {
 
     #[test]
     fn what_is_down_by_itself_counts() {
-        let all = ["a", "b", "c"];
+        let total = ["a", "b", "c"];
         let mut budget = of("1");
-        assert!(budget.reserve_slots(&account(&all, &["c"]), &[slot("a", DisruptionCause::Move)]).is_err());
+        assert!(budget.reserve_slots(&account(&total, &["c"]), &[slot("a", DisruptionCause::Move)]).is_err());
         assert!(budget.holders.is_empty(), "nothing was taken");
         // A member that is already down can always be reserved.
         assert_eq!(
-            budget.reserve_slots(&account(&all, &["c"]), &[slot("c", DisruptionCause::Stop)]),
+            budget.reserve_slots(&account(&total, &["c"]), &[slot("c", DisruptionCause::Stop)]),
             Ok(true)
         );
         assert_eq!(
-            budget.reserve_slots(&account(&all, &[]), &[slot("a", DisruptionCause::Move)]).unwrap_err(),
+            budget.reserve_slots(&account(&total, &[]), &[slot("a", DisruptionCause::Move)]).unwrap_err(),
             "at most 1 of 3 may be away, away: c"
         );
     }
 
     #[test]
     fn all_slots_or_none_and_a_repeat_is_harmless() {
-        let all = ["a", "b", "c", "d"];
+        let total = ["a", "b", "c", "d"];
         let mut budget = of("\"50%\"");
         let both = [
             slot("a", DisruptionCause::Reboot),
             slot("b", DisruptionCause::Reboot),
             slot("x", DisruptionCause::Reboot),
         ];
-        assert_eq!(budget.reserve_slots(&account(&all, &[]), &both), Ok(true));
-        assert_eq!((budget.reserve_slots(&account(&all, &[]), &both), budget.holders.len()), (Ok(false), 2));
+        assert_eq!(budget.reserve_slots(&account(&total, &[]), &both), Ok(true));
         assert_eq!(
-            budget.reserve_slots(&account(&all, &[]), &[slot("a", DisruptionCause::Move)]),
+            (budget.reserve_slots(&account(&total, &[]), &both), budget.holders.len()),
+            (Ok(false), 2)
+        );
+        assert_eq!(
+            budget.reserve_slots(&account(&total, &[]), &[slot("a", DisruptionCause::Move)]),
             Ok(true),
             "another one has a slot of its own"
         );
-        assert!(budget.reserve_slots(&account(&all, &[]), &[slot("c", DisruptionCause::Move)]).is_err());
+        assert!(budget.reserve_slots(&account(&total, &[]), &[slot("c", DisruptionCause::Move)]).is_err());
         assert_eq!(
-            budget.reserve_slots(&account(&all, &[]), &[slot("x", DisruptionCause::Move)]),
+            budget.reserve_slots(&account(&total, &[]), &[slot("x", DisruptionCause::Move)]),
             Ok(false),
             "it is not counted"
         );
@@ -268,8 +275,8 @@ mod tests {
             serde_json::to_string(&of("\"25%\"")).unwrap(),
             r#"{"units":["db@*"],"max_unavailable":"25%"}"#
         );
-        for bad in ["", "-1", "0%", "101%", "1.5", "%"] {
-            assert!(bad.parse::<MaxUnavailable>().is_err(), "{bad}");
+        for parse_error in ["", "-1", "0%", "101%", "1.5", "%"] {
+            assert!(parse_error.parse::<MaxUnavailable>().is_err(), "{parse_error}");
         }
     }
 }

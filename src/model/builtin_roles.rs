@@ -56,8 +56,8 @@ pub struct BuiltinRole {
 impl RolePermissions {
     /// Returns the patterns that are not in `others`.
     pub fn without(&self, others: &Self) -> Self {
-        let rest = |mine: &[String], others: &[String]| {
-            mine.iter().filter(|pattern| !others.contains(pattern)).cloned().collect()
+        let rest = |patterns: &[String], others: &[String]| {
+            patterns.iter().filter(|pattern| !others.contains(pattern)).cloned().collect()
         };
         Self { read: rest(&self.read, &others.read), write: rest(&self.write, &others.write) }
     }
@@ -73,8 +73,9 @@ impl BuiltinRole {
         read: impl IntoIterator<Item = String>,
         write: impl IntoIterator<Item = String>,
     ) -> Self {
-        let rights = RolePermissions { read: read.into_iter().collect(), write: write.into_iter().collect() };
-        Self { name: name.into(), permissions: rights }
+        let permissions =
+            RolePermissions { read: read.into_iter().collect(), write: write.into_iter().collect() };
+        Self { name: name.into(), permissions }
     }
 }
 
@@ -127,43 +128,50 @@ fn all_machines_role() -> BuiltinRole {
         // Agents enforce the same revocations as the store.
         REVOCATIONS,
     ]
-    .map(subtree);
+    .map(subtree_pattern);
     // Machines cannot write run records, so one compromised machine cannot run commands on the others.
-    let runs = ["given-up/*", "obstacle"].map(|what| format!("{RUNS}/*/{what}"));
+    let runs = ["given-up/*", "obstacle"].map(|name| format!("{RUNS}/*/{name}"));
     // Machines watch the CA record to notice a rotation at once.
-    let more = [below(UNIT_FILES), ENGINE_LEASE.into(), AUTHORITY.into(), subtree(LOCKSMITH_DIR)];
+    let other_keys =
+        [contents_pattern(UNIT_FILES), ENGINE_LEASE.into(), AUTHORITY.into(), subtree_pattern(LOCKSMITH_DIR)];
     BuiltinRole::new(
         "machine",
-        read.into_iter().chain(more),
-        [below(SCHEDULE), below(ASSIGNMENTS), below(BUDGETS), BALANCE_REQUEST.into(), ENGINE_LEASE.into()]
-            .into_iter()
-            .chain(runs)
-            .chain(reboot_locks()),
+        read.into_iter().chain(other_keys),
+        [
+            contents_pattern(SCHEDULE),
+            contents_pattern(ASSIGNMENTS),
+            contents_pattern(BUDGETS),
+            BALANCE_REQUEST.into(),
+            ENGINE_LEASE.into(),
+        ]
+        .into_iter()
+        .chain(runs)
+        .chain(reboot_lock_patterns()),
     )
 }
 
 /// Returns the role that may write one machine's own keys.
 pub fn machine_role(id: &MachineId) -> BuiltinRole {
     let reboots =
-        ["holders", "requests", "answered", "members"].map(|what| format!("{REBOOT}/*/{what}/{id}"));
+        ["holders", "requests", "answered", "members"].map(|name| format!("{REBOOT}/*/{name}/{id}"));
     let presence = [format!("{MACHINES}/{id}"), format!("{MACHINES}/{id}/*")];
-    let more = [
+    let other_keys = [
         format!("{REFUSED_MACHINES}/{id}/*"),
         format!("{HEARTBEATS}/*/{id}"),
         format!("{LEASE_GUARDS}/{id}"),
         format!("{RUNS}/*/machines/{id}"),
     ];
     // Read access comes from the role common to all machines.
-    BuiltinRole::new(machine_user_name(id), [], presence.into_iter().chain(more).chain(reboots))
+    BuiltinRole::new(machine_user_name(id), [], presence.into_iter().chain(other_keys).chain(reboots))
 }
 
 fn operator_role() -> BuiltinRole {
-    let own = [
-        below(UNITS),
-        below(UNIT_FILES),
-        below(MACHINE_SETTINGS),
-        below(BUDGETS),
-        below(RUNS),
+    let writable = [
+        contents_pattern(UNITS),
+        contents_pattern(UNIT_FILES),
+        contents_pattern(MACHINE_SETTINGS),
+        contents_pattern(BUDGETS),
+        contents_pattern(RUNS),
         BALANCE_REQUEST.into(),
         format!("{REBOOT}/*/requests/*"),
         format!("{REBOOT}/*/share"),
@@ -172,11 +180,15 @@ fn operator_role() -> BuiltinRole {
         // Lets operators clear the reboot records of machines that will not return.
         format!("{REBOOT}/*/holders/*"),
     ];
-    BuiltinRole::new(OPERATOR, viewer_role().permissions.read, own.into_iter().chain(reboot_locks()))
+    BuiltinRole::new(
+        OPERATOR,
+        viewer_role().permissions.read,
+        writable.into_iter().chain(reboot_lock_patterns()),
+    )
 }
 
 fn viewer_role() -> BuiltinRole {
-    let whole = [
+    let subtrees = [
         MACHINES,
         MACHINE_SETTINGS,
         REFUSED_MACHINES,
@@ -191,29 +203,29 @@ fn viewer_role() -> BuiltinRole {
         CERTIFICATES,
         RUNS,
     ]
-    .map(subtree);
-    let more = [below(UNIT_FILES), ENGINE_LEASE.into()];
-    BuiltinRole::new(VIEWER, whole.into_iter().chain(more).chain(reboot_locks()), [])
+    .map(subtree_pattern);
+    let other_keys = [contents_pattern(UNIT_FILES), ENGINE_LEASE.into()];
+    BuiltinRole::new(VIEWER, subtrees.into_iter().chain(other_keys).chain(reboot_lock_patterns()), [])
 }
 
 /// Returns the patterns for locksmith's semaphores.
-fn reboot_locks() -> [String; 2] {
+fn reboot_lock_patterns() -> [String; 2] {
     [format!("{LOCKSMITH_DIR}/semaphore"), format!("{LOCKSMITH_DIR}/groups/*")]
 }
 
 /// Returns a pattern for a directory and its contents, as recursive reads and watches require.
-fn subtree(directory: &str) -> String {
+fn subtree_pattern(directory: &str) -> String {
     format!("{directory}*")
 }
 
 /// Returns a pattern for the contents of a directory.
-fn below(directory: &str) -> String {
+fn contents_pattern(directory: &str) -> String {
     format!("{directory}/*")
 }
 
 /// Returns a human-readable description of a built-in role.
-pub fn purpose(role: &str) -> Option<String> {
-    let known = match role {
+pub fn role_description(role: &str) -> Option<String> {
+    let description = match role {
         "root" => "may do everything",
         "guest" => "whoever does not say who they are",
         "machine" => "what the agent and rebootd of every machine need",
@@ -221,7 +233,7 @@ pub fn purpose(role: &str) -> Option<String> {
         "viewer" => "people and programs that only look",
         _ => return parse_machine_user(role).map(|id| format!("what is machine {id}'s own")),
     };
-    Some(known.into())
+    Some(description.into())
 }
 
 #[cfg(test)]
@@ -279,20 +291,20 @@ mod tests {
     #[test]
     fn every_role_says_what_it_is_for_and_others_are_unknown() {
         for role in shared_roles().into_iter().chain([machine_role(&id()), guest_role()]) {
-            assert!(purpose(&role.name).is_some(), "{}", role.name);
+            assert!(role_description(&role.name).is_some(), "{}", role.name);
         }
-        assert!(purpose(ROOT).is_some());
-        assert_eq!(purpose("somebody's"), None);
+        assert!(role_description(ROOT).is_some());
+        assert_eq!(role_description("somebody's"), None);
     }
 
     #[test]
     fn a_difference_of_rights_is_taken_list_by_list() {
-        let rights = |read: &[&str], write: &[&str]| {
+        let permissions = |read: &[&str], write: &[&str]| {
             let texts = |list: &[&str]| list.iter().map(|text| text.to_string()).collect();
             RolePermissions { read: texts(read), write: texts(write) }
         };
-        let rest = rights(&["/a", "/b"], &["/a"]).without(&rights(&["/a"], &["/b"]));
-        assert_eq!(rest, rights(&["/b"], &["/a"]));
-        assert!(rights(&["/a"], &[]).without(&rights(&["/a"], &[])).is_empty());
+        let rest = permissions(&["/a", "/b"], &["/a"]).without(&permissions(&["/a"], &["/b"]));
+        assert_eq!(rest, permissions(&["/b"], &["/a"]));
+        assert!(permissions(&["/a"], &[]).without(&permissions(&["/a"], &[])).is_empty());
     }
 }

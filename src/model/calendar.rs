@@ -18,7 +18,7 @@ const MICROS_PER_SECOND: i64 = 1_000_000;
 #[derive(Clone, Debug, PartialEq)]
 pub struct CalendarSpec {
     text: Box<str>,
-    /// Bit 0 is Monday.
+    /// Bit set of the matching weekdays; bit 0 is Monday.
     weekdays: u8,
     years: YearSet,
     /// Bit N is set if month N matches. Days, hours, minutes and seconds use the same encoding.
@@ -39,7 +39,7 @@ pub struct ParseCalendarError(String);
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum YearSet {
     All,
-    Some(Vec<Progression>),
+    Listed(Vec<Progression>),
 }
 
 /// The values from `first` to `last` inclusive, `step` apart.
@@ -71,10 +71,12 @@ enum CalendarField {
 }
 
 impl YearSet {
-    fn has(&self, year: i16) -> bool {
+    fn contains(&self, year: i16) -> bool {
         match self {
             Self::All => true,
-            Self::Some(spans) => spans.iter().any(|span| span.at_or_after(year.into()) == Some(year.into())),
+            Self::Listed(spans) => {
+                spans.iter().any(|span| span.at_or_after(year.into()) == Some(year.into()))
+            }
         }
     }
 }
@@ -98,40 +100,40 @@ const SHORTHANDS: [(&str, &str); 13] = [
 const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
 impl CalendarSpec {
-    /// Parses an expression. `here` is the default time zone; `find` resolves a zone name such as `Europe/Berlin`.
+    /// Parses an expression. `default_zone` is the default time zone; `find_zone` resolves a zone name such as `Europe/Berlin`.
     pub fn parse(
         text: &str,
-        here: TimeZone,
-        find: impl Fn(&str) -> Option<TimeZone>,
+        default_zone: TimeZone,
+        find_zone: impl Fn(&str) -> Option<TimeZone>,
     ) -> Result<Self, ParseCalendarError> {
         let parsed = || {
             let mut words: Vec<&str> = text.split_whitespace().collect();
             let last = *words.last()?;
-            let named = if last.eq_ignore_ascii_case("UTC") {
+            let named_zone = if last.eq_ignore_ascii_case("UTC") {
                 Some(TimeZone::UTC)
             } else {
-                zone_name(last).and_then(&find)
+                zone_name(last).and_then(&find_zone)
             };
-            if named.is_some() {
+            if named_zone.is_some() {
                 words.pop();
             }
             if let Some(seconds) = words.last()?.strip_prefix('@') {
                 let at = TimeZone::UTC.to_datetime(Timestamp::from_second(seconds.parse().ok()?).ok()?);
                 let (date, time) = (at.date().to_string(), at.time().to_string());
                 let words = [&words[..words.len() - 1], &[date.as_str(), time.as_str()]].concat();
-                return read(text, &words, TimeZone::UTC);
+                return parse_words(text, &words, TimeZone::UTC);
             }
-            let known = |word: &str| {
+            let expand_shorthand = |word: &str| {
                 SHORTHANDS
                     .iter()
                     .find(|(name, _)| name.eq_ignore_ascii_case(word))
                     .map(|(_, meaning)| *meaning)
             };
             let words = match words.as_slice() {
-                [word] if known(word).is_some() => known(word)?.split(' ').collect(),
+                [word] if expand_shorthand(word).is_some() => expand_shorthand(word)?.split(' ').collect(),
                 _ => words,
             };
-            read(text, &words, named.unwrap_or(here))
+            parse_words(text, &words, named_zone.unwrap_or(default_zone))
         };
         parsed().ok_or_else(|| ParseCalendarError(text.into()))
     }
@@ -154,9 +156,9 @@ impl CalendarSpec {
         let mut from = (begin.hour(), begin.minute(), begin.second());
         while date.year() <= LAST_YEAR {
             if self.matches_date(date) {
-                let found = self.times(from).find_map(|(hour, minute, second)| {
-                    let clock = date.at(hour, minute, second, 0);
-                    self.resolve_local_time(clock).filter(|at| *at > after)
+                let found = self.times_of_day(from).find_map(|(hour, minute, second)| {
+                    let local_time = date.at(hour, minute, second, 0);
+                    self.resolve_local_time(local_time).filter(|at| *at > after)
                 });
                 if found.is_some() {
                     return found;
@@ -168,7 +170,7 @@ impl CalendarSpec {
         None
     }
 
-    /// Whether the expression is due only at midnight, as one without a time of day is.
+    /// Returns whether the expression matches only at midnight. This is the case if it has no time of day.
     pub fn is_date_only(&self) -> bool {
         (self.hours, self.minutes, self.seconds) == (1, 1, 1)
     }
@@ -180,30 +182,30 @@ impl CalendarSpec {
     }
 
     /// Converts a local time to a timestamp; `None` if a clock change skips it.
-    fn resolve_local_time(&self, clock: DateTime) -> Option<Timestamp> {
-        let offset = match self.zone.to_ambiguous_timestamp(clock).offset() {
+    fn resolve_local_time(&self, local_time: DateTime) -> Option<Timestamp> {
+        let offset = match self.zone.to_ambiguous_timestamp(local_time).offset() {
             AmbiguousOffset::Unambiguous { offset } => offset,
             AmbiguousOffset::Fold { before, .. } => before,
             AmbiguousOffset::Gap { .. } => return None,
         };
-        offset.to_timestamp(clock).ok()
+        offset.to_timestamp(local_time).ok()
     }
 
     fn matches_date(&self, date: Date) -> bool {
         let day = if self.from_end { date.days_in_month() - date.day() + 1 } else { date.day() };
         let weekday = date.weekday().to_monday_zero_offset();
-        has(self.months, date.month())
-            && has(self.days, day)
-            && has(u64::from(self.weekdays), weekday)
-            && self.years.has(date.year())
+        has_bit(self.months, date.month())
+            && has_bit(self.days, day)
+            && has_bit(u64::from(self.weekdays), weekday)
+            && self.years.contains(date.year())
     }
 
     /// Returns the matching times of day at or after `from`, in order.
-    fn times(&self, from: (i8, i8, i8)) -> impl Iterator<Item = (i8, i8, i8)> {
-        let hours = values(self.hours).filter(move |hour| *hour >= from.0);
+    fn times_of_day(&self, from: (i8, i8, i8)) -> impl Iterator<Item = (i8, i8, i8)> {
+        let hours = set_bits(self.hours).filter(move |hour| *hour >= from.0);
         let all = hours.flat_map(move |hour| {
-            let minutes = values(self.minutes);
-            minutes.flat_map(move |minute| values(self.seconds).map(move |second| (hour, minute, second)))
+            let minutes = set_bits(self.minutes);
+            minutes.flat_map(move |minute| set_bits(self.seconds).map(move |second| (hour, minute, second)))
         });
         all.filter(move |time| *time >= from)
     }
@@ -225,26 +227,26 @@ impl FromStr for CalendarSpec {
     }
 }
 
-fn has(set: u64, value: i8) -> bool {
+fn has_bit(set: u64, value: i8) -> bool {
     set & (1 << value) != 0
 }
 
-fn values(set: u64) -> impl Iterator<Item = i8> {
-    (0..64).filter(move |value| has(set, *value))
+fn set_bits(set: u64) -> impl Iterator<Item = i8> {
+    (0..64).filter(move |value| has_bit(set, *value))
 }
 
 /// Returns `word` if it could be a time zone name and not a date, time or weekday.
 fn zone_name(word: &str) -> Option<&str> {
     let is_name = word.starts_with(|first: char| first.is_ascii_alphabetic()) && !word.contains([',', ':']);
-    (is_name && weekday(word).is_none() && !word.contains("..")).then_some(word)
+    (is_name && parse_weekday(word).is_none() && !word.contains("..")).then_some(word)
 }
 
-fn read(text: &str, words: &[&str], zone: TimeZone) -> Option<CalendarSpec> {
+fn parse_words(text: &str, words: &[&str], zone: TimeZone) -> Option<CalendarSpec> {
     let (mut rest, mut weekdays) = (words, 0b111_1111);
-    if let Some((first, behind)) = rest.split_first()
+    if let Some((first, tail)) = rest.split_first()
         && first.starts_with(|first: char| first.is_ascii_alphabetic())
     {
-        (weekdays, rest) = (self::weekdays(first)?, behind);
+        (weekdays, rest) = (self::parse_weekdays(first)?, tail);
     }
     let (date, time) = match rest {
         [] if words.is_empty() => return None,
@@ -255,18 +257,18 @@ fn read(text: &str, words: &[&str], zone: TimeZone) -> Option<CalendarSpec> {
         _ => return None,
     };
     let (years, months, days, from_end) = match date {
-        Some(date) => read_date(date)?,
-        None => (YearSet::All, all(1, 12), all(1, 31), false),
+        Some(date) => parse_date(date)?,
+        None => (YearSet::All, bit_range(1, 12), bit_range(1, 31), false),
     };
     let (hours, minutes, seconds) = match time {
-        Some(time) => read_time(time)?,
+        Some(time) => parse_time(time)?,
         None => (1, 1, 1),
     };
     let text = text.into();
     Some(CalendarSpec { text, weekdays, years, months, days, from_end, hours, minutes, seconds, zone })
 }
 
-fn read_date(text: &str) -> Option<(YearSet, u64, u64, bool)> {
+fn parse_date(text: &str) -> Option<(YearSet, u64, u64, bool)> {
     let (before, day, from_end) = match text.split_once('~') {
         Some((before, day)) => (before, day, true),
         None => {
@@ -275,20 +277,24 @@ fn read_date(text: &str) -> Option<(YearSet, u64, u64, bool)> {
         }
     };
     let (year, month) = before.split_once('-').map_or(("*", before), |(year, month)| (year, month));
-    let years = if year == "*" { YearSet::All } else { YearSet::Some(CalendarField::Year.list(year)?) };
+    let years =
+        if year == "*" { YearSet::All } else { YearSet::Listed(CalendarField::Year.parse_list(year)?) };
     let days = if from_end { CalendarField::DayFromEnd } else { CalendarField::Day };
-    Some((years, CalendarField::Month.set(month)?, days.set(day)?, from_end))
+    Some((years, CalendarField::Month.parse_bit_set(month)?, days.parse_bit_set(day)?, from_end))
 }
 
-fn read_time(text: &str) -> Option<(u64, u64, u64)> {
+fn parse_time(text: &str) -> Option<(u64, u64, u64)> {
     let mut parts = text.split(':');
-    let (hours, minutes) =
-        (CalendarField::Hour.set(parts.next()?)?, CalendarField::Minute.set(parts.next()?)?);
-    let seconds = parts.next().map_or(Some(1), |seconds| CalendarField::Microsecond.set(seconds))?;
+    let (hours, minutes) = (
+        CalendarField::Hour.parse_bit_set(parts.next()?)?,
+        CalendarField::Minute.parse_bit_set(parts.next()?)?,
+    );
+    let seconds =
+        parts.next().map_or(Some(1), |seconds| CalendarField::Microsecond.parse_bit_set(seconds))?;
     parts.next().is_none().then_some((hours, minutes, seconds))
 }
 
-fn all(first: i16, last: i16) -> u64 {
+fn bit_range(first: i16, last: i16) -> u64 {
     (first..=last).fold(0, |set, value| set | 1 << value)
 }
 
@@ -305,46 +311,48 @@ impl CalendarField {
         }
     }
 
-    /// The value that a written `1` stands for.
-    fn unit(self) -> i64 {
+    /// Returns the factor from a number in the expression to the internal value: 1,000,000 for seconds, which are kept
+    /// in microseconds, and otherwise 1.
+    fn scale(self) -> i64 {
         if self == Self::Microsecond { MICROS_PER_SECOND } else { 1 }
     }
 
-    /// Parses a list into a bit set of whole units.
-    fn set(self, text: &str) -> Option<u64> {
-        let (list, unit) = (self.list(text)?, self.unit());
+    /// Parses a list such as `1,4..8` into a bit set in which bit N is set if the value N matches. Fractions of a second
+    /// are dropped.
+    fn parse_bit_set(self, text: &str) -> Option<u64> {
+        let (list, scale) = (self.parse_list(text)?, self.scale());
         let is_listed = |bit: &i64| {
-            list.iter().filter_map(|item| item.at_or_after(bit * unit)).any(|value| value / unit == *bit)
+            list.iter().filter_map(|item| item.at_or_after(bit * scale)).any(|value| value / scale == *bit)
         };
         Some((0..64).filter(is_listed).fold(0, |set, bit| set | 1 << bit))
     }
 
     /// Parses `*` or a list such as `1,4..8/2,20/5`.
-    fn list(self, text: &str) -> Option<Vec<Progression>> {
+    fn parse_list(self, text: &str) -> Option<Vec<Progression>> {
         if text == "*" {
             let (first, last) = self.bounds();
-            return Some(vec![Progression { first, last, step: self.unit() }]);
+            return Some(vec![Progression { first, last, step: self.scale() }]);
         }
-        text.split(',').map(|item| self.progression(item)).collect()
+        text.split(',').map(|item| self.parse_progression(item)).collect()
     }
 
-    fn progression(self, text: &str) -> Option<Progression> {
+    fn parse_progression(self, text: &str) -> Option<Progression> {
         let (min, max) = self.bounds();
         let (range, repeat) = match text.split_once('/') {
-            Some((range, step)) => (range, Some(self.number(step).filter(|step| *step > 0)?)),
+            Some((range, step)) => (range, Some(self.parse_number(step).filter(|step| *step > 0)?)),
             None => (text, None),
         };
-        let step = repeat.unwrap_or(self.unit());
+        let step = repeat.unwrap_or(self.scale());
         let (first, last) = match (range.split_once(".."), repeat) {
-            (Some((first, last)), _) => (self.value(first)?, self.value(last)?),
-            (None, None) => (self.value(range)?, self.value(range)?),
+            (Some((first, last)), _) => (self.parse_value(first)?, self.parse_value(last)?),
+            (None, None) => (self.parse_value(range)?, self.parse_value(range)?),
             (None, Some(_)) if step > max => return None,
             // Repetition runs forward in time, so `~7/2` is the 7th, 5th, 3rd and 1st day from the end.
             (None, Some(_)) if self == Self::DayFromEnd => {
-                let start = self.value(range)?;
+                let start = self.parse_value(range)?;
                 ((start - 1) % step + 1, start)
             }
-            (None, Some(_)) => (self.value(range)?, max),
+            (None, Some(_)) => (self.parse_value(range)?, max),
         };
         // systemd checks the last value reached, not the written end: `0..24/5` is a valid hour.
         let last = last - (last - first).rem_euclid(step);
@@ -352,15 +360,15 @@ impl CalendarField {
     }
 
     /// Parses a number and expands a two-digit year.
-    fn value(self, text: &str) -> Option<i64> {
-        Some(match (self, self.number(text)?) {
+    fn parse_value(self, text: &str) -> Option<i64> {
+        Some(match (self, self.parse_number(text)?) {
             (Self::Year, year @ 0..70) => year + 2000,
             (Self::Year, year @ 70..100) => year + 1900,
             (_, value) => value,
         })
     }
 
-    fn number(self, text: &str) -> Option<i64> {
+    fn parse_number(self, text: &str) -> Option<i64> {
         let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let (whole, fraction) =
             text.split_once('.').filter(|_| self == Self::Microsecond).unwrap_or((text, "0"));
@@ -369,21 +377,21 @@ impl CalendarField {
         }
         // The seventh digit rounds to microseconds.
         let micros = (format!("{fraction:0<7.7}").parse::<i64>().ok()? + 5) / 10;
-        Some(i64::from(whole.parse::<i32>().ok()?) * self.unit() + micros)
+        Some(i64::from(whole.parse::<i32>().ok()?) * self.scale() + micros)
     }
 }
 
-fn weekday(name: &str) -> Option<usize> {
+fn parse_weekday(name: &str) -> Option<usize> {
     let name = name.to_ascii_lowercase();
     DAYS.iter().position(|day| *day == name || day[..3] == name)
 }
 
-fn weekdays(text: &str) -> Option<u8> {
+fn parse_weekdays(text: &str) -> Option<u8> {
     let mut set = 0;
     for part in text.trim_end_matches(',').split(',') {
         let range = part.split_once("..").or_else(|| part.split_once('-'));
         let (from, to) = range.unwrap_or((part, part));
-        let (from, to) = (weekday(from)?, weekday(to)?);
+        let (from, to) = (parse_weekday(from)?, parse_weekday(to)?);
         if from > to {
             return None;
         }

@@ -1,4 +1,7 @@
 //! Records of the built-in CA, and the request and response bodies for joining and renewal.
+//!
+//! An *admission* is the acceptance of one machine or user into the cluster. All certificates issued for it, including
+//! renewals, carry its id and are revoked together.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +13,7 @@ use super::builtin_roles::{ROOT, machine_user_name, parse_machine_or_store_user,
 pub use super::{AUTHORITY, CERTIFICATES, REVOCATIONS};
 use crate::ids::{AdmissionId, MachineId};
 
-/// Directory with one [`AdmissionRecord`] per admission.
+/// Directory with one [`AdmissionRecord`] for each time a machine or user was admitted to the cluster.
 pub const ADMISSIONS: &str = "/muster/certificates/admissions";
 
 /// Longest time after expiry during which a certificate can be renewed.
@@ -22,7 +25,7 @@ pub const ADMISSION_TTL_SECONDS: u64 = 30 * 24 * 60 * 60 + MAX_RENEWAL_GRACE_SEC
 /// Revocation reason for a machine that an operator removed. The machine may still have its keys.
 pub const REASON_REMOVED: &str = "it was removed";
 
-/// Revocation reason for a holder that a CA rotation skipped.
+/// Revocation reason for a machine or user that was skipped during a CA rotation.
 pub const REASON_NOT_ROTATED: &str = "it was left out when the authority was changed";
 
 pub fn admission_record_key(admission: &AdmissionId) -> String {
@@ -51,12 +54,12 @@ pub struct AdmissionRecord {
     pub names: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<IssuedKeys>,
-    /// `None` for a user.
+    /// Id of the machine that the certificates were issued to; `None` if they were issued to a user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<MachineId>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hostname: String,
-    /// Time of admission.
+    /// Time at which the machine or user was admitted to the cluster.
     pub since: RecordTime,
     /// Expiry time of the latest certificate.
     pub until: RecordTime,
@@ -67,36 +70,37 @@ pub struct AdmissionRecord {
 /// Public keys for which certificates were issued.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuedKeys {
-    /// Id of the cluster that recorded the keys. A cluster restored from a backup ignores them, because machines may
-    /// have changed keys since.
+    /// Id of the cluster that recorded the keys. A cluster restored from a backup ignores the recorded keys, because
+    /// machines may have changed their keys after the backup.
     pub cluster: String,
     /// Keys by common name. After a renewal, both the old and the new key are listed until the new one is first used.
     pub of: BTreeMap<String, Vec<String>>,
 }
 
 impl AdmissionRecord {
-    /// Returns whether a certificate was issued for this name and key, or `None` if one may have been issued without
-    /// being recorded. For a store member, the node's name must be recorded before `root` can be.
+    /// Returns whether a certificate was issued for this common name and key. Returns `None` if the name is not recorded
+    /// but could belong to this machine or user. `root` can belong to a machine only after its store node's name is
+    /// recorded.
     pub fn has_issued(&self, cluster: &str, name: &str, key: &str) -> Option<bool> {
         let keys = self.keys.as_ref().filter(|keys| keys.cluster == cluster);
         if let Some(keys) = keys.and_then(|keys| keys.of.get(name)) {
             return Some(keys.iter().any(|known| known == key));
         }
         let is_named = |name: &str| self.names.iter().any(|known| known == name);
-        let may_be = match &self.machine {
+        let is_plausible = match &self.machine {
             None => is_named(ROOT),
             Some(id) => {
                 let node = store_user_name(id);
                 name == machine_user_name(id) || name == node || (name == ROOT && is_named(&node))
             }
         };
-        if !is_named(name) && may_be { None } else { Some(is_named(name)) }
+        if !is_named(name) && is_plausible { None } else { Some(is_named(name)) }
     }
 
-    /// Records a renewal from key `shown` to key `new`. Both stay valid, because the response may be lost.
-    pub fn record_issued_key(&mut self, cluster: &str, name: &str, shown: &str, new: &str) {
+    /// Records a renewal from key `current` to key `new`. Both stay valid, because the response may be lost.
+    pub fn record_issued_key(&mut self, cluster: &str, name: &str, current: &str, new: &str) {
         let keys = self.keys_of(cluster, name);
-        *keys = vec![shown.into(), new.into()];
+        *keys = vec![current.into(), new.into()];
         keys.dedup();
     }
 
@@ -122,8 +126,8 @@ impl AdmissionRecord {
     }
 }
 
-/// The CA state of one certificate holder. CAs are identified by SHA-256 fingerprint, and `None` means unknown. Also the
-/// body of `POST /muster/v1/certificates`.
+/// The CAs that one machine or user trusts, has certificates from, and has keys for. CAs are identified by SHA-256
+/// fingerprint, and `None` means unknown. This is also the body of `POST /muster/v1/certificates`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HeldAuthorities {
@@ -143,12 +147,12 @@ impl HeldAuthorities {
         *self == Self::default()
     }
 
-    /// Overwrites the fields that are set in `news`.
-    pub fn merge(&mut self, news: &Self) {
+    /// Overwrites the fields that are set in `update`.
+    pub fn merge(&mut self, update: &Self) {
         for (known, new) in [
-            (&mut self.trusts, &news.trusts),
-            (&mut self.signed_by, &news.signed_by),
-            (&mut self.keys, &news.keys),
+            (&mut self.trusts, &update.trusts),
+            (&mut self.signed_by, &update.signed_by),
+            (&mut self.keys, &update.keys),
         ] {
             if new.is_some() {
                 known.clone_from(new);
@@ -157,7 +161,8 @@ impl HeldAuthorities {
     }
 }
 
-/// `/muster/certificates/barred/ADMISSION`: revokes all certificates of an admission.
+/// `/muster/certificates/barred/ADMISSION`: revokes all certificates that a machine or user received under this
+/// admission id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevocationRecord {
     /// Common names of the revoked certificates.
@@ -187,7 +192,7 @@ pub struct RotationRecord {
     /// Creation time of the new CA. From then on, any store member may have its key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub made: Option<RecordTime>,
-    /// Common names of the holders that the rotation does not wait for.
+    /// Common names of the machines and users that the rotation does not wait for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub without: Vec<String>,
 }
@@ -247,7 +252,7 @@ pub struct JoinResponse {
     pub admission: AdmissionId,
     /// The daemons' certificate, as PEM.
     pub machine: String,
-    /// Set if the machine becomes a store member.
+    /// Additional certificates, present only if the machine becomes a store member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<StoreCertificates>,
     /// CA certificates, as PEM.

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use super::machine::MachineInfo;
 
-/// Time beyond its TTL that a presence key is given to expire.
+/// Extra time to wait for a presence key to expire after its TTL has elapsed.
 const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// A slower read restarts the observation, because it may indicate an election, during which TTLs do not advance. Reads
-/// from a distant store take up to 1.5 s.
+/// Read latency at which duplicate detection starts over. Such a slow read may indicate an election, during which TTLs
+/// do not advance. Normal reads from a distant store take up to 1.5 s.
 const MAX_READ_LATENCY: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,16 +25,16 @@ pub enum PresenceOwner {
     OtherBoot(Box<MachineInfo>),
 }
 
-/// Determines the owner of a presence, as seen from boot `boot_id`. `expires` is whether the presence has a TTL.
-pub fn presence_owner(description: Option<MachineInfo>, expires: bool, boot_id: &str) -> PresenceOwner {
-    match description {
+/// Determines which boot owns a machine's presence key, as seen from the boot `boot_id`.
+pub fn presence_owner(machine_info: Option<MachineInfo>, has_ttl: bool, boot_id: &str) -> PresenceOwner {
+    match machine_info {
         Some(info) if info.boot_id == boot_id => PresenceOwner::ThisBoot,
-        Some(info) if expires && !info.agent_stopped => PresenceOwner::OtherBoot(Box::new(info)),
+        Some(info) if has_ttl && !info.agent_stopped => PresenceOwner::OtherBoot(Box::new(info)),
         _ => PresenceOwner::Unowned,
     }
 }
 
-/// One read of a presence that belongs to another boot.
+/// Result of reading a presence key that was written under a different boot id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PresenceObservation<'a> {
     pub boot_id: &'a str,
@@ -43,7 +43,7 @@ pub struct PresenceObservation<'a> {
     pub expires: &'a str,
 }
 
-/// Observes another boot's presence to determine whether a live machine is refreshing it.
+/// Detects a duplicate machine id by checking whether a presence key with a different boot id keeps being refreshed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DuplicateIdDetector {
     observed: Option<ObservedBoot>,
@@ -61,32 +61,32 @@ struct ObservedBoot {
 }
 
 impl DuplicateIdDetector {
-    /// Records a read sent at `began` and answered at `now`, both monotonic. Returns true if a live machine owns the
-    /// presence.
+    /// Records a read of the presence key, sent at `sent_at` and answered at `now` (both monotonic). Returns true once
+    /// it is certain that another live machine owns the key.
     ///
-    /// The presence must have outlived its TTL and also have been refreshed, because the store's clock may have been
-    /// paused.
+    /// The key must have outlived its TTL and must also have been refreshed. The TTL alone proves nothing, because the
+    /// store's clock may have been paused.
     pub fn is_confirmed_by(
         &mut self,
-        seen: &PresenceObservation<'_>,
-        began: Duration,
+        observation: &PresenceObservation<'_>,
+        sent_at: Duration,
         now: Duration,
     ) -> bool {
-        if now.saturating_sub(began) >= MAX_READ_LATENCY {
+        if now.saturating_sub(sent_at) >= MAX_READ_LATENCY {
             self.observed = None;
         }
         match &mut self.observed {
-            Some(suspect) if suspect.boot_id == seen.boot_id => {
-                suspect.max_remaining_ttl = suspect.max_remaining_ttl.max(seen.remaining_ttl);
-                let over = suspect.since + suspect.max_remaining_ttl + EXPIRY_GRACE_PERIOD;
-                began >= over && suspect.expires != seen.expires
+            Some(observed) if observed.boot_id == observation.boot_id => {
+                observed.max_remaining_ttl = observed.max_remaining_ttl.max(observation.remaining_ttl);
+                let expiry_deadline = observed.since + observed.max_remaining_ttl + EXPIRY_GRACE_PERIOD;
+                sent_at >= expiry_deadline && observed.expires != observation.expires
             }
             _ => {
                 self.observed = Some(ObservedBoot {
-                    boot_id: seen.boot_id.into(),
+                    boot_id: observation.boot_id.into(),
                     since: now,
-                    max_remaining_ttl: seen.remaining_ttl,
-                    expires: seen.expires.into(),
+                    max_remaining_ttl: observation.remaining_ttl,
+                    expires: observation.expires.into(),
                 });
                 false
             }
@@ -131,56 +131,56 @@ mod tests {
 
     #[test]
     fn a_machine_that_reboots_waits_for_the_end_of_its_own_past() {
-        let mut suspicion = DuplicateIdDetector::default();
-        assert!(!suspicion.is_confirmed_by(&seen("past", 8, "12:08"), s(0), s(0)));
+        let mut detector = DuplicateIdDetector::default();
+        assert!(!detector.is_confirmed_by(&seen("past", 8, "12:08"), s(0), s(0)));
         // Nothing is confirmed until the TTL and the grace period have passed.
-        assert!(!suspicion.is_confirmed_by(&seen("past", 1, "12:08"), s(9), s(9)));
+        assert!(!detector.is_confirmed_by(&seen("past", 1, "12:08"), s(9), s(9)));
         // A previous boot's presence would have expired by now, so a refreshed one is another machine's.
-        assert!(suspicion.is_confirmed_by(&seen("past", 8, "12:16"), s(10), s(10)));
+        assert!(detector.is_confirmed_by(&seen("past", 8, "12:16"), s(10), s(10)));
     }
 
     #[test]
     fn a_presence_that_does_not_expire_because_the_stores_clock_stands_still_is_nobodys() {
-        let mut suspicion = DuplicateIdDetector::default();
+        let mut detector = DuplicateIdDetector::default();
         for at in 0..100 {
-            assert!(!suspicion.is_confirmed_by(&seen("past", 8, "12:08"), s(at), s(at)), "after {at} s");
+            assert!(!detector.is_confirmed_by(&seen("past", 8, "12:08"), s(at), s(at)), "after {at} s");
         }
-        assert!(suspicion.is_confirmed_by(&seen("past", 8, "12:16"), s(100), s(100)));
+        assert!(detector.is_confirmed_by(&seen("past", 8, "12:16"), s(100), s(100)));
     }
 
     #[test]
     fn a_refresh_that_was_late_gives_the_presence_as_long_again() {
-        let mut suspicion = DuplicateIdDetector::default();
-        assert!(!suspicion.is_confirmed_by(&seen("past", 2, "12:02"), s(0), s(0)));
+        let mut detector = DuplicateIdDetector::default();
+        assert!(!detector.is_confirmed_by(&seen("past", 2, "12:02"), s(0), s(0)));
         // The last refresh of a machine that has shut down arrives late.
-        assert!(!suspicion.is_confirmed_by(&seen("past", 10, "12:11"), s(1), s(1)));
-        assert!(!suspicion.is_confirmed_by(&seen("past", 1, "12:11"), s(11), s(11)));
-        assert!(suspicion.is_confirmed_by(&seen("past", 10, "12:22"), s(12), s(12)));
+        assert!(!detector.is_confirmed_by(&seen("past", 10, "12:11"), s(1), s(1)));
+        assert!(!detector.is_confirmed_by(&seen("past", 1, "12:11"), s(11), s(11)));
+        assert!(detector.is_confirmed_by(&seen("past", 10, "12:22"), s(12), s(12)));
     }
 
     #[test]
     fn another_boot_is_another_suspect() {
-        let mut suspicion = DuplicateIdDetector::default();
-        assert!(!suspicion.is_confirmed_by(&seen("one", 8, "12:08"), s(0), s(0)));
-        assert!(!suspicion.is_confirmed_by(&seen("two", 8, "12:18"), s(10), s(10)));
-        assert!(suspicion.is_confirmed_by(&seen("two", 8, "12:28"), s(20), s(20)));
+        let mut detector = DuplicateIdDetector::default();
+        assert!(!detector.is_confirmed_by(&seen("one", 8, "12:08"), s(0), s(0)));
+        assert!(!detector.is_confirmed_by(&seen("two", 8, "12:18"), s(10), s(10)));
+        assert!(detector.is_confirmed_by(&seen("two", 8, "12:28"), s(20), s(20)));
     }
 
     #[test]
     fn time_that_the_store_may_not_have_counted_proves_nothing() {
-        let mut suspicion = DuplicateIdDetector::default();
-        assert!(!suspicion.is_confirmed_by(&seen("past", 8, "12:08"), s(0), s(0)));
+        let mut detector = DuplicateIdDetector::default();
+        assert!(!detector.is_confirmed_by(&seen("past", 8, "12:08"), s(0), s(0)));
         // An election delays the response and extends the TTL by the same time.
-        assert!(!suspicion.is_confirmed_by(&seen("past", 8, "12:17"), s(9), s(11)));
-        assert!(!suspicion.is_confirmed_by(&seen("past", 1, "12:18"), s(19), s(19)));
-        suspicion.reset();
-        assert!(!suspicion.is_confirmed_by(&seen("past", 8, "13:00"), s(100), s(100)));
+        assert!(!detector.is_confirmed_by(&seen("past", 8, "12:17"), s(9), s(11)));
+        assert!(!detector.is_confirmed_by(&seen("past", 1, "12:18"), s(19), s(19)));
+        detector.reset();
+        assert!(!detector.is_confirmed_by(&seen("past", 8, "13:00"), s(100), s(100)));
     }
 
     #[test]
     fn a_duplicate_id_is_detected_through_a_distant_store() {
-        let (mut suspicion, latency) = (DuplicateIdDetector::default(), Duration::from_millis(1500));
-        assert!(!suspicion.is_confirmed_by(&seen("twin", 8, "12:08"), s(0), latency));
-        assert!(suspicion.is_confirmed_by(&seen("twin", 8, "12:20"), s(12), s(12) + latency));
+        let (mut detector, latency) = (DuplicateIdDetector::default(), Duration::from_millis(1500));
+        assert!(!detector.is_confirmed_by(&seen("twin", 8, "12:08"), s(0), latency));
+        assert!(detector.is_confirmed_by(&seen("twin", 8, "12:20"), s(12), s(12) + latency));
     }
 }

@@ -72,11 +72,11 @@ impl FromStr for OnHeartbeatLost {
             "move" => Self::Move,
             "reboot" => Self::Reboot,
             _ => {
-                let words = text.strip_prefix("exec").unwrap_or_default().split_whitespace();
-                let words: Vec<String> = words.map(Into::into).collect();
-                let is_program = words.first().is_some_and(|program| program.starts_with('/'));
+                let argv = text.strip_prefix("exec").unwrap_or_default().split_whitespace();
+                let argv: Vec<String> = argv.map(Into::into).collect();
+                let is_program = argv.first().is_some_and(|program| program.starts_with('/'));
                 return is_program
-                    .then_some(Self::Exec(words))
+                    .then_some(Self::Exec(argv))
                     .ok_or("expected restart, move, reboot, or exec /program with its arguments");
             }
         })
@@ -90,7 +90,7 @@ impl fmt::Display for OnHeartbeatLost {
             Self::Restart => f.write_str("restart"),
             Self::Move => f.write_str("move"),
             Self::Reboot => f.write_str("reboot"),
-            Self::Exec(words) => write!(f, "exec {}", words.join(" ")),
+            Self::Exec(argv) => write!(f, "exec {}", argv.join(" ")),
         }
     }
 }

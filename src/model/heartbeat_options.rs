@@ -34,21 +34,21 @@ impl FromStr for HealthCheck {
     type Err = ParseHealthCheckError;
 
     fn from_str(text: &str) -> Result<Self, ParseHealthCheckError> {
-        let bad = || ParseHealthCheckError(text.into());
+        let parse_error = || ParseHealthCheckError(text.into());
         if text == "watchdog" {
             return Ok(Self::Watchdog);
         }
         if text.starts_with('/') {
             return Ok(Self::Command(text.split_whitespace().map(Into::into).collect()));
         }
-        if let Some(place) = text.strip_prefix("tcp:") {
-            let (host, port) = place.rsplit_once(':').unwrap_or(("127.0.0.1", place));
-            let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(bad)?;
+        if let Some(address) = text.strip_prefix("tcp:") {
+            let (host, port) = address.rsplit_once(':').unwrap_or(("127.0.0.1", address));
+            let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(parse_error)?;
             let host = host.trim_matches(['[', ']']);
-            return if host.is_empty() { Err(bad()) } else { Ok(Self::Tcp(host.into(), port)) };
+            return if host.is_empty() { Err(parse_error()) } else { Ok(Self::Tcp(host.into(), port)) };
         }
         let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-        url.map(Self::Http).ok_or_else(bad)
+        url.map(Self::Http).ok_or_else(parse_error)
     }
 }
 
@@ -58,7 +58,7 @@ impl fmt::Display for HealthCheck {
             Self::Watchdog => f.write_str("the watchdog"),
             Self::Tcp(host, port) => write!(f, "{host}:{port}"),
             Self::Http(url) => write!(f, "{url}"),
-            Self::Command(words) => f.write_str(&words.join(" ")),
+            Self::Command(argv) => f.write_str(&argv.join(" ")),
         }
     }
 }
@@ -75,70 +75,76 @@ pub struct HeartbeatOptions {
 /// Parses the heartbeat options of a unit file. Returns `None` if the unit has no heartbeat.
 pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOptions>, UnitFileError> {
     let entries = unitfile::parse(text)?;
-    let is_own = |key: &str| HEARTBEAT_OPTIONS.contains(&key) || key == ON_HEARTBEAT_LOST;
-    let own = entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION && is_own(&entry.key));
-    let refuse = |entry: &UnitFileEntry, problem: String| UnitFileError::Value {
+    let is_heartbeat_option = |key: &str| HEARTBEAT_OPTIONS.contains(&key) || key == ON_HEARTBEAT_LOST;
+    let heartbeat_entries =
+        entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION && is_heartbeat_option(&entry.key));
+    let value_error = |entry: &UnitFileEntry, problem: String| UnitFileError::Value {
         line: entry.line,
         key: entry.key.clone(),
         value: entry.value.clone(),
         problem,
     };
-    let (mut wish, mut beats, mut companion) = (HeartbeatOptions::default(), None, None);
-    for entry in own {
+    let (mut options, mut is_enabled, mut dependent_option) = (HeartbeatOptions::default(), None, None);
+    for entry in heartbeat_entries {
         let value = expand_specifiers(unit, &entry.value);
         // A template's value with `%i` can be validated only for an instance.
-        let is_open = unit.is_template() && entry.value.contains("%i");
-        if entry.key == "Heartbeat" && is_open {
-            beats = Some(true);
+        let needs_instance = unit.is_template() && entry.value.contains("%i");
+        if entry.key == "Heartbeat" && needs_instance {
+            is_enabled = Some(true);
             continue;
         }
         if entry.key == "Heartbeat" {
-            beats = Some(unitfile::parse_bool(&value).unwrap_or(true));
-            wish.service_info.service = unitfile::parse_bool(&value).is_none().then_some(value);
-            if wish.service_info.service.as_deref().is_some_and(|name| !is_dns_label(name)) {
-                return Err(refuse(entry, "expected yes, no, or a name of letters, digits and -".into()));
+            is_enabled = Some(unitfile::parse_bool(&value).unwrap_or(true));
+            options.service_info.service = unitfile::parse_bool(&value).is_none().then_some(value);
+            if options.service_info.service.as_deref().is_some_and(|name| !is_dns_label(name)) {
+                return Err(value_error(
+                    entry,
+                    "expected yes, no, or a name of letters, digits and -".into(),
+                ));
             }
             continue;
         }
-        companion.get_or_insert(entry);
+        dependent_option.get_or_insert(entry);
         // `UnitOptions` parses `OnHeartbeatLost=`.
-        if entry.key == ON_HEARTBEAT_LOST || is_open {
+        if entry.key == ON_HEARTBEAT_LOST || needs_instance {
             continue;
         }
-        set_option(&mut wish, &entry.key, &value).map_err(|problem| refuse(entry, problem))?;
+        set_option(&mut options, &entry.key, &value).map_err(|problem| value_error(entry, problem))?;
     }
-    match (beats, companion) {
-        (None, Some(entry)) => Err(refuse(entry, "needs Heartbeat=yes beside it".into())),
-        (Some(true), _) => Ok(Some(wish)),
+    match (is_enabled, dependent_option) {
+        (None, Some(entry)) => Err(value_error(entry, "needs Heartbeat=yes beside it".into())),
+        (Some(true), _) => Ok(Some(options)),
         _ => Ok(None),
     }
 }
 
-fn set_option(wish: &mut HeartbeatOptions, key: &str, value: &str) -> Result<(), String> {
+fn set_option(options: &mut HeartbeatOptions, key: &str, value: &str) -> Result<(), String> {
     match key {
         "HeartbeatTTL" => {
             let span = partition::parse_time_span(value)
                 .filter(|span| span.as_secs() > 0 && span.subsec_nanos() == 0);
-            wish.ttl = Some(span.ok_or("expected whole seconds, at least 1")?.as_secs());
+            options.ttl = Some(span.ok_or("expected whole seconds, at least 1")?.as_secs());
         }
         "Port" => {
             let port = value.parse().ok().filter(|port| *port > 0);
-            wish.service_info.port = Some(port.ok_or("expected a port from 1 to 65535")?);
+            options.service_info.port = Some(port.ok_or("expected a port from 1 to 65535")?);
         }
         "Tag" => {
             value.split_whitespace().try_for_each(validate_tag)?;
-            wish.service_info.tags.extend(value.split_whitespace().map(Into::into));
+            options.service_info.tags.extend(value.split_whitespace().map(Into::into));
         }
-        _ => wish.checks.push(value.parse().map_err(|bad: ParseHealthCheckError| bad.to_string())?),
+        _ => options
+            .checks
+            .push(value.parse().map_err(|parse_error: ParseHealthCheckError| parse_error.to_string())?),
     }
     Ok(())
 }
 
 /// Returns whether `name` is a valid DNS label (RFC 1123).
 fn is_dns_label(name: &str) -> bool {
-    let is_good = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     (1..=63).contains(&name.len())
-        && name.bytes().all(is_good)
+        && name.bytes().all(is_allowed)
         && !name.starts_with('-')
         && !name.ends_with('-')
 }
@@ -157,13 +163,13 @@ mod tests {
     #[test]
     fn a_unit_says_how_it_beats() {
         let text = "Heartbeat=%p\nHeartbeatTTL=5s\nPort=%i\nTag=primary rack=7\nHealthCheck=tcp:%i\nHealthCheck=watchdog";
-        let wish = read(text).unwrap().unwrap();
+        let options = read(text).unwrap().unwrap();
         assert_eq!(
-            (wish.ttl, wish.service_info.port, wish.service_info.service.as_deref()),
+            (options.ttl, options.service_info.port, options.service_info.service.as_deref()),
             (Some(5), Some(8080), Some("web"))
         );
-        assert_eq!(wish.service_info.tags, ["primary", "rack=7"]);
-        assert_eq!(wish.checks, [HealthCheck::Tcp("127.0.0.1".into(), 8080), HealthCheck::Watchdog]);
+        assert_eq!(options.service_info.tags, ["primary", "rack=7"]);
+        assert_eq!(options.checks, [HealthCheck::Tcp("127.0.0.1".into(), 8080), HealthCheck::Watchdog]);
         assert_eq!(read("Heartbeat=yes").unwrap(), Some(HeartbeatOptions::default()));
         assert_eq!((read("Heartbeat=no\nPort=1").unwrap(), read("Budget=db").unwrap()), (None, None));
     }
@@ -189,8 +195,8 @@ mod tests {
         assert_eq!(check("tcp:[::1]:80").as_deref(), Some("::1:80"));
         assert_eq!(check("http://127.0.0.1:8080/health").as_deref(), Some("http://127.0.0.1:8080/health"));
         assert_eq!(check("/usr/bin/check  -v").as_deref(), Some("/usr/bin/check -v"));
-        for bad in ["", "tcp:", "tcp:0", "tcp::80", "ftp://x", "check"] {
-            assert_eq!(check(bad), None, "{bad}");
+        for parse_error in ["", "tcp:", "tcp:0", "tcp::80", "ftp://x", "check"] {
+            assert_eq!(check(parse_error), None, "{parse_error}");
         }
     }
 }

@@ -17,8 +17,8 @@ pub struct HeartbeatName(Box<str>);
 
 const MAX_NAME_BYTES: usize = 255;
 
-/// Value of a heartbeat key. It is written only when it changes; other heartbeats refresh the TTL, which wakes no
-/// watcher.
+/// Value of a heartbeat key. The sender rewrites it only when it changes. Otherwise a heartbeat only refreshes the key's
+/// TTL, which does not wake watchers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatRecord {
     /// Start of the current uninterrupted series of heartbeats.
@@ -39,10 +39,10 @@ pub struct HeartbeatRecord {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HeartbeatCounters {
-    /// Number of recoveries after a gap longer than a third of the TTL.
+    /// Number of times that heartbeats resumed after a gap longer than a third of the TTL.
     #[serde(skip_serializing_if = "is_zero")]
     pub late: u64,
-    /// Number of recoveries after a gap longer than the TTL.
+    /// Number of times that heartbeats resumed after a gap longer than the TTL.
     #[serde(skip_serializing_if = "is_zero")]
     pub lost: u64,
     /// Number of times the main process changed.
@@ -76,10 +76,10 @@ pub struct ServiceInfo {
 /// A tag must fit in one string of a TXT record (RFC 1035, section 3.3).
 const MAX_TAG_BYTES: usize = 255;
 
-pub fn validate_tag(word: &str) -> Result<(), String> {
-    if word.is_empty()
-        || word.len() > MAX_TAG_BYTES
-        || word.contains(|c: char| c.is_control() || c.is_whitespace())
+pub fn validate_tag(tag: &str) -> Result<(), String> {
+    if tag.is_empty()
+        || tag.len() > MAX_TAG_BYTES
+        || tag.contains(|c: char| c.is_control() || c.is_whitespace())
     {
         return Err(format!("a tag is a word of 1 to {MAX_TAG_BYTES} bytes without blanks"));
     }
@@ -106,12 +106,12 @@ impl HeartbeatName {
 
     /// Encodes the name as a key component. Percent-encodes a leading dot or underscore, and all bytes except letters,
     /// digits and `:-_.\@`.
-    fn component(&self) -> String {
+    fn to_key_component(&self) -> String {
         let mut text = String::with_capacity(self.0.len());
-        for (place, byte) in self.0.bytes().enumerate() {
+        for (position, byte) in self.0.bytes().enumerate() {
             let is_plain = byte.is_ascii_alphanumeric() || b":-_.\\@".contains(&byte);
             // A leading underscore would hide the key, and dots could form `.` or `..`.
-            if is_plain && !(place == 0 && b"._".contains(&byte)) {
+            if is_plain && !(position == 0 && b"._".contains(&byte)) {
                 text.push(char::from(byte));
             } else {
                 text.push_str(&format!("%{byte:02X}"));
@@ -120,22 +120,22 @@ impl HeartbeatName {
         text
     }
 
-    /// Decodes a key component. Accepts only the exact output of `component`.
-    fn from_component(text: &str) -> Option<Self> {
+    /// Decodes a key component. Accepts only the exact output of `to_key_component`.
+    fn from_key_component(text: &str) -> Option<Self> {
         let mut bytes = Vec::with_capacity(text.len());
         let mut rest = text.as_bytes();
-        while let Some((first, behind)) = rest.split_first() {
+        while let Some((first, tail)) = rest.split_first() {
             if *first == b'%' {
-                let digits = std::str::from_utf8(behind.get(..2)?).ok()?;
+                let digits = std::str::from_utf8(tail.get(..2)?).ok()?;
                 bytes.push(u8::from_str_radix(digits, 16).ok()?);
-                rest = &behind[2..];
+                rest = &tail[2..];
             } else {
                 bytes.push(*first);
-                rest = behind;
+                rest = tail;
             }
         }
         let name: Self = String::from_utf8(bytes).ok()?.parse().ok()?;
-        (name.component() == text).then_some(name)
+        (name.to_key_component() == text).then_some(name)
     }
 
     /// Returns the name without `.service` and without the `@instance` part.
@@ -200,7 +200,7 @@ impl fmt::Display for HeartbeatSource {
 
 /// Returns the directory of the standalone heartbeats with this name, one per machine.
 pub fn heartbeats_dir(name: &HeartbeatName) -> String {
-    format!("{HEARTBEATS}/{}", name.component())
+    format!("{HEARTBEATS}/{}", name.to_key_component())
 }
 
 /// Returns the key of a standalone heartbeat, which has its own TTL.
@@ -212,22 +212,22 @@ pub fn heartbeat_key(name: &HeartbeatName, id: &MachineId) -> String {
 
 /// Returns the key of a heartbeat that expires with its machine's presence.
 pub fn machine_heartbeat_key(id: &MachineId, name: &HeartbeatName) -> String {
-    let key = format!("{MACHINES}/{id}/beats/{}", name.component());
+    let key = format!("{MACHINES}/{id}/beats/{}", name.to_key_component());
     debug_assert_eq!(parse_heartbeat_key(&key), Some((name.clone(), id.clone())), "what is written is read");
     key
 }
 
 /// Parses a key built by [`heartbeat_key`] or [`machine_heartbeat_key`].
 pub fn parse_heartbeat_key(key: &str) -> Option<(HeartbeatName, MachineId)> {
-    let below = |folder: &str| key.strip_prefix(folder)?.strip_prefix('/');
-    let (name, id) = match below(HEARTBEATS) {
+    let relative_to = |directory: &str| key.strip_prefix(directory)?.strip_prefix('/');
+    let (name, id) = match relative_to(HEARTBEATS) {
         Some(rest) => rest.split_once('/')?,
         None => {
-            let (id, name) = below(MACHINES)?.split_once("/beats/")?;
+            let (id, name) = relative_to(MACHINES)?.split_once("/beats/")?;
             (name, id)
         }
     };
-    Some((HeartbeatName::from_component(name)?, id.parse().ok()?))
+    Some((HeartbeatName::from_key_component(name)?, id.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -265,10 +265,10 @@ mod tests {
         ] {
             let name: HeartbeatName = name.parse().unwrap();
             assert_eq!(heartbeats_dir(&name), format!("/muster/heartbeats/{part}"));
-            assert_eq!(HeartbeatName::from_component(part), Some(name));
+            assert_eq!(HeartbeatName::from_key_component(part), Some(name));
         }
         for foreign in ["_x", "a%2fb", "a%", "%41", "a b", "%FF"] {
-            assert_eq!(HeartbeatName::from_component(foreign), None, "{foreign}");
+            assert_eq!(HeartbeatName::from_key_component(foreign), None, "{foreign}");
         }
         assert!("".parse::<HeartbeatName>().is_err() && "a\nb".parse::<HeartbeatName>().is_err());
     }

@@ -6,14 +6,15 @@ use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const FLEET: &str = "X-Fleet";
 
-/// Largest edit distance at which a section that holds one of our options counts as misspelled.
+/// Maximum edit distance at which a section name counts as a misspelling of `X-Fleet` or `X-Muster`. It applies only if
+/// the section contains a cluster option.
 const MAX_TYPO_DISTANCE: usize = 2;
 
 /// Rejects a file whose cluster options would be ignored or cannot work.
 ///
 /// # Errors
 /// A misspelled section, a misplaced `OnPartition=`, or a sandbox that blocks the start check.
-pub fn check(text: &str) -> Result<(), UnitFileError> {
+pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
     let entries = unitfile::parse(text)?;
     for entry in entries.iter().filter(|entry| ![FLEET, MUSTER_SECTION].contains(&&*entry.section)) {
         if let Some(intended) = intended_section(entry) {
@@ -52,7 +53,7 @@ fn intended_section(entry: &UnitFileEntry) -> Option<&'static str> {
         let letters = name.to_ascii_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
         letters.trim_start_matches('x').to_string()
     };
-    let is_our_option = options::canonical(&entry.key).is_some()
+    let is_our_option = options::canonical_fleet_option(&entry.key).is_some()
         || UnitOptions::muster_option_names().any(|key| key == entry.key);
     // Other programs also use one-word keys, such as `Port=` in `[X-Cluster]`.
     let is_generic = entry.key.matches(char::is_uppercase).count() <= 1;
@@ -76,7 +77,7 @@ mod tests {
         for (names, line, intended) in [(fleet, "Global=true", FLEET), (muster, "Replicas=2", MUSTER_SECTION)]
         {
             for name in names {
-                let error = check(&format!("[{name}]\n{line}")).unwrap_err().to_string();
+                let error = check_unit_file(&format!("[{name}]\n{line}")).unwrap_err().to_string();
                 assert_eq!(
                     error,
                     format!("line 2: {line}: has no effect in [{name}]: did you mean [{intended}]?")
@@ -87,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_section_header_lost_in_a_continuation_is_rejected() {
-        assert!(check("[Service]\nExecStart=/a \\\n[X-Muster]\nOnPartition=stop").is_err());
+        assert!(check_unit_file("[Service]\nExecStart=/a \\\n[X-Muster]\nOnPartition=stop").is_err());
     }
 
     #[test]
@@ -95,7 +96,7 @@ mod tests {
         for text in
             ["[X-Cluster]\nName=a\nPort=80", "[X-Consul]\nPort=80", "[Unit]\nConflicts=a\nOnFailure=b"]
         {
-            assert_eq!(check(text), Ok(()), "{text}");
+            assert_eq!(check_unit_file(text), Ok(()), "{text}");
         }
     }
 

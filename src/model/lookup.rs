@@ -18,14 +18,14 @@ pub struct KnownMachine {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MachineLookupError {
-    #[error("no machine is called \"{text}\"; there {}{}", listed(known), absent(*nameless))]
+    #[error("no machine is called \"{text}\"; there {}{}", format_known_machines(known), absent_machine_hint(*nameless))]
     Unknown {
         text: String,
         known: Vec<String>,
         /// Whether some machines have no known host name.
         nameless: bool,
     },
-    #[error("\"{text}\" may be any of {}", joined(candidates))]
+    #[error("\"{text}\" may be any of {}", join_truncated(candidates))]
     Ambiguous { text: String, candidates: Vec<String> },
 }
 
@@ -47,28 +47,28 @@ pub fn match_rank(id: &MachineId, hostname: Option<&str>, text: &str) -> Option<
     if is_name(text) {
         return Some(1);
     }
-    let shown = text.rsplit_once('/');
-    if shown
+    let name_and_id = text.rsplit_once('/');
+    if name_and_id
         .is_some_and(|(name, digits)| is_name(name) && !digits.is_empty() && id.as_str().starts_with(digits))
     {
         return Some(2);
     }
-    let begins_name = |name: &str| {
-        let (beginning, rest) = (name.get(..text.len()), name.get(text.len()..));
-        beginning.is_some_and(|beginning| beginning.eq_ignore_ascii_case(text))
+    let is_name_prefix = |name: &str| {
+        let (prefix, rest) = (name.get(..text.len()), name.get(text.len()..));
+        prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(text))
             && rest.is_some_and(|rest| rest.starts_with('.'))
     };
-    let begins_id = text.len() >= MIN_ID_PREFIX_LEN && id.as_str().starts_with(text);
-    (!text.is_empty() && (begins_id || hostname.is_some_and(begins_name))).then_some(3)
+    let is_id_prefix = text.len() >= MIN_ID_PREFIX_LEN && id.as_str().starts_with(text);
+    (!text.is_empty() && (is_id_prefix || hostname.is_some_and(is_name_prefix))).then_some(3)
 }
 
 /// Returns the machine with the best [`match_rank`] for `text`. Host names are case-insensitive. Fails if there is no
 /// match or a tie.
 pub fn find<'a>(known: &'a [KnownMachine], text: &str) -> Result<&'a MachineId, MachineLookupError> {
-    let close = |machine: &KnownMachine| match_rank(&machine.id, machine.hostname.as_deref(), text);
-    let best = known.iter().filter_map(close).min();
+    let rank = |machine: &KnownMachine| match_rank(&machine.id, machine.hostname.as_deref(), text);
+    let best = known.iter().filter_map(rank).min();
     let candidates: Vec<&KnownMachine> =
-        known.iter().filter(|machine| best.is_some() && close(machine) == best).collect();
+        known.iter().filter(|machine| best.is_some() && rank(machine) == best).collect();
     match candidates.as_slice() {
         [] => Err(MachineLookupError::Unknown {
             text: text.into(),
@@ -83,15 +83,15 @@ pub fn find<'a>(known: &'a [KnownMachine], text: &str) -> Result<&'a MachineId, 
     }
 }
 
-fn listed(known: &[String]) -> String {
+fn format_known_machines(known: &[String]) -> String {
     match known {
         [] => "is none".into(),
         [one] => format!("is {one}"),
-        several => format!("are {}", joined(several)),
+        several => format!("are {}", join_truncated(several)),
     }
 }
 
-fn absent(nameless: bool) -> &'static str {
+fn absent_machine_hint(nameless: bool) -> &'static str {
     if nameless {
         " (a machine that is away is named by its id, which its journal and `muster reboot status -o json` have)"
     } else {
@@ -99,10 +99,10 @@ fn absent(nameless: bool) -> &'static str {
     }
 }
 
-fn joined(names: &[String]) -> String {
-    let more = names.len().saturating_sub(MAX_LISTED_MACHINES);
-    let names = names[..names.len() - more].join(", ");
-    if more == 0 { names } else { format!("{names} and {more} more") }
+fn join_truncated(names: &[String]) -> String {
+    let omitted = names.len().saturating_sub(MAX_LISTED_MACHINES);
+    let names = names[..names.len() - omitted].join(", ");
+    if omitted == 0 { names } else { format!("{names} and {omitted} more") }
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ pub struct MachineInfo {
     pub id: MachineId,
     #[serde(deserialize_with = "sanitized_string")]
     pub hostname: String,
-    /// Excludes loopback and link-local addresses.
+    /// IP addresses of the machine, excluding loopback and link-local addresses.
     #[serde(default)]
     pub addresses: Vec<String>,
     /// Metadata from the agent's configuration.
@@ -60,8 +60,8 @@ pub struct RefusedMachineRecord {
 
 /// Deserializes a string and replaces control characters, so that a machine cannot inject terminal escapes or newlines
 /// into output.
-fn sanitized_string<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
-    String::deserialize(from).map(|text| text.replace(char::is_control, "\u{fffd}"))
+fn sanitized_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    String::deserialize(deserializer).map(|text| text.replace(char::is_control, "\u{fffd}"))
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ pub struct MachineResources {
     pub memory_bytes: u64,
 }
 
-/// `/muster/settings/ID`: settings that users apply to a machine. They outlive its presence.
+/// `/muster/settings/ID`: settings that users apply to a machine. The settings persist while the machine is offline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineSettings {
@@ -111,11 +111,11 @@ pub fn zincati_id(id: &MachineId) -> Option<MachineId> {
     let digit = |at: usize| u8::from_str_radix(id.as_str().get(at..at + 2)?, 16).ok();
     let key =
         (0..32).step_by(2).map(digit).collect::<Option<Vec<u8>>>().filter(|_| id.as_str().len() == 32)?;
-    let keyed = |mark: u8, message: &[u8]| {
-        let pad = (0..BLOCK).map(|at| key.get(at).copied().unwrap_or_default() ^ mark);
+    let keyed_hash = |pad_byte: u8, message: &[u8]| {
+        let pad = (0..BLOCK).map(|at| key.get(at).copied().unwrap_or_default() ^ pad_byte);
         Sha256::digest(pad.chain(message.iter().copied()).collect::<Vec<u8>>())
     };
-    let digest = keyed(0x5c, &keyed(0x36, &APPLICATION));
+    let digest = keyed_hash(0x5c, &keyed_hash(0x36, &APPLICATION));
     let mut half = digest[..16].to_vec();
     half[6] = half[6] & 0x0f | 0x40;
     half[8] = half[8] & 0x3f | 0x80;

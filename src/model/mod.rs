@@ -50,7 +50,7 @@ pub const MACHINES: &str = "/muster/machines";
 /// Directory of certificate records. It contains no secrets.
 pub const CERTIFICATES: &str = "/muster/certificates";
 
-/// Directory of revoked admissions.
+/// Directory of the records that revoke the certificates of a machine or user.
 pub const REVOCATIONS: &str = "/muster/certificates/barred";
 
 /// Key of the record with the CA certificates.
@@ -65,10 +65,10 @@ pub const UNIT_FILES: &str = "/muster/files";
 /// Directory of the engine's placements.
 pub const SCHEDULE: &str = "/muster/schedule";
 
-/// Directory of the engine's assignments, with one subdirectory per machine, which its agent watches.
+/// Directory of the scheduler's assignments. Each machine has a subdirectory, which its agent watches.
 pub const ASSIGNMENTS: &str = "/muster/assignments";
 
-/// Directory of the lease keys of machines that run `OnPartition=stop` units.
+/// Directory with one lease key for each machine that runs `OnPartition=stop` units.
 pub const LEASE_GUARDS: &str = "/muster/guards";
 
 /// Directory that holds the rebalancing request.
@@ -182,12 +182,12 @@ pub enum MachineKey {
 pub fn parse_machine_key(key: &str) -> Option<(MachineId, MachineKey)> {
     let mut parts = key.strip_prefix(MACHINES)?.strip_prefix('/')?.split('/');
     let id = parts.next()?.parse().ok()?;
-    let what = match (parts.next()?, parts.next(), parts.next()) {
+    let kind = match (parts.next()?, parts.next(), parts.next()) {
         ("info", None, None) => MachineKey::Info,
         ("units", Some(unit), None) => MachineKey::Unit(unit.parse().ok()?),
         _ => return None,
     };
-    Some((id, what))
+    Some((id, kind))
 }
 
 /// Returns the unit name in a key below [`UNITS`] or [`SCHEDULE`].

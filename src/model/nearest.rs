@@ -3,12 +3,13 @@
 /// Lowest Jaro-Winkler similarity, from 0 to 1, at which a word is suggested.
 const MIN_SIMILARITY: f64 = 0.8;
 
-/// Returns the word in `known` that is most similar to `text`, if it is similar enough.
-pub fn nearest<'a>(text: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+/// Returns the word in `candidates` that is most similar to `text`, if it is similar enough.
+pub fn nearest<'a>(text: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let text = text.to_ascii_lowercase();
-    let likeness = |word: &str| strsim::jaro_winkler(&text, &word.to_ascii_lowercase());
-    let best = known.into_iter().map(|word| (likeness(word), word)).max_by(|(a, _), (b, _)| a.total_cmp(b));
-    best.filter(|(likeness, _)| *likeness >= MIN_SIMILARITY).map(|(_, word)| word)
+    let similarity = |word: &str| strsim::jaro_winkler(&text, &word.to_ascii_lowercase());
+    let best =
+        candidates.into_iter().map(|word| (similarity(word), word)).max_by(|(a, _), (b, _)| a.total_cmp(b));
+    best.filter(|(similarity, _)| *similarity >= MIN_SIMILARITY).map(|(_, word)| word)
 }
 
 #[cfg(test)]
@@ -17,14 +18,14 @@ mod tests {
 
     #[test]
     fn mistakes_of_the_fingers_are_seen_through() {
-        let known = ["service", "socket", "timer", "target"];
+        let candidates = ["service", "socket", "timer", "target"];
         for (text, word) in
             [("servic", "service"), ("sevrice", "service"), ("Timer", "timer"), ("soket", "socket")]
         {
-            assert_eq!(nearest(text, known), Some(word), "{text}");
+            assert_eq!(nearest(text, candidates), Some(word), "{text}");
         }
         for text in ["", "b", "1", "conf", "html"] {
-            assert_eq!(nearest(text, known), None, "{text}");
+            assert_eq!(nearest(text, candidates), None, "{text}");
         }
     }
 }

@@ -61,7 +61,8 @@ const MUSTER_OPTIONS: [&str; 6] =
 
 const REPLICAS: &str = "Replicas";
 
-/// Limit on the values of an option that names units, because each value is compared with all units.
+/// Maximum number of values for `MachineOf=`, `Conflicts=` or `Replaces=`. The limit bounds the cost of comparing each
+/// value with all units.
 const MAX_UNIT_PATTERNS: usize = 1000;
 
 pub const MAX_REPLICAS: u32 = 10_000;
@@ -75,7 +76,7 @@ const FLEET_OPTIONS: [&str; 6] =
     ["MachineID", "MachineOf", "MachineMetadata", "Conflicts", "Global", "Replaces"];
 
 /// Returns the current name of a fleet option, accepting fleet's legacy aliases.
-pub(super) fn canonical(key: &str) -> Option<&'static str> {
+pub(super) fn canonical_fleet_option(key: &str) -> Option<&'static str> {
     Some(match key {
         "MachineID" | "X-ConditionMachineID" | "X-ConditionMachineBootID" => "MachineID",
         "MachineOf" | "X-ConditionMachineOf" => "MachineOf",
@@ -89,8 +90,8 @@ pub(super) fn canonical(key: &str) -> Option<&'static str> {
 
 /// Returns whether `text` has 1 to 64 letters, digits, `-`, `_` or `.`, and starts with neither `.` nor `_`.
 pub fn is_budget_name(text: &str) -> bool {
-    let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    (1..=64).contains(&text.len()) && text.bytes().all(is_good) && !text.starts_with(['.', '_'])
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=64).contains(&text.len()) && text.bytes().all(is_allowed) && !text.starts_with(['.', '_'])
 }
 
 impl UnitOptions {
@@ -109,42 +110,45 @@ impl UnitOptions {
     }
 
     /// Formats the options as unit file lines.
-    pub fn lines(&self) -> Vec<String> {
+    pub fn to_unit_file_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        let mut say = |key: &str, value: &str| lines.push(format!("{key}={value}"));
-        self.machine_id.iter().for_each(|id| say("MachineID", id));
-        self.machine_of.iter().for_each(|unit| say("MachineOf", unit.as_str()));
+        let mut push_option = |key: &str, value: &str| lines.push(format!("{key}={value}"));
+        self.machine_id.iter().for_each(|id| push_option("MachineID", id));
+        self.machine_of.iter().for_each(|unit| push_option("MachineOf", unit.as_str()));
         for (key, values) in &self.machine_metadata {
-            values.iter().for_each(|value| say("MachineMetadata", &format!("{key}={value}")));
+            values.iter().for_each(|value| push_option("MachineMetadata", &format!("{key}={value}")));
         }
-        self.conflicts.iter().for_each(|pattern| say("Conflicts", pattern));
-        self.replaces.iter().for_each(|pattern| say("Replaces", pattern));
+        self.conflicts.iter().for_each(|pattern| push_option("Conflicts", pattern));
+        self.replaces.iter().for_each(|pattern| push_option("Replaces", pattern));
         if self.global {
-            say("Global", "true");
+            push_option("Global", "true");
         }
         match self.on_failure {
             OnFailure::GiveUp => {}
-            OnFailure::Restart => say("OnFailure", "restart"),
-            OnFailure::Move => say("OnFailure", "move"),
+            OnFailure::Restart => push_option("OnFailure", "restart"),
+            OnFailure::Move => push_option("OnFailure", "move"),
         }
         if !self.on_lost.is_nothing() {
-            say(ON_HEARTBEAT_LOST, &self.on_lost.to_string());
+            push_option(ON_HEARTBEAT_LOST, &self.on_lost.to_string());
         }
-        self.budgets.iter().for_each(|name| say("Budget", name));
+        self.budgets.iter().for_each(|name| push_option("Budget", name));
         if let Some(limit) = self.failure_limit {
-            say("FailureLimit", &if limit == u32::MAX { "infinity".into() } else { limit.to_string() });
+            push_option(
+                "FailureLimit",
+                &if limit == u32::MAX { "infinity".into() } else { limit.to_string() },
+            );
         }
         lines.extend(self.replicas.map(|count| format!("{REPLICAS}={count}")));
-        lines.extend(self.taste.lines());
+        lines.extend(self.taste.to_unit_file_lines());
         lines
     }
 
     fn from_entries(unit: &UnitName, entries: &[UnitFileEntry]) -> Result<Self, UnitFileError> {
         let mut options = Self::default();
-        let mut own_name = None;
+        let mut specifier_error = None;
         for entry in entries {
             let option = match &*entry.section {
-                "X-Fleet" => canonical(&entry.key),
+                "X-Fleet" => canonical_fleet_option(&entry.key),
                 // Parsed by the `partition` module.
                 MUSTER_SECTION if entry.key == "OnPartition" => continue,
                 // Parsed by the `heartbeat_options` module.
@@ -163,33 +167,34 @@ impl UnitOptions {
                 let meant = nearest(&key, known);
                 return Err(UnitFileError::UnknownKey { line, section, key, meant });
             };
-            let refused = |problem: &str| UnitFileError::Value {
+            let value_error = |problem: &str| UnitFileError::Value {
                 line: entry.line,
                 key: entry.key.clone(),
                 value: entry.value.clone(),
                 problem: problem.into(),
             };
             if unit.instance().is_none() && [REPLICAS, "MaxPerMachine", "Spread"].contains(&option) {
-                return Err(refused("it counts instances of a template, and this unit is none"));
+                return Err(value_error("it counts instances of a template, and this unit is none"));
             }
             // Replicas share their template's options, so specifiers cannot differ per replica.
             if unit.is_template()
                 && ["%i", "%n", "%N"].iter().any(|specifier| entry.value.contains(specifier))
             {
-                own_name = own_name.or(Some(refused("with Replicas= it would be the same for all of them")));
+                specifier_error = specifier_error
+                    .or(Some(value_error("with Replicas= it would be the same for all of them")));
             }
-            for value in values(&entry.value) {
+            for value in split_quoted_values(&entry.value) {
                 // A template's value with `%i` can be validated only for an instance.
                 if unit.is_template() && value.contains("%i") {
                     continue;
                 }
                 let value = expand_specifiers(unit, &value);
-                options.set_option(option, &value).map_err(|problem| refused(&problem))?;
+                options.set_option(option, &value).map_err(|problem| value_error(&problem))?;
             }
         }
-        options.check()?;
-        match own_name.filter(|_| options.replicas.is_some()) {
-            Some(refused) => Err(refused),
+        options.validate_combination()?;
+        match specifier_error.filter(|_| options.replicas.is_some()) {
+            Some(value_error) => Err(value_error),
             None => Ok(options),
         }
     }
@@ -204,11 +209,11 @@ impl UnitOptions {
                 self.machine_of.push(target);
             }
             "MachineMetadata" if !value.is_empty() => {
-                let (key, wanted) = metadata(value)?;
-                self.machine_metadata.entry(key).or_default().push(wanted);
+                let (key, required_value) = parse_metadata_pair(value)?;
+                self.machine_metadata.entry(key).or_default().push(required_value);
             }
-            "Conflicts" => self.conflicts.extend(patterns(value)?),
-            "Replaces" => self.replaces.extend(patterns(value)?),
+            "Conflicts" => self.conflicts.extend(parse_patterns(value)?),
+            "Replaces" => self.replaces.extend(parse_patterns(value)?),
             "Global" => {
                 let word = value.to_ascii_lowercase();
                 self.global = ["true", "yes", "1", "on", "t"].contains(&word.as_str());
@@ -246,7 +251,7 @@ impl UnitOptions {
         Ok(())
     }
 
-    fn check(&self) -> Result<(), OptionsError> {
+    fn validate_combination(&self) -> Result<(), OptionsError> {
         let given = [
             ("MachineID", self.machine_id.is_some()),
             ("MachineOf", !self.machine_of.is_empty()),
@@ -309,7 +314,7 @@ pub struct UnitPatterns(Vec<glob::Pattern>);
 impl UnitPatterns {
     /// Compiles `texts`, skipping invalid patterns. [`UnitOptions::parse`] has already rejected those in unit files.
     pub fn new(texts: &[String]) -> Self {
-        Self(texts.iter().filter_map(|text| compile(text).ok()).collect())
+        Self(texts.iter().filter_map(|text| compile_pattern(text).ok()).collect())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -322,7 +327,7 @@ impl UnitPatterns {
 }
 
 /// Splits a line such as `"a=1" "b=2"` into values. A line that does not start and end with a double quote is one value.
-fn values(line: &str) -> Vec<String> {
+fn split_quoted_values(line: &str) -> Vec<String> {
     let inner = line.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     match inner {
         // The pieces alternate between values and separators.
@@ -340,30 +345,33 @@ pub(super) fn expand_specifiers(unit: &UnitName, value: &str) -> String {
         .replace("%i", unit.instance().unwrap_or_default())
 }
 
-fn metadata(value: &str) -> Result<(String, String), String> {
+fn parse_metadata_pair(value: &str) -> Result<(String, String), String> {
     match value.split_once('=') {
-        Some((key, wanted)) if !key.is_empty() && !wanted.is_empty() && !wanted.contains('=') => {
-            Ok((key.into(), wanted.into()))
+        Some((key, required_value))
+            if !key.is_empty() && !required_value.is_empty() && !required_value.contains('=') =>
+        {
+            Ok((key.into(), required_value.into()))
         }
         _ => Err("expected key=value".into()),
     }
 }
 
 /// Splits `value` at white space and validates each pattern.
-fn patterns(value: &str) -> Result<Vec<String>, String> {
-    let checked =
-        |text: &str| compile(text).map(|_| text.to_string()).map_err(|e| format!("{text}: {}", e.msg));
-    value.split_whitespace().map(checked).collect()
+fn parse_patterns(value: &str) -> Result<Vec<String>, String> {
+    let validate = |text: &str| {
+        compile_pattern(text).map(|_| text.to_string()).map_err(|e| format!("{text}: {}", e.msg))
+    };
+    value.split_whitespace().map(validate).collect()
 }
 
 /// Returns whether `unit` matches `pattern`. An invalid pattern matches nothing.
 fn matches(pattern: &str, unit: &UnitName) -> bool {
-    compile(pattern).is_ok_and(|compiled| compiled.matches(unit.as_str()))
+    compile_pattern(pattern).is_ok_and(|compiled| compiled.matches(unit.as_str()))
 }
 
 /// Compiles a fleet pattern (`*`, `?`, `[a-z]`, `[^a]`, backslash escapes) for the `glob` crate, which uses `[!a]` and
 /// has no backslash escapes.
-fn compile(pattern: &str) -> Result<glob::Pattern, glob::PatternError> {
+fn compile_pattern(pattern: &str) -> Result<glob::Pattern, glob::PatternError> {
     let mut rewritten = String::new();
     let mut rest = pattern.chars().peekable();
     while let Some(c) = rest.next() {
@@ -426,14 +434,17 @@ mod tests {
     #[test]
     fn what_was_read_can_be_told_again() {
         let told = "MachineOf=a.service\nMachineMetadata=r=db\nMachineMetadata=r=web\nConflicts=b*";
-        assert_eq!(options(told).unwrap().lines().join("\n"), told);
-        assert_eq!(options("Replaces=c.service").unwrap().lines(), ["Replaces=c.service"]);
+        assert_eq!(options(told).unwrap().to_unit_file_lines().join("\n"), told);
+        assert_eq!(options("Replaces=c.service").unwrap().to_unit_file_lines(), ["Replaces=c.service"]);
         for own in ["OnFailure=move\nFailureLimit=infinity", "OnFailure=restart\nFailureLimit=3"] {
             let text = format!("[Service]\nExecStart=/x\n[X-Muster]\n{own}");
-            assert_eq!(UnitOptions::parse(&unit("a.service"), &text).unwrap().lines().join("\n"), own);
+            assert_eq!(
+                UnitOptions::parse(&unit("a.service"), &text).unwrap().to_unit_file_lines().join("\n"),
+                own
+            );
         }
-        assert_eq!(options("MachineID=m1").unwrap().lines(), ["MachineID=m1"]);
-        assert_eq!(options("Global=yes").unwrap().lines(), ["Global=true"]);
+        assert_eq!(options("MachineID=m1").unwrap().to_unit_file_lines(), ["MachineID=m1"]);
+        assert_eq!(options("Global=yes").unwrap().to_unit_file_lines(), ["Global=true"]);
     }
 
     #[test]

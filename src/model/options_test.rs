@@ -76,7 +76,7 @@ proptest! {
     #[test]
     fn no_text_at_all_makes_a_matcher_panic(pattern in any::<String>(), name in "[a-z@]{1,8}") {
         if let Ok(name) = format!("{name}.service").parse() {
-            let read = patterns(&pattern);
+            let read = parse_patterns(&pattern);
             if read.is_err() {
                 prop_assert!(!matches(&pattern, &name) || pattern.contains(char::is_whitespace));
             }

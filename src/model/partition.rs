@@ -20,8 +20,9 @@ pub const LEASE_GUARD_SERVICE: &str = "muster-guard.service";
 
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum age of the last confirmed refresh, and the guard's `WatchdogSec=`. A store outage shorter than this minus
-/// [`REFRESH_INTERVAL`] stops no unit.
+/// Time for which the lease guard keeps feeding systemd's watchdog after its last confirmed lease refresh. It is also
+/// the guard's `WatchdogSec=`. Units survive a store outage that is shorter than this timeout minus
+/// [`REFRESH_INTERVAL`].
 pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub const LEASE_TTL: Duration = Duration::from_secs(20);
@@ -39,21 +40,21 @@ const MAX_STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The file is invalid, or the unit cannot be guaranteed to stop in bounded time.
 pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Option<u64>), UnitFileError> {
     let entries = unitfile::parse(text)?;
-    let asked = entries
+    let policy_entry = entries
         .iter()
         .rfind(|entry| &*entry.section == options::MUSTER_SECTION && entry.key == "OnPartition");
-    let Some(asked) = asked else { return Ok((PartitionPolicy::Keep, None)) };
-    let refuse = UnitFileEntry::error;
-    match asked.value.as_str() {
+    let Some(policy_entry) = policy_entry else { return Ok((PartitionPolicy::Keep, None)) };
+    let value_error = UnitFileEntry::error;
+    match policy_entry.value.as_str() {
         "keep" => return Ok((PartitionPolicy::Keep, None)),
         "stop" => {}
-        _ => return Err(refuse(asked, "expected keep or stop".into())),
+        _ => return Err(value_error(policy_entry, "expected keep or stop".into())),
     }
     if unit.suffix() != "service" {
-        return Err(refuse(asked, "only services can be stopped for certain".into()));
+        return Err(value_error(policy_entry, "only services can be stopped for certain".into()));
     }
     if UnitOptions::parse(unit, text)?.global {
-        return Err(refuse(asked, "a unit with Global=true runs on every machine".into()));
+        return Err(value_error(policy_entry, "a unit with Global=true runs on every machine".into()));
     }
     let service = |key: &'static str| {
         entries.iter().filter(move |entry| &*entry.section == "Service" && entry.key == key)
@@ -64,14 +65,14 @@ pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Opt
         "SendSIGKILL" => unitfile::parse_bool(&entry.value).is_some(),
         _ => !entry.value.is_empty(),
     };
-    let is_endless = |entry: &&UnitFileEntry| match (entry.key.as_str(), entry.value.as_str()) {
+    let may_leave_processes = |entry: &&UnitFileEntry| match (entry.key.as_str(), entry.value.as_str()) {
         ("KillMode", mode) => matches!(mode, "none" | "process"),
         ("SendSIGKILL", sends) => unitfile::parse_bool(sends) == Some(false),
         (_, signal) => !matches!(signal, "KILL" | "SIGKILL" | "9"),
     };
     for key in ["KillMode", "SendSIGKILL", "FinalKillSignal"] {
-        if let Some(entry) = service(key).rfind(is_valid).filter(is_endless) {
-            return Err(refuse(
+        if let Some(entry) = service(key).rfind(is_valid).filter(may_leave_processes) {
+            return Err(value_error(
                 entry,
                 "with OnPartition=stop, something of the unit could go on for ever".into(),
             ));
@@ -83,16 +84,16 @@ pub fn parse_policy(unit: &UnitName, text: &str) -> Result<(PartitionPolicy, Opt
     let Some(limit) = limits.next_back() else {
         let problem =
             "needs a TimeoutStopSec= in [Service]: other machines wait as long as the unit may take to stop";
-        return Err(refuse(asked, problem.into()));
+        return Err(value_error(policy_entry, problem.into()));
     };
     let span = parse_time_span(&limit.value).filter(|span| !span.is_zero() && *span <= MAX_STOP_TIMEOUT);
     let Some(span) = span else {
         let problem =
             format!("with OnPartition=stop, expected a time of at most {} s", MAX_STOP_TIMEOUT.as_secs());
-        return Err(refuse(limit, problem));
+        return Err(value_error(limit, problem));
     };
-    let whole = span.checked_mul(stop_phase_count(&entries)).unwrap_or(Duration::MAX);
-    Ok((PartitionPolicy::Stop, Some(whole.as_secs() + u64::from(whole.subsec_nanos() > 0))))
+    let total = span.checked_mul(stop_phase_count(&entries)).unwrap_or(Duration::MAX);
+    Ok((PartitionPolicy::Stop, Some(total.as_secs() + u64::from(total.subsec_nanos() > 0))))
 }
 
 /// Returns how many times the stop timeout can elapse (systemd.service(5)): once per `ExecStop=` and `ExecStopPost=`

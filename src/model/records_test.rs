@@ -16,26 +16,30 @@ use super::reboot::{RebootGroup, RebootPhase, RebootRecord, RebootRequest};
 use super::unit::{DesiredUnitState, PartitionPolicy, ScheduleRecord, UnitRecord, UnitState};
 use super::*;
 
-/// Asserts that the minimal record `least` parses, serializes as `shown` and round-trips. Unknown fields must be
-/// ignored, and each field in `needed` must be required.
-fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(least: Value, shown: &Value, needed: &[&str]) {
-    let record: T = serde_json::from_value(least.clone()).expect("the least that a record has");
-    assert_eq!(&serde_json::to_value(&record).unwrap(), shown);
-    assert_eq!(serde_json::from_value::<T>(shown.clone()).unwrap(), record);
-    let mut later = shown.clone();
+/// Asserts that the minimal record `minimal` parses, serializes as `serialized` and round-trips. Unknown fields must be
+/// ignored, and each field in `required` must be required.
+fn assert_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(
+    minimal: Value,
+    serialized: &Value,
+    required: &[&str],
+) {
+    let record: T = serde_json::from_value(minimal.clone()).expect("the least that a record has");
+    assert_eq!(&serde_json::to_value(&record).unwrap(), serialized);
+    assert_eq!(serde_json::from_value::<T>(serialized.clone()).unwrap(), record);
+    let mut later = serialized.clone();
     later["added_by_a_later_version"] = json!({"a": [1, 2]});
     assert_eq!(
         serde_json::from_value::<T>(later).unwrap(),
         record,
         "a later version's member was not passed over"
     );
-    let members: Vec<&String> = least.as_object().expect("an object").keys().collect();
-    assert_eq!(members.len(), needed.len(), "the least record has members that nobody needs");
-    for member in needed {
-        let mut without = least.clone();
+    let members: Vec<&String> = minimal.as_object().expect("an object").keys().collect();
+    assert_eq!(members.len(), required.len(), "the least record has members that nobody needs");
+    for member in required {
+        let mut without = minimal.clone();
         without.as_object_mut().expect("an object").remove(*member).expect("it was there");
         assert!(serde_json::from_value::<T>(without).is_err(), "{member} is not missed");
-        let mut wrong = least.clone();
+        let mut wrong = minimal.clone();
         wrong[*member] = json!([[]]);
         assert!(serde_json::from_value::<T>(wrong).is_err(), "{member} is taken whatever it is");
     }
@@ -43,7 +47,7 @@ fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(least: Value, show
 
 #[test]
 fn a_machines_record() {
-    check::<MachineInfo>(
+    assert_round_trip::<MachineInfo>(
         json!({"id": "m1", "hostname": "h", "boot_id": "b"}),
         &json!({
             "id": "m1", "hostname": "h", "addresses": [], "metadata": {}, "resources": {"cpus": 0, "memory_bytes": 0},
@@ -51,24 +55,24 @@ fn a_machines_record() {
         }),
         &["id", "hostname", "boot_id"],
     );
-    check::<MachineSettings>(json!({}), &json!({}), &[]);
+    assert_round_trip::<MachineSettings>(json!({}), &json!({}), &[]);
     let cordoned: MachineSettings = serde_json::from_value(json!({"cordon": true})).unwrap();
     assert!(cordoned.cordon && cordoned.metadata.is_empty());
 }
 
 #[test]
 fn a_units_records() {
-    check::<UnitRecord>(
+    assert_round_trip::<UnitRecord>(
         json!({"hash": "ab", "options": {}, "desired": "loaded", "generation": 3}),
         &json!({"hash": "ab", "options": {}, "desired": "loaded", "generation": 3, "partition": "keep"}),
         &["hash", "options", "desired", "generation"],
     );
-    check::<ScheduleRecord>(
+    assert_round_trip::<ScheduleRecord>(
         json!({"generation": 7, "reason": "r", "since": "s"}),
         &json!({"machine": null, "generation": 7, "reason": "r", "since": "s", "request": 0}),
         &["generation", "reason", "since"],
     );
-    check::<UnitState>(
+    assert_round_trip::<UnitState>(
         json!({"load": "loaded", "active": "active", "sub": "running", "generation": 7}),
         &json!({
             "load": "loaded", "active": "active", "sub": "running", "result": "", "hash": "", "generation": 7,
@@ -76,7 +80,7 @@ fn a_units_records() {
         }),
         &["load", "active", "sub", "generation"],
     );
-    check::<EngineLease>(
+    assert_round_trip::<EngineLease>(
         json!({"holder": "m1", "since": "s"}),
         &json!({"holder": "m1", "since": "s"}),
         &["holder", "since"],
@@ -86,13 +90,13 @@ fn a_units_records() {
 #[test]
 fn records_of_reboots_and_beats() {
     let since = "2026-01-31T12:00:00Z";
-    check::<RebootRecord>(
+    assert_round_trip::<RebootRecord>(
         json!({"since": since, "boot_id": "b", "reason": "r", "phase": "back"}),
         &json!({"since": since, "boot_id": "b", "reason": "r", "phase": "back"}),
         &["since", "boot_id", "reason", "phase"],
     );
-    check::<RebootRequest>(json!({"reason": "r"}), &json!({"reason": "r"}), &["reason"]);
-    check::<HeartbeatRecord>(
+    assert_round_trip::<RebootRequest>(json!({"reason": "r"}), &json!({"reason": "r"}), &["reason"]);
+    assert_round_trip::<HeartbeatRecord>(
         json!({"since": since, "ttl": 5, "source": "unit"}),
         &json!({"since": since, "ttl": 5, "source": "unit"}),
         &["since", "ttl", "source"],

@@ -14,7 +14,7 @@ pub fn count(unit: &UnitName, record: &UnitRecord) -> Option<u32> {
 }
 
 /// Returns the names of instances 1 to `count`.
-pub fn names(template: &UnitName, count: u32) -> impl Iterator<Item = UnitName> {
+pub fn instance_names(template: &UnitName, count: u32) -> impl Iterator<Item = UnitName> {
     let (prefix, suffix) = (template.prefix().to_string(), template.suffix().to_string());
     // Names that exceed the length limit are skipped.
     (1..=count.min(MAX_REPLICAS)).filter_map(move |number| format!("{prefix}@{number}.{suffix}").parse().ok())
@@ -26,7 +26,7 @@ pub fn expand_templates(units: &mut BTreeMap<UnitName, UnitRecord>) {
         |(unit, record): (&UnitName, &UnitRecord)| Some((unit.clone(), record.clone(), count(unit, record)?));
     let templates: Vec<(UnitName, UnitRecord, u32)> = units.iter().filter_map(counted).collect();
     for (template, record, count) in templates {
-        for name in names(&template, count) {
+        for name in instance_names(&template, count) {
             units.entry(name).or_insert_with(|| record.clone());
         }
     }

@@ -131,24 +131,26 @@ const TARGETS: [&str; 80] = [
 /// Returns why a unit name is reserved, or `None` if it is not.
 pub fn reserved_reason(unit: &UnitName) -> Option<String> {
     let (name, stem, kind) = (unit.as_str(), unit.stem(), unit.suffix());
-    let begins = |beginnings: &[&str], text: &str| beginnings.iter().any(|begin| text.starts_with(begin));
+    let has_prefix = |prefixes: &[&str], text: &str| prefixes.iter().any(|prefix| text.starts_with(prefix));
     if SYSTEMD_CREATED_TYPES.contains(&kind) {
         return Some(format!("systemd makes every .{kind} unit itself"));
     }
     if name.starts_with("muster-") {
         return Some("it is Muster's own".into());
     }
-    let needed = match kind {
+    let is_essential = match kind {
         "target" => TARGETS.contains(&stem),
-        "slice" => SLICES.contains(&name) || begins(&RESERVED_SLICE_PREFIXES, name),
+        "slice" => SLICES.contains(&name) || has_prefix(&RESERVED_SLICE_PREFIXES, name),
         "mount" | "automount" => {
             let tree = stem.split('-').next().unwrap_or(stem);
             MOUNTS.contains(&stem) || MOUNT_TREES.contains(&tree)
         }
-        "service" | "socket" => REMOTE_ACCESS_UNITS.contains(&stem) || begins(&REMOTE_ACCESS_PREFIXES, name),
+        "service" | "socket" => {
+            REMOTE_ACCESS_UNITS.contains(&stem) || has_prefix(&REMOTE_ACCESS_PREFIXES, name)
+        }
         _ => false,
     };
-    (needed || begins(&RESERVED_PREFIXES, name)).then(|| "every machine needs its own".into())
+    (is_essential || has_prefix(&RESERVED_PREFIXES, name)).then(|| "every machine needs its own".into())
 }
 
 #[cfg(test)]

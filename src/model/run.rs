@@ -19,7 +19,8 @@ pub const RUNS: &str = "/muster/runs";
 
 pub const RUN_TTL_SECONDS: u64 = 7 * 24 * 60 * 60;
 
-/// Prefix of a run's assignment keys and budget name. The keys cannot collide with unit names, which have a suffix.
+/// Prefix of a run's assignment keys and of its budget's name. The keys cannot collide with unit assignments, because
+/// unit names end in a type such as `.service`.
 const RUN_KEY_PREFIX: &str = "run-";
 
 /// Length of a run id.
@@ -43,10 +44,12 @@ pub struct RunRecord {
     /// The requesting user, for display.
     #[serde(default)]
     pub by: String,
-    /// A machine counts as unavailable while it runs the command, so budgets and the store's quorum limit concurrency.
+    /// Whether a machine counts as unavailable while it runs the command. If so, disruption budgets and the store's
+    /// quorum limit how many machines run it at once.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub careful: bool,
-    /// The run's own limit on unavailable machines, which the engine turns into a budget.
+    /// Maximum number of the run's machines that may be unavailable at once (`--max-away`). The scheduler enforces it
+    /// through a dedicated budget.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_away: Option<MaxUnavailable>,
     /// No further machine starts after a failure.
@@ -72,7 +75,7 @@ pub struct ExecutionRecord {
     pub agent: String,
     /// Start time.
     pub since: RecordTime,
-    /// `None` while the command is running.
+    /// Result of the command; `None` while it is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<ExecutionOutcome>,
     /// Duration in milliseconds.
@@ -121,11 +124,11 @@ impl RunId {
     }
 
     /// Returns the name of the service that executes the command on each machine.
-    pub fn unit(&self) -> UnitName {
+    pub fn unit_name(&self) -> UnitName {
         format!("muster-run-{self}.service").parse().expect("the name of a unit")
     }
 
-    /// Returns the name of the budget for a run that has its own limit.
+    /// Returns the name of the budget that enforces this run's `--max-away` limit.
     pub fn budget_name(&self) -> String {
         format!("{RUN_KEY_PREFIX}{self}")
     }
@@ -193,7 +196,8 @@ impl From<RunId> for String {
 }
 
 impl RunRecord {
-    /// Returns the budget that enforces the run's own limit. It also applies to other disruptions of these machines.
+    /// Returns the budget that enforces the run's `--max-away` limit, if it has one. The budget also limits other
+    /// disruptions of the run's machines.
     pub fn dedicated_budget(&self) -> Option<Budget> {
         let max_unavailable = self.max_away?;
         let (units, machines, holders) = Default::default();
@@ -216,7 +220,7 @@ impl ExecutionOutcome {
     }
 
     /// Returns the exit status for this outcome, following shells, timeout(1) and container engines.
-    pub fn code(&self) -> u8 {
+    pub fn exit_code(&self) -> u8 {
         match self {
             Self::Exited(status) => u8::try_from(*status).unwrap_or(u8::MAX),
             Self::Killed(signal) => u8::try_from(128 + signal).unwrap_or(u8::MAX),
@@ -235,8 +239,8 @@ impl fmt::Display for ExecutionOutcome {
             Self::Killed(signal) => write!(f, "was ended by signal {signal}"),
             Self::TimedOut => f.write_str("took too long"),
             Self::Stopped => f.write_str("was stopped"),
-            Self::Refused(why) => write!(f, "not started: {why}"),
-            Self::Unknown(why) => write!(f, "nobody knows: {why}"),
+            Self::Refused(reason) => write!(f, "not started: {reason}"),
+            Self::Unknown(reason) => write!(f, "nobody knows: {reason}"),
         }
     }
 }
@@ -253,14 +257,14 @@ pub enum RunKey {
 
 pub fn parse_run_key(key: &str) -> Option<(RunId, RunKey)> {
     let (id, rest) = key.strip_prefix(RUNS)?.strip_prefix('/')?.split_once('/')?;
-    let what = match rest.split_once('/') {
+    let kind = match rest.split_once('/') {
         None if rest == "run" => RunKey::Run,
         None if rest == "obstacle" => RunKey::BlockedReason,
         Some(("machines", machine)) => RunKey::Execution(machine.parse().ok()?),
         Some(("given-up", machine)) => RunKey::AbandonedExecution(machine.parse().ok()?),
         _ => return None,
     };
-    Some((id.parse().ok()?, what))
+    Some((id.parse().ok()?, kind))
 }
 
 pub fn parse_run_assignment_key(key: &str) -> Option<(MachineId, RunId)> {
@@ -275,24 +279,25 @@ pub struct RunProgress {
     pub executions: BTreeMap<MachineId, ExecutionRecord>,
     /// Human-readable reason why the next machine cannot start.
     pub blocked_reason: Option<String>,
-    /// Machines whose execution was abandoned but whose own record says that it is still running.
+    /// Machines that the scheduler has given up on, although their own record shows the command as still running.
     pub abandoned_but_running: BTreeSet<MachineId>,
 }
 
 impl RunProgress {
     /// Parses all runs from key-value pairs, which must be sorted by key. Skips invalid records.
-    pub fn read<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> BTreeMap<RunId, Self> {
-        let (mut runs, mut obstacles) = (BTreeMap::new(), BTreeMap::new());
-        let mut turns: BTreeMap<RunId, BTreeMap<MachineId, ExecutionRecord>> = BTreeMap::new();
-        let mut doubts: BTreeMap<RunId, BTreeSet<MachineId>> = BTreeMap::new();
-        let mut note = |id: RunId, machine: MachineId, value: &str| {
-            let Ok(turn) = serde_json::from_str::<ExecutionRecord>(value) else { return };
-            let known = turns.entry(id.clone()).or_default();
-            // A machine's own record overrides an abandonment only once it has an outcome.
-            if turn.is_finished() || !known.get(&machine).is_some_and(ExecutionRecord::is_finished) {
-                known.insert(machine, turn);
+    pub fn parse_all<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> BTreeMap<RunId, Self> {
+        let (mut runs, mut blocked_reasons) = (BTreeMap::new(), BTreeMap::new());
+        let mut executions: BTreeMap<RunId, BTreeMap<MachineId, ExecutionRecord>> = BTreeMap::new();
+        let mut abandoned: BTreeMap<RunId, BTreeSet<MachineId>> = BTreeMap::new();
+        let mut add_execution = |id: RunId, machine: MachineId, value: &str| {
+            let Ok(execution) = serde_json::from_str::<ExecutionRecord>(value) else { return };
+            let known = executions.entry(id.clone()).or_default();
+            // If the scheduler has given up on a machine, the machine's own record takes precedence only once it has an
+            // outcome.
+            if execution.is_finished() || !known.get(&machine).is_some_and(ExecutionRecord::is_finished) {
+                known.insert(machine, execution);
             } else {
-                doubts.entry(id).or_default().insert(machine);
+                abandoned.entry(id).or_default().insert(machine);
             }
         };
         for (key, value) in files {
@@ -304,57 +309,63 @@ impl RunProgress {
                 }
                 // "given-up" comes before "machines" in the order of keys.
                 Some((id, RunKey::AbandonedExecution(machine) | RunKey::Execution(machine))) => {
-                    note(id, machine, value)
+                    add_execution(id, machine, value)
                 }
-                Some((id, RunKey::BlockedReason)) => drop(obstacles.insert(id, value.to_string())),
+                Some((id, RunKey::BlockedReason)) => drop(blocked_reasons.insert(id, value.to_string())),
                 None => {}
             }
         }
-        let whole = |(id, run): (RunId, RunRecord)| {
-            let (turns, obstacle) = (turns.remove(&id).unwrap_or_default(), obstacles.remove(&id));
-            let obstacle = obstacle.filter(|text| !text.is_empty());
-            let doubtful = doubts.remove(&id).unwrap_or_default();
-            (id, Self { run, executions: turns, blocked_reason: obstacle, abandoned_but_running: doubtful })
+        let assemble = |(id, run): (RunId, RunRecord)| {
+            let (executions, blocked_reason) =
+                (executions.remove(&id).unwrap_or_default(), blocked_reasons.remove(&id));
+            let blocked_reason = blocked_reason.filter(|text| !text.is_empty());
+            let abandoned_but_running = abandoned.remove(&id).unwrap_or_default();
+            (id, Self { run, executions, blocked_reason, abandoned_but_running })
         };
-        runs.into_iter().map(whole).collect()
+        runs.into_iter().map(assemble).collect()
     }
 
     /// Returns the machines that are running the command.
-    pub fn running(&self) -> impl Iterator<Item = &MachineId> {
-        self.executions.iter().filter(|(_, turn)| !turn.is_finished()).map(|(machine, _)| machine)
+    pub fn running_machines(&self) -> impl Iterator<Item = &MachineId> {
+        self.executions.iter().filter(|(_, execution)| !execution.is_finished()).map(|(machine, _)| machine)
     }
 
     /// Returns the machines that have not started.
-    pub fn pending(&self) -> impl Iterator<Item = &MachineId> {
+    pub fn pending_machines(&self) -> impl Iterator<Item = &MachineId> {
         self.run.machines.iter().filter(|machine| !self.executions.contains_key(*machine))
     }
 
-    /// Returns whether `machine` should act on an assignment for this run. Even with an assignment, it must not start a
-    /// closed run or an execution that was reported as not started.
+    /// Returns whether `machine` should act on its assignment for this run. It should if its execution is still running,
+    /// or if it has no execution record yet and the run still allows machines to start.
     pub fn has_work_for(&self, machine: &MachineId) -> bool {
         let has_begun = self.abandoned_but_running.contains(machine);
         let may_begin = match self.executions.get(machine) {
-            Some(turn) => !turn.is_finished(),
+            Some(execution) => !execution.is_finished(),
             None => !self.is_closed(),
         };
         self.run.machines.contains(machine) && (has_begun || may_begin)
     }
 
-    /// Whether `machine`, which has just written its claim, may start the command: the run is open and the scheduler has not given it up.
+    /// Returns whether `machine` may start the command after writing its execution record. The run must still allow
+    /// machines to start, and the scheduler must not have given up on the machine.
     pub fn may_start(&self, machine: &MachineId) -> bool {
-        !self.is_closed() && self.running().any(|running| running == machine)
+        !self.is_closed() && self.running_machines().any(|running| running == machine)
     }
 
     /// Returns whether no further machine may start: the run was stopped, or has failed with `fail_fast`.
     pub fn is_closed(&self) -> bool {
-        let has_failed =
-            || self.executions.values().any(|turn| turn.outcome.as_ref().is_some_and(|it| !it.is_success()));
+        let has_failed = || {
+            self.executions
+                .values()
+                .any(|execution| execution.outcome.as_ref().is_some_and(|it| !it.is_success()))
+        };
         self.run.stopped || self.run.fail_fast && has_failed()
     }
 
     /// Returns whether no execution is running and none will start.
     pub fn is_finished(&self) -> bool {
-        self.running().next().is_none() && (self.is_closed() || self.pending().next().is_none())
+        self.running_machines().next().is_none()
+            && (self.is_closed() || self.pending_machines().next().is_none())
     }
 }
 
@@ -402,7 +413,7 @@ mod tests {
         }
     }
 
-    fn progress(fail_fast: bool, turns: &[(&str, Option<ExecutionOutcome>)]) -> RunProgress {
+    fn progress(fail_fast: bool, executions: &[(&str, Option<ExecutionOutcome>)]) -> RunProgress {
         let since = RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap());
         let run = RunRecord {
             command: vec!["true".into()],
@@ -417,7 +428,7 @@ mod tests {
             user: None,
             stopped: false,
         };
-        let turn = |outcome: &Option<ExecutionOutcome>| ExecutionRecord {
+        let execution = |outcome: &Option<ExecutionOutcome>| ExecutionRecord {
             boot_id: "b".into(),
             agent: "a".into(),
             since,
@@ -425,8 +436,9 @@ mod tests {
             took: None,
             last_words: Vec::new(),
         };
-        let turns = turns.iter().map(|(name, outcome)| (machine(name), turn(outcome))).collect();
-        RunProgress { run, executions: turns, blocked_reason: None, abandoned_but_running: BTreeSet::new() }
+        let executions =
+            executions.iter().map(|(name, outcome)| (machine(name), execution(outcome))).collect();
+        RunProgress { run, executions, blocked_reason: None, abandoned_but_running: BTreeSet::new() }
     }
 
     #[test]
@@ -467,23 +479,23 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_again() {
-        let RunProgress { run, executions: turns, .. } =
+        let RunProgress { run, executions, .. } =
             progress(true, &[("m2", Some(ExecutionOutcome::Refused("no".into())))]);
         let id = id(7);
         let files = [
             (id.key(), serde_json::to_string(&run).unwrap()),
-            (id.execution_key(&machine("m2")), serde_json::to_string(&turns[&machine("m2")]).unwrap()),
+            (id.execution_key(&machine("m2")), serde_json::to_string(&executions[&machine("m2")]).unwrap()),
             (id.blocked_reason_key(), "wait".into()),
             ("/muster/runs/00000008/run".into(), "nonsense".into()),
         ];
-        let read = RunProgress::read(files.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+        let read = RunProgress::parse_all(files.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         assert_eq!(
             read,
             [(
                 id,
                 RunProgress {
                     run,
-                    executions: turns,
+                    executions,
                     blocked_reason: Some("wait".into()),
                     abandoned_but_running: BTreeSet::new()
                 }
@@ -497,8 +509,8 @@ mod tests {
         let id = id(7);
         let outcome = |own: Option<ExecutionOutcome>| {
             let text = |outcome: Option<ExecutionOutcome>| {
-                let turns = progress(false, &[("m1", outcome)]).executions;
-                serde_json::to_string(&turns[&machine("m1")]).unwrap()
+                let executions = progress(false, &[("m1", outcome)]).executions;
+                serde_json::to_string(&executions[&machine("m1")]).unwrap()
             };
             let files = [
                 (
@@ -508,7 +520,7 @@ mod tests {
                 (id.execution_key(&machine("m1")), text(own)),
                 (id.key(), serde_json::to_string(&progress(false, &[]).run).unwrap()),
             ];
-            let all = RunProgress::read(files.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+            let all = RunProgress::parse_all(files.iter().map(|(key, value)| (key.as_str(), value.as_str())));
             all[&id].executions[&machine("m1")].outcome.clone()
         };
         assert_eq!(outcome(Some(ExecutionOutcome::Exited(0))), Some(ExecutionOutcome::Exited(0)));
@@ -523,6 +535,6 @@ mod tests {
             ExecutionOutcome::TimedOut,
             ExecutionOutcome::Unknown(String::new()),
         ];
-        assert_eq!(all.map(|outcome| outcome.code()), [3, 137, 124, 125]);
+        assert_eq!(all.map(|outcome| outcome.exit_code()), [3, 137, 124, 125]);
     }
 }

@@ -30,7 +30,7 @@ const ROOT_OPTIONS: [&str; 2] = ["RootDirectory", "RootImage"];
 const BIND_OPTIONS: [&str; 2] = ["BindPaths", "BindReadOnlyPaths"];
 const MOUNT_OPTIONS: [&str; 2] = ["TemporaryFileSystem", "MountImages"];
 
-/// Commands that `RootDirectoryStartOnly=yes` moves out of the root directory.
+/// Command options that run outside the service's root directory if `RootDirectoryStartOnly=yes` is set.
 const CONTROL_COMMANDS: [&str; 7] = [
     "ExecCondition",
     "ExecStartPre",
@@ -42,14 +42,14 @@ const CONTROL_COMMANDS: [&str; 7] = [
 ];
 
 /// Returns the `[Service]` lines of the drop-in that adds the check to a service.
-pub fn directives(entries: &[UnitFileEntry]) -> String {
+pub fn drop_in_directives(entries: &[UnitFileEntry]) -> String {
     let sandbox = Sandbox(entries);
-    let leaves_root = sandbox.root().is_some() && sandbox.needs_root().is_none();
+    let leaves_root = sandbox.root_option().is_some() && sandbox.option_needing_root().is_none();
     let can_reach_systemd =
-        (leaves_root || sandbox.root().is_none()) && sandbox.hides("/run/systemd").is_none();
+        (leaves_root || sandbox.root_option().is_none()) && sandbox.option_hiding("/run/systemd").is_none();
     let is_isolated = sandbox.restricts_network()
         || sandbox.relocating_bind().is_some()
-        || sandbox.first(&MOUNT_OPTIONS).is_some();
+        || sandbox.first_effective_entry(&MOUNT_OPTIONS).is_some();
     let root = if leaves_root { "RootDirectoryStartOnly=yes\n" } else { "" };
     let wrapper = if is_isolated && can_reach_systemd { SYSTEMD_RUN } else { "" };
     format!("{root}ExecCondition=+{wrapper}{PROGRAM} guard --check %n\n")
@@ -58,16 +58,16 @@ pub fn directives(entries: &[UnitFileEntry]) -> String {
 /// Rejects a sandbox in which the check cannot run.
 pub(super) fn validate(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
     let sandbox = Sandbox(entries);
-    if let (Some(root), Some(other)) = (sandbox.root(), sandbox.needs_root()) {
+    if let (Some(root), Some(other)) = (sandbox.root_option(), sandbox.option_needing_root()) {
         return Err(root.error(format!(
             "the start check of OnPartition=stop cannot run in this root directory; \
              add RootDirectoryStartOnly=yes, with which {}= applies to the host's root",
             other.key
         )));
     }
-    let needs_systemd = sandbox.restricts_network() || sandbox.hides("/etc/muster").is_some();
+    let needs_systemd = sandbox.restricts_network() || sandbox.option_hiding("/etc/muster").is_some();
     for path in ["/usr/bin"].into_iter().chain(needs_systemd.then_some("/run/systemd")) {
-        if let Some(entry) = sandbox.hides(path) {
+        if let Some(entry) = sandbox.option_hiding(path) {
             return Err(entry.error(format!(
                 "hides {path}, which the start check of OnPartition=stop needs; add BindReadOnlyPaths={path}"
             )));
@@ -79,8 +79,9 @@ pub(super) fn validate(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
 struct Sandbox<'a>(&'a [UnitFileEntry]);
 
 impl Sandbox<'_> {
-    /// Returns the assignments to `keys` that no later empty assignment resets.
-    fn effective(&self, keys: &[&str]) -> Vec<&UnitFileEntry> {
+    /// Returns the `[Service]` assignments to `keys` that are in effect. An empty assignment cancels all earlier ones
+    /// for the same key.
+    fn effective_entries(&self, keys: &[&str]) -> Vec<&UnitFileEntry> {
         let assignments = |key: &str| {
             let all = self.0.iter().rev().filter(|entry| &*entry.section == "Service" && entry.key == key);
             all.take_while(|entry| !entry.value.is_empty()).collect::<Vec<_>>()
@@ -88,38 +89,42 @@ impl Sandbox<'_> {
         keys.iter().copied().flat_map(assignments).collect()
     }
 
-    fn first(&self, keys: &[&str]) -> Option<&UnitFileEntry> {
-        self.effective(keys).first().copied()
+    fn first_effective_entry(&self, keys: &[&str]) -> Option<&UnitFileEntry> {
+        self.effective_entries(keys).first().copied()
     }
 
     fn restricts_network(&self) -> bool {
-        unitfile::is_enabled(self.0, "Service", "PrivateNetwork") || self.first(&NETWORK_OPTIONS).is_some()
+        unitfile::is_enabled(self.0, "Service", "PrivateNetwork")
+            || self.first_effective_entry(&NETWORK_OPTIONS).is_some()
     }
 
     /// Returns the option that changes the root directory of all commands.
-    fn root(&self) -> Option<&UnitFileEntry> {
+    fn root_option(&self) -> Option<&UnitFileEntry> {
         let is_start_only = unitfile::is_enabled(self.0, "Service", "RootDirectoryStartOnly");
-        self.first(&ROOT_OPTIONS).filter(|entry| !is_start_only && entry.value != "/")
+        self.first_effective_entry(&ROOT_OPTIONS).filter(|entry| !is_start_only && entry.value != "/")
     }
 
-    /// Returns an option that `RootDirectoryStartOnly=yes` would make run a command or create a mount point on the host.
-    fn needs_root(&self) -> Option<&UnitFileEntry> {
-        self.first(&CONTROL_COMMANDS).or(self.first(&MOUNT_OPTIONS)).or(self.relocating_bind())
+    /// Returns an option that depends on the service's root directory, if there is one. With
+    /// `RootDirectoryStartOnly=yes`, such an option would run a command or create a mount point on the host instead.
+    fn option_needing_root(&self) -> Option<&UnitFileEntry> {
+        self.first_effective_entry(&CONTROL_COMMANDS)
+            .or(self.first_effective_entry(&MOUNT_OPTIONS))
+            .or(self.relocating_bind())
     }
 
     /// Returns a bind mount that names a destination path.
     fn relocating_bind(&self) -> Option<&UnitFileEntry> {
-        self.effective(&BIND_OPTIONS).into_iter().find(|entry| entry.value.contains(':'))
+        self.effective_entries(&BIND_OPTIONS).into_iter().find(|entry| entry.value.contains(':'))
     }
 
     /// Returns the `TemporaryFileSystem=` that covers `path`, unless a bind mount restores the path.
-    fn hides(&self, path: &str) -> Option<&UnitFileEntry> {
+    fn option_hiding(&self, path: &str) -> Option<&UnitFileEntry> {
         let covers = |entry: &&UnitFileEntry| {
             let mut mounts = entry.value.split_whitespace().filter_map(|word| word.split(':').next());
             mounts.any(|mount| Path::new(path).starts_with(mount.trim_matches(['"', '\'', '-'])))
         };
-        let is_restored = self.effective(&BIND_OPTIONS).iter().any(covers);
-        self.effective(&["TemporaryFileSystem"]).into_iter().find(covers).filter(|_| !is_restored)
+        let is_restored = self.effective_entries(&BIND_OPTIONS).iter().any(covers);
+        self.effective_entries(&["TemporaryFileSystem"]).into_iter().find(covers).filter(|_| !is_restored)
     }
 }
 
@@ -146,7 +151,7 @@ mod tests {
             ("RootDirectory=/srv\nExecStop=/a\nRootDirectoryStartOnly=y", false, false),
         ] {
             assert_eq!(validate(&service(lines)), Ok(()), "{lines}");
-            let text = directives(&service(lines));
+            let text = drop_in_directives(&service(lines));
             assert_eq!(
                 (text.contains("systemd-run"), text.contains("StartOnly")),
                 (is_transient, leaves_root),
@@ -165,7 +170,10 @@ mod tests {
         ] {
             let error = validate(&service(lines)).unwrap_err().to_string();
             assert!(error.starts_with("line 2") && error.contains(advice), "{error}");
-            assert_eq!(directives(&service(lines)), "ExecCondition=+/usr/bin/muster guard --check %n\n");
+            assert_eq!(
+                drop_in_directives(&service(lines)),
+                "ExecCondition=+/usr/bin/muster guard --check %n\n"
+            );
         }
     }
 }

@@ -19,42 +19,42 @@ pub struct StoreNodes(pub BTreeMap<MachineId, StoreNodeEntry>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreNodeEntry {
     pub admission: AdmissionId,
-    /// Identifies the node in the member list, where names need not be unique.
+    /// Peer URL of the node. It identifies the node in the member list, where names need not be unique.
     pub peer_url: String,
 }
 
-/// The machine already has a store node under another admission. This is an error because a token holder can claim any
-/// machine id, and a node has root access.
+/// Error for a machine id that already has a store node from an earlier join. The join is rejected because a token
+/// holder can claim any machine id, and a store node has root access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreNodeExists;
 
 impl StoreNodes {
     /// Assigns a store node to `machine` if its join role calls for one. Returns the number of other nodes, or `None` if
-    /// the machine gets no node. Entries with a revoked (`barred`) admission are dropped first.
+    /// the machine gets no node. Nodes whose certificates are in `revoked` are removed first.
     ///
     /// # Errors
     /// See [`StoreNodeExists`]. A token with the role `store` may replace the existing node.
     pub fn assign_node(
         &mut self,
-        part: JoinRole,
+        role: JoinRole,
         machine: &MachineId,
-        seat: StoreNodeEntry,
-        barred: &BTreeSet<AdmissionId>,
+        entry: StoreNodeEntry,
+        revoked: &BTreeSet<AdmissionId>,
     ) -> Result<Option<usize>, StoreNodeExists> {
-        self.0.retain(|_, seat| !barred.contains(&seat.admission));
-        let known = self.0.get(machine);
-        let others = self.0.len() - usize::from(known.is_some());
-        // The same admission means a retry after a lost response.
-        let has_one = known.is_some_and(|known| known.admission == seat.admission);
-        if !has_one {
-            if !part.becomes_store_member(others) {
+        self.0.retain(|_, entry| !revoked.contains(&entry.admission));
+        let existing = self.0.get(machine);
+        let others = self.0.len() - usize::from(existing.is_some());
+        // An entry with the same admission id means that the machine is retrying after a lost response.
+        let is_retry = existing.is_some_and(|existing| existing.admission == entry.admission);
+        if !is_retry {
+            if !role.becomes_store_member(others) {
                 return Ok(None);
             }
-            if !part.becomes_store_member(self.0.len()) {
+            if !role.becomes_store_member(self.0.len()) {
                 return Err(StoreNodeExists);
             }
         }
-        self.0.insert(machine.clone(), seat);
+        self.0.insert(machine.clone(), entry);
         Ok(Some(others))
     }
 }
@@ -65,46 +65,46 @@ mod tests {
 
     #[test]
     fn the_first_three_get_a_node_and_whoever_is_barred_makes_room() {
-        let (mut seats, mut barred) = (StoreNodes::default(), BTreeSet::new());
-        let seat = |number| StoreNodeEntry {
+        let (mut seats, mut revoked) = (StoreNodes::default(), BTreeSet::new());
+        let entry = |number| StoreNodeEntry {
             admission: AdmissionId::new(number),
             peer_url: format!("https://m{number}:2380"),
         };
         let machine = |number: u64| format!("m{number}").parse::<MachineId>().unwrap();
         let mut take =
-            |number, part, barred: &_| seats.assign_node(part, &machine(number), seat(number), barred);
-        let given = [1, 2, 3, 4].map(|n| take(n, JoinRole::Auto, &barred));
+            |number, role, revoked: &_| seats.assign_node(role, &machine(number), entry(number), revoked);
+        let given = [1, 2, 3, 4].map(|n| take(n, JoinRole::Auto, &revoked));
         assert_eq!(given, [Some(0), Some(1), Some(2), None].map(Ok));
-        assert_eq!(take(2, JoinRole::Auto, &barred), Ok(Some(2)), "it asks again");
-        assert_eq!(take(5, JoinRole::Store, &barred), Ok(Some(3)));
-        assert_eq!(take(6, JoinRole::Helper, &barred), Ok(None));
-        barred.extend([AdmissionId::new(1), AdmissionId::new(5)]);
-        assert_eq!(take(4, JoinRole::Auto, &barred), Ok(Some(2)));
+        assert_eq!(take(2, JoinRole::Auto, &revoked), Ok(Some(2)), "it asks again");
+        assert_eq!(take(5, JoinRole::Store, &revoked), Ok(Some(3)));
+        assert_eq!(take(6, JoinRole::Helper, &revoked), Ok(None));
+        revoked.extend([AdmissionId::new(1), AdmissionId::new(5)]);
+        assert_eq!(take(4, JoinRole::Auto, &revoked), Ok(Some(2)));
     }
 
     #[test]
     fn nobody_gets_the_node_of_a_machine_by_saying_its_id() {
-        let (mut seats, mut barred) = (StoreNodes::default(), BTreeSet::new());
-        let seat = |number| StoreNodeEntry {
+        let (mut seats, mut revoked) = (StoreNodes::default(), BTreeSet::new());
+        let entry = |number| StoreNodeEntry {
             admission: AdmissionId::new(number),
             peer_url: "https://m:2380".into(),
         };
         let machine = |name: &str| name.parse::<MachineId>().unwrap();
         let mut take =
-            |name, number, part, barred: &_| seats.assign_node(part, &machine(name), seat(number), barred);
-        assert_eq!(take("a", 1, JoinRole::Auto, &barred), Ok(Some(0)));
+            |name, number, role, revoked: &_| seats.assign_node(role, &machine(name), entry(number), revoked);
+        assert_eq!(take("a", 1, JoinRole::Auto, &revoked), Ok(Some(0)));
         assert_eq!(
-            take("a", 2, JoinRole::Auto, &barred),
+            take("a", 2, JoinRole::Auto, &revoked),
             Ok(Some(0)),
             "the store is not full, and anybody gets one"
         );
-        assert_eq!(take("b", 3, JoinRole::Auto, &barred), Ok(Some(1)));
-        assert_eq!(take("c", 4, JoinRole::Auto, &barred), Ok(Some(2)));
-        assert_eq!(take("c", 5, JoinRole::Auto, &barred), Err(StoreNodeExists));
-        assert_eq!(take("c", 5, JoinRole::Helper, &barred), Ok(None));
-        assert_eq!(take("d", 6, JoinRole::Auto, &barred), Ok(None), "c has not lost its node by that");
-        assert_eq!(take("c", 5, JoinRole::Store, &barred), Ok(Some(2)));
-        barred.insert(AdmissionId::new(5));
-        assert_eq!(take("c", 7, JoinRole::Auto, &barred), Ok(Some(2)), "its old node was taken out");
+        assert_eq!(take("b", 3, JoinRole::Auto, &revoked), Ok(Some(1)));
+        assert_eq!(take("c", 4, JoinRole::Auto, &revoked), Ok(Some(2)));
+        assert_eq!(take("c", 5, JoinRole::Auto, &revoked), Err(StoreNodeExists));
+        assert_eq!(take("c", 5, JoinRole::Helper, &revoked), Ok(None));
+        assert_eq!(take("d", 6, JoinRole::Auto, &revoked), Ok(None), "c has not lost its node by that");
+        assert_eq!(take("c", 5, JoinRole::Store, &revoked), Ok(Some(2)));
+        revoked.insert(AdmissionId::new(5));
+        assert_eq!(take("c", 7, JoinRole::Auto, &revoked), Ok(Some(2)), "its old node was taken out");
     }
 }

@@ -14,7 +14,7 @@ pub const MAX_TOKEN_USES: u32 = 1000;
 /// Time for which an expired token's record is kept, so that a late user gets a specific error.
 pub const TOKEN_RETENTION_SECONDS: u64 = 24 * 60 * 60;
 
-/// Joining machines become store members automatically up to this count, which tolerates one failure.
+/// Store size up to which joining machines automatically become members. Three members tolerate one failure.
 pub const AUTO_STORE_MEMBERS: usize = 3;
 
 /// The key of a token's record.
@@ -89,42 +89,50 @@ pub enum TokenRejection {
 }
 
 impl JoinToken {
-    /// Admits a machine and records the use. A retry with the same machine id and key gets the same admission, because
-    /// the first response may have been lost.
-    pub fn admit(&mut self, user: TokenUse, has_ended: bool) -> Result<AdmissionId, TokenRejection> {
+    /// Admits a machine with this token, records the use and returns the admission id. A retry with the same machine id
+    /// and key gets the same id, because the first response may have been lost.
+    pub fn admit(&mut self, token_use: TokenUse, is_expired: bool) -> Result<AdmissionId, TokenRejection> {
         if self.revoked {
             return Err(TokenRejection::Revoked);
         }
-        if has_ended {
+        if is_expired {
             return Err(TokenRejection::Expired);
         }
-        let again = self.used.iter().find(|known| known.machine == user.machine && known.key == user.key);
-        if let Some(known) = again {
-            return Ok(known.admission.clone());
+        let earlier_use = self
+            .used
+            .iter()
+            .find(|earlier| earlier.machine == token_use.machine && earlier.key == token_use.key);
+        if let Some(earlier) = earlier_use {
+            return Ok(earlier.admission.clone());
         }
-        if self.machines.is_some_and(|most| self.used.len() >= most as usize) {
+        if self.machines.is_some_and(|limit| self.used.len() >= limit as usize) {
             const MAX_LISTED_HOSTS: usize = 5;
-            let by =
-                self.used.iter().rev().take(MAX_LISTED_HOSTS).map(|user| user.hostname.clone()).collect();
+            let by = self
+                .used
+                .iter()
+                .rev()
+                .take(MAX_LISTED_HOSTS)
+                .map(|token_use| token_use.hostname.clone())
+                .collect();
             return Err(TokenRejection::Used { by });
         }
         if self.used.len() >= MAX_TOKEN_USES as usize {
             self.used.remove(0);
         }
-        let admission = user.admission.clone();
-        self.used.push(user);
+        let admission = token_use.admission.clone();
+        self.used.push(token_use);
         Ok(admission)
     }
 
     /// Returns whether the token has admitted `machine` with the public key hash `key`.
     pub fn has_admitted(&self, machine: &MachineId, key: &str) -> bool {
-        self.used.iter().any(|user| user.machine == *machine && user.key == key)
+        self.used.iter().any(|token_use| token_use.machine == *machine && token_use.key == key)
     }
 
-    /// Returns `None` for an unlimited token.
+    /// Returns how many more machines may use the token, or `None` if it is unlimited.
     pub fn remaining_uses(&self) -> Option<u32> {
         let used = u32::try_from(self.used.len()).unwrap_or(u32::MAX);
-        self.machines.map(|most| most.saturating_sub(used))
+        self.machines.map(|limit| limit.saturating_sub(used))
     }
 }
 

@@ -39,58 +39,58 @@ pub enum KeyState<'a> {
     Deleted,
 }
 
-/// Whether `path` is `top` or below it.
-fn inside(path: &str, top: &str) -> bool {
-    path == top || path.strip_prefix(top).is_some_and(|rest| rest.starts_with('/'))
+/// Whether `path` is `ancestor` or below it.
+fn is_at_or_below(path: &str, ancestor: &str) -> bool {
+    path == ancestor || path.strip_prefix(ancestor).is_some_and(|rest| rest.starts_with('/'))
 }
 
 impl DirectoryTree {
     /// Applies a change to this copy of `dir` and returns whether the copy changed. The changed key may also be `dir` or
     /// an ancestor. Changes older than the known version of a key are ignored.
-    pub fn apply(&mut self, dir: &str, news: &KeyChange) -> bool {
-        self.apply_with(dir, news, |_| {})
+    pub fn apply(&mut self, dir: &str, change: &KeyChange) -> bool {
+        self.apply_with(dir, change, |_| {})
     }
 
-    /// Like `apply`, and calls `tell` with the key of each changed or removed file.
-    pub fn apply_with(&mut self, dir: &str, news: &KeyChange, mut tell: impl FnMut(String)) -> bool {
-        let KeyChange { key, index, state: what } = *news;
+    /// Like `apply`, and calls `on_change` with the key of each changed or removed file.
+    pub fn apply_with(&mut self, dir: &str, change: &KeyChange, mut on_change: impl FnMut(String)) -> bool {
+        let KeyChange { key, index, state } = *change;
         debug_assert!(
             dir.starts_with('/') && !dir.ends_with('/'),
             "\"{dir}\" is not how a directory is named"
         );
         let (existed, count) = (self.exists, self.files.len());
-        let value = match what {
+        let value = match state {
             KeyState::Deleted => {
                 // Children sort between "KEY/" and "KEY0", so a range lookup avoids a full scan.
-                let below = (format!("{key}/"), format!("{key}0"));
+                let child_range = (format!("{key}/"), format!("{key}0"));
                 let is_older = |(path, file): (&String, &VersionedValue)| {
                     (file.modified_index <= index).then(|| path.clone())
                 };
                 let itself = self.files.get_key_value(key).and_then(is_older);
-                let gone: Vec<String> = itself
+                let removed: Vec<String> = itself
                     .into_iter()
-                    .chain(self.files.range(below.0..below.1).filter_map(is_older))
+                    .chain(self.files.range(child_range.0..child_range.1).filter_map(is_older))
                     .collect();
-                for path in gone {
+                for path in removed {
                     self.files.remove(&path);
-                    tell(path);
+                    on_change(path);
                 }
-                self.exists &= !inside(dir, key);
+                self.exists &= !is_at_or_below(dir, key);
                 return (existed, count) != (self.exists, self.files.len());
             }
             KeyState::Directory => None,
             KeyState::File(value) => Some(value),
         };
-        self.exists |= inside(key, dir);
+        self.exists |= is_at_or_below(key, dir);
         let newer = self.files.get(key).is_none_or(|file| file.modified_index < index);
-        let Some(value) = value.filter(|_| newer && inside(key, dir) && key != dir) else {
+        let Some(value) = value.filter(|_| newer && is_at_or_below(key, dir) && key != dir) else {
             return existed != self.exists;
         };
         let file = VersionedValue { value: value.into(), modified_index: index };
         let before = self.files.insert(key.into(), file);
         let differs = before.is_none_or(|before| before.value != value);
         if differs {
-            tell(key.into());
+            on_change(key.into());
         }
         differs
     }

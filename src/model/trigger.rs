@@ -11,7 +11,7 @@ pub fn is_trigger(unit: &UnitName) -> bool {
 }
 
 /// Returns the unit that `unit` starts, or `None` if it is no trigger or its text names no valid unit.
-pub fn target(unit: &UnitName, text: &str, host: &specifiers::HostValues) -> Option<UnitName> {
+pub fn triggered_unit(unit: &UnitName, text: &str, host: &specifiers::HostValues) -> Option<UnitName> {
     let entries = unitfile::parse(text).ok()?;
     let values = |section: &'static str, key: &'static str| {
         entries.iter().filter(move |it| &*it.section == section && it.key == key && !it.value.is_empty())
@@ -33,8 +33,8 @@ pub fn target(unit: &UnitName, text: &str, host: &specifiers::HostValues) -> Opt
     }
 }
 
-/// Returns drop-in lines that give a timer a first tick, if it counts only from the last run of its service. On a machine
-/// where the service has not run since boot, such a timer would never elapse.
+/// Returns drop-in lines that add `OnActiveSec=` to a timer that has only `OnUnitActiveSec=` or `OnUnitInactiveSec=`.
+/// Without them, the timer would never elapse on a machine where its service has not run since boot.
 pub fn first_tick_directives(text: &str) -> String {
     const RELATIVE: [&str; 2] = ["OnUnitActiveSec", "OnUnitInactiveSec"];
     const INDEPENDENT: [&str; 4] = ["OnActiveSec", "OnBootSec", "OnStartupSec", "OnCalendar"];
@@ -52,7 +52,8 @@ pub fn first_tick_directives(text: &str) -> String {
     lines
 }
 
-/// Returns the `problem` that an agent reports for a trigger whose target is missing.
+/// Returns the error message that an agent reports if `unit`, such as a timer, triggers a unit that is not on the same
+/// machine.
 pub fn missing_target_problem(unit: &UnitName, target: &UnitName) -> String {
     format!("{target}{MISSING}; give it MachineOf={unit} in [X-Fleet] and run muster unit load {target}")
 }
@@ -89,7 +90,7 @@ mod tests {
             ("a.service", "[Timer]\nUnit=b.service", None),
         ] {
             let unit = unit.parse().unwrap();
-            let found = target(&unit, text, &Default::default());
+            let found = triggered_unit(&unit, text, &Default::default());
             assert_eq!(found.as_ref().map(UnitName::as_str), expected, "{text}");
             let problem = found.as_ref().map(|target| missing_target_problem(&unit, target));
             assert_eq!(missing_target(&problem.unwrap_or_default()), found);

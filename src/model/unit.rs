@@ -48,7 +48,7 @@ impl FromStr for DesiredUnitState {
     }
 }
 
-/// Job that a request runs on a launched unit.
+/// systemd job that a user's request runs for a launched unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UnitJobType {
@@ -85,8 +85,8 @@ pub struct UnitRecord {
     pub hash: String,
     pub options: UnitOptions,
     pub desired: DesiredUnitState,
-    /// Incremented by every user request, even a repeated one; agents act once per generation. It starts at the store
-    /// index, so it exceeds the generations of earlier units with the same name.
+    /// Counter that every user request increments, even a repeated one. Agents act once per generation. The counter
+    /// starts at the store index, so it exceeds the generations of earlier units with the same name.
     pub generation: u64,
     #[serde(default)]
     pub partition: PartitionPolicy,
@@ -107,7 +107,7 @@ pub struct UnitRecord {
 /// `/muster/schedule/NAME`: the engine's placement of a unit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRecord {
-    /// `None` while the unit is unplaced.
+    /// Machine on which the unit is placed; `None` while the unit is unplaced.
     pub machine: Option<MachineId>,
     /// Fencing token, passed to the unit as `MUSTER_GENERATION`: the store index at the time of placement. Later
     /// placements have higher values, even if the unit was destroyed in between.
@@ -127,7 +127,7 @@ pub struct ScheduleRecord {
     pub failures: FailureHistory,
 }
 
-/// Stop time of a unit that is not guaranteed to stop on a partitioned machine.
+/// Sentinel stop time for a unit that may keep running indefinitely on a partitioned machine.
 pub const UNBOUNDED_STOP_SECONDS: u64 = u64::MAX;
 
 /// `/muster/assignments/ID/NAME`: the state that the engine wants for a unit on one machine. Agents leave units without
@@ -136,7 +136,7 @@ pub const UNBOUNDED_STOP_SECONDS: u64 = u64::MAX;
 pub struct AssignmentRecord {
     /// SHA-1 of the unit file.
     pub hash: String,
-    /// `inactive` removes the unit from the machine.
+    /// Desired state of the unit on this machine. `inactive` removes the unit from the machine.
     pub desired: DesiredUnitState,
     /// Generation of the placement, or of the unit record for a global unit.
     pub generation: u64,
@@ -144,18 +144,20 @@ pub struct AssignmentRecord {
     pub request: u64,
     #[serde(default, skip_serializing_if = "UnitJobType::is_start")]
     pub verb: UnitJobType,
-    /// Maximum stop time in seconds. Set for units that must not run twice, which run only under the machine's lease
-    /// guard.
+    /// Maximum time in seconds that the unit takes to stop. Set only for `OnPartition=stop` units, which run only while
+    /// the machine holds its lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_within: Option<u64>,
     /// Maximum stop time in seconds under the previous assignment, or [`UNBOUNDED_STOP_SECONDS`]. Applies until the
     /// machine reports that it has applied this assignment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier: Option<u64>,
-    /// The unit's new machine. This machine keeps running the unit until it has started there.
+    /// Machine to which the unit is moving. The current machine keeps running the unit until it has started on the new
+    /// machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<MachineId>,
-    /// The `OnPartition=stop` unit is only loaded, but passes its start check because a trigger may start it.
+    /// Whether another unit, such as a timer or socket, may start this `OnPartition=stop` unit. If so, the start check
+    /// passes although the desired state is only `loaded`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub triggered: bool,
 }
@@ -171,13 +173,14 @@ impl AssignmentRecord {
         (bound != UNBOUNDED_STOP_SECONDS).then_some(bound.min(MAX_STOP_SECONDS))
     }
 
-    /// Carries over the stop time of the assignment `before`, which the machine may still be following.
-    pub fn replacing(self, before: &Self) -> Self {
-        let is_same = (&self.hash, self.stop_within) == (&before.hash, before.stop_within);
+    /// Returns this assignment with `earlier` set from `previous`, the assignment that it replaces. The previous stop
+    /// time still matters until the machine has applied the new assignment.
+    pub fn replacing(self, previous: &Self) -> Self {
+        let is_same = (&self.hash, self.stop_within) == (&previous.hash, previous.stop_within);
         let earlier = match self.stop_within {
             None => None,
-            Some(_) if is_same => before.earlier,
-            Some(_) => Some(before.stop_bound_seconds().unwrap_or(UNBOUNDED_STOP_SECONDS)),
+            Some(_) if is_same => previous.earlier,
+            Some(_) => Some(previous.stop_bound_seconds().unwrap_or(UNBOUNDED_STOP_SECONDS)),
         };
         Self { earlier, ..self }
     }
@@ -222,13 +225,14 @@ pub struct UnitState {
     /// The unit is a `oneshot` service that has completed successfully.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finished: bool,
-    /// The machine refuses the unit, and `problem` says why. `hash` then identifies the refused text.
+    /// Whether the machine has refused to load the unit. If so, `problem` holds the reason and `hash` identifies the
+    /// refused unit file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
     /// Human-readable list of local modifications, such as a mask, a drop-in or a different unit file.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drift: Vec<String>,
-    /// Time at which the heartbeat was lost. Set only if the unit has a recovery action for that.
+    /// Time at which the unit's heartbeat was lost. Set only if the unit has an `OnHeartbeatLost=` action.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<RecordTime>,
     /// Human-readable error that keeps the unit from its desired state.
@@ -237,7 +241,8 @@ pub struct UnitState {
 }
 
 impl UnitState {
-    /// Returns whether the machine refuses the unit's name, whatever its text. The state does not describe the host's unit.
+    /// Returns whether the machine refuses the unit because of its name, regardless of the file's content. The other
+    /// fields then say nothing about a local unit of that name.
     pub fn is_name_refused(&self) -> bool {
         self.refused && self.hash.is_empty()
     }

@@ -20,7 +20,7 @@ pub struct UnitFileEntry {
     /// Section name without brackets. Shared between entries because it can be very long.
     pub section: Arc<str>,
     pub key: String,
-    /// Continuation lines are joined with spaces.
+    /// Value of the assignment, with continuation lines joined by spaces.
     pub value: String,
     /// 1-based number of the entry's first line.
     pub line: usize,
@@ -163,8 +163,8 @@ pub fn parse(text: &str) -> Result<Vec<UnitFileEntry>, UnitFileError> {
         if first.is_empty() || is_comment(first) {
             continue;
         }
-        let is_ours = matches!(section.as_deref(), Some("X-Fleet" | "X-Muster"));
-        let logical = join_continuations(first, &mut lines, is_ours);
+        let is_cluster_section = matches!(section.as_deref(), Some("X-Fleet" | "X-Muster"));
+        let logical = join_continuations(first, &mut lines, is_cluster_section);
         let follows_backslash = std::mem::replace(&mut ends_in_backslash, logical.ends_with('\\'));
         if let Some(name) = logical.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             section = Some(name.into());
@@ -172,7 +172,7 @@ pub fn parse(text: &str) -> Result<Vec<UnitFileEntry>, UnitFileError> {
         }
         let Some((key, value)) = logical.split_once('=') else {
             // systemd skips the rest of a broken continuation with a warning, and stored units may contain one.
-            if follows_backslash && !is_ours {
+            if follows_backslash && !is_cluster_section {
                 continue;
             }
             return Err(UnitFileError::Syntax { line, text: logical });
@@ -186,11 +186,11 @@ pub fn parse(text: &str) -> Result<Vec<UnitFileEntry>, UnitFileError> {
 
 /// Returns whether two unit files are equal apart from comments and white space.
 pub fn is_equivalent(one: &str, other: &str) -> bool {
-    let said = |text: &str| {
+    let assignments = |text: &str| {
         let entries = parse(text).ok()?;
         Some(entries.into_iter().map(|entry| (entry.section, entry.key, entry.value)).collect::<Vec<_>>())
     };
-    one == other || said(one).is_some_and(|one| said(other) == Some(one))
+    one == other || assignments(one).is_some_and(|one| assignments(other) == Some(one))
 }
 
 /// Joins `first` with its continuation lines, skipping comments as systemd does. `allow_blanks` accepts white space
@@ -200,16 +200,16 @@ fn join_continuations<'a>(
     lines: &mut impl Iterator<Item = (usize, &'a str)>,
     allow_blanks: bool,
 ) -> String {
-    let mut whole = String::new();
+    let mut joined = String::new();
     let mut part = first;
     while is_continued(if allow_blanks { part.trim_end() } else { part }) {
-        whole.push_str(part.trim_end());
-        whole.pop();
-        whole.push(' ');
+        joined.push_str(part.trim_end());
+        joined.pop();
+        joined.push(' ');
         part = lines.map(|(_, next)| next.trim_start()).find(|next| !is_comment(next)).unwrap_or_default();
     }
-    whole.push_str(part.trim_end());
-    whole
+    joined.push_str(part.trim_end());
+    joined
 }
 
 /// Whether `line` ends in an unescaped backslash.

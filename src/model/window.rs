@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::calendar::CalendarSpec;
 
-/// Blackout days and window openings that [`next_allowed`] tries before it gives up.
+/// Maximum number of blackout days and window openings that [`next_allowed`] examines before it gives up.
 const MAX_SEARCH_STEPS: usize = 2000;
 
 #[derive(Clone, Debug, PartialEq)]

@@ -14,17 +14,17 @@ pub struct ClusterVersion(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     current: AtomicU16,
-    /// Version that a peer requires and this build does not support.
+    /// Cluster version reported by a peer. It is set only if this build is too old for that version.
     needed: watch::Sender<Option<Version>>,
 }
 
 impl ClusterVersion {
-    pub fn new(reached: Version) -> Self {
-        let (reached, needed) = (AtomicU16::new(reached.number()), watch::Sender::new(None));
-        Self(Arc::new(Inner { current: reached, needed }))
+    pub fn new(current: Version) -> Self {
+        let (current, needed) = (AtomicU16::new(current.number()), watch::Sender::new(None));
+        Self(Arc::new(Inner { current, needed }))
     }
 
-    /// Assumes the oldest supported version, for a node that has not joined yet.
+    /// Creates the tracker for a node that has not joined a cluster yet. It starts at the oldest supported version.
     pub fn unknown() -> Self {
         Self::new(MIN_VERSION)
     }

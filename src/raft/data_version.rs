@@ -20,7 +20,7 @@ const FORMAT_VERSION: u16 = 1;
 pub const DAMAGE_ADVICE: &str =
     "remove this member from the cluster, empty its data folder and add it again, or restore a backup";
 
-/// Entries whose presence shows that a node has used the directory.
+/// File and directory names that show that a node has already used a data directory.
 const DATA_DIR_ENTRIES: [&str; 4] = ["log", "state", "snapshots", "watermark"];
 
 /// Returns the version required to read `data_dir`. Creates the `version` file in a new directory.
@@ -32,12 +32,12 @@ pub fn open(data_dir: &Path) -> io::Result<Version> {
         Some(version) => Ok(version),
         None if DATA_DIR_ENTRIES.iter().any(|name| data_dir.join(name).exists()) => {
             let path = data_dir.join(FILE_NAME);
-            let what = format!(
+            let message = format!(
                 "{}: damaged: it is missing, though there is data; or a version before 0.1 wrote that, which is not \
                  read any more (take a backup with that version and restore it with this one); otherwise {DAMAGE_ADVICE}",
                 path.display()
             );
-            Err(io::Error::new(io::ErrorKind::InvalidData, what))
+            Err(io::Error::new(io::ErrorKind::InvalidData, message))
         }
         None => {
             write(data_dir, MIN_VERSION)?;
@@ -51,8 +51,9 @@ pub fn open(data_dir: &Path) -> io::Result<Version> {
 /// # Errors
 /// This process does not support `version`, or the disk fails.
 pub fn raise(data_dir: &Path, version: Version) -> io::Result<()> {
-    FileFormatError::check(version).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-    if version > MIN_VERSION && read(data_dir)?.is_none_or(|noted| noted < version) {
+    FileFormatError::check_version(version)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    if version > MIN_VERSION && read(data_dir)?.is_none_or(|recorded| recorded < version) {
         write(data_dir, version)?;
     }
     Ok(())
@@ -61,29 +62,29 @@ pub fn raise(data_dir: &Path, version: Version) -> io::Result<()> {
 /// Returns the recorded version; `None` if the file is missing.
 fn read(data_dir: &Path) -> io::Result<Option<Version>> {
     let path = data_dir.join(FILE_NAME);
-    let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+    let add_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(named(error)),
+        Err(error) => return Err(add_path(error)),
     };
-    parse(&bytes).map(Some).map_err(named)
+    parse(&bytes).map(Some).map_err(add_path)
 }
 
 pub(super) fn parse(bytes: &[u8]) -> io::Result<Version> {
-    let unusable =
-        |what: &dyn std::fmt::Display| io::Error::new(io::ErrorKind::InvalidData, what.to_string());
+    let invalid_data =
+        |message: &dyn std::fmt::Display| io::Error::new(io::ErrorKind::InvalidData, message.to_string());
     let line = bytes.iter().position(|byte| *byte == b'\n').map_or(bytes, |end| &bytes[..=end]);
-    let whole = bytes[line.len()..] == *checksum(line).as_bytes();
+    let checksum_matches = bytes[line.len()..] == *checksum(line).as_bytes();
     match FileHeader::parse(FILE_KIND, FORMAT_VERSION, bytes) {
-        // Other formats may store the checksum elsewhere.
+        // Report a format mismatch before a checksum error, because other formats may store the checksum elsewhere.
         Err(error @ (FileFormatError::OldFormat { .. } | FileFormatError::NewFormat { .. })) => {
-            Err(unusable(&error))
+            Err(invalid_data(&error))
         }
-        _ if !whole => Err(unusable(&"damaged: its checksum is wrong")),
+        _ if !checksum_matches => Err(invalid_data(&"damaged: its checksum is wrong")),
         Ok(Some((line, _))) => Ok(line.version),
-        Ok(None) => Err(unusable(&"damaged: it has no first line")),
-        Err(error) => Err(unusable(&error)),
+        Ok(None) => Err(invalid_data(&"damaged: it has no first line")),
+        Err(error) => Err(invalid_data(&error)),
     }
 }
 
@@ -92,13 +93,13 @@ fn checksum(line: &[u8]) -> String {
 }
 
 fn write(data_dir: &Path, version: Version) -> io::Result<()> {
-    let (path, part): (PathBuf, PathBuf) = (data_dir.join(FILE_NAME), data_dir.join("version.part"));
-    let line = FileHeader { kind: FILE_KIND, form: FORMAT_VERSION, version }.to_bytes();
-    let mut file = File::create(&part)?;
+    let (path, temp_path): (PathBuf, PathBuf) = (data_dir.join(FILE_NAME), data_dir.join("version.part"));
+    let line = FileHeader { kind: FILE_KIND, format_version: FORMAT_VERSION, version }.to_bytes();
+    let mut file = File::create(&temp_path)?;
     file.write_all(&line)?;
     file.write_all(checksum(&line).as_bytes())?;
     file.sync_all()?;
-    std::fs::rename(&part, &path)?;
+    std::fs::rename(&temp_path, &path)?;
     File::open(data_dir)?.sync_all()
 }
 
@@ -106,55 +107,55 @@ fn write(data_dir: &Path, version: Version) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn said(folder: &Path) -> String {
-        open(folder).unwrap_err().to_string()
+    fn said(directory: &Path) -> String {
+        open(directory).unwrap_err().to_string()
     }
 
     /// Writes a `version` file with an arbitrary header and a valid checksum.
-    fn write_line(folder: &Path, line: &str) {
-        std::fs::write(folder.join(FILE_NAME), format!("{line}{}", checksum(line.as_bytes()))).unwrap();
+    fn write_line(directory: &Path, line: &str) {
+        std::fs::write(directory.join(FILE_NAME), format!("{line}{}", checksum(line.as_bytes()))).unwrap();
     }
 
     #[test]
     fn a_new_folder_gets_the_file_and_an_old_one_without_it_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(open(folder.path()).unwrap(), MIN_VERSION);
-        assert_eq!(open(folder.path()).unwrap(), MIN_VERSION);
-        std::fs::create_dir(folder.path().join("log")).unwrap();
-        assert_eq!(open(folder.path()).unwrap(), MIN_VERSION);
-        std::fs::remove_file(folder.path().join(FILE_NAME)).unwrap();
-        assert!(said(folder.path()).contains("before 0.1"), "{}", said(folder.path()));
-        assert!(!folder.path().join(FILE_NAME).exists());
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(open(directory.path()).unwrap(), MIN_VERSION);
+        assert_eq!(open(directory.path()).unwrap(), MIN_VERSION);
+        std::fs::create_dir(directory.path().join("log")).unwrap();
+        assert_eq!(open(directory.path()).unwrap(), MIN_VERSION);
+        std::fs::remove_file(directory.path().join(FILE_NAME)).unwrap();
+        assert!(said(directory.path()).contains("before 0.1"), "{}", said(directory.path()));
+        assert!(!directory.path().join(FILE_NAME).exists());
     }
 
     #[test]
     fn folders_of_other_versions_are_refused_by_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
-        write_line(folder, "muster data folder 1 9.9\n");
-        assert!(said(folder).contains("needs Muster 9.9 or later"), "{}", said(folder));
-        write_line(folder, "muster data folder 1 0.0\n");
-        assert!(said(folder).contains("one version at a time"), "{}", said(folder));
-        std::fs::write(folder.join(FILE_NAME), "muster data folder 2 whatever\n").unwrap();
-        assert!(said(folder).contains("a later version"), "{}", said(folder));
-        assert!(raise(folder, Version::new(9, 9)).is_err());
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        write_line(directory, "muster data folder 1 9.9\n");
+        assert!(said(directory).contains("needs Muster 9.9 or later"), "{}", said(directory));
+        write_line(directory, "muster data folder 1 0.0\n");
+        assert!(said(directory).contains("one version at a time"), "{}", said(directory));
+        std::fs::write(directory.join(FILE_NAME), "muster data folder 2 whatever\n").unwrap();
+        assert!(said(directory).contains("a later version"), "{}", said(directory));
+        assert!(raise(directory, Version::new(9, 9)).is_err());
     }
 
     #[test]
     fn any_flipped_bit_and_any_missing_tail_is_noticed() {
-        let folder = tempfile::tempdir().unwrap();
-        let (folder, path) = (folder.path(), folder.path().join(FILE_NAME));
-        open(folder).unwrap();
-        let whole = std::fs::read(&path).unwrap();
-        for at in 0..whole.len() {
+        let directory = tempfile::tempdir().unwrap();
+        let (directory, path) = (directory.path(), directory.path().join(FILE_NAME));
+        open(directory).unwrap();
+        let checksum_matches = std::fs::read(&path).unwrap();
+        for at in 0..checksum_matches.len() {
             for bit in 0..8 {
-                let mut bytes = whole.clone();
+                let mut bytes = checksum_matches.clone();
                 bytes[at] ^= 1 << bit;
                 std::fs::write(&path, &bytes).unwrap();
-                assert!(said(folder).contains("/version: "), "byte {at}, bit {bit}");
+                assert!(said(directory).contains("/version: "), "byte {at}, bit {bit}");
             }
-            std::fs::write(&path, &whole[..at]).unwrap();
-            assert!(said(folder).contains("/version: "), "cut at {at}");
+            std::fs::write(&path, &checksum_matches[..at]).unwrap();
+            assert!(said(directory).contains("/version: "), "cut at {at}");
         }
     }
 }

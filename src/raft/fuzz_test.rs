@@ -17,7 +17,7 @@ pub use super::state::fuzz_test::snapshot;
 /// Fuzzes the `version` file, the watermark and the metadata values.
 pub fn identity(input: &[u8]) {
     if let Ok(version) = data_version::parse(input) {
-        assert_eq!(FileFormatError::check(version), Ok(()));
+        assert_eq!(FileFormatError::check_version(version), Ok(()));
     }
     watermark(input);
     let _ = decode_value::<MemberIdentity>("identity", input);

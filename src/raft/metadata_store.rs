@@ -1,4 +1,4 @@
-//! Durable member metadata outside the Raft log, such as the identity and the start epoch. Stored in sled.
+//! Stores a member's durable metadata, such as its member id and cluster id, in a sled database outside the Raft log.
 
 use std::fs::File;
 use std::io;
@@ -23,7 +23,7 @@ pub struct MemberIdentity {
     pub cluster: u64,
 }
 
-/// Upper bound of the random increment between two start epochs.
+/// Upper bound of the random amount added to each new start epoch, the number that identifies one start of the node.
 const START_EPOCH_JITTER: u64 = 1 << 20;
 
 /// Durable key-value store for small values. Clones share the database.
@@ -34,13 +34,13 @@ pub struct MetadataStore {
 }
 
 impl MetadataStore {
-    /// Opens or creates the database in `folder`.
+    /// Opens or creates the database in `directory`.
     ///
     /// # Errors
     /// The directory is inaccessible, corrupt or locked by another process.
-    pub fn open(folder: &Path) -> io::Result<Self> {
+    pub fn open(directory: &Path) -> io::Result<Self> {
         let open = || {
-            let config = sled::Config::new().path(folder).flush_every_ms(None).cache_capacity(1 << 20);
+            let config = sled::Config::new().path(directory).flush_every_ms(None).cache_capacity(1 << 20);
             config.mode(sled::Mode::LowSpace).open()
         };
         // sled panics on some kinds of corruption.
@@ -49,25 +49,27 @@ impl MetadataStore {
             let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or_default();
             Err(sled::Error::ReportableBug(text.to_string()))
         });
-        let db = opened.map_err(|error| open_error(folder, error))?;
+        let db = opened.map_err(|error| open_error(directory, error))?;
         // Kept for fsync: sled flushes with sync_file_range(2), which does not survive a power loss.
-        let file = File::open(folder.join("db"))?.into();
+        let file = File::open(directory.join("db"))?.into();
         Ok(Self { db, file })
     }
 
-    /// Durably allocates a start epoch above all earlier ones, so delayed batches of an earlier start are not mistaken
-    /// for new ones. `applied` is the newest epoch in the state machine. The epoch is at least the wall time in
-    /// nanoseconds, which keeps it increasing if the data directory is replaced.
+    /// Allocates and saves a new start epoch, the increasing number that identifies one start of this node. It lets the
+    /// state machine recognize delayed batches from an earlier start.
+    ///
+    /// The result exceeds both the saved epoch and `applied`, the newest epoch in the state machine. It is also at least
+    /// the wall time in nanoseconds, so epochs keep increasing if the data directory is replaced.
     pub fn next_start_epoch(&self, applied: u64) -> io::Result<u64> {
         let earlier = self.last_start_epoch()?.max(applied);
         // If the wall clock is behind, the jitter still gives two copies of a data directory different epochs.
         let next = earlier + 1 + crate::raft::random_id()? % START_EPOCH_JITTER;
-        let run = u64::try_from(wall_nanos()).unwrap_or_default().max(next);
-        self.write(START_EPOCH_KEY, &run)?;
-        Ok(run)
+        let start_epoch = u64::try_from(wall_nanos()).unwrap_or_default().max(next);
+        self.write(START_EPOCH_KEY, &start_epoch)?;
+        Ok(start_epoch)
     }
 
-    /// Returns 0 if the node has never started.
+    /// Returns the epoch saved by the node's latest start, or 0 if the node has never started.
     pub fn last_start_epoch(&self) -> io::Result<u64> {
         Ok(self.read(START_EPOCH_KEY)?.unwrap_or_default())
     }
@@ -86,27 +88,28 @@ impl MetadataStore {
 }
 
 pub(super) fn decode_value<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> io::Result<T> {
-    let unusable = |what| io::Error::new(io::ErrorKind::InvalidData, format!("{key} beside the log: {what}"));
+    let invalid_data =
+        |message| io::Error::new(io::ErrorKind::InvalidData, format!("{key} beside the log: {message}"));
     let Some((&FORMAT_VERSION, fields)) = bytes.split_first() else {
-        let form = bytes.first().copied().unwrap_or_default();
-        return Err(unusable(format!(
-            "damaged: its form is {form}, and this one reads form {FORMAT_VERSION}"
+        let version = bytes.first().copied().unwrap_or_default();
+        return Err(invalid_data(format!(
+            "damaged: its form is {version}, and this one reads form {FORMAT_VERSION}"
         )));
     };
-    format::decode(fields).map_err(|error| unusable(format!("damaged: {error}")))
+    format::decode(fields).map_err(|error| invalid_data(format!("damaged: {error}")))
 }
 
 /// Converts a sled error into a readable one; sled prints OS errors in `Debug` format.
-fn open_error(folder: &Path, error: sled::Error) -> io::Error {
-    let folder = folder.display();
+fn open_error(directory: &Path, error: sled::Error) -> io::Error {
+    let directory = directory.display();
     match error {
         sled::Error::Io(error) if error.to_string().contains("could not acquire lock") => {
-            io::Error::new(io::ErrorKind::WouldBlock, format!("{folder}: another process is using it"))
+            io::Error::new(io::ErrorKind::WouldBlock, format!("{directory}: another process is using it"))
         }
-        sled::Error::Io(error) => io::Error::new(error.kind(), format!("{folder}: {error}")),
+        sled::Error::Io(error) => io::Error::new(error.kind(), format!("{directory}: {error}")),
         other => io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("damaged {folder}: sled cannot read it: {other}"),
+            format!("damaged {directory}: sled cannot read it: {other}"),
         ),
     }
 }

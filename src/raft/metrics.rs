@@ -67,7 +67,7 @@ impl PeerMetrics {
     /// Records the outcome of an AppendEntries that was sent at `sent`.
     pub fn record(&self, sent: Instant, answered: bool) {
         if answered {
-            observe(&self.round_trip, sent.elapsed());
+            observe_duration(&self.round_trip, sent.elapsed());
         } else {
             self.failures.inc();
         }
@@ -78,50 +78,60 @@ impl RaftLayerMetrics {
     pub fn new() -> prometheus::Result<Arc<Self>> {
         let registry = Registry::new();
         let r = &registry;
-        let (round_trip, send_failures) = peer_metrics(r)?;
+        let (round_trip, send_failures) = register_peer_metrics(r)?;
         Ok(Arc::new(Self {
-            leader_changes: counter(
+            leader_changes: new_counter(
                 r,
                 "etcd_server_leader_changes_seen_total",
                 "Leaders that were seen to come.",
             )?,
-            flush: seconds(
+            flush: time_histogram(
                 r,
                 "etcd_disk_wal_fsync_duration_seconds",
                 "How long flushes of raft's log took.",
                 14,
             )?,
-            append: seconds(
+            append: time_histogram(
                 r,
                 "muster_disk_append_duration_seconds",
                 "From an append to raft's log until it was durable.",
                 14,
             )?,
-            flush_appends: sizes(r, "muster_disk_flush_appends", "Appends that one flush made durable.", 8)?,
-            log_bytes: counter(
+            flush_appends: size_histogram(
+                r,
+                "muster_disk_flush_appends",
+                "Appends that one flush made durable.",
+                8,
+            )?,
+            log_bytes: new_counter(
                 r,
                 "etcd_disk_wal_write_bytes_total",
                 "Bytes of entries written to raft's log.",
             )?,
-            batch_commands: sizes(r, "muster_raft_batch_commands", "Commands in one entry of the log.", 10)?,
-            snapshot_save: seconds(
+            batch_commands: size_histogram(
+                r,
+                "muster_raft_batch_commands",
+                "Commands in one entry of the log.",
+                10,
+            )?,
+            snapshot_save: time_histogram(
                 r,
                 "etcd_debugging_snap_save_total_duration_seconds",
                 "How long writing snapshots took.",
                 16,
             )?,
-            snapshot_install: seconds(
+            snapshot_install: time_histogram(
                 r,
                 "muster_snapshot_install_duration_seconds",
                 "How long loading received snapshots took.",
                 16,
             )?,
-            log_full: counter(
+            log_full: new_counter(
                 r,
                 "muster_disk_writes_held_total",
                 "Times that writers had to wait until a snapshot made room for the log.",
             )?,
-            installing: gauge(
+            installing: new_gauge(
                 r,
                 "etcd_server_snapshot_apply_in_progress_total",
                 "Received snapshots that are being loaded.",
@@ -146,51 +156,67 @@ impl RaftLayerMetrics {
 }
 
 /// Registers the per-peer round-trip histogram and failure counter.
-fn peer_metrics(r: &Registry) -> prometheus::Result<(HistogramVec, IntCounterVec)> {
+fn register_peer_metrics(r: &Registry) -> prometheus::Result<(HistogramVec, IntCounterVec)> {
     let to = &["To"];
-    let round_trip =
-        duration("etcd_network_peer_round_trip_time_seconds", "From an AppendEntries to its answer.", 14)?;
+    let round_trip = duration_options(
+        "etcd_network_peer_round_trip_time_seconds",
+        "From an AppendEntries to its answer.",
+        14,
+    )?;
     let send_failures = Opts::new(
         "etcd_network_peer_sent_failures_total",
         "Messages to a member that were not delivered or not answered in time.",
     );
     Ok((
-        registered(r, HistogramVec::new(round_trip, to)?)?,
-        registered(r, IntCounterVec::new(send_failures, to)?)?,
+        register_metric(r, HistogramVec::new(round_trip, to)?)?,
+        register_metric(r, IntCounterVec::new(send_failures, to)?)?,
     ))
 }
 
 /// Registers a metric and returns it. Fails if its name is taken.
-pub fn registered<T: Collector + Clone + 'static>(registry: &Registry, figure: T) -> prometheus::Result<T> {
-    registry.register(Box::new(figure.clone()))?;
-    Ok(figure)
+pub fn register_metric<T: Collector + Clone + 'static>(
+    registry: &Registry,
+    metric: T,
+) -> prometheus::Result<T> {
+    registry.register(Box::new(metric.clone()))?;
+    Ok(metric)
 }
 
 /// Creates and registers a counter.
-pub fn counter(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntCounter> {
-    registered(registry, IntCounter::new(name, help)?)
+pub fn new_counter(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntCounter> {
+    register_metric(registry, IntCounter::new(name, help)?)
 }
 
 /// Creates and registers a gauge.
-pub fn gauge(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntGauge> {
-    registered(registry, IntGauge::new(name, help)?)
+pub fn new_gauge(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntGauge> {
+    register_metric(registry, IntGauge::new(name, help)?)
 }
 
-/// Returns histogram options with `count` buckets that double from 1 ms, as in etcd.
-pub fn duration(name: &str, help: &str, count: usize) -> prometheus::Result<HistogramOpts> {
-    Ok(HistogramOpts::new(name, help).buckets(exponential_buckets(0.001, 2.0, count)?))
+/// Returns histogram options with `bucket_count` buckets that double from 1 ms, as in etcd.
+pub fn duration_options(name: &str, help: &str, bucket_count: usize) -> prometheus::Result<HistogramOpts> {
+    Ok(HistogramOpts::new(name, help).buckets(exponential_buckets(0.001, 2.0, bucket_count)?))
 }
 
-fn seconds(registry: &Registry, name: &str, help: &str, count: usize) -> prometheus::Result<Histogram> {
-    registered(registry, Histogram::with_opts(duration(name, help, count)?)?)
+fn time_histogram(
+    registry: &Registry,
+    name: &str,
+    help: &str,
+    bucket_count: usize,
+) -> prometheus::Result<Histogram> {
+    register_metric(registry, Histogram::with_opts(duration_options(name, help, bucket_count)?)?)
 }
 
-fn sizes(registry: &Registry, name: &str, help: &str, count: usize) -> prometheus::Result<Histogram> {
-    let buckets = exponential_buckets(1.0, 2.0, count)?;
-    registered(registry, Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?)
+fn size_histogram(
+    registry: &Registry,
+    name: &str,
+    help: &str,
+    bucket_count: usize,
+) -> prometheus::Result<Histogram> {
+    let buckets = exponential_buckets(1.0, 2.0, bucket_count)?;
+    register_metric(registry, Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets))?)
 }
 
 /// Records a duration in seconds.
-pub fn observe(histogram: &Histogram, took: Duration) {
-    histogram.observe(took.as_secs_f64());
+pub fn observe_duration(histogram: &Histogram, elapsed: Duration) {
+    histogram.observe(elapsed.as_secs_f64());
 }

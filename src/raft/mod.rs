@@ -52,7 +52,7 @@ pub use membership::progress::{MemberProgress, ReplicationProgress};
 pub use metadata_store::MemberIdentity;
 pub use node::{NodeError, RaftNode};
 pub use offline::copy::copy_as_new_cluster;
-pub use offline::data_dir::{create_data_dir, read as read_folder};
+pub use offline::data_dir::{create_data_dir, read_keyspace};
 pub use peer::dial::Dialer;
 pub use peer::identity::RejectionReason;
 pub use peer::listener::PeerListener;

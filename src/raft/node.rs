@@ -50,7 +50,7 @@ pub struct RaftNode {
     pub(super) connections: PeerConnections,
     statistics: Arc<RaftStatistics>,
     revocations: CertificateRevocations,
-    pub(super) election: Duration,
+    pub(super) election_timeout: Duration,
     pub(super) tasks: NodeTasks,
     /// The latest term in which this node began a leadership transfer; 0 if none.
     pub(super) transfer_term: AtomicU64,
@@ -78,60 +78,61 @@ impl RaftNode {
     /// Starts openraft from `storage`. Called by [`RaftNode::start`].
     pub(super) async fn open(
         storage: Storage,
-        tuning: &RaftSettings,
+        settings: &RaftSettings,
         observer: Arc<dyn ApplyObserver>,
     ) -> io::Result<Arc<Self>> {
         storage.check_free_space()?;
         let Storage { log, metadata, snapshot_dir, metrics, data_dir_id, .. } = storage;
-        let Some(admission) = storage.join_record else {
+        let Some(join_record) = storage.join_record else {
             return Err(io::Error::other("the member was not admitted to a cluster"));
         };
-        let identity = admission.identity.clone();
+        let identity = join_record.identity.clone();
         if storage.identity.is_none() {
             metadata.write(IDENTITY_KEY, &identity)?;
         }
-        let (history, noted) = (tuning.history, metrics.clone());
-        let open = move || StateMachine::open(snapshot_dir, history, observer, noted);
+        let (history, state_metrics) = (settings.history, metrics.clone());
+        let open = move || StateMachine::open(snapshot_dir, history, observer, state_metrics);
         let state = tokio::task::spawn_blocking(open).await.map_err(io::Error::other)??;
         // Entries in neither the log nor the snapshot are lost. Refuse to start with incomplete state.
         let applied = state.read().applied;
-        if log.purged() > applied {
-            let what =
+        if log.last_purged_id() > applied {
+            let message =
                 "damaged: the log begins behind the newest snapshot; a snapshot is missing in snapshots/";
-            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         let statistics = Arc::new(RaftStatistics::new(metrics));
         let own = PeerIdentity {
             cluster: identity.cluster,
             member: identity.member,
-            incarnation: admission.incarnation,
+            incarnation: join_record.incarnation,
             folder: data_dir_id,
             run: storage.start_epoch,
             previous: storage.previous_epoch,
         };
-        let registry = PeerRegistry::open(own, admission.folders.clone(), state.clone(), metadata.clone())?;
+        let registry = PeerRegistry::open(own, join_record.folders.clone(), state.clone(), metadata.clone())?;
         let (registry, purge) = (Arc::new(registry), log.announced_purge());
-        let peers = PeerNetwork::new(registry, statistics.clone(), state.clone(), purge, tuning);
-        let config = tuning.config().map_err(io::Error::other)?;
+        let peers = PeerNetwork::new(registry, statistics.clone(), state.clone(), purge, settings);
+        let config = settings.openraft_config().map_err(io::Error::other)?;
         let raft = Raft::new(identity.member, config, peers.clone(), log.clone(), state.clone())
             .await
             .map_err(io::Error::other)?;
-        if !admission.founders.is_empty() && !raft.is_initialized().await.map_err(io::Error::other)? {
-            raft.initialize(admission.founders.clone()).await.map_err(io::Error::other)?;
+        if !join_record.founders.is_empty() && !raft.is_initialized().await.map_err(io::Error::other)? {
+            raft.initialize(join_record.founders.clone()).await.map_err(io::Error::other)?;
         }
-        let (tasks, alarm, barred) =
+        let (tasks, signal, revocations) =
             (NodeTasks::default(), state.panic_signal().clone(), CertificateRevocations::default());
-        let looking = statistics::track_leader_changes(raft.clone(), statistics.clone());
-        tasks.spawn(&alarm, "leader tracking", looking);
+        let leader_task = statistics::track_leader_changes(raft.clone(), statistics.clone());
+        tasks.spawn(&signal, "leader tracking", leader_task);
         let holds = peers.purge_holds().clone();
         let compacting =
-            compaction::run(raft.clone(), log.clone(), state.clone(), holds, tuning.kept_entries());
-        tasks.spawn(&alarm, "compaction of the log", compacting);
-        let following = revocation::watch_revocations(state.clone(), peers.dialer().clone(), barred.clone());
-        tasks.spawn(&alarm, "revocation tracking", following);
+            compaction::run(raft.clone(), log.clone(), state.clone(), holds, settings.kept_entries());
+        tasks.spawn(&signal, "compaction of the log", compacting);
+        let watcher =
+            revocation::watch_revocations(state.clone(), peers.dialer().clone(), revocations.clone());
+        tasks.spawn(&signal, "revocation tracking", watcher);
         Ok(Arc::new(Self {
             identity,
-            join_record: admission,
+            join_record,
             raft,
             state,
             log,
@@ -139,8 +140,8 @@ impl RaftNode {
             peers,
             connections: PeerConnections::default(),
             statistics,
-            revocations: barred,
-            election: tuning.election_timeout,
+            revocations,
+            election_timeout: settings.election_timeout,
             tasks,
             transfer_term: AtomicU64::new(0),
         }))
@@ -162,18 +163,19 @@ impl RaftNode {
         &self.raft
     }
 
-    /// Runs `task` on the current runtime until the node stops. If it panics, the node fails (see [`RaftNode::failed`]).
-    pub fn supervise(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    /// Runs `task` on the current runtime until the node stops. If the task panics, the node fails (see
+    /// [`RaftNode::wait_for_failure`]).
+    pub fn spawn_supervised(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(self.state.panic_signal(), name, task);
     }
 
-    /// Timeouts between members, for the round trip that is measured now.
+    /// Returns the Raft timeouts, adjusted to the current round-trip time to the farthest voter.
     pub fn timeouts(&self) -> Timeouts {
-        Timeouts { election: self.election, round_trip: self.peers.round_trips().to_farthest_voter() }
+        Timeouts { election: self.election_timeout, round_trip: self.peers.round_trips().to_farthest_voter() }
     }
 
-    /// Whether a voter is so far away that requests should not wait for earlier ones. False without a leader, when more
-    /// open requests would only cause more retries.
+    /// Whether to pipeline requests because the round trip to some voter is long. Returns `false` while there is no
+    /// leader, because more requests in flight would only cause more retries.
     pub fn should_pipeline(&self) -> bool {
         self.timeouts().round_trip >= DISTANT_ROUND_TRIP && self.acting_leader().is_some()
     }
@@ -224,7 +226,7 @@ impl RaftNode {
     /// clients cannot refresh their keys. Call this at least every [`crate::clock::MAX_CLOCK_STEP`] while leading, or
     /// time is lost.
     pub fn advance_clock(&self) -> i64 {
-        let has_quorum = self.quorum_ack_age() < self.timeouts().clock_pause();
+        let has_quorum = self.quorum_ack_age() < self.timeouts().clock_pause_timeout();
         let (mut clock, now) = (self.state.clock(), Instant::now());
         if has_quorum { clock.advance(now) } else { clock.skip_to(now) }
     }
@@ -234,7 +236,7 @@ impl RaftNode {
         self.state.clock().peek(Instant::now())
     }
 
-    /// Commits `commands` through the leader, retrying until `deadline`. The batch id `ticket` ensures that they are
+    /// Commits `commands` through the leader, retrying until `deadline`. The batch id `batch_id` ensures that they are
     /// applied at most once. Results arrive through this node's [`ApplyObserver`].
     ///
     /// # Errors
@@ -242,31 +244,31 @@ impl RaftNode {
     /// has stopped or was removed.
     pub async fn propose(
         &self,
-        ticket: BatchId,
+        batch_id: BatchId,
         commands: Bytes,
         deadline: Instant,
     ) -> Result<(), NodeError> {
-        let mut asked = false;
+        let mut was_sent = false;
         loop {
-            let known = self.leader();
-            let request = || PeerRequest::Propose { ticket, commands: commands.clone() };
+            let known_leader = self.leader();
+            let request = || PeerRequest::Propose { ticket: batch_id, commands: commands.clone() };
             match self.call_leader(request, deadline).await {
                 Ok(PeerResponse::Proposed) => return Ok(()),
                 refused @ (Ok(PeerResponse::NoQuorum) | Err(NodeError::Unreached(_))) => {
                     tracing::debug!(?refused, "no reachable leader with a quorum; retrying the proposal");
-                    if self.wait_to_retry(known, deadline).await.is_err() {
-                        return Err(if asked { NodeError::TimedOut } else { NodeError::NoLeader });
+                    if self.wait_to_retry(known_leader, deadline).await.is_err() {
+                        return Err(if was_sent { NodeError::TimedOut } else { NodeError::NoLeader });
                     }
                     continue;
                 }
                 Ok(other) => {
                     tracing::debug!(answer = ?other, "leader did not confirm the proposal; retrying")
                 }
-                Err(NodeError::NoLeader) if asked => return Err(NodeError::TimedOut),
+                Err(NodeError::NoLeader) if was_sent => return Err(NodeError::TimedOut),
                 Err(error) => return Err(error),
             }
-            asked = true;
-            self.wait_to_retry(known, deadline).await?;
+            was_sent = true;
+            self.wait_to_retry(known_leader, deadline).await?;
         }
     }
 
@@ -285,7 +287,7 @@ impl RaftNode {
             }
             self.wait_to_retry(known, deadline).await?;
         };
-        let mut applied = self.state.applied();
+        let mut applied = self.state.watch_applied();
         match tokio::time::timeout_at(deadline.into(), applied.wait_for(|applied| *applied >= index)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(NodeError::Stopped("its state machine is gone".into())),
@@ -293,61 +295,62 @@ impl RaftNode {
         }
     }
 
-    /// Sends a request to the leader, which may be this node. Resends it if the leader changes, since the old one may
-    /// never respond. Fails with `NoLeader` if nothing was sent by `deadline`.
+    /// Sends a request to the leader, which may be this node. If the leader changes, the request is resent, because the
+    /// previous leader may never respond. Fails with `NoLeader` if nothing was sent by `deadline`.
     pub(super) async fn call_leader(
         &self,
         request: impl Fn() -> PeerRequest,
         deadline: Instant,
     ) -> Result<PeerResponse, NodeError> {
-        let mut asked = false;
+        let mut was_sent = false;
         loop {
             let now = Instant::now();
-            let left = deadline.saturating_duration_since(now);
-            if left.is_zero() {
-                return Err(if asked { NodeError::TimedOut } else { NodeError::NoLeader });
+            let remaining = deadline.saturating_duration_since(now);
+            if remaining.is_zero() {
+                return Err(if was_sent { NodeError::TimedOut } else { NodeError::NoLeader });
             }
-            let earlier = asked;
+            let sent_before = was_sent;
             match self.leader() {
                 Some(leader) if leader == self.identity.member => {
-                    let answer = tokio::time::timeout(left, self.respond_as_leader(request())).await;
+                    let answer = tokio::time::timeout(remaining, self.respond_as_leader(request())).await;
                     return answer
-                        .map(|answer| response_outcome(earlier, answer))
+                        .map(|answer| response_outcome(sent_before, answer))
                         .map_err(|_| NodeError::TimedOut);
                 }
                 Some(leader) => {
                     let Some(peer) = self.members().remove(&leader) else {
-                        self.wait_for_leader_change(Some(leader), left.min(RETRY_DELAY)).await;
+                        self.wait_for_leader_change(Some(leader), remaining.min(RETRY_DELAY)).await;
                         continue;
                     };
                     let channel = self.peers.channel(leader, &peer, TrafficClass::Control);
                     let request = request();
                     let answer = async {
                         // Connect separately: a failure here proves that the leader did not get the request.
-                        let connected = tokio::time::timeout(left, channel.connection()).await;
+                        let connected = tokio::time::timeout(remaining, channel.get_or_connect()).await;
                         let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
                         if let Err(error) = connected {
-                            return unreachable_outcome(asked, error);
+                            return unreachable_outcome(was_sent, error);
                         }
-                        asked = true;
-                        let answer = channel.call(&request, left).await;
-                        let refusal = answer.as_ref().err().and_then(peer_rejection).map(|told| told.refusal);
+                        was_sent = true;
+                        let answer = channel.call(&request, remaining).await;
+                        let refusal =
+                            answer.as_ref().err().and_then(peer_rejection).map(|rejection| rejection.refusal);
                         if refusal == Some(RejectionReason::Removed) {
                             return Err(NodeError::Stopped("it was removed from its cluster".into()));
                         }
                         let failed = |error: io::Error| PeerResponse::Failed(error.to_string());
-                        Ok(response_outcome(earlier, answer.unwrap_or_else(failed)))
+                        Ok(response_outcome(sent_before, answer.unwrap_or_else(failed)))
                     };
                     tokio::select! {
                         answer = answer => return answer,
-                        () = self.wait_for_leader_change(Some(leader), left) => {}
+                        () = self.wait_for_leader_change(Some(leader), remaining) => {}
                     }
                 }
                 None => {
                     if let Err(fatal) = &self.raft.metrics().borrow_watched().running_state {
                         return Err(NodeError::Stopped(fatal.to_string()));
                     }
-                    self.wait_for_leader_change(None, left).await;
+                    self.wait_for_leader_change(None, remaining).await;
                 }
             }
         }
@@ -355,21 +358,27 @@ impl RaftNode {
 
     async fn respond_as_leader(&self, request: PeerRequest) -> PeerResponse {
         match request {
-            PeerRequest::Propose { ticket, commands } => self.propose_as_leader(ticket, commands).await,
+            PeerRequest::Propose { ticket: batch_id, commands } => {
+                self.propose_as_leader(batch_id, commands).await
+            }
             PeerRequest::ReadIndex => self.read_index_as_leader().await,
             PeerRequest::Progress => self.progress_response(),
             _ => PeerResponse::Failed("not a request for the leader".into()),
         }
     }
 
-    /// Waits for [`RETRY_DELAY`] or a leader other than `known`. Fails if the delay would pass `deadline`.
-    pub(super) async fn wait_to_retry(&self, known: Option<u64>, deadline: Instant) -> Result<(), NodeError> {
+    /// Waits for [`RETRY_DELAY`] or a leader other than `known_leader`. Fails if the delay would pass `deadline`.
+    pub(super) async fn wait_to_retry(
+        &self,
+        known_leader: Option<u64>,
+        deadline: Instant,
+    ) -> Result<(), NodeError> {
         if Instant::now() + RETRY_DELAY >= deadline {
             return Err(NodeError::TimedOut);
         }
         let mut metrics = self.raft.server_metrics();
-        let another = async {
-            while metrics.borrow_watched().current_leader.is_none_or(|leader| Some(leader) == known) {
+        let leader_changed = async {
+            while metrics.borrow_watched().current_leader.is_none_or(|leader| Some(leader) == known_leader) {
                 if metrics.changed().await.is_err() {
                     // Raft has stopped, so no new leader will appear.
                     std::future::pending().await
@@ -377,12 +386,12 @@ impl RaftNode {
             }
         };
         // The caller retries in either case.
-        let _ = tokio::time::timeout(RETRY_DELAY, another).await;
+        let _ = tokio::time::timeout(RETRY_DELAY, leader_changed).await;
         Ok(())
     }
 
     /// Stamps and proposes a batch, and responds once it is applied locally.
-    pub(super) async fn propose_as_leader(&self, ticket: BatchId, commands: Bytes) -> PeerResponse {
+    pub(super) async fn propose_as_leader(&self, batch_id: BatchId, commands: Bytes) -> PeerResponse {
         // Without a quorum the entry could be neither committed nor withdrawn.
         if self.has_lost_quorum() {
             return PeerResponse::NoQuorum;
@@ -393,7 +402,7 @@ impl RaftNode {
         // The request may have reached a follower, which must not advance the cluster clock.
         let clock = if self.is_leader() { self.advance_clock() } else { self.read_clock() };
         let at = Stamp { clock, wall: wall_nanos() };
-        match self.raft.client_write(Proposal { at, ticket, commands }).await {
+        match self.raft.client_write(Proposal { at, ticket: batch_id, commands }).await {
             Ok(_) => PeerResponse::Proposed,
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
                 PeerResponse::NotLeader(to.leader_id)
@@ -405,7 +414,8 @@ impl RaftNode {
     /// Returns the read index once a quorum has confirmed this node's leadership.
     pub(super) async fn read_index_as_leader(&self) -> PeerResponse {
         let read = match self.raft.with_raft_state(UnconfirmedRead::from_state).await {
-            // Openraft never cancels a transfer: if it fails, only an election ends it, which reads must not hold off.
+            // Serve no reads in a term in which a leadership transfer began. Only an election ends a failed transfer in
+            // openraft, and the heartbeats that confirm reads would prevent that election.
             Ok(Some(read)) if read.term() > self.transfer_term.load(Ordering::Acquire) => read,
             Ok(_) => return PeerResponse::NotLeader(self.leader()),
             Err(error) => return PeerResponse::Failed(error.to_string()),
@@ -414,7 +424,7 @@ impl RaftNode {
         let confirmed = tokio::select! {
             biased;
             confirmed = read.confirm(&self.peers, clock) => confirmed,
-            () = self.wait_for_leader_change(Some(self.identity.member), self.timeouts().member_lost()) => None,
+            () = self.wait_for_leader_change(Some(self.identity.member), self.timeouts().member_loss_timeout()) => None,
         };
         confirmed.map_or_else(
             || PeerResponse::Failed("no quorum confirmed the leader".into()),
@@ -423,16 +433,16 @@ impl RaftNode {
     }
 
     /// Waits for a fatal error, such as a disk failure or a panic in a supervised task, and returns its description.
-    pub async fn failed(&self) -> String {
+    pub async fn wait_for_failure(&self) -> String {
         tokio::select! {
             biased;
             // Checked first: a panic also stops Raft, and is the root cause.
-            what = self.state.panic_signal().raised() => format!("a panic ended {what}"),
-            reason = self.raft_failed() => reason,
+            task_name = self.state.panic_signal().wait_for_panic() => format!("a panic ended {task_name}"),
+            reason = self.wait_for_raft_failure() => reason,
         }
     }
 
-    async fn raft_failed(&self) -> String {
+    async fn wait_for_raft_failure(&self) -> String {
         let mut metrics = self.raft.metrics();
         loop {
             if let Err(fatal) = &metrics.borrow_watched().running_state {
@@ -453,17 +463,21 @@ impl RaftNode {
     }
 }
 
-/// Turns `NoQuorum` into an unknown outcome if an `earlier` leader received the request and may have proposed it.
-fn response_outcome(earlier: bool, answer: PeerResponse) -> PeerResponse {
+/// Replaces a `NoQuorum` response with `Failed`, which means that the outcome is unknown, if `sent_before` is set. In
+/// that case a previous leader received the request and may have proposed it.
+fn response_outcome(sent_before: bool, answer: PeerResponse) -> PeerResponse {
     match answer {
-        PeerResponse::NoQuorum if earlier => PeerResponse::Failed("the leader has lost its quorum".into()),
+        PeerResponse::NoQuorum if sent_before => {
+            PeerResponse::Failed("the leader has lost its quorum".into())
+        }
         answer => answer,
     }
 }
 
-/// Reports an unreachable leader. If an earlier leader received the request (`asked`), the outcome is unknown.
-fn unreachable_outcome(asked: bool, error: io::Error) -> Result<PeerResponse, NodeError> {
-    if asked {
+/// Builds the result for an unreachable leader. If `was_sent` is set, a previous leader received the request, so the
+/// result is `Failed`, which means that the outcome is unknown.
+fn unreachable_outcome(was_sent: bool, error: io::Error) -> Result<PeerResponse, NodeError> {
+    if was_sent {
         return Ok(PeerResponse::Failed(format!("the leader cannot be reached: {error}")));
     }
     Err(NodeError::Unreached(error))
@@ -483,23 +497,23 @@ mod tests {
     struct Clumsy;
 
     impl ApplyObserver for Clumsy {
-        fn applied(&self, _: AppliedBatch) {
+        fn on_applied(&self, _: AppliedBatch) {
             panic!("on purpose");
         }
 
-        fn replaced(&self, _: Arc<AuthState>, _: u64) {}
+        fn on_state_replaced(&self, _: Arc<AuthState>, _: u64) {}
     }
 
     async fn expire(node: &RaftNode, limit: Duration) -> Result<(), NodeError> {
         let commands = batch::encode(&[Command::Expire], MIN_VERSION).unwrap();
-        let ticket = BatchId { node: 1, session: 1, seq: 1 };
-        node.propose(ticket, commands.into(), Instant::now() + limit).await
+        let batch_id = BatchId { node: 1, session: 1, seq: 1 };
+        node.propose(batch_id, commands.into(), Instant::now() + limit).await
     }
 
     #[tokio::test]
     async fn nothing_outlives_a_node_that_was_stopped() {
-        let folder = tempfile::tempdir().unwrap();
-        let node = alone(folder.path(), Arc::new(NoopObserver)).await;
+        let directory = tempfile::tempdir().unwrap();
+        let node = alone(directory.path(), Arc::new(NoopObserver)).await;
         expire(&node, Duration::from_secs(30)).await.unwrap();
         let raft = node.raft().clone();
         node.stop().await;
@@ -507,15 +521,15 @@ mod tests {
         drop(node);
         // Reopening succeeds only if all files of the data directory were closed.
         drop(raft);
-        let again = alone(folder.path(), Arc::new(NoopObserver)).await;
+        let again = alone(directory.path(), Arc::new(NoopObserver)).await;
         again.stop().await;
     }
 
     #[tokio::test]
     async fn a_replica_that_panicked_stops_its_node() {
-        let folder = tempfile::tempdir().unwrap();
-        let node = alone(folder.path(), Arc::new(Clumsy)).await;
-        let (reason, proposed) = tokio::join!(node.failed(), expire(&node, Duration::from_secs(1)));
+        let directory = tempfile::tempdir().unwrap();
+        let node = alone(directory.path(), Arc::new(Clumsy)).await;
+        let (reason, proposed) = tokio::join!(node.wait_for_failure(), expire(&node, Duration::from_secs(1)));
         assert_eq!(reason, "a panic ended the application of entries");
         assert!(proposed.is_err(), "nothing is acknowledged that was not told");
         node.stop().await;

@@ -26,21 +26,21 @@ pub fn tuning() -> RaftSettings {
 }
 
 /// Starts a single-member cluster.
-pub async fn alone(folder: &Path, observer: Arc<dyn ApplyObserver>) -> Arc<RaftNode> {
-    among(1, folder, observer, &tuning()).await
+pub async fn alone(directory: &Path, observer: Arc<dyn ApplyObserver>) -> Arc<RaftNode> {
+    among(1, directory, observer, &tuning()).await
 }
 
 /// Starts the first of `count` members. The others are unreachable.
 pub async fn among(
     count: u64,
-    folder: &Path,
+    directory: &Path,
     observer: Arc<dyn ApplyObserver>,
     tuning: &RaftSettings,
 ) -> Arc<RaftNode> {
     let identity = MemberIdentity { member: 1, cluster: 1 };
     let peer = |id| (id, Peer { name: String::new(), peer_urls: Vec::new() });
     let members: BTreeMap<u64, Peer> = (1..=count).map(peer).collect();
-    let mut storage = Storage::open(folder).unwrap();
+    let mut storage = Storage::open(directory).unwrap();
     let folders = BTreeMap::from([(1, storage.data_dir_id)]);
     let admission = JoinRecord { identity, incarnation: 7, folders, founds: true, founders: members };
     storage.save_join_record(admission).unwrap();

@@ -42,8 +42,8 @@ const ANEW: &str = "what a released version wrote must be read for ever; if this
 type Lines = Vec<(String, Vec<u8>)>;
 
 fn path(name: &str) -> PathBuf {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(RECORDED.to_string());
-    folder.join(format!("{name}.txt"))
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(RECORDED.to_string());
+    directory.join(format!("{name}.txt"))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -332,10 +332,10 @@ fn hello() -> Hello {
 }
 
 fn welcomes() -> Vec<HelloResponse> {
-    let why = "the cluster is at version 0.2".to_string();
+    let reason = "the cluster is at version 0.2".to_string();
     vec![
         HelloResponse::Agreed { version: RECORDED, card: card() },
-        HelloResponse::Refused { why, needed: Some(Version::new(0, 2)) },
+        HelloResponse::Refused { why: reason, needed: Some(Version::new(0, 2)) },
         HelloResponse::Unwelcome(dismissal()),
     ]
 }

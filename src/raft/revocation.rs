@@ -22,8 +22,8 @@ struct RevocationState {
     revoked: BTreeSet<AdmissionId>,
     /// The cluster's own CAs; empty with external certificates.
     authorities: TrustedAuthorities,
-    /// This node's own certificate is from a CA missing in `authorities`. The node has not applied a CA change yet, so
-    /// it cannot distinguish newer CAs from removed ones.
+    /// Whether `authorities` is outdated, which shows in that it lacks the CA of this node's own certificate. Until the
+    /// node applies the CA change, it cannot tell a new CA from a removed one.
     is_behind: bool,
 }
 
@@ -31,15 +31,15 @@ struct RevocationState {
 #[derive(Clone, Debug, Default)]
 pub struct CertificateRevocations(Arc<watch::Sender<Arc<RevocationState>>>);
 
-/// Keeps `barred` in sync with the keyspace until the state machine stops. `dialer` supplies this node's own
+/// Keeps `revocations` in sync with the keyspace until the state machine stops. `dialer` supplies this node's own
 /// certificate.
-pub async fn watch_revocations(state: StateMachine, dialer: Dialer, barred: CertificateRevocations) {
-    let mut applied = state.applied();
+pub async fn watch_revocations(state: StateMachine, dialer: Dialer, revocations: CertificateRevocations) {
+    let mut applied = state.watch_applied();
     loop {
-        let now = Arc::new(read(&state, &dialer).await);
-        barred.0.send_if_modified(|known| {
-            let changed = *known != now;
-            *known = now;
+        let latest = Arc::new(read_revocation_state(&state, &dialer).await);
+        revocations.0.send_if_modified(|current| {
+            let changed = *current != latest;
+            *current = latest;
             changed
         });
         if applied.changed().await.is_err() {
@@ -49,35 +49,37 @@ pub async fn watch_revocations(state: StateMachine, dialer: Dialer, barred: Cert
     }
 }
 
-async fn read(state: &StateMachine, dialer: &Dialer) -> RevocationState {
-    let (barred, trusted) = {
+async fn read_revocation_state(state: &StateMachine, dialer: &Dialer) -> RevocationState {
+    let (revoked, trusted) = {
         let replica = state.read();
-        let keys = replica.keyspace.below(REVOCATIONS.as_bytes());
-        let barred: BTreeSet<AdmissionId> = keys
+        let keys = replica.keyspace.descendants(REVOCATIONS.as_bytes());
+        let revoked: BTreeSet<AdmissionId> = keys
             .filter_map(|node| parse_admission_key(std::str::from_utf8(node.key.as_bytes()).ok()?))
             .collect();
         let trusted = Key::parse(AUTHORITY.as_bytes()).and_then(|key| replica.keyspace.find(&key).ok());
-        (barred, trusted.map(|node| node.value().to_vec()))
+        (revoked, trusted.map(|node| node.value().to_vec()))
     };
     let trusted = trusted.and_then(|value| serde_json::from_slice::<AuthorityRecord>(&value).ok());
-    let lineage =
+    let authorities =
         trusted.map(|trusted| TrustedAuthorities::from_pem(&trusted.certificates)).unwrap_or_default();
-    // A node whose certificate was revoked is not behind: it was excluded from the CA rotation.
-    let is_left_out = |own: &Certificate| admission(own).is_some_and(|admission| barred.contains(&admission));
-    let own = if lineage.is_empty() { None } else { dialer.client_certificate().await };
-    let is_behind = own.is_some_and(|own| lineage.is_from_removed_ca(&own) && !is_left_out(&own));
-    RevocationState { revoked: barred, authorities: lineage, is_behind }
+    // If this node's own certificate is revoked, its CA is missing because the node was excluded from the rotation. The
+    // local state is then up to date.
+    let is_left_out =
+        |own: &Certificate| parse_admission_id(own).is_some_and(|admission| revoked.contains(&admission));
+    let own = if authorities.is_empty() { None } else { dialer.client_certificate().await };
+    let is_behind = own.is_some_and(|own| authorities.is_from_removed_ca(&own) && !is_left_out(&own));
+    RevocationState { revoked, authorities, is_behind }
 }
 
-/// Parses the admission id from the certificate's organizational unit.
-fn admission(certificate: &Certificate) -> Option<AdmissionId> {
+/// Returns the id under which the certificate and its renewals are revoked. The id is stored in the organizational unit.
+fn parse_admission_id(certificate: &Certificate) -> Option<AdmissionId> {
     certificate.organizational_unit.as_ref()?.parse().ok()
 }
 
 impl RevocationState {
-    /// Whether `certificate` is from the cluster's CA and its admission id is revoked.
+    /// Whether the cluster's CA issued `certificate` and the cluster has since revoked it.
     fn is_revoked(&self, certificate: &Certificate) -> bool {
-        admission(certificate).is_some_and(|admission| self.revoked.contains(&admission))
+        parse_admission_id(certificate).is_some_and(|admission| self.revoked.contains(&admission))
             && self.authorities.may_have_issued(certificate)
     }
 
@@ -89,13 +91,13 @@ impl RevocationState {
 impl CertificateRevocations {
     /// Whether `certificate` is revoked or from a removed CA, according to the locally applied state.
     pub fn rejects(&self, certificate: Option<&Certificate>) -> bool {
-        let Some(shown) = certificate else { return false };
-        let known = self.0.borrow();
-        known.is_revoked(shown) || known.is_from_removed_ca(shown)
+        let Some(presented) = certificate else { return false };
+        let current = self.0.borrow();
+        current.is_revoked(presented) || current.is_from_removed_ca(presented)
     }
 
     pub fn is_revoked(&self, certificate: Option<&Certificate>) -> bool {
-        certificate.is_some_and(|shown| self.0.borrow().is_revoked(shown))
+        certificate.is_some_and(|presented| self.0.borrow().is_revoked(presented))
     }
 
     /// Whether the cluster has its own CA, so that all its machines and users have certificates.
@@ -103,12 +105,13 @@ impl CertificateRevocations {
         !self.0.borrow().authorities.is_empty()
     }
 
-    /// Whether `certificate` is from a cluster CA that no longer signs, so its holder has or will get a new one.
+    /// Whether `certificate` was issued by a cluster CA other than the current signing CA. Such a certificate is due to
+    /// be replaced.
     pub fn is_from_previous_ca(&self, certificate: Option<&Certificate>) -> bool {
-        certificate.is_some_and(|shown| self.0.borrow().authorities.is_from_previous_ca(shown))
+        certificate.is_some_and(|presented| self.0.borrow().authorities.is_from_previous_ca(presented))
     }
 
-    /// Never returns if `certificate` is `None` or from an external CA.
+    /// Waits until `certificate` is revoked. Never returns if it is `None` or was issued by an external CA.
     pub async fn wait_until_revoked(&self, certificate: Option<&Certificate>) {
         self.wait_until(certificate, RevocationState::is_revoked).await;
     }
@@ -121,12 +124,12 @@ impl CertificateRevocations {
     async fn wait_until(
         &self,
         certificate: Option<&Certificate>,
-        holds: impl Fn(&RevocationState, &Certificate) -> bool,
+        predicate: impl Fn(&RevocationState, &Certificate) -> bool,
     ) {
         // Most connections have no certificate and need no subscription.
         let Some(certificate) = certificate else { return std::future::pending().await };
-        let mut barred = self.0.subscribe();
-        if barred.wait_for(|known| holds(known, certificate)).await.is_err() {
+        let mut revocations = self.0.subscribe();
+        if revocations.wait_for(|current| predicate(current, certificate)).await.is_err() {
             // The node has stopped, which closes the connection anyway.
             std::future::pending().await
         }

@@ -8,7 +8,8 @@ use openraft::{Config, SnapshotPolicy};
 use super::peer::dial::Dialer;
 use crate::keyspace::HistoryLimits;
 
-/// Maximum snapshotted entries kept in the log, so that a slightly lagging follower needs no snapshot.
+/// Maximum number of entries to keep in the log after a snapshot has covered them. They let a slightly lagging follower
+/// catch up without a snapshot.
 const MAX_KEPT_ENTRIES: u64 = 5000;
 
 /// Lower bound of the timeout for heartbeats and votes.
@@ -26,14 +27,20 @@ pub struct RaftSettings {
 }
 
 impl RaftSettings {
-    /// Number of entries that stay in the log although a snapshot has them.
+    /// Returns the number of entries to keep in the log after a snapshot has covered them.
     pub(super) fn kept_entries(&self) -> u64 {
         self.snapshot_count.min(MAX_KEPT_ENTRIES)
     }
 
-    /// Openraft's timers are off (see [`leader`](super::leader)). Its three intervals, which must ascend, then only limit
-    /// the reply to a heartbeat, the reply to a vote, and how long a leader without replies accepts writes.
-    pub(super) fn config(&self) -> Result<Arc<Config>, openraft::ConfigError> {
+    /// Builds openraft's configuration.
+    ///
+    /// Openraft's timers are disabled (see [`leader`](super::leader)), so its three intervals act only as timeouts. They
+    /// must be in ascending order:
+    ///
+    /// - `heartbeat_interval` limits the wait for a heartbeat reply.
+    /// - `election_timeout_min` limits the wait for a vote reply.
+    /// - `election_timeout_max` limits how long a leader accepts writes without replies.
+    pub(super) fn openraft_config(&self) -> Result<Arc<Config>, openraft::ConfigError> {
         let rpc_timeout = self.election_timeout.saturating_mul(3).max(MIN_RPC_TIMEOUT);
         let rpc_timeout_ms = u64::from(u32::try_from(rpc_timeout.as_millis()).unwrap_or(u32::MAX));
         let config = Config {
@@ -45,7 +52,7 @@ impl RaftSettings {
             election_timeout_min: rpc_timeout_ms + 1,
             election_timeout_max: rpc_timeout_ms + 2,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_count),
-            // `log::compaction` purges: openraft would not wait for a snapshot transfer.
+            // Disable openraft's purging, which does not wait for snapshot transfers. `log::compaction` purges instead.
             max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: self.kept_entries(),
             max_payload_entries: 256,

@@ -18,19 +18,19 @@ impl RaftNode {
     /// The stored data is unreadable, the join record is missing, or openraft rejects the settings.
     pub async fn start(
         storage: Storage,
-        tuning: &RaftSettings,
+        settings: &RaftSettings,
         observer: Arc<dyn ApplyObserver>,
     ) -> io::Result<Arc<Self>> {
-        let node = Self::open(storage, tuning, observer).await?;
-        node.supervise("the election timer", election::run_election_timer(node.clone()));
-        node.supervise(
+        let node = Self::open(storage, settings, observer).await?;
+        node.spawn_supervised("the election timer", election::run_election_timer(node.clone()));
+        node.spawn_supervised(
             "the heartbeat timer",
-            election::run_heartbeat_timer(node.clone(), tuning.heartbeat_interval),
+            election::run_heartbeat_timer(node.clone(), settings.heartbeat_interval),
         );
-        node.supervise("the pinging of members", ping::run(node.clone()));
-        node.supervise("the reconciliation of members", reconcile::run(node.clone()));
-        node.supervise("the look-out for this node's removal", rejection_monitor::run(node.clone()));
-        node.supervise("the record of the founding", record_bootstrap::run(node.clone()));
+        node.spawn_supervised("the pinging of members", ping::run(node.clone()));
+        node.spawn_supervised("the reconciliation of members", reconcile::run(node.clone()));
+        node.spawn_supervised("removal detection", rejection_monitor::run(node.clone()));
+        node.spawn_supervised("the record of the founding", record_bootstrap::run(node.clone()));
         Ok(node)
     }
 }

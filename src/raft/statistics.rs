@@ -94,12 +94,12 @@ impl RaftStatistics {
     }
 
     /// Returns the numbers of AppendEntries sent and received since startup.
-    pub fn counts(&self) -> (u64, u64) {
+    pub fn append_counts(&self) -> (u64, u64) {
         (self.sent.load(Ordering::Relaxed), self.received.load(Ordering::Relaxed))
     }
 
     /// Returns the send and receive rates, each as messages and bytes per second; `None` if idle.
-    pub fn rates(&self) -> [Option<(f64, f64)>; 2] {
+    pub fn append_rates(&self) -> [Option<(f64, f64)>; 2] {
         let now = Instant::now();
         [lock(&self.sending).per_second(now), lock(&self.receiving).per_second(now)]
     }
@@ -124,11 +124,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Logs and records leader changes until Raft stops.
 pub async fn track_leader_changes(raft: Raft, statistics: Arc<RaftStatistics>) {
     let mut metrics = raft.server_metrics();
-    let mut known = None;
+    let mut known_leader = None;
     loop {
         let leader = metrics.borrow_watched().current_leader;
-        if leader != known {
-            known = leader;
+        if leader != known_leader {
+            known_leader = leader;
             match leader {
                 Some(leader) => {
                     statistics.metrics.leader_changes.inc();

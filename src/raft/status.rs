@@ -51,9 +51,9 @@ impl RaftNode {
 
     /// Explains to an operator why this node makes no progress.
     pub fn waiting_reason(&self) -> String {
-        let told = self.peers.registry().recent_rejections();
+        let rejections = self.peers.registry().recent_rejections();
         let refused: Vec<String> =
-            told.values().map(|r| format!("member {:x} refuses it: {}", r.by, r.refusal)).collect();
+            rejections.values().map(|r| format!("member {:x} refuses it: {}", r.by, r.refusal)).collect();
         let leader = match (self.leader(), self.acting_leader()) {
             (_, Some(leader)) => format!("member {leader:x} leads, but has not answered yet"),
             (Some(leader), None) => format!("member {leader:x} led, and is not heard any more"),

@@ -32,16 +32,16 @@ pub struct Storage {
     pub(super) metrics: Arc<RaftLayerMetrics>,
     /// Oldest version that can read the data directory.
     pub(super) version: Version,
-    /// `None` in a new data directory.
+    /// Member id and cluster id stored in the data directory; `None` if the directory is new.
     pub identity: Option<MemberIdentity>,
     pub data_dir_id: u64,
-    /// `None` until the member has bootstrapped or joined a cluster.
+    /// Record of how this member entered its cluster; `None` until it has bootstrapped or joined one.
     pub join_record: Option<JoinRecord>,
-    /// Increases with each start of the node.
+    /// Number that identifies this start of the node. It increases with each start.
     pub start_epoch: u64,
     /// The previous start epoch; 0 on the first start.
     pub(super) previous_epoch: u64,
-    /// Set if the cluster has permanently rejected this member.
+    /// Reason why the cluster has permanently rejected this member, if it has.
     pub rejection: Option<RejectionReason>,
 }
 
@@ -57,58 +57,58 @@ impl Storage {
     pub fn open(data_dir: &Path) -> io::Result<Self> {
         create_dir_durably(data_dir)?;
         let version = data_version::open(data_dir)?;
-        // This takes the exclusive lock. Existing data must not be changed before it.
-        let identity_store = MetadataStore::open(&data_dir.join("state"))?;
-        let folder = SnapshotDir::open(data_dir.join("snapshots"))?;
-        let identity: Option<MemberIdentity> = identity_store.read(IDENTITY_KEY)?;
+        // Opening the metadata store locks the data directory. Do not modify existing data before this point.
+        let metadata = MetadataStore::open(&data_dir.join("state"))?;
+        let snapshot_dir = SnapshotDir::open(data_dir.join("snapshots"))?;
+        let identity: Option<MemberIdentity> = metadata.read(IDENTITY_KEY)?;
         let metrics = RaftLayerMetrics::new().map_err(io::Error::other)?;
         let log = LogStore::open(data_dir, identity.is_some(), metrics.clone())?;
-        let newest = folder.newest()?;
+        let newest = snapshot_dir.newest_path()?;
         if identity.is_none() && (newest.is_some() || !log.is_untouched()) {
-            let what = format!("damaged {}/state: it does not say whose the log is", data_dir.display());
-            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+            let message = format!("damaged {}/state: it does not say whose the log is", data_dir.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        let admission = join_record::read(&identity_store)?;
-        if admission.is_none() && log.has_vote() {
-            let what =
+        let record = join_record::read(&metadata)?;
+        if record.is_none() && log.has_vote() {
+            let message =
                 format!("damaged {}/state: it does not say who founded the cluster", data_dir.display());
-            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        let folder_id = join_record::data_dir_id(&identity_store)?;
-        let previous = identity_store.last_start_epoch()?;
-        let sessions = newest.map(|path| snapshot::read_meta(&path)).transpose()?.map(|meta| meta.sessions);
+        let data_dir_id = join_record::data_dir_id(&metadata)?;
+        let previous_epoch = metadata.last_start_epoch()?;
+        let sessions = newest.map(|path| snapshot::read_header(&path)).transpose()?.map(|meta| meta.sessions);
         let applied = identity
             .as_ref()
             .zip(sessions)
             .map_or(0, |(id, sessions)| sessions.newest_start_epoch(id.member));
-        let run = identity_store.next_start_epoch(applied)?;
-        let dismissed = identity_store.read::<Option<RejectionReason>>(REJECTION_KEY)?.flatten();
+        let start_epoch = metadata.next_start_epoch(applied)?;
+        let rejection = metadata.read::<Option<RejectionReason>>(REJECTION_KEY)?.flatten();
         Ok(Self {
             log,
-            metadata: identity_store,
-            snapshot_dir: folder,
+            metadata,
+            snapshot_dir,
             metrics,
             version,
             identity,
-            data_dir_id: folder_id,
-            join_record: admission,
-            start_epoch: run,
-            previous_epoch: previous,
-            rejection: dismissed,
+            data_dir_id,
+            join_record: record,
+            start_epoch,
+            previous_epoch,
+            rejection,
         })
     }
 
     /// Returns the members in the newest snapshot. After a restore from a backup, these are the initial members.
-    pub fn members(&self) -> io::Result<BTreeMap<u64, Peer>> {
-        let Some(path) = self.snapshot_dir.newest()? else { return Ok(BTreeMap::new()) };
-        let meta = snapshot::read_meta(&path)?;
+    pub fn snapshot_members(&self) -> io::Result<BTreeMap<u64, Peer>> {
+        let Some(path) = self.snapshot_dir.newest_path()? else { return Ok(BTreeMap::new()) };
+        let meta = snapshot::read_header(&path)?;
         Ok(meta.membership.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect())
     }
 
     /// Durably stores the join record, which allows Raft to start.
-    pub fn save_join_record(&mut self, admission: JoinRecord) -> io::Result<()> {
-        join_record::write(&self.metadata, &admission)?;
-        self.join_record = Some(admission);
+    pub fn save_join_record(&mut self, record: JoinRecord) -> io::Result<()> {
+        join_record::write(&self.metadata, &record)?;
+        self.join_record = Some(record);
         Ok(())
     }
 
@@ -125,21 +125,21 @@ impl Storage {
 /// Fails with `StorageFull` unless one log segment fits on the disk. Call this before opening the data directory, which
 /// would fail with a less helpful error.
 pub fn check_free_space(data_dir: &Path) -> io::Result<()> {
-    let there = data_dir.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("."));
-    require_free_bytes(there, SEGMENT_BYTES)
+    let existing_dir = data_dir.ancestors().find(|directory| directory.is_dir()).unwrap_or(Path::new("."));
+    require_free_bytes(existing_dir, SEGMENT_BYTES)
 }
 
-fn require_free_bytes(folder: &Path, needed: u64) -> io::Result<()> {
-    let disk = statvfs(folder)?;
+fn require_free_bytes(directory: &Path, needed: u64) -> io::Result<()> {
+    let disk = statvfs(directory)?;
     let free = disk.blocks_available().saturating_mul(disk.fragment_size());
     // Some file systems report no size.
     if disk.blocks() > 0 && free < needed {
         let [free, needed] = [free, needed].map(|bytes| bytes.div_ceil(1 << 20));
-        let what = format!(
+        let message = format!(
             "No space left on device: {free} MiB are free, but the next segment of the log and the next snapshot take \
              {needed} MiB; make room and start again"
         );
-        return Err(io::Error::new(io::ErrorKind::StorageFull, what));
+        return Err(io::Error::new(io::ErrorKind::StorageFull, message));
     }
     Ok(())
 }
@@ -147,15 +147,15 @@ fn require_free_bytes(folder: &Path, needed: u64) -> io::Result<()> {
 /// Creates `data_dir` and any missing parents, and syncs their directory entries. The contents are synced when the log
 /// is opened.
 pub(super) fn create_dir_durably(data_dir: &Path) -> io::Result<()> {
-    let missing = |folder: &&Path| !folder.as_os_str().is_empty() && !folder.is_dir();
-    let made = data_dir.ancestors().take_while(missing).count();
+    let missing = |directory: &&Path| !directory.as_os_str().is_empty() && !directory.is_dir();
+    let created_count = data_dir.ancestors().take_while(missing).count();
     std::fs::create_dir_all(data_dir)?;
     // Sync even an existing directory: an earlier start may have crashed before syncing.
-    for folder in data_dir.ancestors().take(made.max(1)) {
-        let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty());
+    for directory in data_dir.ancestors().take(created_count.max(1)) {
+        let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty());
         match File::open(parent.unwrap_or(Path::new("."))) {
             // If the parent is unreadable, another user created the directory.
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied && made == 0 => {}
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied && created_count == 0 => {}
             opened => opened?.sync_all()?,
         }
     }
@@ -183,10 +183,10 @@ mod tests {
     #[test]
     fn a_data_folder_is_made_with_those_above_it_and_a_folder_that_is_there_will_do() {
         let root = tempfile::tempdir().unwrap();
-        let folder = root.path().join("a/b/c");
+        let directory = root.path().join("a/b/c");
         for _ in 0..2 {
-            create_dir_durably(&folder).unwrap();
-            assert!(folder.is_dir());
+            create_dir_durably(&directory).unwrap();
+            assert!(directory.is_dir());
         }
         std::fs::write(root.path().join("file"), "").unwrap();
         assert!(create_dir_durably(&root.path().join("file")).is_err());

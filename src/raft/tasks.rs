@@ -16,14 +16,14 @@ pub struct PanicSignal(watch::Sender<Option<&'static str>>);
 /// Raises a [`PanicSignal`] if dropped during a panic.
 #[derive(Debug)]
 pub struct PanicGuard {
-    alarm: PanicSignal,
+    signal: PanicSignal,
     task_name: &'static str,
 }
 
 impl PanicSignal {
-    /// Returns a guard to hold while the task named `what` runs.
-    pub fn guard(&self, what: &'static str) -> PanicGuard {
-        PanicGuard { alarm: self.clone(), task_name: what }
+    /// Returns a guard to hold while the task named `task_name` runs.
+    pub fn guard(&self, task_name: &'static str) -> PanicGuard {
+        PanicGuard { signal: self.clone(), task_name }
     }
 
     /// Whether a supervised task has panicked.
@@ -32,12 +32,12 @@ impl PanicSignal {
     }
 
     /// Waits for a panic and returns the name of the task.
-    pub async fn raised(&self) -> &'static str {
+    pub async fn wait_for_panic(&self) -> &'static str {
         let mut raised = self.0.subscribe();
         // Cannot fail: `self` keeps the sender alive.
-        let what = raised.wait_for(Option::is_some).await.map(|what| *what);
-        match what {
-            Ok(Some(what)) => what,
+        let task_name = raised.wait_for(Option::is_some).await.map(|task_name| *task_name);
+        match task_name {
+            Ok(Some(task_name)) => task_name,
             Ok(None) | Err(_) => std::future::pending().await,
         }
     }
@@ -46,7 +46,7 @@ impl PanicSignal {
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.alarm.0.send_replace(Some(self.task_name));
+            self.signal.0.send_replace(Some(self.task_name));
         }
     }
 }
@@ -58,21 +58,21 @@ pub struct NodeTasks {
 }
 
 impl NodeTasks {
-    /// Spawns a task named `what`. A panic in it raises `alarm`.
+    /// Spawns a task named `task_name`. A panic in it raises `signal`.
     pub fn spawn(
         &self,
-        alarm: &PanicSignal,
-        what: &'static str,
+        signal: &PanicSignal,
+        task_name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        let (guard, stop) = (alarm.guard(what), self.stop.clone());
+        let (guard, stop) = (signal.guard(task_name), self.stop.clone());
         self.tracker.spawn(async move {
             let _guard = guard;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
                 () = work => {}
-                () = faults::panic_on_request(what) => {}
+                () = faults::panic_on_request(task_name) => {}
             }
         });
     }
@@ -85,8 +85,8 @@ impl NodeTasks {
     }
 }
 
-/// Spawns a thread that requests depend on. A panic in it aborts the process, because a graceful shutdown would wait for
-/// it forever.
+/// Spawns a thread that requests depend on. If the thread panics, the process aborts, because a graceful shutdown would
+/// wait forever.
 pub fn spawn_essential_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let supervised = move || {
         if catch_unwind(AssertUnwindSafe(work)).is_err() {
@@ -103,20 +103,20 @@ mod tests {
 
     #[tokio::test]
     async fn a_task_that_panics_raises_the_alarm_and_one_that_ends_does_not() {
-        let (tasks, alarm) = (NodeTasks::default(), PanicSignal::default());
-        tasks.spawn(&alarm, "the quiet one", async {});
-        tasks.spawn(&alarm, "the loud one", async {
+        let (tasks, signal) = (NodeTasks::default(), PanicSignal::default());
+        tasks.spawn(&signal, "the quiet one", async {});
+        tasks.spawn(&signal, "the loud one", async {
             tokio::task::yield_now().await;
             panic!("on purpose");
         });
-        assert_eq!(alarm.raised().await, "the loud one");
+        assert_eq!(signal.wait_for_panic().await, "the loud one");
     }
 
     #[tokio::test]
     async fn tasks_that_would_wait_for_ever_end() {
-        let (tasks, alarm) = (NodeTasks::default(), PanicSignal::default());
+        let (tasks, signal) = (NodeTasks::default(), PanicSignal::default());
         let (alive, mut gone) = tokio::sync::mpsc::channel::<()>(1);
-        tasks.spawn(&alarm, "the waiting one", async move {
+        tasks.spawn(&signal, "the waiting one", async move {
             std::future::pending::<()>().await;
             drop(alive);
         });

@@ -31,7 +31,7 @@ pub type RaftMembership = StoredMembership<CommittedLeader, u64, Peer>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct Peer {
-    /// Empty if the member was added without a name.
+    /// Name of the member; empty if it was added without one.
     pub name: String,
     pub peer_urls: Vec<String>,
 }
@@ -43,9 +43,9 @@ crate::format::extendable!(Peer);
 pub struct BatchId {
     /// Id of the proposing node.
     pub node: u64,
-    /// Start epoch of the proposing node.
+    /// Start epoch of the proposing node, a number that increases each time the node starts.
     pub session: u64,
-    /// Sequence number within the start epoch, from 1.
+    /// Sequence number of the batch. It restarts at 1 for each `session`.
     pub seq: u64,
 }
 

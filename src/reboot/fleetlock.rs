@@ -46,13 +46,13 @@ impl FleetLockError {
         Self { status: StatusCode::BAD_REQUEST, kind, value: value.into() }
     }
 
-    /// The reboot is not possible now; the client should retry later.
+    /// Creates the error for a reboot that is not possible now. The client should retry later.
     pub fn locked(value: impl Into<String>) -> Self {
         Self { status: StatusCode::LOCKED, kind: "lock_held", value: value.into() }
     }
 
-    /// The request failed on the server side, usually in the store.
-    pub fn failed(value: impl std::fmt::Display) -> Self {
+    /// Creates the error for a server-side failure, usually in the store.
+    pub fn server_error(value: impl std::fmt::Display) -> Self {
         Self { status: StatusCode::SERVICE_UNAVAILABLE, kind: "store_error", value: value.to_string() }
     }
 }
@@ -70,25 +70,25 @@ struct FleetLockParams {
 
 /// Serves FleetLock until dropped. If `secret` is set, all paths must start with it.
 pub async fn serve<H: RebootHost + 'static>(
-    door: HttpServer,
-    driver: Arc<RebootCoordinator<H>>,
+    server: HttpServer,
+    coordinator: Arc<RebootCoordinator<H>>,
     secret: Option<String>,
 ) {
     let secret: Arc<str> = secret.map(|secret| format!("/{secret}")).unwrap_or_default().into();
-    let never = door.serve(move |request| {
-        let (driver, secret) = (driver.clone(), secret.clone());
+    let never = server.serve(move |request| {
+        let (coordinator, secret) = (coordinator.clone(), secret.clone());
         async move {
             if request.uri().path().strip_prefix(&*secret) == Some("/metrics")
-                && let Some(figures) = driver.metrics().await
+                && let Some(metrics) = coordinator.metrics().await
             {
-                return match figures {
+                return match metrics {
                     Ok(text) => serve::text_response(StatusCode::OK, text),
                     Err(error) => serve::text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
                 };
             }
             let outcome = match parse_request(&request, &secret) {
-                Ok((FleetLockAction::PreReboot, caller)) => driver.grant(&caller).await,
-                Ok((FleetLockAction::SteadyState, caller)) => driver.release_grant(&caller).await,
+                Ok((FleetLockAction::PreReboot, caller)) => coordinator.grant_reboot(&caller).await,
+                Ok((FleetLockAction::SteadyState, caller)) => coordinator.release_grant(&caller).await,
                 Err(refusal) => Err(refusal),
             };
             match outcome {
@@ -109,7 +109,7 @@ fn parse_request(
     request: &Request<Bytes>,
     secret: &str,
 ) -> Result<(FleetLockAction, FleetLockClient), FleetLockError> {
-    let verb = match request.uri().path().strip_prefix(secret) {
+    let action = match request.uri().path().strip_prefix(secret) {
         Some("/v1/pre-reboot") => FleetLockAction::PreReboot,
         Some("/v1/steady-state") => FleetLockAction::SteadyState,
         _ => {
@@ -146,7 +146,7 @@ fn parse_request(
             format!("group: expected letters, digits, . and -, not \"{group}\""),
         )
     })?;
-    Ok((verb, FleetLockClient { id, group }))
+    Ok((action, FleetLockClient { id, group }))
 }
 
 #[cfg(test)]
@@ -165,9 +165,9 @@ mod tests {
 
     #[test]
     fn a_request_of_zincatis_is_understood() {
-        let (verb, caller) = parse_request(&request("POST", "/v1/pre-reboot", true, GOOD), "").unwrap();
+        let (action, caller) = parse_request(&request("POST", "/v1/pre-reboot", true, GOOD), "").unwrap();
         assert_eq!(
-            (verb, caller.id.as_str()),
+            (action, caller.id.as_str()),
             (FleetLockAction::PreReboot, "e0f3745b108f471cbd4883c6fbed8cdd")
         );
         let secret =

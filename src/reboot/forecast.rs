@@ -29,8 +29,8 @@ pub struct RebootCandidate {
 impl RebootCandidate {
     /// Returns the first time from `now` on at which the machine may take a slot.
     fn earliest_start(&self, now: Timestamp) -> Option<Timestamp> {
-        let wanted = self.paused_until.map_or(self.since, |until| until.max(self.since));
-        window::next_allowed(&self.windows, &self.blackouts, now.max(wanted.into()))
+        let not_before = self.paused_until.map_or(self.since, |until| until.max(self.since));
+        window::next_allowed(&self.windows, &self.blackouts, now.max(not_before.into()))
     }
 }
 
@@ -41,16 +41,16 @@ pub struct PlannedReboot {
     pub downtime: Option<(Timestamp, Timestamp)>,
 }
 
-/// Returns the expected reboots in start order. At most `slots` machines reboot at once, including at most `spare` store
+/// Returns the expected reboots in start order. At most `slots` machines reboot at once, including at most `max_members_down` store
 /// members.
 pub fn forecast(
     candidates: &[RebootCandidate],
     slots: usize,
-    spare: usize,
+    max_members_down: usize,
     now: Timestamp,
     until: Timestamp,
 ) -> Vec<PlannedReboot> {
-    let stores = |id: &MachineId| {
+    let runs_store_member = |id: &MachineId| {
         candidates.iter().any(|candidate| candidate.id == *id && candidate.runs_store_member)
     };
     let end = |begin: Timestamp, candidate: &RebootCandidate| {
@@ -60,34 +60,41 @@ pub fn forecast(
         candidates.iter().filter(|candidate| !candidate.holds_slot).collect();
     waiting.sort_by_key(|candidate| (candidate.since, &candidate.id));
     let holders = candidates.iter().filter(|candidate| candidate.holds_slot);
-    let mut turns: Vec<(Timestamp, Timestamp, &MachineId)> =
+    let mut reboots: Vec<(Timestamp, Timestamp, &MachineId)> =
         holders.map(|holder| (now, end(now, holder), &holder.id)).collect();
     let mut time = now;
     while !waiting.is_empty() && time < until {
-        let away: Vec<_> = turns.iter().filter(|(_, back, _)| *back > time).collect();
-        let is_spared = away.iter().filter(|(_, _, id)| stores(id)).count() < spare;
+        let down: Vec<_> = reboots.iter().filter(|(_, ends_at, _)| *ends_at > time).collect();
+        let has_quorum_headroom =
+            down.iter().filter(|(_, _, id)| runs_store_member(id)).count() < max_members_down;
         let first = waiting.iter().position(|candidate| {
-            (is_spared || !candidate.runs_store_member) && candidate.earliest_start(time) == Some(time)
+            (has_quorum_headroom || !candidate.runs_store_member)
+                && candidate.earliest_start(time) == Some(time)
         });
-        if let Some(first) = first.filter(|_| away.len() < slots) {
+        if let Some(first) = first.filter(|_| down.len() < slots) {
             let candidate = waiting.remove(first);
-            turns.push((time, end(time, candidate), &candidate.id));
+            reboots.push((time, end(time, candidate), &candidate.id));
             continue;
         }
-        let back = turns.iter().map(|(_, back, _)| *back).filter(|back| *back > time);
+        let ends_at = reboots.iter().map(|(_, ends_at, _)| *ends_at).filter(|ends_at| *ends_at > time);
         let opens = waiting
             .iter()
             .filter_map(|candidate| candidate.earliest_start(time))
             .filter(|start| *start > time);
         // Stop if no reboot will end and no window will open.
-        let Some(next) = back.chain(opens).min() else { break };
+        let Some(next) = ends_at.chain(opens).min() else { break };
         time = next;
     }
-    turns.sort();
-    let turns =
-        turns.into_iter().map(|(from, to, id)| PlannedReboot { id: id.clone(), downtime: Some((from, to)) });
-    turns
-        .chain(waiting.into_iter().map(|late| PlannedReboot { id: late.id.clone(), downtime: None }))
+    reboots.sort();
+    let reboots = reboots
+        .into_iter()
+        .map(|(from, to, id)| PlannedReboot { id: id.clone(), downtime: Some((from, to)) });
+    reboots
+        .chain(
+            waiting
+                .into_iter()
+                .map(|unscheduled| PlannedReboot { id: unscheduled.id.clone(), downtime: None }),
+        )
         .collect()
 }
 
@@ -115,10 +122,10 @@ mod tests {
         }
     }
 
-    fn told(turns: &[PlannedReboot]) -> Vec<String> {
+    fn told(reboots: &[PlannedReboot]) -> Vec<String> {
         let time = |time: &Timestamp| time.strftime("%dT%H:%M").to_string();
-        let away = |turn: &PlannedReboot| turn.downtime.as_ref().map_or("-".into(), |(from, _)| time(from));
-        turns.iter().map(|turn| format!("{} {}", turn.id, away(turn))).collect()
+        let down = |turn: &PlannedReboot| turn.downtime.as_ref().map_or("-".into(), |(from, _)| time(from));
+        reboots.iter().map(|turn| format!("{} {}", turn.id, down(turn))).collect()
     }
 
     #[test]
@@ -131,35 +138,41 @@ mod tests {
             candidate("e", 5, Some("2020-1-1")),
         ];
         let week = at("27T00:00");
-        let turns = forecast(&all, 1, 1, at("18T12:00"), week);
-        assert_eq!(told(&turns), ["c 18T12:00", "a 18T12:10", "b 20T02:00", "d 20T02:10", "e -"]);
-        let turns = forecast(&all, 2, 1, at("18T12:00"), week);
-        assert_eq!(told(&turns), ["a 18T12:00", "c 18T12:00", "b 20T02:00", "d 20T02:00", "e -"]);
+        let reboots = forecast(&all, 1, 1, at("18T12:00"), week);
+        assert_eq!(told(&reboots), ["c 18T12:00", "a 18T12:10", "b 20T02:00", "d 20T02:10", "e -"]);
+        let reboots = forecast(&all, 2, 1, at("18T12:00"), week);
+        assert_eq!(told(&reboots), ["a 18T12:00", "c 18T12:00", "b 20T02:00", "d 20T02:00", "e -"]);
         assert_eq!(told(&forecast(&all[1..2], 1, 1, at("18T12:00"), at("19T00:00"))), ["b -"]);
     }
 
     #[test]
     fn the_store_keeps_its_quorum() {
-        let stores =
+        let runs_store_member =
             |name, minute| RebootCandidate { runs_store_member: true, ..candidate(name, minute, None) };
-        let all = [stores("a", 1), stores("b", 2), candidate("c", 3, None), candidate("d", 4, None)];
-        let turns = forecast(&all, 2, 1, at("18T12:00"), at("19T00:00"));
-        assert_eq!(told(&turns), ["a 18T12:00", "c 18T12:00", "b 18T12:10", "d 18T12:10"]);
+        let all = [
+            runs_store_member("a", 1),
+            runs_store_member("b", 2),
+            candidate("c", 3, None),
+            candidate("d", 4, None),
+        ];
+        let reboots = forecast(&all, 2, 1, at("18T12:00"), at("19T00:00"));
+        assert_eq!(told(&reboots), ["a 18T12:00", "c 18T12:00", "b 18T12:10", "d 18T12:10"]);
     }
 
     #[test]
     fn one_that_is_to_reboot_later_keeps_nobody_waiting() {
         let later = RebootCandidate { since: RecordTime::new(at("20T03:00")), ..candidate("b", 1, None) };
-        let turns = forecast(&[later.clone(), candidate("a", 3, None)], 1, 1, at("18T12:00"), at("27T00:00"));
-        assert_eq!(told(&turns), ["a 18T12:00", "b 20T03:00"]);
+        let reboots =
+            forecast(&[later.clone(), candidate("a", 3, None)], 1, 1, at("18T12:00"), at("27T00:00"));
+        assert_eq!(told(&reboots), ["a 18T12:00", "b 20T03:00"]);
         assert_eq!(told(&forecast(&[later], 1, 1, at("18T12:00"), at("19T00:00"))), ["b -"]);
     }
 
     #[test]
     fn whoever_holds_the_lock_is_waited_for() {
         let holder = RebootCandidate { holds_slot: true, ..candidate("z", 9, None) };
-        let turns = forecast(&[candidate("a", 1, None), holder], 1, 1, at("18T12:00"), at("19T00:00"));
-        assert_eq!(told(&turns), ["z 18T12:00", "a 18T12:10"]);
+        let reboots = forecast(&[candidate("a", 1, None), holder], 1, 1, at("18T12:00"), at("19T00:00"));
+        assert_eq!(told(&reboots), ["z 18T12:00", "a 18T12:10"]);
     }
 
     #[test]

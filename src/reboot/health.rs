@@ -33,20 +33,21 @@ pub fn replacement_advice(name: &str) -> String {
     )
 }
 
-/// Checks that the store keeps its quorum without this machine. Members in `away` count as down even if they still
+/// Checks that the store keeps its quorum without this machine. Members in `rebooting` count as down even if they still
 /// respond.
-pub fn check_quorum(members: &[StoreMemberHealth], away: &BTreeSet<String>) -> Result<(), String> {
+pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>) -> Result<(), String> {
     if !members.iter().any(StoreMemberHealth::may_be_local) {
         return Ok(());
     }
     let majority = members.len() / 2 + 1;
-    let staying = members.iter().filter(|m| !m.may_be_local() && m.healthy && !away.contains(&m.id)).count();
-    if staying >= majority {
+    let remaining =
+        members.iter().filter(|m| !m.may_be_local() && m.healthy && !rebooting.contains(&m.id)).count();
+    if remaining >= majority {
         return Ok(());
     }
     let missing: Vec<&str> = members
         .iter()
-        .filter(|m| !m.is_local && (!m.healthy || away.contains(&m.id)))
+        .filter(|m| !m.is_local && (!m.healthy || rebooting.contains(&m.id)))
         .map(|m| m.name.as_str())
         .collect();
     let detail = match members.len() {
@@ -55,26 +56,27 @@ pub fn check_quorum(members: &[StoreMemberHealth], away: &BTreeSet<String>) -> R
         _ => format!(" ({} away)", missing.join(", ")),
     };
     let unresolved = members.iter().find(|m| m.unresolved);
-    let down =
-        members.iter().find(|m| !m.is_local && !m.healthy && !m.name.is_empty() && !away.contains(&m.id));
+    let down = members
+        .iter()
+        .find(|m| !m.is_local && !m.healthy && !m.name.is_empty() && !rebooting.contains(&m.id));
     let advice = match (unresolved, down) {
         (Some(member), _) => format!("; the host name of member {} does not resolve", member.name),
         (None, Some(member)) => format!("; {}", replacement_advice(&member.name)),
         (None, None) => String::new(),
     };
     Err(format!(
-        "{QUORUM_AT_RISK}: {staying} of {} members would stay, {majority} are needed{detail}{advice}",
+        "{QUORUM_AT_RISK}: {remaining} of {} members would stay, {majority} are needed{detail}{advice}",
         members.len()
     ))
 }
 
 /// Checks that systemd's `SystemState` (org.freedesktop.systemd1(5)) is `running` or the same as before the reboot.
-pub fn check_system_state(before: Option<&str>, now: &str) -> Result<(), String> {
+pub fn check_system_state(before: Option<&str>, current: &str) -> Result<(), String> {
     match before {
-        _ if now == "running" => Ok(()),
-        Some(before) if before == now && !is_transitional(now) => Ok(()),
-        Some(before) => Err(format!("systemd says {now}, before the reboot it said {before}")),
-        None => Err(format!("systemd says {now}, not running")),
+        _ if current == "running" => Ok(()),
+        Some(before) if before == current && !is_transitional(current) => Ok(()),
+        Some(before) => Err(format!("systemd says {current}, before the reboot it said {before}")),
+        None => Err(format!("systemd says {current}, not running")),
     }
 }
 
@@ -85,9 +87,9 @@ pub fn is_transitional(state: &str) -> bool {
 
 /// Checks that the local store member, if any, is healthy and has caught up with the others.
 pub fn check_local_member(members: &[StoreMemberHealth]) -> Result<(), String> {
-    let Some(own) = members.iter().find(|member| member.is_local) else { return Ok(()) };
-    if !own.healthy {
-        return Err(format!("the store's member {} on this machine is not healthy", own.name));
+    let Some(local) = members.iter().find(|member| member.is_local) else { return Ok(()) };
+    if !local.healthy {
+        return Err(format!("the store's member {} on this machine is not healthy", local.name));
     }
     let others = members.iter().filter(|member| !member.is_local);
     let Some(target) = others.clone().filter_map(|member| member.index).max() else {
@@ -97,10 +99,10 @@ pub fn check_local_member(members: &[StoreMemberHealth]) -> Result<(), String> {
             Err("no other member of the store says how far it is".into())
         };
     };
-    match own.index {
+    match local.index {
         Some(index) if index >= target => Ok(()),
-        Some(index) => Err(format!("the store's member {} is at index {index} of {target}", own.name)),
-        None => Err(format!("the store's member {} does not say how far it is", own.name)),
+        Some(index) => Err(format!("the store's member {} is at index {index} of {target}", local.name)),
+        None => Err(format!("the store's member {} does not say how far it is", local.name)),
     }
 }
 

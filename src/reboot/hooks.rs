@@ -11,18 +11,18 @@ pub const POST_REBOOT_DIR: &str = "post-reboot.d";
 ///
 /// # Errors
 /// The directory exists but cannot be listed.
-pub fn programs(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match std::fs::read_dir(folder) {
+pub fn list_executables(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
     let mut programs = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     programs.retain(|path| {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or(".");
-        let is_left = [".dpkg-", ".rpm", "~", ".bak", ".swp"].iter().any(|end| name.contains(end));
-        let may_run = std::fs::metadata(path)
-            .is_ok_and(|about| about.is_file() && about.permissions().mode() & 0o111 != 0);
-        !name.starts_with('.') && !is_left && may_run
+        let is_backup = [".dpkg-", ".rpm", "~", ".bak", ".swp"].iter().any(|end| name.contains(end));
+        let is_executable = std::fs::metadata(path)
+            .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0);
+        !name.starts_with('.') && !is_backup && is_executable
     });
     programs.sort();
     Ok(programs)
@@ -34,20 +34,20 @@ mod tests {
 
     #[test]
     fn programs_are_run_in_the_order_of_their_names_and_what_is_none_is_left_out() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         for (name, mode) in
             [("20-b", 0o755), ("10-a", 0o700), ("README", 0o644), (".x", 0o755), ("10-a.dpkg-old", 0o755)]
         {
-            let path = folder.path().join(name);
+            let path = directory.path().join(name);
             std::fs::write(&path, "").unwrap();
             std::fs::set_permissions(&path, PermissionsExt::from_mode(mode)).unwrap();
         }
-        let names: Vec<_> = programs(folder.path())
+        let names: Vec<_> = list_executables(directory.path())
             .unwrap()
             .iter()
             .map(|path| path.file_name().unwrap().to_str().unwrap().to_string())
             .collect();
         assert_eq!(names, ["10-a", "20-b"]);
-        assert!(programs(Path::new("/no/such/folder")).unwrap().is_empty());
+        assert!(list_executables(Path::new("/no/such/folder")).unwrap().is_empty());
     }
 }

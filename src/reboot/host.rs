@@ -73,7 +73,7 @@ pub struct SystemdRebootHost {
 }
 
 impl SystemdRebootHost {
-    /// Connects to `bus` lazily.
+    /// Creates the host interface. The connection to `bus` is opened on first use.
     pub fn new(bus: Bus) -> Self {
         Self { bus }
     }
@@ -89,13 +89,13 @@ impl RebootHost for SystemdRebootHost {
     }
 
     async fn up_since(&self) -> Result<Timestamp, RebootError> {
-        let up = systemctl::monotonic_us().saturating_sub(self.userspace_start_us().await?);
+        let uptime_us = systemctl::monotonic_us().saturating_sub(self.userspace_start_us().await?);
         // Derived from the uptime on each call, so it follows corrections of the wall clock.
-        Ok(wall_time().checked_sub(Duration::from_micros(up)).unwrap_or(Timestamp::MIN))
+        Ok(wall_time().checked_sub(Duration::from_micros(uptime_us)).unwrap_or(Timestamp::MIN))
     }
 
     async fn other_reboot_managers(&self) -> Vec<String> {
-        match systemd1::active(&self.bus, &other_managers::MANAGER_UNITS).await {
+        match systemd1::active_units(&self.bus, &other_managers::MANAGER_UNITS).await {
             Ok(active) => other_managers::find(&active, read_config),
             Err(error) => {
                 tracing::warn!(%error, "cannot check for other reboot managers");
@@ -135,28 +135,22 @@ impl RebootHost for SystemdRebootHost {
     }
 
     async fn inhibitors(&self) -> Result<Vec<String>, RebootError> {
-        Ok(login1::inhibitors(&self.bus).await?.iter().map(ToString::to_string).collect())
+        Ok(login1::shutdown_inhibitors(&self.bus).await?.iter().map(ToString::to_string).collect())
     }
 
     async fn users(&self) -> Result<BTreeSet<String>, RebootError> {
-        Ok(login1::users(&self.bus).await?)
+        Ok(login1::logged_in_users(&self.bus).await?)
     }
 
     async fn run(
         &self,
         purpose: &'static str,
-        words: &[String],
+        argv: &[String],
         environment: BTreeMap<String, String>,
     ) -> Result<TransientOutcome, RebootError> {
-        let (user, folder, limit) = (None, None, COMMAND_TIMEOUT);
-        let command = TransientCommand {
-            purpose,
-            argv: words.to_vec(),
-            environment,
-            user,
-            working_dir: folder,
-            timeout: limit,
-        };
+        let (user, working_dir, timeout) = (None, None, COMMAND_TIMEOUT);
+        let command =
+            TransientCommand { purpose, argv: argv.to_vec(), environment, user, working_dir, timeout };
         Ok(transient::run(&self.bus, &command).await?)
     }
 
@@ -166,13 +160,13 @@ impl RebootHost for SystemdRebootHost {
 }
 
 /// Reads a file, or concatenates a directory's files in name order. Unreadable files count as empty.
-fn read_config(place: &str) -> String {
-    let files = std::fs::read_dir(place).map(|entries| {
+fn read_config(path: &str) -> String {
+    let files = std::fs::read_dir(path).map(|entries| {
         let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
         paths.sort();
         paths
     });
-    let texts = files.unwrap_or_else(|_| vec![place.into()]).into_iter().map(std::fs::read_to_string);
+    let texts = files.unwrap_or_else(|_| vec![path.into()]).into_iter().map(std::fs::read_to_string);
     texts.map(Result::unwrap_or_default).collect::<Vec<_>>().join("\n")
 }
 

@@ -23,7 +23,7 @@ pub struct LockSnapshot {
     /// Store index at the time of the read, for starting a watch.
     pub index: u64,
     /// Modified index of the key; `None` if it does not exist.
-    modified: Option<u64>,
+    modified_index: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -46,14 +46,14 @@ impl RebootLock {
     /// Reads the semaphore. A missing key counts as one free slot.
     pub async fn read(&self) -> Result<LockSnapshot, RebootError> {
         match self.client.get(&self.key, &GetOptions::linearizable()).await {
-            Ok(answer) => {
-                let semaphore = RebootSemaphore::parse(answer.node.value.as_deref().unwrap_or_default())?;
-                let modified = Some(answer.node.modified_index);
-                Ok(LockSnapshot { semaphore, index: answer.index, modified })
+            Ok(response) => {
+                let semaphore = RebootSemaphore::parse(response.node.value.as_deref().unwrap_or_default())?;
+                let modified_index = Some(response.node.modified_index);
+                Ok(LockSnapshot { semaphore, index: response.index, modified_index })
             }
             Err(error) if error.is_not_found() => {
-                let index = error.api().map_or(0, |api| api.index);
-                Ok(LockSnapshot { semaphore: RebootSemaphore::default(), index, modified: None })
+                let index = error.etcd_error().map_or(0, |api| api.index);
+                Ok(LockSnapshot { semaphore: RebootSemaphore::default(), index, modified_index: None })
             }
             Err(cause) => Err(RebootError::store("read the reboot lock")(cause)),
         }
@@ -64,18 +64,18 @@ impl RebootLock {
     /// # Errors
     /// `Store`, also if the outcome of the write is unknown.
     pub async fn create(&self) -> Result<(), RebootError> {
-        let value = Some(RebootSemaphore::default().render());
+        let value = Some(RebootSemaphore::default().to_json());
         let options = PutOptions { value, prev_exist: Some(false), ..PutOptions::default() };
         match self.client.put(&self.key, &options).await {
             Ok(_) => Ok(()),
-            Err(error) if error.is_exists() => Ok(()),
+            Err(error) if error.is_already_exists() => Ok(()),
             Err(cause) => Err(RebootError::store("create the reboot lock")(cause)),
         }
     }
 
     /// Fails with `NoGroup` if the group has no semaphore. The default group always exists.
     pub async fn require_exists(&self) -> Result<(), RebootError> {
-        if !self.group.is_default() && self.read().await?.modified.is_none() {
+        if !self.group.is_default() && self.read().await?.modified_index.is_none() {
             return Err(RebootError::NoGroup(self.group.to_string()));
         }
         Ok(())
@@ -86,55 +86,56 @@ impl RebootLock {
     /// # Errors
     /// `SemaphoreError::Full` if no slot is free.
     pub async fn acquire(&self, id: &MachineId) -> Result<LockChange, RebootError> {
-        self.change(|semaphore| Ok(semaphore.acquire(id)?)).await
+        self.update_semaphore(|semaphore| Ok(semaphore.acquire(id)?)).await
     }
 
     /// Releases the slot of `id`. Idempotent.
     pub async fn release(&self, id: &MachineId) -> Result<LockChange, RebootError> {
-        self.change(|semaphore| Ok(semaphore.release(id))).await
+        self.update_semaphore(|semaphore| Ok(semaphore.release(id))).await
     }
 
     /// Sets the number of slots, which must be at least 1.
     pub async fn set_max(&self, max: i64) -> Result<LockChange, RebootError> {
-        self.change(|semaphore| Ok(semaphore.set_max(max)?)).await
+        self.update_semaphore(|semaphore| Ok(semaphore.set_max(max)?)).await
     }
 
     /// Recomputes the number of slots from the group's percentage limit. Returns the group size, or `None` without such
     /// a limit.
     pub async fn apply_percentage(&self, records: &RebootRecords) -> Result<Option<usize>, RebootError> {
-        let Some(share) = records.percentage().await? else { return Ok(None) };
-        let all = records.members().await?.len();
-        self.set_max(i64::try_from(share.resolve(all)).unwrap_or(i64::MAX).max(1)).await?;
-        Ok(Some(all))
+        let Some(percentage) = records.read_percentage_limit().await? else { return Ok(None) };
+        let group_size = records.list_rebootd_infos().await?.len();
+        self.set_max(i64::try_from(percentage.resolve(group_size)).unwrap_or(i64::MAX).max(1)).await?;
+        Ok(Some(group_size))
     }
 
     /// Applies `operation` in a compare-and-swap loop. It must be idempotent: it is applied again after a write with an
     /// unknown outcome.
-    async fn change(
+    async fn update_semaphore(
         &self,
         operation: impl Fn(&mut RebootSemaphore) -> Result<SemaphoreChange, RebootError>,
     ) -> Result<LockChange, RebootError> {
-        let mut wrote = None;
+        let mut before_unknown_write = None;
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let reading = self.read().await?;
-            let before = reading.semaphore.clone();
-            let mut after = reading.semaphore;
+            let snapshot = self.read().await?;
+            let before = snapshot.semaphore.clone();
+            let mut after = snapshot.semaphore;
             let outcome = operation(&mut after)?;
             if outcome == SemaphoreChange::Unchanged {
                 let (outcome, before) =
-                    wrote.map_or((outcome, before), |first| (SemaphoreChange::Changed, first));
+                    before_unknown_write.map_or((outcome, before), |first| (SemaphoreChange::Changed, first));
                 return Ok(LockChange { outcome, before, after });
             }
             let options = PutOptions {
-                value: Some(after.render()),
-                prev_index: reading.modified,
-                prev_exist: reading.modified.is_none().then_some(false),
+                value: Some(after.to_json()),
+                prev_index: snapshot.modified_index,
+                prev_exist: snapshot.modified_index.is_none().then_some(false),
                 ..PutOptions::default()
             };
             match self.client.put(&self.key, &options).await {
                 Ok(_) => return Ok(LockChange { outcome, before, after }),
-                Err(error) if error.is_compare_failed() || error.is_exists() || error.is_not_found() => {}
-                Err(ClientError::UnknownOutcome { .. }) => wrote = Some(before),
+                Err(error)
+                    if error.is_compare_failed() || error.is_already_exists() || error.is_not_found() => {}
+                Err(ClientError::UnknownOutcome { .. }) => before_unknown_write = Some(before),
                 Err(cause) => return Err(RebootError::store("change the reboot lock")(cause)),
             }
         }

@@ -27,51 +27,53 @@ pub async fn probe_members(
     addresses: &BTreeSet<IpAddr>,
 ) -> Result<Vec<StoreMemberHealth>, ClientError> {
     let members = client.members().await?;
-    let places = join_all(members.iter().map(|member| is_local(member, addresses))).await;
-    let asked = |here: bool| {
-        let chosen = members.iter().zip(&places).filter(move |(_, place)| (**place == Some(true)) == here);
-        join_all(chosen.map(move |(member, place)| probe_member(client, member, *place)))
+    let localities = join_all(members.iter().map(|member| is_local(member, addresses))).await;
+    let probe_group = |local: bool| {
+        let chosen =
+            members.iter().zip(&localities).filter(move |(_, locality)| (**locality == Some(true)) == local);
+        join_all(chosen.map(move |(member, locality)| probe_member(client, member, *locality)))
     };
-    let mut seen = asked(false).await;
-    seen.extend(asked(true).await);
-    seen.sort_by(|a, b| a.name.cmp(&b.name).then_with(|| a.id.cmp(&b.id)));
-    Ok(seen)
+    let mut probed = probe_group(false).await;
+    probed.extend(probe_group(true).await);
+    probed.sort_by(|a, b| a.name.cmp(&b.name).then_with(|| a.id.cmp(&b.id)));
+    Ok(probed)
 }
 
 /// Returns the ids of the members at `addresses`, including members whose host names do not resolve.
 pub async fn members_at(members: &[MemberInfo], addresses: &BTreeSet<IpAddr>) -> BTreeSet<String> {
-    let places = join_all(members.iter().map(|member| is_at(member, addresses))).await;
+    let localities = join_all(members.iter().map(|member| has_address_in(member, addresses))).await;
     members
         .iter()
-        .zip(places)
+        .zip(localities)
         .filter(|(_, is_at)| is_at.unwrap_or(!addresses.is_empty()))
         .map(|(member, _)| member.id.clone())
         .collect()
 }
 
-async fn probe_member(client: &Client, member: &MemberInfo, is_here: Option<bool>) -> StoreMemberHealth {
-    let (here, unresolved) = (is_here == Some(true), is_here.is_none());
-    let mut seen = StoreMemberHealth {
+async fn probe_member(client: &Client, member: &MemberInfo, locality: Option<bool>) -> StoreMemberHealth {
+    let (is_local, unresolved) = (locality == Some(true), locality.is_none());
+    let mut probed = StoreMemberHealth {
         id: member.id.clone(),
         name: member.name.clone(),
-        is_local: here,
+        is_local,
         unresolved,
         healthy: false,
         index: None,
     };
     for endpoint in member.client_urls.iter().filter_map(|text| Url::parse(text).ok()) {
-        (seen.healthy, seen.index) = tokio::join!(is_healthy(client, &endpoint), index(client, &endpoint));
-        if seen.healthy {
+        (probed.healthy, probed.index) =
+            tokio::join!(is_healthy(client, &endpoint), fetch_local_index(client, &endpoint));
+        if probed.healthy {
             break;
         }
     }
-    seen
+    probed
 }
 
 /// Queries `/health`. Accepts `health` as the string `"true"` or as a boolean (etcd 2.3 to 3.5).
 async fn is_healthy(client: &Client, endpoint: &Url) -> bool {
-    let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.get_raw(endpoint, "/health")).await;
-    let Ok(Ok((200, body))) = answer else { return false };
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, client.get_raw(endpoint, "/health")).await;
+    let Ok(Ok((200, body))) = response else { return false };
     let Ok(body) = serde_json::from_str::<serde_json::Value>(&body) else { return false };
     match body.get("health") {
         Some(serde_json::Value::String(text)) => text == "true",
@@ -81,23 +83,24 @@ async fn is_healthy(client: &Client, endpoint: &Url) -> bool {
 }
 
 /// Returns the index of the member's local keyspace.
-async fn index(client: &Client, endpoint: &Url) -> Option<u64> {
+async fn fetch_local_index(client: &Client, endpoint: &Url) -> Option<u64> {
     let client = client.with_endpoint(endpoint.clone());
-    let own_copy = GetOptions { quorum: Some(false), ..GetOptions::default() };
+    let local_read = GetOptions { quorum: Some(false), ..GetOptions::default() };
     // Every coordinator may read this key. A not-found error carries the index too.
     match tokio::time::timeout(
         REQUEST_TIMEOUT,
-        client.get(&RebootGroup::default().semaphore_key(), &own_copy),
+        client.get(&RebootGroup::default().semaphore_key(), &local_read),
     )
     .await
     .ok()?
     {
-        Ok(answer) => Some(answer.index),
-        Err(error) => error.api().map(|api| api.index).filter(|index| *index > 0),
+        Ok(response) => Some(response.index),
+        Err(error) => error.etcd_error().map(|api| api.index).filter(|index| *index > 0),
     }
 }
 
-/// Like [`is_at`], but loopback addresses match too. A member that does not resolve is remote if its ports are closed here.
+/// Returns whether a member's client URL points to loopback or to one of `addresses`. If its host name does not resolve,
+/// returns `Some(false)` if the member's ports are closed on this machine, and `None` otherwise.
 async fn is_local(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
     match resolves_to(&member.client_urls, |address| address.is_loopback() || addresses.contains(address))
         .await
@@ -119,12 +122,12 @@ async fn may_listen_at(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> boo
     join_all(attempts).await.iter().any(|outcome| !matches!(outcome, Ok(Err(_))))
 }
 
-async fn is_at(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
+async fn has_address_in(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
     resolves_to(&member.client_urls, |address| !address.is_loopback() && addresses.contains(address)).await
 }
 
-/// Whether any of `urls` resolves to an address that satisfies `such`. Returns `None` if none does and a lookup failed.
-async fn resolves_to(urls: &[String], such: impl Fn(&IpAddr) -> bool) -> Option<bool> {
+/// Whether any of `urls` resolves to an address that satisfies `predicate`. Returns `None` if none does and a lookup failed.
+async fn resolves_to(urls: &[String], predicate: impl Fn(&IpAddr) -> bool) -> Option<bool> {
     let mut all_resolved = true;
     for url in urls.iter().filter_map(|text| Url::parse(text).ok()) {
         let found: Vec<IpAddr> = match url.host() {
@@ -139,7 +142,7 @@ async fn resolves_to(urls: &[String], such: impl Fn(&IpAddr) -> bool) -> Option<
             },
             None => Vec::new(),
         };
-        if found.iter().any(&such) {
+        if found.iter().any(&predicate) {
             return Some(true);
         }
     }

@@ -22,26 +22,26 @@ pub struct RebootCapabilities {
     pub kexec: bool,
 }
 
-/// Returns the method and the reason for it: `wish` if configured, otherwise the fastest that covers `need`.
+/// Returns the method and the reason for it: `configured` if configured, otherwise the fastest that covers `scope`.
 ///
 /// # Errors
 /// The machine does not support the configured method.
 pub fn choose(
-    wish: Option<RebootMethod>,
-    need: RebootScope,
-    able: RebootCapabilities,
+    configured: Option<RebootMethod>,
+    scope: RebootScope,
+    capabilities: RebootCapabilities,
 ) -> Result<(RebootMethod, &'static str), &'static str> {
-    match wish {
-        Some(RebootMethod::SoftReboot) if !able.soft_reboot => {
+    match configured {
+        Some(RebootMethod::SoftReboot) if !capabilities.soft_reboot => {
             Err("this machine's systemd knows no soft-reboots")
         }
-        Some(RebootMethod::Kexec) if !able.kexec => Err("no kernel is loaded for kexec"),
+        Some(RebootMethod::Kexec) if !capabilities.kexec => Err("no kernel is loaded for kexec"),
         Some(method) => Ok((method, "it is set so")),
-        None => Ok(match need {
-            RebootScope::Userspace if able.soft_reboot => {
+        None => Ok(match scope {
+            RebootScope::Userspace if capabilities.soft_reboot => {
                 (RebootMethod::SoftReboot, "only programs and libraries have changed")
             }
-            RebootScope::Userspace | RebootScope::Kernel if able.kexec => {
+            RebootScope::Userspace | RebootScope::Kernel if capabilities.kexec => {
                 (RebootMethod::Kexec, "a kernel is loaded")
             }
             RebootScope::Userspace => (RebootMethod::Reboot, "this machine can do nothing cheaper"),
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn auto_takes_the_cheapest_that_does() {
-        let method = |need, able| choose(None, need, able).unwrap().0;
+        let method = |scope, capabilities| choose(None, scope, capabilities).unwrap().0;
         let none = RebootCapabilities::default();
         assert_eq!(method(RebootScope::Userspace, ALL), RebootMethod::SoftReboot);
         assert_eq!(

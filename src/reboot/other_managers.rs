@@ -26,29 +26,31 @@ pub const MANAGER_CONFIGS: [&str; 5] = [
 ];
 
 /// Returns the names of the managers that are set to reboot the machine. `active` is the active subset of
-/// [`MANAGER_UNITS`]; `settings` reads a path from [`MANAGER_CONFIGS`].
-pub fn find(active: &BTreeSet<String>, settings: impl Fn(&str) -> String) -> Vec<String> {
-    let runs = |unit: &str| active.contains(unit);
-    let [zincati, rebootmgr, apt, dnf, dnf5] = MANAGER_CONFIGS.map(settings);
+/// [`MANAGER_UNITS`]; `read_config` reads a path from [`MANAGER_CONFIGS`].
+pub fn find(active: &BTreeSet<String>, read_config: impl Fn(&str) -> String) -> Vec<String> {
+    let is_active = |unit: &str| active.contains(unit);
+    let [zincati, rebootmgr, apt, dnf, dnf5] = MANAGER_CONFIGS.map(read_config);
     // Zincati with FleetLock uses the shared lock, so it does not conflict.
-    let asks = value(&zincati, "strategy").is_some_and(|strategy| strategy == "fleet_lock");
-    let reboots = |text: &str| value(text, "reboot").is_some_and(|when| when.starts_with("when"));
-    let upgrades = MANAGER_UNITS.iter().any(|unit| unit.starts_with("dnf") && runs(unit));
+    let uses_fleetlock =
+        last_config_value(&zincati, "strategy").is_some_and(|strategy| strategy == "fleet_lock");
+    let reboots = |text: &str| last_config_value(text, "reboot").is_some_and(|when| when.starts_with("when"));
+    let is_dnf_active = MANAGER_UNITS.iter().any(|unit| unit.starts_with("dnf") && is_active(unit));
     let found = [
-        (LOCKSMITH, runs(LOCKSMITH)),
-        (ZINCATI, runs(ZINCATI) && !asks),
+        (LOCKSMITH, is_active(LOCKSMITH)),
+        (ZINCATI, is_active(ZINCATI) && !uses_fleetlock),
         (
             REBOOTMGR,
-            runs(REBOOTMGR) && value(&rebootmgr, "strategy").is_none_or(|strategy| strategy != "off"),
+            is_active(REBOOTMGR)
+                && last_config_value(&rebootmgr, "strategy").is_none_or(|strategy| strategy != "off"),
         ),
-        ("unattended-upgrades (Automatic-Reboot)", runs("apt-daily-upgrade.timer") && apt_reboots(&apt)),
-        ("dnf-automatic (reboot)", upgrades && (reboots(&dnf) || reboots(&dnf5))),
+        ("unattended-upgrades (Automatic-Reboot)", is_active("apt-daily-upgrade.timer") && apt_reboots(&apt)),
+        ("dnf-automatic (reboot)", is_dnf_active && (reboots(&dnf) || reboots(&dnf5))),
     ];
     found.into_iter().filter(|(_, reboots)| *reboots).map(|(name, _)| name.into()).collect()
 }
 
 /// The last value of a key in lines such as `key = "value"`.
-fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+fn last_config_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     let pair = |line: &'a str| line.trim().split_once('=').filter(|(name, _)| name.trim() == key);
     text.lines().filter_map(pair).map(|(_, value)| value.trim().trim_matches(['"', '\''])).next_back()
 }

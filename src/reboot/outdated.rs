@@ -19,25 +19,25 @@ pub struct OutdatedProcess {
 
 /// Scans `/proc`. Skips other PID namespaces, because containers have their own files.
 pub fn find() -> io::Result<Vec<OutdatedProcess>> {
-    let ours = std::fs::read_link("/proc/self/ns/pid")?;
+    let own_namespace = std::fs::read_link("/proc/self/ns/pid")?;
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
-        let place = entry?.path();
-        let pid = place.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse().ok());
+        let directory = entry?.path();
+        let pid = directory.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse().ok());
         let Some(pid) = pid else { continue };
         // Ignore read errors: the process may have exited.
-        if std::fs::read_link(place.join("ns/pid")).is_ok_and(|theirs| theirs == ours)
-            && let Ok(maps) = std::fs::read_to_string(place.join("maps"))
+        if std::fs::read_link(directory.join("ns/pid")).is_ok_and(|namespace| namespace == own_namespace)
+            && let Ok(maps) = std::fs::read_to_string(directory.join("maps"))
             && let Some(file) = first_replaced_file(&maps)
         {
-            found.push(OutdatedProcess { pid, name: name(&place), file: file.into() });
+            found.push(OutdatedProcess { pid, name: process_name(&directory), file: file.into() });
         }
     }
     found.sort_by_key(|outdated| outdated.pid);
     Ok(found)
 }
 
-fn name(process: &Path) -> String {
+fn process_name(process: &Path) -> String {
     std::fs::read_to_string(process.join("comm")).unwrap_or_default().trim().into()
 }
 
@@ -46,7 +46,7 @@ fn first_replaced_file(maps: &str) -> Option<&str> {
     maps.lines().find_map(|line| {
         let permissions = line.split_whitespace().nth(1)?;
         let file = line.get(line.find('/')?..)?.strip_suffix(" (deleted)")?;
-        (permissions.contains('x') && PROGRAM_DIRS.iter().any(|place| file.starts_with(place)))
+        (permissions.contains('x') && PROGRAM_DIRS.iter().any(|directory| file.starts_with(directory)))
             .then_some(file)
     })
 }

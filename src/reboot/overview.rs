@@ -23,7 +23,7 @@ const PHASE_REQUESTED: &str = "requested";
 /// `waits_for` text in the `requested` pseudo-phase.
 const UNANSWERED_REQUEST_HINT: &str =
     "its rebootd has not taken it up: does it run, with this group in its settings?";
-/// Age in seconds up to which a request without a reaction from rebootd is normal.
+/// Seconds that rebootd normally has to pick up a new request.
 const PICKUP_GRACE_SECONDS: u64 = 10;
 /// Pseudo-phase: a trigger is present but ignored because of an earlier reboot.
 const PHASE_ANSWERED: &str = "answered";
@@ -87,7 +87,7 @@ pub struct MachineRebootStatus {
 }
 
 impl MachineRebootStatus {
-    /// Whether the machine has a request so recent that its rebootd need not have reacted yet.
+    /// Returns whether the machine's request is still within the time that rebootd has to pick it up.
     pub fn is_newly_requested(&self, now: Timestamp) -> bool {
         self.phase == PHASE_REQUESTED
             && self.since.is_some_and(|since| since.seconds_until(now) < PICKUP_GRACE_SECONDS)
@@ -105,28 +105,31 @@ impl RebootGroupStatus {
         let records = RebootRecords::new(client.clone(), group.clone());
         let lock = RebootLock::new(client.clone(), group);
         lock.require_exists().await?;
-        let (reading, holders, requests, answered, present, paused, members, share, pauses) = tokio::try_join!(
+        let (snapshot, reboots, requests, handled, present, paused, infos, share, pauses) = tokio::try_join!(
             lock.read(),
-            records.reboots(),
-            records.requests(),
+            records.list_reboots(),
+            records.list_requests(),
             records.all_handled_triggers(),
             present_machines(client),
             records.group_pause(),
-            records.members(),
-            records.percentage(),
+            records.list_rebootd_infos(),
+            records.read_percentage_limit(),
             records.machine_pauses()
         )?;
-        let overview = Self::new(group, &reading.semaphore, &holders, &requests, &answered, &present);
-        let idle = members.iter().filter(|(id, _)| !holders.contains_key(*id) && !requests.contains_key(*id));
+        let overview = Self::new(group, &snapshot.semaphore, &reboots, &requests, &handled, &present);
+        let idle = infos.iter().filter(|(id, _)| !reboots.contains_key(*id) && !requests.contains_key(*id));
         let required =
-            idle.filter_map(|(id, (member, _))| Some((id.clone(), member.required.clone()?))).collect();
-        let unseen = overview.machines.iter().filter(|line| line.phase == PHASE_LOCKED && !line.present);
-        let external =
-            unseen.map(|line| line.machine.clone()).filter(|id| !members.contains_key(id)).collect();
+            idle.filter_map(|(id, (info, _))| Some((id.clone(), info.required.clone()?))).collect();
+        let absent_holders =
+            overview.machines.iter().filter(|status| status.phase == PHASE_LOCKED && !status.present);
+        let external = absent_holders
+            .map(|status| status.machine.clone())
+            .filter(|id| !infos.contains_key(id))
+            .collect();
         let paused_until = paused.as_ref().and_then(|pause| pause.until);
         let pauses_until =
             pauses.iter().filter_map(|(id, (pause, _))| Some((id.clone(), pause.until?))).collect();
-        let rivals = members.into_iter().map(|(id, (member, _))| (id, member.rivals));
+        let rivals = infos.into_iter().map(|(id, (info, _))| (id, info.rivals));
         let rivals = rivals.filter(|(_, rivals)| !rivals.is_empty()).collect();
         let share = share.map(|share| share.to_string());
         let pauses = pauses.into_iter().map(|(id, (pause, _))| (id, pause.reason)).collect();
@@ -146,21 +149,21 @@ impl RebootGroupStatus {
     pub fn new(
         group: &RebootGroup,
         semaphore: &RebootSemaphore,
-        holders: &BTreeMap<MachineId, Indexed<RebootRecord>>,
+        reboots: &BTreeMap<MachineId, Indexed<RebootRecord>>,
         requests: &BTreeMap<MachineId, Indexed<RebootRequest>>,
-        answered: &BTreeMap<MachineId, Indexed<HandledTriggers>>,
+        handled: &BTreeMap<MachineId, Indexed<HandledTriggers>>,
         present: &BTreeSet<MachineId>,
     ) -> Self {
-        let says = |id: &MachineId| answered.get(id).and_then(|(answered, _)| answered.says.clone());
-        let in_vain = answered.keys().filter(|id| says(id).is_some());
+        let ignore_reason = |id: &MachineId| handled.get(id).and_then(|(handled, _)| handled.says.clone());
+        let ignored = handled.keys().filter(|id| ignore_reason(id).is_some());
         let all: BTreeSet<&MachineId> =
-            semaphore.holders().chain(holders.keys()).chain(requests.keys()).chain(in_vain).collect();
-        let line = |id: &MachineId| {
-            let holder = holders.get(id).map(|(holder, _)| holder);
+            semaphore.holders().chain(reboots.keys()).chain(requests.keys()).chain(ignored).collect();
+        let status = |id: &MachineId| {
+            let record = reboots.get(id).map(|(record, _)| record);
             let request = requests.get(id).map(|(request, _)| request);
-            let holds = semaphore.holds(id);
-            let phase = match (holder, request) {
-                (Some(holder), _) => holder.phase.to_string(),
+            let holds = semaphore.is_held_by(id);
+            let phase = match (record, request) {
+                (Some(record), _) => record.phase.to_string(),
                 (None, Some(_)) => PHASE_REQUESTED.into(),
                 (None, None) if holds => PHASE_LOCKED.into(),
                 (None, None) => PHASE_ANSWERED.into(),
@@ -168,23 +171,23 @@ impl RebootGroupStatus {
             MachineRebootStatus {
                 present: present.contains(id),
                 // Releasing a stuck machine's slot unblocks the group.
-                stuck: holder.is_some_and(|holder| holder.stuck && (holds || !holder.took_lock)),
+                stuck: record.is_some_and(|record| record.stuck && (holds || !record.took_lock)),
                 machine: id.clone(),
-                hostname: holder.and_then(|holder| holder.hostname.clone()),
+                hostname: record.and_then(|record| record.hostname.clone()),
                 holds,
                 phase,
-                since: holder.map(|h| h.since).or(request.and_then(|r| r.since)),
-                reason: reason(holder, request).map(Into::into),
-                waits_for: match (holder, request) {
-                    (Some(holder), _) => holder.waits_for.clone(),
+                since: record.map(|h| h.since).or(request.and_then(|r| r.since)),
+                reason: displayed_reason(record, request).map(Into::into),
+                waits_for: match (record, request) {
+                    (Some(record), _) => record.waits_for.clone(),
                     (None, Some(_)) => Some(UNANSWERED_REQUEST_HINT.into()),
-                    (None, None) => says(id),
+                    (None, None) => ignore_reason(id),
                 },
             }
         };
-        let mut machines: Vec<MachineRebootStatus> = all.into_iter().map(line).collect();
+        let mut machines: Vec<MachineRebootStatus> = all.into_iter().map(status).collect();
         machines.sort_by(|a, b| (!a.holds, a.since, &a.machine).cmp(&(!b.holds, b.since, &b.machine)));
-        let (available, max) = (semaphore.available(), semaphore.max());
+        let (available, max) = (semaphore.free_slots(), semaphore.max());
         Self { group: group.as_str().to_string(), available, max, machines, ..Self::default() }
     }
 }
@@ -192,8 +195,8 @@ impl RebootGroupStatus {
 /// Returns the machines whose agents are registered.
 async fn present_machines(client: &Client) -> Result<BTreeSet<MachineId>, RebootError> {
     match client.get(MACHINES, &GetOptions::linearizable()).await {
-        Ok(answer) => {
-            let names = answer.node.nodes.iter().filter(|node| node.dir && node.ttl.is_some());
+        Ok(response) => {
+            let names = response.node.nodes.iter().filter(|node| node.dir && node.ttl.is_some());
             Ok(names.filter_map(|node| node.key.rsplit('/').next()?.parse().ok()).collect())
         }
         Err(error) if error.is_not_found() => Ok(BTreeSet::new()),
@@ -201,10 +204,14 @@ async fn present_machines(client: &Client) -> Result<BTreeSet<MachineId>, Reboot
     }
 }
 
-/// Returns the reboot reason: that of the latest request before `Leaving`, and that of the record from then on.
-fn reason<'a>(holder: Option<&'a RebootRecord>, request: Option<&'a RebootRequest>) -> Option<&'a str> {
-    let renewed = request.filter(|_| holder.is_none_or(|holder| holder.phase < RebootPhase::Leaving));
-    renewed.map(|request| request.reason.as_str()).or(holder.map(|holder| holder.reason.as_str()))
+/// Returns the reboot reason to display. Before the `Leaving` phase it comes from the latest request, and afterwards
+/// from the reboot record.
+fn displayed_reason<'a>(
+    record: Option<&'a RebootRecord>,
+    request: Option<&'a RebootRequest>,
+) -> Option<&'a str> {
+    let latest_request = request.filter(|_| record.is_none_or(|record| record.phase < RebootPhase::Leaving));
+    latest_request.map(|request| request.reason.as_str()).or(record.map(|record| record.reason.as_str()))
 }
 
 #[cfg(test)]
@@ -216,7 +223,7 @@ mod tests {
     }
 
     fn holder(phase: RebootPhase, waits_for: Option<&str>) -> Indexed<RebootRecord> {
-        let holder = RebootRecord {
+        let record = RebootRecord {
             phase,
             hostname: Some("h".into()),
             waits_for: waits_for.map(Into::into),
@@ -226,7 +233,7 @@ mod tests {
                 "kernel".into(),
             )
         };
-        (holder, 1)
+        (record, 1)
     }
 
     #[test]
@@ -235,7 +242,7 @@ mod tests {
         semaphore.set_max(2).unwrap();
         semaphore.acquire(&id("d")).unwrap();
         semaphore.acquire(&id("c")).unwrap();
-        let holders = BTreeMap::from([
+        let reboots = BTreeMap::from([
             (id("b"), holder(RebootPhase::WaitingForLock, Some("the lock is taken"))),
             (id("c"), holder(RebootPhase::Checking, None)),
         ]);
@@ -243,25 +250,36 @@ mod tests {
             (id("a"), (RebootRequest { reason: "by hand".into(), ..RebootRequest::default() }, 1)),
             (id("b"), (RebootRequest { reason: "kernel".into(), ..RebootRequest::default() }, 2)),
         ]);
-        let says = Some("a file is still there".to_string());
+        let ignore_reason = Some("a file is still there".to_string());
         let since = RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap());
-        let last = |says| {
-            (HandledTriggers { boot_id: "b".into(), since, left: Vec::new(), says, times: Vec::new() }, 3)
+        let last = |ignore_reason| {
+            (
+                HandledTriggers {
+                    boot_id: "b".into(),
+                    since,
+                    left: Vec::new(),
+                    says: ignore_reason,
+                    times: Vec::new(),
+                },
+                3,
+            )
         };
-        let answered = BTreeMap::from([(id("e"), last(says)), (id("f"), last(None))]);
+        let handled = BTreeMap::from([(id("e"), last(ignore_reason)), (id("f"), last(None))]);
         let present = [id("c")].into();
         let overview = RebootGroupStatus::new(
             &RebootGroup::default(),
             &semaphore,
-            &holders,
+            &reboots,
             &requests,
-            &answered,
+            &handled,
             &present,
         );
         let told: Vec<_> = overview
             .machines
             .iter()
-            .map(|line| (line.machine.as_str(), line.holds, line.phase.as_str(), line.waits_for.as_deref()))
+            .map(|status| {
+                (status.machine.as_str(), status.holds, status.phase.as_str(), status.waits_for.as_deref())
+            })
             .collect();
         assert_eq!(
             told,
@@ -285,9 +303,9 @@ mod tests {
             (RebootPhase::Checking, "kernel"),
         ] {
             let (holder, _) = holder(phase, None);
-            assert_eq!(reason(Some(&holder), Some(&request)), Some(reboots_for), "{phase}");
-            assert_eq!(reason(Some(&holder), None), Some("kernel"), "{phase}");
+            assert_eq!(displayed_reason(Some(&holder), Some(&request)), Some(reboots_for), "{phase}");
+            assert_eq!(displayed_reason(Some(&holder), None), Some("kernel"), "{phase}");
         }
-        assert_eq!(reason(None, Some(&request)), Some("firmware"));
+        assert_eq!(displayed_reason(None, Some(&request)), Some("firmware"));
     }
 }

@@ -8,29 +8,31 @@ use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::reboot::{RebootPhase, RebootRecord};
 
-/// Time for which a free slot is reserved for earlier machines. After that they are assumed to be blocked.
+/// Time for which a free slot is reserved for the machines ahead in the queue. If they do not take it in time, they are
+/// assumed to be blocked.
 const QUEUE_PRIORITY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the machines ahead of `me`, which has waited since `since`. Empty if `me` may take one of the `free` slots,
-/// which have been free for `free_for`.
+/// Returns the machines that have waited longer than `local_id` and get a slot first. The result is empty if there are
+/// enough free slots, or if the slots have been free for `QUEUE_PRIORITY_TIMEOUT`.
 pub fn machines_ahead<'a>(
-    holders: &'a BTreeMap<MachineId, Indexed<RebootRecord>>,
-    me: &MachineId,
+    records: &'a BTreeMap<MachineId, Indexed<RebootRecord>>,
+    local_id: &MachineId,
     since: RecordTime,
-    free: i64,
+    free_slots: i64,
     free_for: Duration,
 ) -> Vec<&'a MachineId> {
     // A machine that has not run its checks yet also keeps its position.
-    let waits = |holder: &RebootRecord| {
-        matches!(holder.phase, RebootPhase::WaitingForWindow | RebootPhase::WaitingForLock)
-            && (holder.ready || holder.waits_for.is_none())
+    let is_queued = |record: &RebootRecord| {
+        matches!(record.phase, RebootPhase::WaitingForWindow | RebootPhase::WaitingForLock)
+            && (record.ready || record.waits_for.is_none())
     };
-    let before =
-        holders.iter().filter(|(id, (holder, _))| waits(holder) && (holder.since, *id) < (since, me));
-    let before: Vec<&MachineId> = before.map(|(id, _)| id).collect();
-    let has_turn =
-        free_for >= QUEUE_PRIORITY_TIMEOUT || i64::try_from(before.len()).unwrap_or(i64::MAX) < free;
-    if has_turn { Vec::new() } else { before }
+    let ahead = records
+        .iter()
+        .filter(|(id, (record, _))| is_queued(record) && (record.since, *id) < (since, local_id));
+    let ahead: Vec<&MachineId> = ahead.map(|(id, _)| id).collect();
+    let may_acquire =
+        free_for >= QUEUE_PRIORITY_TIMEOUT || i64::try_from(ahead.len()).unwrap_or(i64::MAX) < free_slots;
+    if may_acquire { Vec::new() } else { ahead }
 }
 
 #[cfg(test)]
@@ -39,7 +41,7 @@ mod tests {
 
     #[test]
     fn who_has_waited_for_longest_goes_first_unless_it_does_not_go() {
-        let holder = |minute: u32, phase: &str, ready: bool| -> Indexed<RebootRecord> {
+        let record = |minute: u32, phase: &str, ready: bool| -> Indexed<RebootRecord> {
             let waits_for = if phase == "waiting-for-window" { "null" } else { "\"w\"" };
             let text = format!(
                 r#"{{"since":"2026-01-31T12:{minute:02}:00Z","boot_id":"b","reason":"r","phase":"{phase}","ready":{ready},"waits_for":{waits_for}}}"#
@@ -47,17 +49,18 @@ mod tests {
             (serde_json::from_str(&text).unwrap(), 1)
         };
         let id = |text: &str| text.parse::<MachineId>().unwrap();
-        let holders = BTreeMap::from([
-            (id("a"), holder(5, "waiting-for-lock", true)),
-            (id("b"), holder(1, "waiting-for-lock", true)),
-            (id("c"), holder(2, "waiting-for-lock", false)),
-            (id("d"), holder(0, "checking", true)),
-            (id("e"), holder(6, "waiting-for-window", false)),
-            (id("f"), holder(7, "waiting-for-lock", true)),
+        let records = BTreeMap::from([
+            (id("a"), record(5, "waiting-for-lock", true)),
+            (id("b"), record(1, "waiting-for-lock", true)),
+            (id("c"), record(2, "waiting-for-lock", false)),
+            (id("d"), record(0, "checking", true)),
+            (id("e"), record(6, "waiting-for-window", false)),
+            (id("f"), record(7, "waiting-for-lock", true)),
         ]);
-        let first = |me: &str, free, free_for| {
-            let since = holders[&id(me)].0.since;
-            let first = machines_ahead(&holders, &id(me), since, free, Duration::from_secs(free_for));
+        let first = |local_id: &str, free_slots, free_for| {
+            let since = records[&id(local_id)].0.since;
+            let first =
+                machines_ahead(&records, &id(local_id), since, free_slots, Duration::from_secs(free_for));
             first.iter().map(|id| id.as_str()).collect::<Vec<_>>().join(" ")
         };
         assert_eq!((first("b", 1, 0), first("a", 1, 0)), (String::new(), "b".into()));

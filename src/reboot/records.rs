@@ -1,4 +1,4 @@
-//! Reads and writes a group's reboot records, requests, pauses and member records.
+//! Reads and writes a group's reboot records, requests, pauses and `RebootdInfo` records.
 
 use std::collections::BTreeMap;
 
@@ -34,15 +34,15 @@ impl RebootRecords {
     }
 
     /// Returns the record of a machine's reboot in progress, if any.
-    pub async fn reboot(&self, id: &MachineId) -> Result<Option<Indexed<RebootRecord>>, RebootError> {
-        let (answer, _) = self.read(&self.group.record_key(id), "read the record of a reboot").await?;
-        answer.map(|answer| parse(&answer.node)).transpose()
+    pub async fn read_reboot(&self, id: &MachineId) -> Result<Option<Indexed<RebootRecord>>, RebootError> {
+        let (response, _) = self.read(&self.group.record_key(id), "read the record of a reboot").await?;
+        response.map(|response| parse_record(&response.node)).transpose()
     }
 
     /// Writes a machine's reboot record and returns its index. Safe to repeat.
-    pub async fn put_reboot(&self, id: &MachineId, holder: &RebootRecord) -> Result<u64, RebootError> {
-        let answer = self.put(&self.group.record_key(id), holder, "write the record of a reboot").await?;
-        Ok(answer.node.modified_index)
+    pub async fn put_reboot(&self, id: &MachineId, record: &RebootRecord) -> Result<u64, RebootError> {
+        let response = self.put(&self.group.record_key(id), record, "write the record of a reboot").await?;
+        Ok(response.node.modified_index)
     }
 
     pub async fn remove_reboot(&self, id: &MachineId) -> Result<(), RebootError> {
@@ -52,30 +52,31 @@ impl RebootRecords {
     /// Removes another machine's record unless it has changed since `index`. Returns whether the record is gone.
     pub async fn remove_reboot_at(&self, id: &MachineId, index: u64) -> Result<bool, RebootError> {
         self.remove(&self.group.record_key(id), Some(index), "remove the record of a reboot").await?;
-        Ok(self.reboot(id).await?.is_none())
+        Ok(self.read_reboot(id).await?.is_none())
     }
 
     /// Returns the records of all reboots in progress.
-    pub async fn reboots(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
+    pub async fn list_reboots(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
         self.list(&self.group.records_dir(), |text| serde_json::from_str(text)).await
     }
 
     /// Returns a machine's request, if any, and the store index for starting a watch.
-    pub async fn request(
+    pub async fn read_request(
         &self,
         id: &MachineId,
     ) -> Result<Indexed<Option<Indexed<RebootRequest>>>, RebootError> {
         let key = self.group.request_key(id);
-        let (answer, index) = self.read(&key, "read the request for a reboot").await?;
-        let Some(answer) = answer else { return Ok((None, index)) };
-        let request = RebootRequest::parse(value(&answer.node.value))
+        let (response, index) = self.read(&key, "read the request for a reboot").await?;
+        let Some(response) = response else { return Ok((None, index)) };
+        let request = RebootRequest::parse(value_or_empty(&response.node.value))
             .map_err(|cause| RebootError::Record { key, cause })?;
-        Ok((Some((request, answer.node.modified_index)), index))
+        Ok((Some((request, response.node.modified_index)), index))
     }
 
     pub async fn put_request(&self, id: &MachineId, request: &RebootRequest) -> Result<u64, RebootError> {
-        let answer = self.put(&self.group.request_key(id), request, "write the request for a reboot").await?;
-        Ok(answer.node.modified_index)
+        let response =
+            self.put(&self.group.request_key(id), request, "write the request for a reboot").await?;
+        Ok(response.node.modified_index)
     }
 
     /// Removes a request. With `index`, removes it only if it is unchanged since then.
@@ -83,25 +84,25 @@ impl RebootRecords {
         self.remove(&self.group.request_key(id), index, "remove the request for a reboot").await
     }
 
-    pub async fn requests(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRequest>>, RebootError> {
+    pub async fn list_requests(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRequest>>, RebootError> {
         self.list(&self.group.requests_dir(), RebootRequest::parse).await
     }
 
     /// Returns the record of a machine's last triggered reboot, if any.
     pub async fn handled_triggers(&self, id: &MachineId) -> Result<Option<HandledTriggers>, RebootError> {
-        let (answer, _) =
+        let (response, _) =
             self.read(&self.group.handled_triggers_key(id), "read the record of the last reboot").await?;
-        answer.map(|answer| Ok(parse(&answer.node)?.0)).transpose()
+        response.map(|response| Ok(parse_record(&response.node)?.0)).transpose()
     }
 
     /// Writes the record of a machine's last triggered reboot. Safe to repeat.
     pub async fn put_handled_triggers(
         &self,
         id: &MachineId,
-        answered: &HandledTriggers,
+        handled: &HandledTriggers,
     ) -> Result<(), RebootError> {
         let key = self.group.handled_triggers_key(id);
-        self.put(&key, answered, "write the record of the last reboot").await.map(drop)
+        self.put(&key, handled, "write the record of the last reboot").await.map(drop)
     }
 
     pub async fn all_handled_triggers(
@@ -110,40 +111,45 @@ impl RebootRecords {
         self.list(&self.group.handled_triggers_dir(), |text| serde_json::from_str(text)).await
     }
 
-    /// Returns the member records that the group's coordinators publish.
-    pub async fn members(&self) -> Result<BTreeMap<MachineId, Indexed<RebootdInfo>>, RebootError> {
+    /// Returns the `RebootdInfo` that each machine of the group has published.
+    pub async fn list_rebootd_infos(&self) -> Result<BTreeMap<MachineId, Indexed<RebootdInfo>>, RebootError> {
         self.list(&self.group.rebootd_info_dir(), |text| serde_json::from_str(text)).await
     }
 
-    /// Merges a member record with the stored one and writes it if it changed. Returns the result.
-    pub async fn put_member(&self, id: &MachineId, member: &RebootdInfo) -> Result<RebootdInfo, RebootError> {
+    /// Merges a machine's `RebootdInfo` with the stored record and writes it if it changed. Returns the merged record.
+    pub async fn put_rebootd_info(
+        &self,
+        id: &MachineId,
+        info: &RebootdInfo,
+    ) -> Result<RebootdInfo, RebootError> {
         let key = self.group.rebootd_info_key(id);
-        let (known, _) = self.read(&key, "read what a coordinator says of itself").await?;
-        let known =
-            known.and_then(|answer| serde_json::from_str::<RebootdInfo>(value(&answer.node.value)).ok());
+        let (stored, _) = self.read(&key, "read what a coordinator says of itself").await?;
+        let stored = stored.and_then(|response| {
+            serde_json::from_str::<RebootdInfo>(value_or_empty(&response.node.value)).ok()
+        });
         // Keep the stored reboot duration unless there is a new one.
-        let took = member.took.or(known.as_ref().and_then(|known| known.took));
-        let mut member = RebootdInfo { took, ..member.clone() };
-        if let Some(now) = &mut member.schedule
-            && let Some(before) = known.as_ref().and_then(|known| known.schedule.as_ref())
-            && (&before.calendar, &before.time_zone) == (&now.calendar, &now.time_zone)
+        let took = info.took.or(stored.as_ref().and_then(|stored| stored.took));
+        let mut info = RebootdInfo { took, ..info.clone() };
+        if let Some(schedule) = &mut info.schedule
+            && let Some(before) = stored.as_ref().and_then(|stored| stored.schedule.as_ref())
+            && (&before.calendar, &before.time_zone) == (&schedule.calendar, &schedule.time_zone)
         {
-            now.since = before.since;
+            schedule.since = before.since;
         }
-        if let Some(required) = &mut member.required
-            && let Some(before) = known.as_ref().and_then(|known| known.required.as_ref())
+        if let Some(required) = &mut info.required
+            && let Some(before) = stored.as_ref().and_then(|stored| stored.required.as_ref())
         {
             required.since = before.since;
         }
-        if known.as_ref() != Some(&member) {
-            self.put(&key, &member, "write what a coordinator says of itself").await?;
+        if stored.as_ref() != Some(&info) {
+            self.put(&key, &info, "write what a coordinator says of itself").await?;
         }
-        Ok(member)
+        Ok(info)
     }
 
     /// Returns the machine's group if it is registered in another group and not in this one.
     pub async fn other_group(&self, id: &MachineId) -> Result<Option<RebootGroup>, RebootError> {
-        let all = self.client.tree(REBOOT).await.map_err(RebootError::store("list the groups"))?;
+        let all = self.client.read_tree(REBOOT).await.map_err(RebootError::store("list the groups"))?;
         let own = all.files.keys().filter(|key| parse_rebootd_info_key(key).as_ref() == Some(id));
         let groups: Vec<RebootGroup> = own.filter_map(|key| group_of(key)).collect();
         Ok(groups
@@ -154,29 +160,29 @@ impl RebootRecords {
     }
 
     /// Returns the group's slot limit if it is set as a percentage.
-    pub async fn percentage(&self) -> Result<Option<MaxUnavailable>, RebootError> {
-        let (answer, _) =
+    pub async fn read_percentage_limit(&self) -> Result<Option<MaxUnavailable>, RebootError> {
+        let (response, _) =
             self.read(&self.group.max_unavailable_key(), "read how many of the group may be away").await?;
-        Ok(answer.and_then(|answer| value(&answer.node.value).trim().parse().ok()))
+        Ok(response.and_then(|response| value_or_empty(&response.node.value).trim().parse().ok()))
     }
 
     /// Sets the percentage limit, or removes it if `None`.
-    pub async fn put_percentage(&self, share: Option<MaxUnavailable>) -> Result<(), RebootError> {
-        let (key, doing) = (self.group.max_unavailable_key(), "write how many of the group may be away");
-        match share {
-            Some(share) => {
-                let options = PutOptions { value: Some(share.to_string()), ..PutOptions::default() };
-                self.client.put(&key, &options).await.map(drop).map_err(RebootError::store(doing))
+    pub async fn put_percentage_limit(&self, limit: Option<MaxUnavailable>) -> Result<(), RebootError> {
+        let (key, operation) = (self.group.max_unavailable_key(), "write how many of the group may be away");
+        match limit {
+            Some(limit) => {
+                let options = PutOptions { value: Some(limit.to_string()), ..PutOptions::default() };
+                self.client.put(&key, &options).await.map(drop).map_err(RebootError::store(operation))
             }
-            None => self.remove(&key, None, doing).await,
+            None => self.remove(&key, None, operation).await,
         }
     }
 
     /// Returns the pause that applies to a machine: the group's, or else its own.
-    pub async fn pause(&self, id: &MachineId) -> Result<Option<RebootPause>, RebootError> {
+    pub async fn effective_pause(&self, id: &MachineId) -> Result<Option<RebootPause>, RebootError> {
         for key in [self.group.pause_key(), self.group.machine_pause_key(id)] {
-            if let (Some(answer), _) = self.read(&key, "read whether reboots are paused").await? {
-                return Ok(Some(parse(&answer.node)?.0));
+            if let (Some(response), _) = self.read(&key, "read whether reboots are paused").await? {
+                return Ok(Some(parse_record(&response.node)?.0));
             }
         }
         Ok(None)
@@ -188,8 +194,8 @@ impl RebootRecords {
     }
 
     pub async fn group_pause(&self) -> Result<Option<RebootPause>, RebootError> {
-        let (answer, _) = self.read(&self.group.pause_key(), "read whether reboots are paused").await?;
-        answer.map(|answer| Ok(parse(&answer.node)?.0)).transpose()
+        let (response, _) = self.read(&self.group.pause_key(), "read whether reboots are paused").await?;
+        response.map(|response| Ok(parse_record(&response.node)?.0)).transpose()
     }
 
     /// Pauses one machine, or the whole group if `id` is `None`.
@@ -205,24 +211,24 @@ impl RebootRecords {
     /// Removes a machine's pause, or the group's if `id` is `None`. Returns whether it existed.
     pub async fn remove_pause(&self, id: Option<&MachineId>) -> Result<bool, RebootError> {
         let key = id.map_or_else(|| self.group.pause_key(), |id| self.group.machine_pause_key(id));
-        let was = self.read(&key, "read whether reboots are paused").await?.0.is_some();
+        let existed = self.read(&key, "read whether reboots are paused").await?.0.is_some();
         self.remove(&key, None, "end the pause of reboots").await?;
-        Ok(was)
+        Ok(existed)
     }
 
     /// Returns the key's response if it exists, and the store index.
     async fn read(
         &self,
         key: &str,
-        doing: &'static str,
+        operation: &'static str,
     ) -> Result<Indexed<Option<KeyResponse>>, RebootError> {
         match self.client.get(key, &GetOptions::linearizable()).await {
-            Ok(answer) => {
-                let index = answer.index;
-                Ok((Some(answer), index))
+            Ok(response) => {
+                let index = response.index;
+                Ok((Some(response), index))
             }
-            Err(error) if error.is_not_found() => Ok((None, error.api().map_or(0, |api| api.index))),
-            Err(cause) => Err(RebootError::store(doing)(cause)),
+            Err(error) if error.is_not_found() => Ok((None, error.etcd_error().map_or(0, |api| api.index))),
+            Err(cause) => Err(RebootError::store(operation)(cause)),
         }
     }
 
@@ -231,36 +237,41 @@ impl RebootRecords {
         &self,
         key: &str,
         record: &impl serde::Serialize,
-        doing: &'static str,
+        operation: &'static str,
     ) -> Result<KeyResponse, RebootError> {
         let text = serde_json::to_string(record)
             .map_err(|cause| RebootError::Record { key: key.to_string(), cause })?;
         let options = PutOptions { value: Some(text), ..PutOptions::default() };
-        self.client.put(key, &options).await.map_err(RebootError::store(doing))
+        self.client.put(key, &options).await.map_err(RebootError::store(operation))
     }
 
-    async fn remove(&self, key: &str, index: Option<u64>, doing: &'static str) -> Result<(), RebootError> {
+    async fn remove(
+        &self,
+        key: &str,
+        index: Option<u64>,
+        operation: &'static str,
+    ) -> Result<(), RebootError> {
         let options = DeleteOptions { prev_index: index, ..DeleteOptions::default() };
         match self.client.delete(key, &options).await {
             Ok(_) => Ok(()),
             Err(error) if error.is_not_found() || error.is_compare_failed() => Ok(()),
-            Err(cause) => Err(RebootError::store(doing)(cause)),
+            Err(cause) => Err(RebootError::store(operation)(cause)),
         }
     }
 
     async fn list<T>(
         &self,
-        folder: &str,
+        directory: &str,
         parse: impl Fn(&str) -> Result<T, serde_json::Error>,
     ) -> Result<BTreeMap<MachineId, Indexed<T>>, RebootError> {
-        let (answer, _) = self.read(folder, "list the records of reboots").await?;
+        let (response, _) = self.read(directory, "list the records of reboots").await?;
         let mut records = BTreeMap::new();
-        for node in answer.into_iter().flat_map(|answer| answer.node.nodes) {
+        for node in response.into_iter().flat_map(|response| response.node.nodes) {
             let name = node.key.rsplit('/').next().unwrap_or_default();
             // Skip keys that are not machine ids.
             let Ok(id) = name.parse() else { continue };
             // One machine's malformed record must not block the others.
-            match parse(value(&node.value)) {
+            match parse(value_or_empty(&node.value)) {
                 Ok(record) => drop(records.insert(id, (record, node.modified_index))),
                 Err(error) => tracing::warn!(key = %node.key, %error, "ignoring an unreadable reboot record"),
             }
@@ -269,12 +280,12 @@ impl RebootRecords {
     }
 }
 
-fn value(value: &Option<String>) -> &str {
+fn value_or_empty(value: &Option<String>) -> &str {
     value.as_deref().unwrap_or_default()
 }
 
-fn parse<T: DeserializeOwned>(node: &KeyNode) -> Result<Indexed<T>, RebootError> {
-    let record = serde_json::from_str(value(&node.value))
+fn parse_record<T: DeserializeOwned>(node: &KeyNode) -> Result<Indexed<T>, RebootError> {
+    let record = serde_json::from_str(value_or_empty(&node.value))
         .map_err(|cause| RebootError::Record { key: node.key.clone(), cause })?;
     Ok((record, node.modified_index))
 }

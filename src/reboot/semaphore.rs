@@ -47,7 +47,7 @@ struct SemaphoreJson {
     #[serde(default)]
     semaphore: i64,
     max: i64,
-    /// locksmith writes `null` until the lock is first held.
+    /// Machines that hold a slot. locksmith writes `null` until the lock is first held.
     #[serde(default)]
     holders: Option<BTreeSet<MachineId>>,
     #[serde(flatten)]
@@ -71,9 +71,9 @@ impl RebootSemaphore {
     }
 
     /// Serializes the semaphore with sorted holders and a recomputed counter.
-    pub fn render(&self) -> String {
+    pub fn to_json(&self) -> String {
         let document = SemaphoreJson {
-            semaphore: self.available(),
+            semaphore: self.free_slots(),
             max: self.max,
             holders: Some(self.holders.clone()),
             others: self.unknown_fields.clone(),
@@ -86,8 +86,8 @@ impl RebootSemaphore {
         self.max
     }
 
-    /// Free slots; negative while there are more holders than [`RebootSemaphore::set_max`] allows now.
-    pub fn available(&self) -> i64 {
+    /// Returns the number of free slots. It is negative if the maximum was lowered below the number of holders.
+    pub fn free_slots(&self) -> i64 {
         self.max.saturating_sub(i64::try_from(self.holders.len()).unwrap_or(i64::MAX))
     }
 
@@ -96,16 +96,16 @@ impl RebootSemaphore {
         self.holders.iter()
     }
 
-    pub fn holds(&self, id: &MachineId) -> bool {
+    pub fn is_held_by(&self, id: &MachineId) -> bool {
         self.holders.contains(id)
     }
 
     /// Acquires a slot for `id`, or fails with `Full`. An existing holder succeeds even if the maximum is exceeded.
     pub fn acquire(&mut self, id: &MachineId) -> Result<SemaphoreChange, SemaphoreError> {
-        if self.holds(id) {
+        if self.is_held_by(id) {
             return Ok(SemaphoreChange::Unchanged);
         }
-        if self.available() <= 0 {
+        if self.free_slots() <= 0 {
             let holders = self.holders.iter().cloned().collect();
             return Err(SemaphoreError::Full { max: self.max, holders });
         }
@@ -147,15 +147,15 @@ mod tests {
         let mut semaphore = RebootSemaphore::parse(r#"{"semaphore":1,"max":1,"holders":null}"#).unwrap();
         assert_eq!(semaphore, RebootSemaphore::default());
         assert_eq!(semaphore.acquire(&id("b")).unwrap(), SemaphoreChange::Changed);
-        assert_eq!(semaphore.render(), r#"{"semaphore":0,"max":1,"holders":["b"]}"#);
+        assert_eq!(semaphore.to_json(), r#"{"semaphore":0,"max":1,"holders":["b"]}"#);
         assert_eq!(semaphore.release(&id("b")), SemaphoreChange::Changed);
-        assert_eq!(semaphore.render(), r#"{"semaphore":1,"max":1,"holders":[]}"#);
+        assert_eq!(semaphore.to_json(), r#"{"semaphore":1,"max":1,"holders":[]}"#);
     }
 
     #[test]
     fn holders_are_sorted_and_the_counter_is_derived() {
         let semaphore = RebootSemaphore::parse(r#"{"semaphore":7,"max":3,"holders":["c","a"]}"#).unwrap();
-        assert_eq!(semaphore.render(), r#"{"semaphore":1,"max":3,"holders":["a","c"]}"#);
+        assert_eq!(semaphore.to_json(), r#"{"semaphore":1,"max":3,"holders":["a","c"]}"#);
     }
 
     #[test]
@@ -163,10 +163,10 @@ mod tests {
         let mut semaphore = RebootSemaphore::default();
         assert_eq!(semaphore.acquire(&id("a")).unwrap(), SemaphoreChange::Changed);
         assert_eq!(semaphore.acquire(&id("a")).unwrap(), SemaphoreChange::Unchanged);
-        assert_eq!(semaphore.available(), 0);
+        assert_eq!(semaphore.free_slots(), 0);
         assert_eq!(semaphore.release(&id("a")), SemaphoreChange::Changed);
         assert_eq!(semaphore.release(&id("a")), SemaphoreChange::Unchanged);
-        assert_eq!(semaphore.available(), 1);
+        assert_eq!(semaphore.free_slots(), 1);
     }
 
     #[test]
@@ -182,7 +182,7 @@ mod tests {
         let mut semaphore =
             RebootSemaphore::parse(r#"{"semaphore":0,"max":3,"holders":["a","b","c"]}"#).unwrap();
         assert_eq!(semaphore.set_max(1).unwrap(), SemaphoreChange::Changed);
-        assert_eq!(semaphore.render(), r#"{"semaphore":-2,"max":1,"holders":["a","b","c"]}"#);
+        assert_eq!(semaphore.to_json(), r#"{"semaphore":-2,"max":1,"holders":["a","b","c"]}"#);
         assert_eq!(semaphore.acquire(&id("b")).unwrap(), SemaphoreChange::Unchanged);
         semaphore.release(&id("a"));
         semaphore.release(&id("b"));
@@ -204,7 +204,7 @@ mod tests {
     fn what_others_write_is_read_and_kept() {
         let mut semaphore = RebootSemaphore::parse(r#"{"max":2,"ttl":5,"by":{"x":[1]}}"#).unwrap();
         semaphore.acquire(&id("a")).unwrap();
-        assert_eq!(semaphore.render(), r#"{"semaphore":1,"max":2,"holders":["a"],"by":{"x":[1]},"ttl":5}"#);
+        assert_eq!(semaphore.to_json(), r#"{"semaphore":1,"max":2,"holders":["a"],"by":{"x":[1]},"ttl":5}"#);
     }
 
     #[test]

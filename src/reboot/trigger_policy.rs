@@ -22,21 +22,21 @@ pub enum TriggerDecision {
     DailyLimit,
 }
 
-/// Evaluates the trigger `sign`. `last` is the last triggered reboot, `passed` a lower bound for the uptime, and
-/// `recent` the number of triggered reboots in the last 24 hours.
+/// Decides whether `trigger` causes a reboot. `last` is the record of the last triggered reboot, `min_uptime` is a lower
+/// bound for the uptime, and `recent_reboots` counts the triggered reboots in the last 24 hours.
 pub fn evaluate(
     last: Option<&HandledTriggers>,
-    sign: &TriggerFingerprint,
+    trigger: &TriggerFingerprint,
     boot_id: &str,
-    passed: Duration,
-    recent: usize,
+    min_uptime: Duration,
+    recent_reboots: usize,
 ) -> TriggerDecision {
     match last {
-        Some(last) if last.left.contains(sign) => TriggerDecision::AlreadyHandled,
-        Some(last) if last.boot_id == boot_id && passed < MIN_REBOOT_INTERVAL => {
-            TriggerDecision::TooSoon(MIN_REBOOT_INTERVAL - passed)
+        Some(last) if last.left.contains(trigger) => TriggerDecision::AlreadyHandled,
+        Some(last) if last.boot_id == boot_id && min_uptime < MIN_REBOOT_INTERVAL => {
+            TriggerDecision::TooSoon(MIN_REBOOT_INTERVAL - min_uptime)
         }
-        Some(_) if recent >= MAX_REBOOTS_PER_DAY => TriggerDecision::DailyLimit,
+        Some(_) if recent_reboots >= MAX_REBOOTS_PER_DAY => TriggerDecision::DailyLimit,
         _ => TriggerDecision::Reboot,
     }
 }
@@ -65,9 +65,9 @@ mod tests {
     #[test]
     fn a_file_that_outlived_the_reboot_for_it_is_never_obeyed_again() {
         let last = last(vec![file("x", 1)]);
-        for (boot, passed) in [("b", Duration::ZERO), ("b", LONG), ("another", LONG)] {
+        for (boot, min_uptime) in [("b", Duration::ZERO), ("b", LONG), ("another", LONG)] {
             assert_eq!(
-                evaluate(Some(&last), &file("x", 1), boot, passed, 0),
+                evaluate(Some(&last), &file("x", 1), boot, min_uptime, 0),
                 TriggerDecision::AlreadyHandled
             );
         }
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn there_is_an_end_to_signs_that_are_new_each_time() {
         let gone = last(Vec::new());
-        let judged = |recent| evaluate(Some(&gone), &file("x", 1), "b", LONG, recent);
+        let judged = |recent_reboots| evaluate(Some(&gone), &file("x", 1), "b", LONG, recent_reboots);
         assert_eq!(
             (judged(MAX_REBOOTS_PER_DAY - 1), judged(MAX_REBOOTS_PER_DAY)),
             (TriggerDecision::Reboot, TriggerDecision::DailyLimit)

@@ -13,37 +13,37 @@ use crate::model::{self, replicas};
 
 pub(super) const MAX_CAS_ATTEMPTS: usize = 16;
 
-/// Applies `how` to each unit's record, starting from the snapshot `records`. Returns the new generation or the error
+/// Applies `update` to each unit's record, starting from the snapshot `records`. Returns the new generation or the error
 /// for each unit.
 pub async fn change_all(
     client: &Client,
     units: &[UnitName],
     records: &DirectoryTree,
-    how: impl Fn(&mut UnitRecord),
+    update: impl Fn(&mut UnitRecord),
 ) -> Vec<(UnitName, Result<u64, RegistryError>)> {
-    let mut asked = Vec::new();
+    let mut pending = Vec::new();
     for unit in units {
         if let Some(StoredUnit { mut record, index }) = text::find_record(records, unit) {
-            next_generation(&mut record, &how);
+            next_generation(&mut record, &update);
             let value = serde_json::to_string(&record).ok();
             let put = PutOptions { value, prev_index: Some(index), ..Default::default() };
-            asked.push((unit, record.generation, WriteOp::Put(model::unit_record_key(unit), put)));
+            pending.push((unit, record.generation, WriteOp::Put(model::unit_record_key(unit), put)));
         }
     }
-    let writes: Vec<WriteOp> = asked.iter().map(|(.., write)| write.clone()).collect();
+    let writes: Vec<WriteOp> = pending.iter().map(|(.., write)| write.clone()).collect();
     let outcomes = client.write_all(&writes).await;
-    let done = asked.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok());
+    let done = pending.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok());
     let done: BTreeMap<&UnitName, u64> = done.map(|((unit, generation, _), _)| (unit, generation)).collect();
-    let mut all = Vec::new();
+    let mut results = Vec::new();
     for unit in units {
         let generation = match done.get(unit) {
             Some(generation) => Ok(*generation),
             // An individual retry either succeeds or yields the specific error.
-            None => change(client, unit, &how).await,
+            None => change(client, unit, &update).await,
         };
-        all.push((unit.clone(), generation));
+        results.push((unit.clone(), generation));
     }
-    all
+    results
 }
 
 /// Deletes each unit's record, starting from the snapshot `records`. Returns the file hash or the error for each unit;
@@ -53,21 +53,21 @@ pub async fn delete_all(
     units: &[UnitName],
     records: &DirectoryTree,
 ) -> Vec<(UnitName, Result<Option<String>, RegistryError>)> {
-    let seen: Vec<_> = units.iter().map(|unit| (unit, text::find_raw_record(records, unit))).collect();
-    let delete = |(unit, seen): &(&UnitName, Option<(String, u64)>)| {
-        let prev_index = Some(seen.as_ref()?.1);
+    let cached: Vec<_> = units.iter().map(|unit| (unit, text::find_raw_record(records, unit))).collect();
+    let delete = |(unit, cached): &(&UnitName, Option<(String, u64)>)| {
+        let prev_index = Some(cached.as_ref()?.1);
         Some(WriteOp::Delete(
             model::unit_record_key(unit),
             DeleteOptions { prev_index, ..Default::default() },
         ))
     };
-    let writes: Vec<WriteOp> = seen.iter().filter_map(delete).collect();
+    let writes: Vec<WriteOp> = cached.iter().filter_map(delete).collect();
     let mut outcomes = client.write_all(&writes).await.into_iter();
-    let mut all = Vec::new();
-    for (unit, seen) in seen {
-        let outcome = seen.as_ref().and_then(|_| outcomes.next());
+    let mut results = Vec::new();
+    for (unit, cached) in cached {
+        let outcome = cached.as_ref().and_then(|_| outcomes.next());
         let hash = |text: &str| serde_json::from_str::<UnitRecord>(text).ok().map(|record| record.hash);
-        let forgotten = match (outcome, seen) {
+        let result = match (outcome, cached) {
             (Some(Ok(_)), Some((text, _))) => Ok(hash(&text)),
             (Some(Err(ClientError::UnknownOutcome { .. })), Some((text, _)))
                 if text::read_raw_record(client, unit).await.is_ok_and(|found| found.is_none()) =>
@@ -76,28 +76,28 @@ pub async fn delete_all(
             }
             _ => delete_record(client, unit).await,
         };
-        all.push((unit.clone(), forgotten));
+        results.push((unit.clone(), result));
     }
-    all
+    results
 }
 
-/// Applies `how` to a unit's record by compare-and-swap and returns the new generation.
+/// Applies `update` to a unit's record by compare-and-swap and returns the new generation.
 pub async fn change(
     client: &Client,
     unit: &UnitName,
-    how: impl FnMut(&mut UnitRecord),
+    update: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    change_cached(client, unit, None, how).await
+    change_cached(client, unit, None, update).await
 }
 
-/// Like [`change`], but uses the recently read record `seen` for the first attempt.
+/// Like [`change`], but uses the recently read record `cached` for the first attempt.
 pub async fn change_cached(
     client: &Client,
     unit: &UnitName,
-    seen: Option<StoredUnit>,
-    mut how: impl FnMut(&mut UnitRecord),
+    cached: Option<StoredUnit>,
+    mut update: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    update_record(client, unit, seen, |record| next_generation(record, &mut how)).await
+    update_record(client, unit, cached, |record| next_generation(record, &mut update)).await
 }
 
 /// Sets a template's replica count and returns its generation. The generation is not incremented, so the remaining
@@ -106,23 +106,27 @@ pub async fn scale(client: &Client, template: &UnitName, count: u32) -> Result<u
     update_record(client, template, None, |record| record.scale = Some(count)).await
 }
 
-/// Applies `how` to a record, retrying on conflicts. Returns the record's generation.
+/// Applies `update` to a record, retrying on conflicts. Returns the record's generation.
 async fn update_record(
     client: &Client,
     unit: &UnitName,
-    mut seen: Option<StoredUnit>,
-    mut how: impl FnMut(&mut UnitRecord),
+    mut cached: Option<StoredUnit>,
+    mut update: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let stored = match seen.take() {
+        let stored = match cached.take() {
             Some(stored) => Some(stored),
             None => text::read_record(client, unit).await?,
         };
         let Some(StoredUnit { mut record, index }) = stored else {
             return Err(missing_record_error(client, unit).await?);
         };
-        how(&mut record);
-        let put = PutOptions { value: Some(json(&record)?), prev_index: Some(index), ..Default::default() };
+        update(&mut record);
+        let put = PutOptions {
+            value: Some(record_to_json(&record)?),
+            prev_index: Some(index),
+            ..Default::default()
+        };
         match client.put(&model::unit_record_key(unit), &put).await {
             Ok(_) => return Ok(record.generation),
             Err(error) if error.is_compare_failed() || error.is_not_found() => {}
@@ -147,19 +151,19 @@ pub(super) async fn replica_error(
     let Some(template) = unit.template() else { return Ok(None) };
     let stored = text::read_record(client, &template).await?;
     let count = stored.and_then(|stored| replicas::count(&template, &stored.record)).unwrap_or_default();
-    let is_one = replicas::names(&template, count).any(|name| name == *unit);
-    let why = || format!("it is one of {count} replicas: name {template}, or see muster unit scale");
-    Ok(is_one.then(|| RegistryError::refused(unit, why())))
+    let is_replica = replicas::instance_names(&template, count).any(|name| name == *unit);
+    let reason = || format!("it is one of {count} replicas: name {template}, or see muster unit scale");
+    Ok(is_replica.then(|| RegistryError::refused(unit, reason())))
 }
 
-pub(super) fn json(record: &UnitRecord) -> Result<String, RegistryError> {
+pub(super) fn record_to_json(record: &UnitRecord) -> Result<String, RegistryError> {
     serde_json::to_string(record).map_err(|error| RegistryError::Corrupt(error.to_string()))
 }
 
-/// Resets the job type, applies `how` and increments the generation.
-fn next_generation(record: &mut UnitRecord, mut how: impl FnMut(&mut UnitRecord)) {
+/// Resets the job type, applies `update` and increments the generation.
+fn next_generation(record: &mut UnitRecord, mut update: impl FnMut(&mut UnitRecord)) {
     record.verb = UnitJobType::Start;
-    how(record);
+    update(record);
     record.generation += 1;
 }
 

@@ -32,7 +32,7 @@ pub enum RegistryError {
 }
 
 impl RegistryError {
-    fn refused(unit: &UnitName, why: impl std::fmt::Display) -> Self {
-        Self::Refused(format!("{unit}: {why}"))
+    fn refused(unit: &UnitName, reason: impl std::fmt::Display) -> Self {
+        Self::Refused(format!("{unit}: {reason}"))
     }
 }

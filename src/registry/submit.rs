@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::RegistryError;
-use super::change::{change, json, replica_error};
+use super::change::{change, record_to_json, replica_error};
 use super::text::{self, ParsedUnit};
 use crate::client::{Client, DeleteOptions, PutOptions};
 use crate::ids::UnitName;
@@ -21,13 +21,13 @@ async fn require_monotonic_ttl(
     if record.partition == PartitionPolicy::Keep || client.member_statuses().await?.is_some() {
         return Ok(());
     }
-    let why = "OnPartition=stop needs a store of Muster: on others a clock that jumps could have the unit run twice";
-    Err(RegistryError::refused(unit, why))
+    let reason = "OnPartition=stop needs a store of Muster: on others a clock that jumps could have the unit run twice";
+    Err(RegistryError::refused(unit, reason))
 }
 
-/// Applies [`lint::check`], unless the unit or its template is already stored with this text.
+/// Applies [`lint::check_unit_file`], unless the unit or its template is already stored with this text.
 async fn lint_if_new(client: &Client, unit: &UnitName, source: &str) -> Result<(), RegistryError> {
-    let Err(error) = lint::check(source) else { return Ok(()) };
+    let Err(error) = lint::check_unit_file(source) else { return Ok(()) };
     for name in std::iter::once(unit.clone()).chain(unit.template()) {
         if let Some(stored) = text::read_record(client, &name).await?
             && unitfile::is_equivalent(source, &text::read_text(client, &name, &stored.record.hash).await?)
@@ -52,63 +52,64 @@ pub async fn create_unit(
     }
     lint_if_new(client, unit, &text.text).await?;
     require_monotonic_ttl(client, unit, &text.record).await?;
-    // The store index exceeds the generations of earlier units with this name, so their stale state reports cannot match
-    // the new unit.
+    // Use the store index as the first generation. It exceeds the generations of earlier units with this name, so their
+    // stale state reports cannot match the new unit.
     let generation = text::store_text(client, &text.text).await?;
     let record = UnitRecord { generation, ..text.record };
-    let put = PutOptions { value: Some(json(&record)?), prev_exist: Some(false), ..Default::default() };
-    let made = match client.put(&model::unit_record_key(unit), &put).await {
+    let put =
+        PutOptions { value: Some(record_to_json(&record)?), prev_exist: Some(false), ..Default::default() };
+    let created = match client.put(&model::unit_record_key(unit), &put).await {
         Ok(_) => Some(generation),
-        Err(error) if error.is_exists() => None,
+        Err(error) if error.is_already_exists() => None,
         Err(error) => return Err(error.into()),
     };
     text::ensure_text(client, &text.text).await?;
-    Ok(made)
+    Ok(created)
 }
 
-/// Replaces a unit's file and applies `also` to its record in one update. Returns the new generation.
+/// Replaces a unit's file and applies `update` to its record in one update. Returns the new generation.
 pub async fn replace_text(
     client: &Client,
     unit: &UnitName,
     text: &ParsedUnit,
-    also: impl Fn(&mut UnitRecord),
+    update: impl Fn(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
     lint_if_new(client, unit, &text.text).await?;
     require_monotonic_ttl(client, unit, &text.record).await?;
     text::store_text(client, &text.text).await?;
-    let mut old = String::new();
+    let mut old_hash = String::new();
     let generation = change(client, unit, |record| {
-        old = std::mem::replace(&mut record.hash, text.record.hash.clone());
+        old_hash = std::mem::replace(&mut record.hash, text.record.hash.clone());
         if record.options.replicas != text.record.options.replicas {
             record.scale = None;
         }
         record.options = text.record.options.clone();
         (record.partition, record.stop_within) = (text.record.partition, text.record.stop_within);
         record.template = text.record.template.clone();
-        also(record);
+        update(record);
     })
     .await?;
     text::ensure_text(client, &text.text).await?;
-    delete_unused_texts(client, BTreeSet::from([old])).await?;
+    delete_unused_texts(client, BTreeSet::from([old_hash])).await?;
     Ok(generation)
 }
 
 /// Deletes the unit files in `hashes` that no record references. Restores a file that gains a reference in the meantime.
 pub async fn delete_unused_texts(client: &Client, hashes: BTreeSet<String>) -> Result<(), RegistryError> {
-    let used = async || {
-        let units = client.tree(UNITS).await?.files;
+    let referenced_hashes = async || {
+        let units = client.read_tree(UNITS).await?.files;
         let hash = |file: &VersionedValue| {
             serde_json::from_str::<UnitRecord>(&file.value).ok().map(|record| record.hash)
         };
         // A corrupt record could reference any file.
         Ok::<_, RegistryError>(units.values().map(hash).collect::<Option<BTreeSet<String>>>())
     };
-    let Some(named) = used().await? else { return Ok(()) };
+    let Some(referenced) = referenced_hashes().await? else { return Ok(()) };
     let mut removed = Vec::new();
-    for hash in hashes.difference(&named) {
+    for hash in hashes.difference(&referenced) {
         match client.delete(&model::unit_file_key(hash), &DeleteOptions::default()).await {
-            Ok(answer) => {
-                removed.push((hash, answer.prev_node.and_then(|node| node.value).unwrap_or_default()))
+            Ok(response) => {
+                removed.push((hash, response.prev_node.and_then(|node| node.value).unwrap_or_default()))
             }
             Err(error) if error.is_not_found() => {}
             Err(error) => return Err(error.into()),
@@ -117,9 +118,9 @@ pub async fn delete_unused_texts(client: &Client, hashes: BTreeSet<String>) -> R
     if removed.is_empty() {
         return Ok(());
     }
-    let named = used().await?;
+    let referenced = referenced_hashes().await?;
     for (hash, text) in removed {
-        if named.as_ref().is_none_or(|named| named.contains(hash)) {
+        if referenced.as_ref().is_none_or(|referenced| referenced.contains(hash)) {
             text::store_text(client, &text).await?;
         }
     }

@@ -49,7 +49,7 @@ pub async fn read_raw_record(
     unit: &UnitName,
 ) -> Result<Option<(String, u64)>, RegistryError> {
     match client.get(&model::unit_record_key(unit), &GetOptions::linearizable()).await {
-        Ok(answer) => Ok(Some((answer.node.value.unwrap_or_default(), answer.node.modified_index))),
+        Ok(response) => Ok(Some((response.node.value.unwrap_or_default(), response.node.modified_index))),
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -58,7 +58,7 @@ pub async fn read_raw_record(
 /// Reads the unit file with this hash. Fails with `Corrupt` if it is missing.
 pub async fn read_text(client: &Client, unit: &UnitName, hash: &str) -> Result<String, RegistryError> {
     match client.get(&model::unit_file_key(hash), &GetOptions::linearizable()).await {
-        Ok(answer) => Ok(answer.node.value.unwrap_or_default()),
+        Ok(response) => Ok(response.node.value.unwrap_or_default()),
         Err(error) if error.is_not_found() => Err(RegistryError::Corrupt(format!(
             "{unit}: the store has no text {hash}; submit it with --replace"
         ))),
@@ -68,11 +68,11 @@ pub async fn read_text(client: &Client, unit: &UnitName, hash: &str) -> Result<S
 
 /// Validates a unit file and derives its record.
 pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryError> {
-    let refused = |error: unitfile::UnitFileError| RegistryError::refused(unit, error);
-    unitfile::validate_manageable(&text).map_err(refused)?;
-    let options = UnitOptions::parse(unit, &text).map_err(refused)?;
-    heartbeat_options::parse_options(unit, &text).map_err(refused)?;
-    let (partition, stop_within) = partition::parse_policy(unit, &text).map_err(refused)?;
+    let validation_error = |error: unitfile::UnitFileError| RegistryError::refused(unit, error);
+    unitfile::validate_manageable(&text).map_err(validation_error)?;
+    let options = UnitOptions::parse(unit, &text).map_err(validation_error)?;
+    heartbeat_options::parse_options(unit, &text).map_err(validation_error)?;
+    let (partition, stop_within) = partition::parse_policy(unit, &text).map_err(validation_error)?;
     let template =
         socket::accept_template(unit, &text).map_err(|error| RegistryError::Refused(error.to_string()))?;
     let record = UnitRecord {
@@ -93,8 +93,8 @@ pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryE
 pub(super) async fn store_text(client: &Client, text: &str) -> Result<u64, ClientError> {
     let put = PutOptions { value: Some(text.into()), prev_exist: Some(false), ..Default::default() };
     match client.put(&model::unit_file_key(&unitfile::hash(text)), &put).await {
-        Ok(answer) => Ok(answer.index),
-        Err(error) if error.is_exists() => Ok(error.index().unwrap_or_default()),
+        Ok(response) => Ok(response.index),
+        Err(error) if error.is_already_exists() => Ok(error.index().unwrap_or_default()),
         Err(error) => Err(error),
     }
 }
@@ -115,8 +115,8 @@ mod tests {
     #[test]
     fn every_example_is_taken_and_every_option_has_one() {
         let mut texts = String::new();
-        let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/examples");
-        for entry in std::fs::read_dir(folder).unwrap() {
+        let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/examples");
+        for entry in std::fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             let text = std::fs::read_to_string(&path).unwrap();
             let name = path.file_name().unwrap().to_string_lossy().into_owned();

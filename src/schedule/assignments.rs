@@ -22,13 +22,14 @@ pub struct AssignmentChange {
     /// The new assignment; `None` deletes it.
     pub record: Option<AssignmentRecord>,
     /// Conditions that a linearizable read must confirm before the change is written.
-    pub after: Vec<StopEvidence>,
+    pub evidence: Vec<StopEvidence>,
 }
 
 /// Evidence that a machine no longer runs a unit that it was instructed to stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopEvidence {
-    /// The machine is registered and reports no state for the unit. It writes one before every start.
+    /// The machine is registered and reports no state for the unit. A machine always writes a state before it starts
+    /// such a unit.
     NoUnitState(MachineId),
     /// The machine has had no lease guard for longer than the unit's stop timeout.
     NoLeaseGuard(MachineId),
@@ -38,12 +39,12 @@ pub enum StopEvidence {
 pub struct AssignmentChanges {
     /// Changes to write now, sorted by machine and unit.
     pub now: Vec<AssignmentChange>,
-    /// `OnPartition=stop` units that cannot be assigned yet, with the machine that may still run them and the longest
-    /// remaining wait.
+    /// `OnPartition=stop` units that must stop elsewhere before they can be assigned. Each value is the machine that may
+    /// still run the unit and, if known, the longest remaining wait.
     pub waiting_for_stop: BTreeMap<UnitName, (MachineId, Option<Duration>)>,
 }
 
-/// Action on a unit's assignment to a machine where the unit is not placed.
+/// Decision about an assignment that remains on a machine where the unit is no longer placed.
 enum LeftoverAssignment {
     Write(AssignmentRecord),
     Delete,
@@ -57,9 +58,11 @@ type DesiredAssignments<'a> = BTreeMap<(&'a MachineId, &'a UnitName), Assignment
 /// Returns the changes that bring all assignments up to date.
 pub fn plan_assignments(cluster: &ClusterState) -> AssignmentChanges {
     let wanted = desired_assignments(cluster);
-    let told = cluster.assignments.iter().flat_map(|(id, units)| units.keys().map(move |unit| (id, unit)));
-    let has = cluster.reported.iter().flat_map(|(unit, machines)| machines.iter().map(move |id| (id, unit)));
-    let all = wanted.keys().copied().chain(told).chain(has).collect();
+    let assigned =
+        cluster.assignments.iter().flat_map(|(id, units)| units.keys().map(move |unit| (id, unit)));
+    let reported =
+        cluster.reported.iter().flat_map(|(unit, machines)| machines.iter().map(move |id| (id, unit)));
+    let all = wanted.keys().copied().chain(assigned).chain(reported).collect();
     diff_assignments(cluster, &wanted, all)
 }
 
@@ -72,9 +75,11 @@ pub fn plan_assignments_for<'a>(
     let triggered = OnceCell::new();
     for unit in units {
         let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
-        let told = cluster.assignments.iter().filter(|(_, units)| units.contains_key(unit)).map(|(id, _)| id);
-        all.extend(told.chain(cluster.reported.get(unit).into_iter().flatten()).map(|id| (id, unit)));
-        // A socket's assignment also adds or removes its service template, and any trigger can change `triggered`.
+        let assigned =
+            cluster.assignments.iter().filter(|(_, units)| units.contains_key(unit)).map(|(id, _)| id);
+        all.extend(assigned.chain(cluster.reported.get(unit).into_iter().flatten()).map(|id| (id, unit)));
+        // These cases affect other units: a socket brings its service template along, and a timer, path or socket can
+        // change its target's `triggered` flag.
         if is_trigger(unit) || unit.is_template() || cluster.unreadable.contains(unit) {
             return None;
         }
@@ -104,7 +109,7 @@ fn diff_assignments(
     let mut changes = AssignmentChanges::default();
     let mut change = |(id, unit): (&MachineId, &UnitName)| {
         let before = cluster.assignments.get(id).and_then(|units| units.get(unit)).map(Option::as_ref);
-        let mut after = Vec::new();
+        let mut evidence = Vec::new();
         let record = match wanted.get(&(id, unit)) {
             // Keep an absent machine's assignment: it records what may still run there. It is updated when the machine
             // returns.
@@ -119,17 +124,17 @@ fn diff_assignments(
                 LeftoverAssignment::Write(record) => Some(record),
                 LeftoverAssignment::Delete => None,
                 LeftoverAssignment::DeleteIfUnreported => {
-                    after.push(StopEvidence::NoUnitState(id.clone()));
+                    evidence.push(StopEvidence::NoUnitState(id.clone()));
                     None
                 }
                 LeftoverAssignment::Keep => return None,
             },
         };
-        let is_told = match (&record, before) {
+        let is_unchanged = match (&record, before) {
             (Some(record), Some(before)) => before.is_some_and(|before| before == record),
             (record, before) => record.is_none() && before.is_none(),
         };
-        if is_told {
+        if is_unchanged {
             return None;
         }
         let is_start = record.as_ref().is_some_and(|record| {
@@ -143,7 +148,7 @@ fn diff_assignments(
             for other in cluster.assignments.keys().chain(unassigned).filter(|other| *other != id) {
                 match stop_status(cluster, other, unit) {
                     StopStatus::Stopped => {}
-                    StopStatus::StoppedIf(proof) => after.push(proof),
+                    StopStatus::StoppedIf(proof) => evidence.push(proof),
                     StopStatus::MayRunFor(time) => {
                         changes.waiting_for_stop.insert(unit.clone(), (other.clone(), time));
                         return None;
@@ -151,7 +156,7 @@ fn diff_assignments(
                 }
             }
         }
-        Some(AssignmentChange { machine: id.clone(), unit: unit.clone(), record, after })
+        Some(AssignmentChange { machine: id.clone(), unit: unit.clone(), record, evidence })
     };
     let now = all.into_iter().filter_map(&mut change).collect();
     AssignmentChanges { now, ..changes }
@@ -167,22 +172,22 @@ enum StopStatus {
 }
 
 fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopStatus {
-    let told = cluster.assignments.get(id).and_then(|units| units.get(unit));
+    let assigned = cluster.assignments.get(id).and_then(|units| units.get(unit));
     let is_reported = cluster.reported.get(unit).is_some_and(|machines| machines.contains(id));
-    let Some(told) = told else {
+    let Some(assigned) = assigned else {
         return if is_reported { StopStatus::MayRunFor(None) } else { StopStatus::Stopped };
     };
     let is_gone = cluster.machines.get(id).is_some_and(|machine| !machine.agent_stopped) && !is_reported;
     // Until its assignment says to stop, the machine may start the unit again.
-    let was_told = told.as_ref().is_some_and(|told| told.desired == DesiredUnitState::Inactive);
-    if is_gone && was_told {
+    let is_revoked = assigned.as_ref().is_some_and(|assigned| assigned.desired == DesiredUnitState::Inactive);
+    if is_gone && is_revoked {
         return StopStatus::StoppedIf(StopEvidence::NoUnitState(id.clone()));
     }
-    let limit = told.as_ref().and_then(|told| {
-        Some(Duration::from_secs(told.stop_bound_seconds()?) + partition::STOP_GRACE_PERIOD)
+    let limit = assigned.as_ref().and_then(|assigned| {
+        Some(Duration::from_secs(assigned.stop_bound_seconds()?) + partition::STOP_GRACE_PERIOD)
     });
     match (limit, cluster.unguarded.get(id)) {
-        (Some(limit), Some(since)) if since >= &limit && was_told => {
+        (Some(limit), Some(since)) if since >= &limit && is_revoked => {
             StopStatus::StoppedIf(StopEvidence::NoLeaseGuard(id.clone()))
         }
         (Some(limit), Some(since)) => StopStatus::MayRunFor(Some(limit.saturating_sub(*since))),
@@ -204,8 +209,8 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
         wanted.insert((id, unit), placed_assignment(cluster, unit, record, placement.generation, &triggered));
         let template = record.template.as_ref().and_then(|template| cluster.units.get_key_value(template));
         if let Some((template, record)) = template {
-            let told = new_assignment(record, record.generation);
-            wanted.insert((id, template), AssignmentRecord { desired: DesiredUnitState::Loaded, ..told });
+            let assigned = new_assignment(record, record.generation);
+            wanted.insert((id, template), AssignmentRecord { desired: DesiredUnitState::Loaded, ..assigned });
         }
         if let Some(rules) = rules.get(unit) {
             residents.entry(id).or_default().insert(unit, rules);
@@ -216,10 +221,10 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
     if globals.is_empty() {
         return wanted;
     }
-    let nobody = UnitsOnMachine::new();
+    let no_units = UnitsOnMachine::new();
     for (id, machine) in &cluster.machines {
-        let beside = residents.get(id).unwrap_or(&nobody);
-        for unit in constraints::globals_on(id, machine, beside, &globals).into_keys() {
+        let placed_here = residents.get(id).unwrap_or(&no_units);
+        for unit in constraints::global_units_on(id, machine, placed_here, &globals).into_keys() {
             if let Some((unit, record)) = cluster.units.get_key_value(unit) {
                 wanted.insert((id, unit), new_assignment(record, record.generation));
             }
@@ -236,17 +241,17 @@ fn placed_assignment(
     generation: u64,
     triggered: &OnceCell<BTreeSet<UnitName>>,
 ) -> AssignmentRecord {
-    let told = new_assignment(record, generation);
+    let assigned = new_assignment(record, generation);
     // A finished unit stays loaded, and must not start again after a reboot.
-    let desired = if cluster.is_finished(unit) { DesiredUnitState::Loaded } else { told.desired };
+    let desired = if cluster.is_finished(unit) { DesiredUnitState::Loaded } else { assigned.desired };
     let triggered = desired == DesiredUnitState::Loaded
-        && told.stop_within.is_some()
+        && assigned.stop_within.is_some()
         && triggered.get_or_init(|| triggered_units(cluster)).contains(unit);
-    AssignmentRecord { desired, triggered, ..told }
+    AssignmentRecord { desired, triggered, ..assigned }
 }
 
-/// Returns the units that share a name or a `MachineOf=` with a launched trigger. The scheduler reads no unit files, so it
-/// does not know a trigger's `Unit=`.
+/// Returns the units that a launched timer, path or socket may activate: the service of the same name, and units linked
+/// to it by `MachineOf=`. This is an estimate, because the scheduler does not read `Unit=` from unit files.
 fn triggered_units(cluster: &ClusterState) -> BTreeSet<UnitName> {
     let is_launched_trigger = |unit: &UnitName| {
         is_trigger(unit)
@@ -278,7 +283,8 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
     }
 }
 
-/// Returns whether the old copy of a moved unit may keep running. That includes a triggered run of a finished job.
+/// Returns whether a moved unit may keep running on its previous machine until it runs on the new one. This also applies
+/// to a finished oneshot service that a timer or other trigger is running again.
 fn may_outlast_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
     let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
     let is_triggered =
@@ -287,19 +293,21 @@ fn may_outlast_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord
         && (record.desired == DesiredUnitState::Launched || is_triggered())
 }
 
-/// Returns whether a loaded unit must stay on a machine, because a trigger that `MachineOf=` links it to runs there.
+/// Returns whether a loaded unit must stay on the machine for a timer, path or socket that runs there. The two units
+/// must be linked by `MachineOf=`.
 fn serves_trigger(
     cluster: &ClusterState,
     id: &MachineId,
     unit: &UnitName,
-    told: Option<&AssignmentRecord>,
+    assigned: Option<&AssignmentRecord>,
 ) -> bool {
     let follows = |one: &UnitName, other: &UnitName| {
         cluster.units.get(one).is_some_and(|record| record.options.machine_of.contains(other))
     };
     // A later request, such as a stop, must still take effect.
-    let is_current =
-        told.zip(cluster.units.get(unit)).is_some_and(|(told, record)| told.request == record.generation);
+    let is_current = assigned
+        .zip(cluster.units.get(unit))
+        .is_some_and(|(assigned, record)| assigned.request == record.generation);
     let mut triggers = cluster.running.iter().filter(|(other, on)| is_trigger(other) && on.contains(id));
     is_current && triggers.any(|(trigger, _)| follows(unit, trigger) || follows(trigger, unit))
 }
@@ -325,20 +333,21 @@ fn revoked_assignment(current: Option<&AssignmentRecord>) -> AssignmentRecord {
     }
 }
 
-/// Decides the assignment of a unit that a machine still reports or is assigned, but that no longer belongs there.
+/// Decides what to do with the assignment of a unit that no longer belongs on a machine, but is still reported by it or
+/// assigned to it.
 fn leftover_assignment(
     cluster: &ClusterState,
     id: &MachineId,
     unit: &UnitName,
-    told: Option<&AssignmentRecord>,
+    assigned: Option<&AssignmentRecord>,
 ) -> LeftoverAssignment {
     if cluster.unreadable.contains(unit) {
         return LeftoverAssignment::Keep;
     }
-    let known = || revoked_assignment(told);
+    let revoked = || revoked_assignment(assigned);
     let machine = cluster.machines.get(id);
     let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
-    let leaves = match record {
+    let leaving = match record {
         // A global unit depends on the machine's metadata, which is unknown while the machine is absent.
         Some(record) if record.options.global && machine.is_none() => return LeftoverAssignment::Keep,
         Some(record) if !record.options.global => {
@@ -352,32 +361,34 @@ fn leftover_assignment(
                     desired: DesiredUnitState::Launched,
                     generation: placement.generation,
                     moved_to: Some(to.clone()),
-                    ..known()
+                    ..revoked()
                 },
-                Some(_) => known(),
+                Some(_) => revoked(),
                 // The unit has no new machine yet, but it does not need to run.
                 None if record.desired == DesiredUnitState::Loaded
-                    && !serves_trigger(cluster, id, unit, told) =>
+                    && !serves_trigger(cluster, id, unit, assigned) =>
                 {
-                    known()
+                    revoked()
                 }
                 None => return LeftoverAssignment::Keep,
             }
         }
-        _ => known(),
+        _ => revoked(),
     };
-    let is_over = machine.is_some_and(|machine| !machine.agent_stopped)
+    let has_stopped = machine.is_some_and(|machine| !machine.agent_stopped)
         && cluster.reported.get(unit).is_none_or(|machines| !machines.contains(id));
-    if !is_over {
-        return LeftoverAssignment::Write(leaves);
+    if !has_stopped {
+        return LeftoverAssignment::Write(leaving);
     }
-    let is_guarded = told.is_some_and(|told| told.stop_within.is_some())
+    let is_guarded = assigned.is_some_and(|assigned| assigned.stop_within.is_some())
         || record.is_some_and(|record| record.partition == PartitionPolicy::Stop);
     // The machine may be starting the unit right now, and only the assignment records that.
-    match told {
+    match assigned {
         _ if !is_guarded => LeftoverAssignment::Delete,
-        Some(told) if told.desired == DesiredUnitState::Inactive => LeftoverAssignment::DeleteIfUnreported,
-        _ => LeftoverAssignment::Write(known()),
+        Some(assigned) if assigned.desired == DesiredUnitState::Inactive => {
+            LeftoverAssignment::DeleteIfUnreported
+        }
+        _ => LeftoverAssignment::Write(revoked()),
     }
 }
 

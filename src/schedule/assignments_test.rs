@@ -229,7 +229,7 @@ fn a_unit_that_must_not_run_twice_is_told_to_nobody_else_before_its_machine_has_
     }
     cluster.unguarded.insert(id("m1"), Duration::from_secs(25));
     let start = plan_assignments(&cluster).now.remove(0);
-    assert_eq!((start.machine, start.after), (id("m2"), vec![StopEvidence::NoLeaseGuard(id("m1"))]));
+    assert_eq!((start.machine, start.evidence), (id("m2"), vec![StopEvidence::NoLeaseGuard(id("m1"))]));
 }
 
 #[test]
@@ -315,8 +315,12 @@ fn an_unreported_guarded_assignment_is_revoked_first_and_deleted_only_with_a_pro
             (cluster.units, cluster.schedule) = Default::default();
         }
         let revoked = AssignmentRecord { stop_within: Some(20), ..told(DesiredUnitState::Inactive, None) };
-        let change =
-            |record, after| AssignmentChange { machine: id("m1"), unit: unit("a.service"), record, after };
+        let change = |record, after| AssignmentChange {
+            machine: id("m1"),
+            unit: unit("a.service"),
+            record,
+            evidence: after,
+        };
         assert_eq!(plan_assignments(&cluster).now, [change(Some(revoked.clone()), vec![])]);
         cluster.assignments.insert(id("m1"), [(unit("a.service"), Some(revoked))].into());
         assert_eq!(

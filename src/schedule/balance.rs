@@ -13,22 +13,23 @@ use crate::model::unit::{DesiredUnitState, PartitionPolicy};
 pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
     let rules: BTreeMap<&UnitName, UnitConstraints<'_>> =
         cluster.wanted_units().map(|(unit, record)| (unit, UnitConstraints::new(&record.options))).collect();
-    let mut board = Planner::new(cluster, &rules);
-    board.keep_valid_placements();
-    board.add_globals();
-    let mut fullest = board.loads();
-    fullest.sort_by_key(|(load, id)| (std::cmp::Reverse(*load), *id));
-    for (load, from) in fullest {
+    let mut planner = Planner::new(cluster, &rules);
+    planner.keep_valid_placements();
+    planner.add_globals();
+    let mut by_load = planner.machine_loads();
+    by_load.sort_by_key(|(load, id)| (std::cmp::Reverse(*load), *id));
+    for (load, from) in by_load {
         let units = cluster.schedule.iter().filter(|(_, placement)| placement.machine.as_ref() == Some(from));
         for (unit, _) in units.filter(|(unit, _)| may_move(cluster, unit, from)) {
             // With a difference below two, a move would not improve the balance.
-            if let Some((to, there)) =
-                board.less_loaded_machine(unit, from).filter(|(_, there)| there + 2 <= load)
+            if let Some((to, target_load)) =
+                planner.less_loaded_machine(unit, from).filter(|(_, target_load)| target_load + 2 <= load)
             {
                 let name = |id: &MachineId| {
                     cluster.machines.get(id).map_or(id.short().into(), |machine| machine.hostname.clone())
                 };
-                let reason = format!("evens out: {} had {load} units, {} {there}", name(from), name(to));
+                let reason =
+                    format!("evens out: {} had {load} units, {} {target_load}", name(from), name(to));
                 return Some(PlacementAction::Place { unit: unit.clone(), machine: to.clone(), reason });
             }
         }
@@ -57,15 +58,15 @@ pub fn all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
 /// Returns the units that are starting, moving or have a planned action. Rebalancing waits for them. Units that fit on
 /// no machine do not count.
 pub fn units_in_transition(cluster: &ClusterState) -> BTreeSet<UnitName> {
-    let leaves = |(unit, machines): &(&UnitName, &BTreeSet<MachineId>)| {
+    let is_moving = |(unit, machines): &(&UnitName, &BTreeSet<MachineId>)| {
         let global = cluster.units.get(*unit).is_some_and(|record| record.options.global);
         let placed = cluster.schedule.get(*unit).and_then(|placement| placement.machine.as_ref());
         !global && placed.is_some_and(|placed| machines.iter().any(|id| id != placed))
     };
-    let waits =
+    let is_unplaced =
         |unit: &UnitName| cluster.schedule.get(unit).is_some_and(|placement| placement.machine.is_none());
-    let starting = cluster.starting.iter().map(|(unit, _)| unit.clone()).filter(|unit| !waits(unit));
-    let leaving = cluster.running.iter().filter(leaves).map(|(unit, _)| unit.clone());
+    let starting = cluster.starting.iter().map(|(unit, _)| unit.clone()).filter(|unit| !is_unplaced(unit));
+    let leaving = cluster.running.iter().filter(is_moving).map(|(unit, _)| unit.clone());
     let planned = plan(cluster).into_iter().map(PlacementAction::into_unit);
     starting.chain(leaving).chain(planned).collect()
 }

@@ -36,33 +36,33 @@ pub enum BudgetError {
 
 /// Returns the units and machines that a budget covers, and which of them are down.
 pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> BudgetMembers {
-    let mut account = BudgetMembers::default();
+    let mut coverage = BudgetMembers::default();
     for (unit, record) in cluster.wanted_units().filter(|(_, record)| !record.options.global) {
         if !budget.covers_unit(unit) && !record.options.budgets.iter().any(|known| known == name) {
             continue;
         }
-        account.members.insert(unit.to_string());
+        coverage.members.insert(unit.to_string());
         if record.desired < DesiredUnitState::Launched
             || !is_unit_running(cluster, unit) && !cluster.is_finished(unit)
         {
-            account.down.insert(unit.to_string());
+            coverage.down.insert(unit.to_string());
         }
     }
     for (id, machine) in &cluster.machines {
         if budget.covers_machine(id, &machine.metadata) {
-            account.members.insert(id.to_string());
+            coverage.members.insert(id.to_string());
         }
     }
     for id in &budget.known {
         let machine = cluster.machines.get(id);
         if machine.is_none_or(|machine| budget.covers_machine(id, &machine.metadata)) {
-            account.members.insert(id.to_string());
+            coverage.members.insert(id.to_string());
         }
         if machine.is_none() {
-            account.down.insert(id.to_string());
+            coverage.down.insert(id.to_string());
         }
     }
-    account
+    coverage
 }
 
 /// Returns whether a unit is running on some machine and has finished starting.
@@ -83,11 +83,11 @@ pub fn uncounted_machines(cluster: &ClusterState, budget: &Budget) -> Vec<Machin
 /// Reads the current cluster state from the store, without assignments.
 pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> {
     let (units, schedule, machines, settings, reboots) = tokio::try_join!(
-        client.tree(UNITS),
-        client.tree(SCHEDULE),
-        client.tree(MACHINES),
-        client.tree(MACHINE_SETTINGS),
-        client.tree(REBOOT)
+        client.read_tree(UNITS),
+        client.read_tree(SCHEDULE),
+        client.read_tree(MACHINES),
+        client.read_tree(MACHINE_SETTINGS),
+        client.read_tree(REBOOT)
     )?;
     let (cluster, _) = ClusterState::read(&ClusterEntries {
         units: &units.files,
@@ -102,14 +102,14 @@ pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> 
 
 /// Reserves `slots` in every budget that covers any of them. If one budget fails, rolls back the others.
 pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
-    let all = client.tree(BUDGETS).await?;
-    let mut taken = Vec::new();
-    for name in names(&all) {
+    let all = client.read_tree(BUDGETS).await?;
+    let mut reserved = Vec::new();
+    for name in budget_names(&all) {
         match update_budget(client, &name, slots, BudgetChange::Reserve).await {
-            Ok(true) => taken.push(name),
+            Ok(true) => reserved.push(name),
             Ok(false) => {}
             Err(error) => {
-                for name in taken {
+                for name in reserved {
                     update_budget(client, &name, slots, BudgetChange::Release).await?;
                 }
                 return Err(error);
@@ -120,13 +120,13 @@ pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), 
 }
 
 /// Returns the budget names in the budgets directory, ignoring nested keys.
-pub fn names(all: &DirectoryTree) -> Vec<String> {
+pub fn budget_names(all: &DirectoryTree) -> Vec<String> {
     all.files.keys().filter_map(|key| parse_budget_key(key)).map(Into::into).collect()
 }
 
 /// Removes a machine that has left the cluster from all budgets.
 pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), BudgetError> {
-    for name in names(&client.tree(BUDGETS).await?) {
+    for name in budget_names(&client.read_tree(BUDGETS).await?) {
         update_budget(client, &name, &[], BudgetChange::RemoveMachine(id)).await?;
     }
     Ok(())
@@ -144,7 +144,7 @@ async fn update_budget(
     client: &Client,
     name: &str,
     slots: &[BudgetSlot],
-    what: BudgetChange<'_>,
+    change: BudgetChange<'_>,
 ) -> Result<bool, BudgetError> {
     let key = record_key(name);
     let unreadable = |cause| BudgetError::Unreadable { name: name.into(), cause };
@@ -155,13 +155,13 @@ async fn update_budget(
         };
         let text = found.value.as_deref().unwrap_or_default();
         let mut budget: Budget = serde_json::from_str(text).map_err(unreadable)?;
-        let changed = match what {
+        let changed = match change {
             BudgetChange::Reserve => {
                 // Read the cluster after the budget: a disruption in between changes the budget and fails the swap.
                 let cluster = read_cluster(client).await?;
                 budget.known.extend(uncounted_machines(&cluster, &budget));
-                let taken = budget.reserve_slots(&budget_members(&cluster, name, &budget), slots);
-                taken.map_err(|why| BudgetError::Exhausted { name: name.into(), why })?
+                let reserved = budget.reserve_slots(&budget_members(&cluster, name, &budget), slots);
+                reserved.map_err(|reason| BudgetError::Exhausted { name: name.into(), why: reason })?
             }
             BudgetChange::Release => {
                 let before = budget.holders.len();

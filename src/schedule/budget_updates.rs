@@ -13,50 +13,55 @@ use crate::model::RecordTime;
 use crate::model::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
 use crate::model::run::RunId;
 
-/// Time for which a slot reserved to stop a unit is held, so that the caller can stop it.
+/// Time after which a budget slot that was reserved for stopping a unit is released. The caller must stop the unit
+/// within this time.
 pub const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct BudgetUpdates {
     /// Changed budgets, by name.
     pub budgets: BTreeMap<String, Budget>,
-    /// Allowed actions, each with the budgets that must be written first.
+    /// Placement actions that the budgets allow. Each has the names of the budgets that must be stored before it is
+    /// applied.
     pub actions: Vec<(PlacementAction, BTreeSet<String>)>,
-    /// Allowed run steps, each with the budgets that must be written first.
+    /// Steps of `muster run` commands that the budgets allow. Each has the names of the budgets that must be stored
+    /// before it is applied.
     pub steps: Vec<(RunStep, BTreeSet<String>)>,
 }
 
-/// Releases finished slots and reserves slots for `actions` and `runs`. `held` has the age of each slot; `now`
-/// timestamps new ones. If `read_error` is set, `budgets` may be incomplete and everything that needs a slot waits.
+/// Releases budget slots that are no longer needed, and reserves slots for `actions` and `runs`.
+///
+/// `slot_ages` has the age of each existing slot, and `now` is the timestamp for new slots. If `read_error` is set, `budgets`
+/// may be incomplete, so no slot is granted.
 pub fn apply_budgets(
     cluster: &ClusterState,
     budgets: &BTreeMap<String, Budget>,
     read_error: Option<&str>,
     actions: Vec<PlacementAction>,
     runs: &RunsSnapshot,
-    held: &BTreeMap<(String, BudgetSlot), Duration>,
+    slot_ages: &BTreeMap<(String, BudgetSlot), Duration>,
     now: RecordTime,
 ) -> BudgetUpdates {
-    let mut ledger = WorkingBudgets::open(cluster, budgets, runs, held);
-    let mut books = BudgetUpdates::default();
-    let mut take = |slots: &[BudgetSlot]| match read_error {
+    let mut working = WorkingBudgets::open(cluster, budgets, runs, slot_ages);
+    let mut updates = BudgetUpdates::default();
+    let mut reserve = |slots: &[BudgetSlot]| match read_error {
         Some(error) if !slots.is_empty() => Err(error.to_string()),
-        _ => ledger.reserve(slots),
+        _ => working.reserve(slots),
     };
     for action in actions {
         // A denied action is planned again after the next change.
-        if let Ok(needed) = take(required_slot(cluster, &action, now).as_slice()) {
-            books.actions.push((action, needed));
+        if let Ok(needed) = reserve(required_slot(cluster, &action, now).as_slice()) {
+            updates.actions.push((action, needed));
         }
     }
     let slots = |run: &RunId, machine: &MachineId| runs::required_slots(cluster, run, machine, now);
-    books.steps = runs::plan_steps(cluster, runs, |run, machine| match cluster.reboot_lock_holders {
-        Some(_) => take(&slots(run, machine)),
+    updates.steps = runs::plan_steps(cluster, runs, |run, machine| match cluster.reboot_lock_holders {
+        Some(_) => reserve(&slots(run, machine)),
         None => Err("the reboot records have not been loaded".into()),
     });
-    books.budgets =
-        ledger.budgets.into_iter().filter(|(name, budget)| budgets.get(name) != Some(budget)).collect();
-    books
+    updates.budgets =
+        working.budgets.into_iter().filter(|(name, budget)| budgets.get(name) != Some(budget)).collect();
+    updates
 }
 
 /// Working copy of the budgets during one round.
@@ -71,25 +76,27 @@ impl WorkingBudgets {
         cluster: &ClusterState,
         budgets: &BTreeMap<String, Budget>,
         runs: &RunsSnapshot,
-        held: &BTreeMap<(String, BudgetSlot), Duration>,
+        slot_ages: &BTreeMap<(String, BudgetSlot), Duration>,
     ) -> Self {
-        let mut now = budgets.clone();
-        for (name, budget) in &mut now {
-            let has_served = |slot: &BudgetSlot| {
-                let time = held.get(&(name.clone(), slot.clone())).copied().unwrap_or_default();
+        let mut updated = budgets.clone();
+        for (name, budget) in &mut updated {
+            let is_releasable = |slot: &BudgetSlot| {
+                let time = slot_ages.get(&(name.clone(), slot.clone())).copied().unwrap_or_default();
                 can_release(cluster, runs, slot, time)
             };
-            budget.holders.retain(|slot| !has_served(slot));
+            budget.holders.retain(|slot| !is_releasable(slot));
             // Drop machines whose metadata no longer matches the budget.
             let (all, machines) = (std::mem::take(&mut budget.known), &cluster.machines);
-            let is_of_it =
+            let is_covered =
                 |id: &MachineId| machines.get(id).is_none_or(|one| budget.covers_machine(id, &one.metadata));
-            budget.known = all.into_iter().filter(is_of_it).collect();
+            budget.known = all.into_iter().filter(is_covered).collect();
             budget.known.extend(uncounted_machines(cluster, budget));
         }
-        let accounts =
-            now.iter().map(|(name, budget)| (name.clone(), budget_members(cluster, name, budget))).collect();
-        Self { budgets: now, members: accounts }
+        let members = updated
+            .iter()
+            .map(|(name, budget)| (name.clone(), budget_members(cluster, name, budget)))
+            .collect();
+        Self { budgets: updated, members }
     }
 
     /// Reserves `slots` in every budget that covers any of them, or in none. Returns the names of the changed budgets.
@@ -98,14 +105,14 @@ impl WorkingBudgets {
     /// A message that names the exhausted budget.
     fn reserve(&mut self, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, String> {
         let mut changed = BTreeMap::new();
-        for (name, account) in &self.members {
+        for (name, coverage) in &self.members {
             let Some(budget) = self.budgets.get(name) else { continue };
-            if !slots.iter().any(|slot| account.members.contains(&slot.what)) {
+            if !slots.iter().any(|slot| coverage.members.contains(&slot.what)) {
                 continue;
             }
-            let mut then = budget.clone();
-            if then.reserve_slots(account, slots).map_err(|why| format!("budget {name}: {why}"))? {
-                changed.insert(name.clone(), then);
+            let mut updated = budget.clone();
+            if updated.reserve_slots(coverage, slots).map_err(|reason| format!("budget {name}: {reason}"))? {
+                changed.insert(name.clone(), updated);
             }
         }
         let names = changed.keys().cloned().collect();
@@ -121,8 +128,8 @@ fn required_slot(cluster: &ClusterState, action: &PlacementAction, now: RecordTi
     let running_on = || cluster.running.get(unit).and_then(|all| all.get(machine).or(all.first()));
     let from =
         cluster.schedule.get(unit)?.machine.as_ref().or_else(running_on).filter(|from| *from != machine)?;
-    let is_there = cluster.machines.contains_key(from) && is_unit_running(cluster, unit);
-    is_there.then(|| BudgetSlot {
+    let is_running = cluster.machines.contains_key(from) && is_unit_running(cluster, unit);
+    is_running.then(|| BudgetSlot {
         what: unit.to_string(),
         by: DisruptionCause::Move,
         machine: Some(from.clone()),
@@ -131,8 +138,9 @@ fn required_slot(cluster: &ClusterState, action: &PlacementAction, now: RecordTi
     })
 }
 
-/// Returns whether a slot's unit or machine has recovered, or now counts as down without the slot.
-fn can_release(cluster: &ClusterState, under_way: &RunsSnapshot, slot: &BudgetSlot, held: Duration) -> bool {
+/// Returns whether a budget slot can be released: its unit or machine has recovered, or the budget counts it as
+/// unavailable anyway.
+fn can_release(cluster: &ClusterState, runs: &RunsSnapshot, slot: &BudgetSlot, slot_age: Duration) -> bool {
     match slot.by {
         DisruptionCause::Reboot => cluster.reboot_lock_holders.as_ref().is_some_and(|locked| {
             slot.machine.as_ref().is_none_or(|id| !cluster.rebooting.contains(id) && !locked.contains(id))
@@ -144,18 +152,18 @@ fn can_release(cluster: &ClusterState, under_way: &RunsSnapshot, slot: &BudgetSl
             let is_alone = running.is_some_and(|all| all.len() == 1 && all.first() == placed);
             !cluster.units.contains_key(&unit) || is_alone && is_unit_running(cluster, &unit)
         }
-        DisruptionCause::Stop => held >= STOP_GRACE_PERIOD,
+        DisruptionCause::Stop => slot_age >= STOP_GRACE_PERIOD,
         DisruptionCause::Run => {
             let machine = slot.machine.as_ref();
             // An absent machine counts as down even without a slot.
-            let is_well = |id: &MachineId| !under_way.is_busy(id);
+            let is_idle = |id: &MachineId| !runs.is_busy(id);
             let unit = slot
                 .what
                 .parse::<UnitName>()
                 .ok()
                 .filter(|_| machine.is_none_or(|id| id.as_str() != slot.what));
             let wanted = unit.filter(|unit| cluster.wanted_units().any(|(wanted, _)| wanted == unit));
-            machine.is_none_or(is_well)
+            machine.is_none_or(is_idle)
                 && wanted.is_none_or(|unit| is_unit_running(cluster, &unit) || cluster.is_finished(&unit))
         }
     }
@@ -202,15 +210,15 @@ mod tests {
         RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap())
     }
 
-    fn names(books: &BudgetUpdates) -> Vec<String> {
-        books.actions.iter().map(|(action, _)| action.clone().into_unit().to_string()).collect()
+    fn names(updates: &BudgetUpdates) -> Vec<String> {
+        updates.actions.iter().map(|(action, _)| action.clone().into_unit().to_string()).collect()
     }
 
     #[test]
     fn of_a_drained_machines_units_as_many_move_at_a_time_as_may_be_away() {
         let (mut cluster, mut budgets) = scene(&[("db1", "m1"), ("db2", "m1"), ("web", "m1")]);
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
-        let books = apply_budgets(
+        let updates = apply_budgets(
             &cluster,
             &budgets,
             None,
@@ -219,13 +227,13 @@ mod tests {
             &BTreeMap::new(),
             now(),
         );
-        assert_eq!(names(&books), ["db1.service", "web.service"]);
-        budgets.extend(books.budgets);
+        assert_eq!(names(&updates), ["db1.service", "web.service"]);
+        budgets.extend(updates.budgets);
         assert_eq!(budgets["db"].holders[0].what, "db1.service");
 
         // While db1 is moving, no other unit moves.
         cluster.schedule.get_mut(&unit("db1")).unwrap().machine = Some(id("m2"));
-        let books = apply_budgets(
+        let updates = apply_budgets(
             &cluster,
             &budgets,
             None,
@@ -234,11 +242,11 @@ mod tests {
             &BTreeMap::new(),
             now(),
         );
-        assert!(!names(&books).contains(&"db2.service".to_string()) && books.budgets.is_empty());
+        assert!(!names(&updates).contains(&"db2.service".to_string()) && updates.budgets.is_empty());
 
         // db1 now runs only on its new machine.
         cluster.running.insert(unit("db1"), [id("m2")].into());
-        let books = apply_budgets(
+        let updates = apply_budgets(
             &cluster,
             &budgets,
             None,
@@ -247,8 +255,8 @@ mod tests {
             &BTreeMap::new(),
             now(),
         );
-        assert!(names(&books).contains(&"db2.service".to_string()));
-        assert_eq!(books.budgets["db"].holders.len(), 1);
+        assert!(names(&updates).contains(&"db2.service".to_string()));
+        assert_eq!(updates.budgets["db"].holders.len(), 1);
     }
 
     #[test]
@@ -256,7 +264,7 @@ mod tests {
         let (mut cluster, budgets) = scene(&[("db1", "m1"), ("db2", "m1")]);
         cluster.machines.remove(&id("m1"));
         cluster.running.clear();
-        let books = apply_budgets(
+        let updates = apply_budgets(
             &cluster,
             &budgets,
             None,
@@ -265,7 +273,7 @@ mod tests {
             &BTreeMap::new(),
             now(),
         );
-        assert_eq!(names(&books), ["db1.service", "db2.service"]);
+        assert_eq!(names(&updates), ["db1.service", "db2.service"]);
     }
 
     #[test]
@@ -282,14 +290,15 @@ mod tests {
             (slot(DisruptionCause::Stop, None), slot(DisruptionCause::Reboot, Some(id("m1"))));
         budgets.get_mut("db").unwrap().holders = vec![stop.clone(), reboot];
         cluster.rebooting.insert(id("m1"));
-        let books = |cluster: &ClusterState, held| {
-            let held = BTreeMap::from([(("db".to_string(), stop.clone()), held)]);
-            apply_budgets(cluster, &budgets, None, Vec::new(), &RunsSnapshot::default(), &held, now()).budgets
+        let updates = |cluster: &ClusterState, slot_ages| {
+            let slot_ages = BTreeMap::from([(("db".to_string(), stop.clone()), slot_ages)]);
+            apply_budgets(cluster, &budgets, None, Vec::new(), &RunsSnapshot::default(), &slot_ages, now())
+                .budgets
         };
-        assert!(books(&cluster, Duration::ZERO).is_empty());
-        assert_eq!(books(&cluster, STOP_GRACE_PERIOD)["db"].holders[0].by, DisruptionCause::Reboot);
+        assert!(updates(&cluster, Duration::ZERO).is_empty());
+        assert_eq!(updates(&cluster, STOP_GRACE_PERIOD)["db"].holders[0].by, DisruptionCause::Reboot);
         cluster.rebooting.clear();
-        assert_eq!(books(&cluster, STOP_GRACE_PERIOD)["db"].holders, []);
+        assert_eq!(updates(&cluster, STOP_GRACE_PERIOD)["db"].holders, []);
     }
 
     #[test]
@@ -298,10 +307,10 @@ mod tests {
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
         cluster.machines.remove(&id("m2"));
         cluster.running.remove(&unit("db2"));
-        let (budgets, runs, held) = Default::default();
-        let books =
-            apply_budgets(&cluster, &budgets, Some("not loaded"), plan(&cluster), &runs, &held, now());
-        assert_eq!(names(&books), ["db2.service"]);
+        let (budgets, runs, slot_ages) = Default::default();
+        let updates =
+            apply_budgets(&cluster, &budgets, Some("not loaded"), plan(&cluster), &runs, &slot_ages, now());
+        assert_eq!(names(&updates), ["db2.service"]);
     }
 
     #[test]
@@ -309,7 +318,7 @@ mod tests {
         let (mut cluster, budgets) = scene(&[("db1", "m1"), ("db2", "m1")]);
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
         cluster.schedule.values_mut().for_each(|placement| placement.machine = None);
-        let books = apply_budgets(
+        let updates = apply_budgets(
             &cluster,
             &budgets,
             None,
@@ -318,6 +327,6 @@ mod tests {
             &BTreeMap::new(),
             now(),
         );
-        assert_eq!(names(&books), ["db1.service"]);
+        assert_eq!(names(&updates), ["db1.service"]);
     }
 }

@@ -11,20 +11,20 @@ use crate::model::tree::VersionedValue;
 pub type ChangedUnits = BTreeMap<UnitName, BTreeSet<MachineId>>;
 
 impl ClusterState {
-    /// Parses the `touched` units again, with the same result as a full read. None of them may be a template.
+    /// Parses the `changed` units again, with the same result as a full read. None of them may be a template.
     pub fn reread_units(
         &mut self,
-        trees: &ClusterEntries<'_>,
-        touched: &ChangedUnits,
-        complaints: &mut BTreeMap<UnitName, String>,
+        entries: &ClusterEntries<'_>,
+        changed: &ChangedUnits,
+        errors: &mut BTreeMap<UnitName, String>,
     ) {
         debug_assert!(
-            !touched.keys().any(UnitName::is_template),
+            !changed.keys().any(UnitName::is_template),
             "what a template stands for has changed as well"
         );
         let (mut units, mut schedule) = (BTreeMap::new(), BTreeMap::new());
         let (mut machines, mut assignments) = (BTreeMap::new(), BTreeMap::new());
-        let nothing = BTreeMap::new();
+        let empty = BTreeMap::new();
         let copy = |from: &BTreeMap<String, VersionedValue>,
                     key: String,
                     to: &mut BTreeMap<String, VersionedValue>| {
@@ -32,72 +32,72 @@ impl ClusterState {
                 to.insert(key, file.clone());
             }
         };
-        for (unit, news) in touched {
-            copy(trees.units, model::unit_record_key(unit), &mut units);
+        for (unit, changed_machines) in changed {
+            copy(entries.units, model::unit_record_key(unit), &mut units);
             // The unit may be a replica, which depends on its template's records being valid.
             if let Some(template) = unit.template() {
-                copy(trees.units, model::unit_record_key(&template), &mut units);
-                copy(trees.schedule, model::placement_key(&template), &mut schedule);
+                copy(entries.units, model::unit_record_key(&template), &mut units);
+                copy(entries.schedule, model::placement_key(&template), &mut schedule);
             }
-            copy(trees.schedule, model::placement_key(unit), &mut schedule);
-            let said = self.reported.get(unit).into_iter().flatten();
-            let told =
+            copy(entries.schedule, model::placement_key(unit), &mut schedule);
+            let reporting = self.reported.get(unit).into_iter().flatten();
+            let assigned =
                 self.assignments.iter().filter(|(_, units)| units.contains_key(unit)).map(|(id, _)| id);
-            for id in said.chain(told).chain(news) {
-                copy(trees.machines, model::unit_state_key(id, unit), &mut machines);
-                copy(trees.assignments, model::unit_assignment_key(id, unit), &mut assignments);
+            for id in reporting.chain(assigned).chain(changed_machines) {
+                copy(entries.machines, model::unit_state_key(id, unit), &mut machines);
+                copy(entries.assignments, model::unit_assignment_key(id, unit), &mut assignments);
             }
         }
-        let some = ClusterEntries {
+        let subset = ClusterEntries {
             units: &units,
             schedule: &schedule,
             machines: &machines,
-            settings: &nothing,
+            settings: &empty,
             assignments: &assignments,
-            reboots: &nothing,
+            reboots: &empty,
         };
-        let mut part = Self { machines: std::mem::take(&mut self.machines), ..Self::default() };
-        let mut found = part.read_units(&some);
-        self.machines = std::mem::take(&mut part.machines);
-        for unit in touched.keys() {
-            self.replace(unit, &mut part);
-            complaints.remove(unit);
-            complaints.extend(found.remove_entry(unit));
+        let mut partial = Self { machines: std::mem::take(&mut self.machines), ..Self::default() };
+        let mut found = partial.read_units(&subset);
+        self.machines = std::mem::take(&mut partial.machines);
+        for unit in changed.keys() {
+            self.replace_unit(unit, &mut partial);
+            errors.remove(unit);
+            errors.extend(found.remove_entry(unit));
         }
     }
 
-    /// Replaces all state of `unit` with that in `part`.
-    fn replace(&mut self, unit: &UnitName, part: &mut Self) {
+    /// Replaces all state of `unit` with that in `partial`.
+    fn replace_unit(&mut self, unit: &UnitName, partial: &mut Self) {
         fn put<T>(unit: &UnitName, from: &mut BTreeMap<UnitName, T>, to: &mut BTreeMap<UnitName, T>) {
             to.remove(unit);
             to.extend(from.remove_entry(unit));
         }
         let placed = |cluster: &Self| cluster.schedule.get(unit).and_then(|record| record.machine.clone());
-        let homes = |cluster: &Self| {
+        let locations = |cluster: &Self| {
             let all = cluster.reported.get(unit).into_iter().flatten().cloned().chain(placed(cluster));
             all.map(|id| (unit.clone(), id)).collect::<Vec<_>>()
         };
-        for at in homes(self) {
+        for at in locations(self) {
             self.starting.remove(&at);
         }
-        let begun = homes(part).into_iter().filter(|at| part.starting.contains(at));
+        let begun = locations(partial).into_iter().filter(|at| partial.starting.contains(at));
         self.starting.extend(begun.collect::<Vec<_>>());
         self.unreadable.remove(unit);
-        self.unreadable.extend(part.unreadable.take(unit));
-        put(unit, &mut part.units, &mut self.units);
-        put(unit, &mut part.schedule, &mut self.schedule);
-        put(unit, &mut part.running, &mut self.running);
-        put(unit, &mut part.finished, &mut self.finished);
-        put(unit, &mut part.failed, &mut self.failed);
-        put(unit, &mut part.refused, &mut self.refused);
-        put(unit, &mut part.reported, &mut self.reported);
+        self.unreadable.extend(partial.unreadable.take(unit));
+        put(unit, &mut partial.units, &mut self.units);
+        put(unit, &mut partial.schedule, &mut self.schedule);
+        put(unit, &mut partial.running, &mut self.running);
+        put(unit, &mut partial.finished, &mut self.finished);
+        put(unit, &mut partial.failed, &mut self.failed);
+        put(unit, &mut partial.refused, &mut self.refused);
+        put(unit, &mut partial.reported, &mut self.reported);
         self.assignments.retain(|_, units| {
             units.remove(unit);
             !units.is_empty()
         });
-        for (id, units) in &mut part.assignments {
-            if let Some((unit, told)) = units.remove_entry(unit) {
-                self.assignments.entry(id.clone()).or_default().insert(unit, told);
+        for (id, units) in &mut partial.assignments {
+            if let Some((unit, assigned)) = units.remove_entry(unit) {
+                self.assignments.entry(id.clone()).or_default().insert(unit, assigned);
             }
         }
     }
@@ -115,8 +115,8 @@ mod tests {
     type Store = BTreeMap<String, VersionedValue>;
 
     fn read<T>(store: &Store, with: impl FnOnce(&ClusterEntries<'_>) -> T) -> T {
-        let below = |folder: &str| -> Store {
-            let own = store.iter().filter(|(key, _)| key.starts_with(folder));
+        let below = |directory: &str| -> Store {
+            let own = store.iter().filter(|(key, _)| key.starts_with(directory));
             own.map(|(key, file)| (key.clone(), file.clone())).collect()
         };
         let all = [UNITS, SCHEDULE, MACHINES, MACHINE_SETTINGS, ASSIGNMENTS, REBOOT].map(below);
@@ -155,7 +155,7 @@ mod tests {
                 let info = format!(r#"{{"id":"{id}","hostname":"{id}","boot_id":"b"}}"#);
                 store.insert(model::machine_info_key(&id.parse().unwrap()), VersionedValue { value: info, modified_index: 1 });
             }
-            let (mut kept, mut complaints) = read(&store, ClusterState::read);
+            let (mut kept, mut errors) = read(&store, ClusterState::read);
             for (key, value) in changes {
                 match value {
                     Some(value) => drop(store.insert(key.clone(), VersionedValue { value, modified_index: 1 })),
@@ -170,13 +170,13 @@ mod tests {
                     None => (model::parse_unit_key(&key).expect("a unit"), BTreeSet::new()),
                 };
                 if unit.is_template() {
-                    (kept, complaints) = read(&store, ClusterState::read);
+                    (kept, errors) = read(&store, ClusterState::read);
                     continue;
                 }
-                read(&store, |trees| kept.reread_units(trees, &[(unit, machines)].into(), &mut complaints));
-                let (whole, said) = read(&store, ClusterState::read);
+                read(&store, |entries| kept.reread_units(entries, &[(unit, machines)].into(), &mut errors));
+                let (whole, reporting) = read(&store, ClusterState::read);
                 prop_assert_eq!(&kept, &whole);
-                prop_assert_eq!(&complaints, &said);
+                prop_assert_eq!(&errors, &reporting);
             }
         }
     }

@@ -31,11 +31,11 @@ pub struct ClusterState {
     pub finished: BTreeMap<UnitName, (MachineId, u64)>,
     /// Units that have failed where they are placed.
     pub failed: BTreeMap<UnitName, UnitFailure>,
-    /// Units that the machine of their placement refuses, with that machine and its reason.
+    /// Units that were refused by the machine they are placed on, with that machine and its reason.
     pub refused: BTreeMap<UnitName, (MachineId, String)>,
     /// Machines that report any state for each unit.
     pub reported: BTreeMap<UnitName, BTreeSet<MachineId>>,
-    /// Time for which this engine has seen each machine without a lease guard.
+    /// Machines without a lease guard key, each with the time that has passed since this scheduler noticed that.
     pub unguarded: BTreeMap<MachineId, Duration>,
     /// Machines whose reboot has reached the draining phase or a later one.
     pub rebooting: BTreeSet<MachineId>,
@@ -43,8 +43,8 @@ pub struct ClusterState {
     pub reboot_lock_holders: Option<BTreeSet<MachineId>>,
     /// Stored assignments; `None` for an invalid record.
     pub assignments: BTreeMap<MachineId, BTreeMap<UnitName, Option<AssignmentRecord>>>,
-    /// Whether absent machines count as dead. False for a while after a store outage, which may also have kept live
-    /// machines from refreshing.
+    /// Whether unregistered machines count as dead. This is false for a while after a store outage, because the outage
+    /// may have made the registrations of live machines expire.
     pub may_declare_dead: bool,
 }
 
@@ -77,7 +77,7 @@ pub struct MachineState {
     /// An operator has drained the machine, so its units must move.
     pub drained: bool,
     /// The machine is about to reboot, so its units must move.
-    pub reboots: bool,
+    pub will_reboot: bool,
 }
 
 impl ClusterState {
@@ -87,10 +87,10 @@ impl ClusterState {
             return false;
         };
         // The machine's report counts even before the placement records it.
-        let says_so = self.finished.get(unit).is_some_and(|(machine, request)| {
+        let is_reported = self.finished.get(unit).is_some_and(|(machine, request)| {
             *request == record.generation && placement.machine.as_ref() == Some(machine)
         });
-        says_so || placement.finished == Some(record.generation)
+        is_reported || placement.finished == Some(record.generation)
     }
 
     /// Returns whether `machine` has refused or failed the unit's current request.
@@ -99,7 +99,7 @@ impl ClusterState {
         known.is_some_and(|(record, placement)| placement.failures.has_failed_on(record.generation, machine))
     }
 
-    /// Returns the units to schedule: those that are not inactive, templates or unreadable.
+    /// Returns the units to schedule. Excludes inactive units, templates and units with an invalid record.
     pub fn wanted_units(&self) -> impl Iterator<Item = (&UnitName, &UnitRecord)> {
         self.units.iter().filter(|(name, record)| {
             record.desired > DesiredUnitState::Inactive
@@ -129,20 +129,20 @@ pub struct ClusterEntries<'a> {
 impl ClusterState {
     /// Parses the cluster state, and returns an error for each unit with an invalid record. Ignores keys without a valid
     /// unit name, and machines without machine info.
-    pub fn read(trees: &ClusterEntries<'_>) -> (Self, BTreeMap<UnitName, String>) {
+    pub fn read(entries: &ClusterEntries<'_>) -> (Self, BTreeMap<UnitName, String>) {
         let mut cluster = Self::default();
-        cluster.read_machines(trees);
-        let complaints = cluster.read_units(trees);
-        (cluster, complaints)
+        cluster.read_machines(entries);
+        let errors = cluster.read_units(entries);
+        (cluster, errors)
     }
 
     /// Parses machine infos, settings and reboot records.
-    fn read_machines(&mut self, trees: &ClusterEntries<'_>) {
-        for (key, file) in trees.machines {
+    fn read_machines(&mut self, entries: &ClusterEntries<'_>) {
+        for (key, file) in entries.machines {
             if let Some((id, MachineKey::Info)) = model::parse_machine_key(key)
                 && let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value)
             {
-                let settings = trees.settings.get(&model::machine_settings_key(&id));
+                let settings = entries.settings.get(&model::machine_settings_key(&id));
                 // Invalid settings may have been meant as a cordon or a drain.
                 let cordoned = |_| MachineSettings { cordon: true, ..MachineSettings::default() };
                 let settings =
@@ -150,27 +150,27 @@ impl ClusterState {
                 self.machines.insert(id, MachineState::new(&info, &settings.unwrap_or_default()));
             }
         }
-        for (key, file) in trees.reboots {
+        for (key, file) in entries.reboots {
             let Some(id) = reboot::parse_reboot_record_key(key) else { continue };
-            let holder = serde_json::from_str::<RebootRecord>(&file.value).ok();
+            let record = serde_json::from_str::<RebootRecord>(&file.value).ok();
             if let Some(machine) = self.machines.get_mut(&id) {
-                machine.reboots |= holder.as_ref().is_some_and(RebootRecord::evicts_units);
+                machine.will_reboot |= record.as_ref().is_some_and(RebootRecord::evicts_units);
             }
-            if holder.is_none_or(|holder| holder.phase >= RebootPhase::Draining) {
+            if record.is_none_or(|record| record.phase >= RebootPhase::Draining) {
                 self.rebooting.insert(id);
             }
         }
     }
 
     /// Parses the per-unit state. Each unit depends only on its own keys, its template's record and the machines.
-    pub(super) fn read_units(&mut self, trees: &ClusterEntries<'_>) -> BTreeMap<UnitName, String> {
-        let mut complaints = BTreeMap::new();
-        parse_records(trees.units, &mut self.units, &mut complaints);
-        parse_records(trees.schedule, &mut self.schedule, &mut complaints);
-        self.unreadable = complaints.keys().cloned().collect();
+    pub(super) fn read_units(&mut self, entries: &ClusterEntries<'_>) -> BTreeMap<UnitName, String> {
+        let mut errors = BTreeMap::new();
+        parse_records(entries.units, &mut self.units, &mut errors);
+        parse_records(entries.schedule, &mut self.schedule, &mut errors);
+        self.unreadable = errors.keys().cloned().collect();
         replicas::expand_templates(&mut self.units);
         self.mark_unreadable_replicas();
-        for (key, file) in trees.machines {
+        for (key, file) in entries.machines {
             if let Some((id, MachineKey::Unit(unit))) = model::parse_machine_key(key) {
                 self.reported.entry(unit.clone()).or_default().insert(id.clone());
                 if let Ok(state) = serde_json::from_str::<UnitState>(&file.value) {
@@ -181,27 +181,27 @@ impl ClusterState {
         // A machine may be starting a newly placed unit without having reported it.
         for (unit, placement) in &self.schedule {
             let Some(id) = &placement.machine else { continue };
-            let says_nothing = self.reported.get(unit).is_none_or(|machines| !machines.contains(id));
-            if says_nothing && self.machines.get(id).is_some_and(|machine| !machine.agent_stopped) {
+            let is_unreported = self.reported.get(unit).is_none_or(|machines| !machines.contains(id));
+            if is_unreported && self.machines.get(id).is_some_and(|machine| !machine.agent_stopped) {
                 self.starting.insert((unit.clone(), id.clone()));
             }
         }
-        for (key, file) in trees.assignments {
+        for (key, file) in entries.assignments {
             if let Some((id, unit)) = model::parse_assignment_key(key) {
                 let record = serde_json::from_str(&file.value).ok();
-                let record = record.map(|record| clear_superseded(trees.machines, &id, &unit, record));
+                let record = record.map(|record| clear_superseded(entries.machines, &id, &unit, record));
                 self.assignments.entry(id).or_default().insert(unit, record);
             }
         }
-        complaints
+        errors
     }
 
     fn record_state(&mut self, unit: UnitName, id: MachineId, state: &UnitState) {
-        let asked = self.units.get(&unit).map_or(0, |record| record.generation);
-        if state.active == "activating" || state.request < asked && state.problem.is_empty() {
+        let requested = self.units.get(&unit).map_or(0, |record| record.generation);
+        if state.active == "activating" || state.request < requested && state.problem.is_empty() {
             self.starting.insert((unit.clone(), id.clone()));
         }
-        let is_latest = self.is_latest(&unit, &id, state);
+        let is_latest = self.is_current_report(&unit, &id, state);
         match state.active.as_str() {
             _ if state.refused && is_latest => drop(self.refused.insert(unit, (id, state.problem.clone()))),
             _ if state.lost.is_some() && is_latest => self.record_failure(unit, id, state),
@@ -219,16 +219,16 @@ impl ClusterState {
 
     /// Marks the replicas of an unreadable template as unreadable, so that they stay unchanged.
     fn mark_unreadable_replicas(&mut self) {
-        let is_lost = |unit: &&UnitName| {
+        let has_bad_template = |unit: &&UnitName| {
             let template = unit.template().filter(|_| !self.units.contains_key(*unit));
             template.is_some_and(|template| self.unreadable.contains(&template))
         };
-        let replicas: Vec<UnitName> = self.schedule.keys().filter(is_lost).cloned().collect();
+        let replicas: Vec<UnitName> = self.schedule.keys().filter(has_bad_template).cloned().collect();
         self.unreadable.extend(replicas);
     }
 
     /// Returns whether a reported state belongs to the unit's current placement and request.
-    fn is_latest(&self, unit: &UnitName, machine: &MachineId, state: &UnitState) -> bool {
+    fn is_current_report(&self, unit: &UnitName, machine: &MachineId, state: &UnitState) -> bool {
         let (Some(record), Some(placement)) = (self.units.get(unit), self.schedule.get(unit)) else {
             return false;
         };
@@ -242,36 +242,31 @@ impl ClusterState {
         let generation = placement.generation;
         let seconds = |time: &str| time.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_second);
         let ended = state.lost.map(|lost| jiff::Timestamp::from(lost).as_second()).or(seconds(&state.since));
-        let lasted = ended.zip(seconds(&placement.since)).map(|(end, start)| end - start);
-        let lasted = Duration::from_secs(lasted.and_then(|time| time.try_into().ok()).unwrap_or_default());
-        let is_silent = state.lost.is_some();
+        let ran_for = ended.zip(seconds(&placement.since)).map(|(end, start)| end - start);
+        let ran_for = Duration::from_secs(ran_for.and_then(|time| time.try_into().ok()).unwrap_or_default());
+        let is_heartbeat_lost = state.lost.is_some();
         self.failed.insert(
             unit,
-            UnitFailure {
-                machine,
-                generation,
-                is_heartbeat_lost: is_silent,
-                ran_for: lasted,
-                observed_for: Duration::ZERO,
-            },
+            UnitFailure { machine, generation, is_heartbeat_lost, ran_for, observed_for: Duration::ZERO },
         );
     }
 }
 
-/// Clears an assignment's `earlier` field once the machine has acted on the assignment.
+/// Drops the stop timeout carried over from the previous assignment (`earlier`), once the machine has applied the
+/// current assignment.
 fn clear_superseded(
     machines: &BTreeMap<String, VersionedValue>,
     id: &MachineId,
     unit: &UnitName,
-    told: AssignmentRecord,
+    assignment: AssignmentRecord,
 ) -> AssignmentRecord {
-    if told.earlier.is_none() {
-        return told;
+    if assignment.earlier.is_none() {
+        return assignment;
     }
     let state = machines.get(&model::unit_state_key(id, unit));
     let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
-    let earlier = told.earlier.filter(|_| !state.is_some_and(|state| told.is_applied_in(&state)));
-    AssignmentRecord { earlier, ..told }
+    let earlier = assignment.earlier.filter(|_| !state.is_some_and(|state| assignment.is_applied_in(&state)));
+    AssignmentRecord { earlier, ..assignment }
 }
 
 impl MachineState {
@@ -285,7 +280,7 @@ impl MachineState {
             agent_stopped: info.agent_stopped || info.registering,
             leaving: info.leaving,
             drained: settings.drain,
-            reboots: false,
+            will_reboot: false,
         }
     }
 }
@@ -293,7 +288,7 @@ impl MachineState {
 fn parse_records<T: DeserializeOwned>(
     files: &BTreeMap<String, VersionedValue>,
     into: &mut BTreeMap<UnitName, T>,
-    complaints: &mut BTreeMap<UnitName, String>,
+    errors: &mut BTreeMap<UnitName, String>,
 ) {
     for (key, file) in files {
         let Some(unit) = model::parse_unit_key(key) else { continue };
@@ -302,7 +297,7 @@ fn parse_records<T: DeserializeOwned>(
                 into.insert(unit, record);
             }
             Err(error) => {
-                complaints.insert(unit, format!("{key} cannot be read: {error}"));
+                errors.insert(unit, format!("{key} cannot be read: {error}"));
             }
         }
     }
@@ -331,8 +326,8 @@ mod tests {
 
     /// Parses a cluster from a flat list of keys and values.
     fn read(store: &[(&str, &str)]) -> (ClusterState, BTreeMap<UnitName, String>) {
-        let below = |folder: &str| {
-            files(&store.iter().filter(|(key, _)| key.starts_with(folder)).copied().collect::<Vec<_>>())
+        let below = |directory: &str| {
+            files(&store.iter().filter(|(key, _)| key.starts_with(directory)).copied().collect::<Vec<_>>())
         };
         let (units, schedule, machines) =
             (below(model::UNITS), below(model::SCHEDULE), below(model::MACHINES));
@@ -357,14 +352,14 @@ mod tests {
             ("waiting-for-lock", false, false),
             ("draining", false, false),
         ] {
-            let holder = format!(
+            let record = format!(
                 r#"{{"since":"2026-01-31T12:00:00Z","boot_id":"b","reason":"r","phase":"{phase}","drains":{drains}}}"#
             );
             let (cluster, _) = read(&[
                 ("/muster/machines/m1/info", r#"{"id":"m1","hostname":"one","boot_id":"b"}"#),
-                ("/muster/reboot/default/holders/m1", &holder),
+                ("/muster/reboot/default/holders/m1", &record),
             ]);
-            assert_eq!(cluster.machines.values().next().unwrap().reboots, empties, "{phase} {drains}");
+            assert_eq!(cluster.machines.values().next().unwrap().will_reboot, empties, "{phase} {drains}");
             assert_eq!(cluster.rebooting.len(), usize::from(phase != "waiting-for-lock"), "{phase}");
         }
     }
@@ -392,18 +387,19 @@ mod tests {
 
     #[test]
     fn what_a_machine_was_told_before_matters_until_it_has_acted_on_the_latest() {
-        let told =
+        let assignment =
             r#"{"hash":"new","desired":"launched","generation":7,"request":3,"stop_within":4,"earlier":160}"#;
         for (hash, request, bound) in [("old", 2, 160), ("new", 2, 160), ("new", 3, 4)] {
             let state = format!(
                 r#"{{"load":"loaded","active":"active","sub":"running","hash":"{hash}","generation":7,"request":{request}}}"#
             );
             let (cluster, _) = read(&[
-                ("/muster/assignments/m1/a.service", told),
+                ("/muster/assignments/m1/a.service", assignment),
                 ("/muster/machines/m1/units/a.service", &state),
             ]);
-            let told = cluster.assignments.values().flat_map(BTreeMap::values).flatten().next().unwrap();
-            assert_eq!(told.stop_bound_seconds(), Some(bound), "{hash} {request}");
+            let assignment =
+                cluster.assignments.values().flat_map(BTreeMap::values).flatten().next().unwrap();
+            assert_eq!(assignment.stop_bound_seconds(), Some(bound), "{hash} {request}");
         }
     }
 
@@ -423,7 +419,7 @@ mod tests {
 
     #[test]
     fn records_are_read_and_broken_ones_are_named_without_harm_to_others() {
-        let (cluster, complaints) = read(&[
+        let (cluster, errors) = read(&[
             ("/muster/units/a.service", r#"{"hash":"x","options":{},"desired":"launched","generation":1}"#),
             ("/muster/units/b.service", "nonsense"),
             ("/muster/units/readme", "no unit"),
@@ -441,8 +437,8 @@ mod tests {
             ("/muster/assignments/m1/a.service", "nonsense"),
         ]);
         let unit = |name: &str| name.parse::<UnitName>().unwrap();
-        assert_eq!(complaints.keys().collect::<Vec<_>>(), [&unit("a.service"), &unit("b.service")]);
-        assert!(complaints[&unit("b.service")].starts_with("/muster/units/b.service cannot be read"));
+        assert_eq!(errors.keys().collect::<Vec<_>>(), [&unit("a.service"), &unit("b.service")]);
+        assert!(errors[&unit("b.service")].starts_with("/muster/units/b.service cannot be read"));
         assert_eq!(cluster.units.len(), 1);
         let m1: MachineId = "m1".parse().unwrap();
         assert_eq!(cluster.machines.keys().collect::<Vec<_>>(), [&m1]);

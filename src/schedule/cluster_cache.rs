@@ -10,19 +10,19 @@ use crate::client::{ChangeFeed, ChangedFiles};
 use crate::ids::UnitName;
 use crate::model::{self, MachineKey};
 
-/// If more units have changed, the whole cluster is parsed again.
+/// Maximum number of changed units that are parsed individually. Above it, the whole cluster is parsed again.
 const MAX_INCREMENTAL_UNITS: usize = 100;
 
 pub(super) struct ClusterCache {
-    /// The engine also applies its own placement writes to this state.
+    /// The parsed cluster state, including the placements that the engine has just written.
     pub cluster: ClusterState,
-    /// Indexes of the placements and assignments in `cluster`.
+    /// Modified indexes of the placement and assignment keys, as of when `cluster` was read.
     pub indexes: ReadIndexes,
     /// Parse error of each unit with an invalid record.
     pub record_errors: BTreeMap<UnitName, String>,
-    /// Feeds of the mirrors with per-unit keys.
+    /// Change notifications for the store directories whose keys each belong to one unit.
     unit_feeds: [ChangeFeed; 4],
-    /// Feeds of the other mirrors, where a change may affect any unit.
+    /// Change notifications for the remaining store directories, in which a change may affect any unit.
     other_feeds: [ChangeFeed; 7],
     /// The cache is incomplete, so the next refresh must parse everything.
     is_partial: bool,
@@ -36,43 +36,36 @@ pub(super) enum ChangeScope {
 }
 
 impl ClusterCache {
-    pub fn new(copies: &StoreMirrors) -> Self {
-        let (of_units, others) = copies.feeds();
-        let (cluster, indexes, complaints) = Default::default();
-        Self {
-            cluster,
-            indexes,
-            record_errors: complaints,
-            unit_feeds: of_units,
-            other_feeds: others,
-            is_partial: true,
-        }
+    pub fn new(mirrors: &StoreMirrors) -> Self {
+        let (unit_feeds, other_feeds) = mirrors.change_feeds();
+        let (cluster, indexes, record_errors) = Default::default();
+        Self { cluster, indexes, record_errors, unit_feeds, other_feeds, is_partial: true }
     }
 
-    /// Updates the cache, completely if `all` is set. Returns the scope of the changes and the store index, or `None` if
+    /// Updates the cache, completely if `force_full` is set. Returns the scope of the changes and the store index, or `None` if
     /// the mirrors are not usable yet.
-    pub fn refresh(&mut self, copies: &StoreMirrors, all: bool) -> Option<(ChangeScope, u64)> {
+    pub fn refresh(&mut self, mirrors: &StoreMirrors, force_full: bool) -> Option<(ChangeScope, u64)> {
         // Drain the feeds first, so that a concurrent change is read twice rather than missed.
-        let scope = self.scope();
-        let scope = if all || self.is_partial { ChangeScope::Everything } else { scope };
+        let scope = self.take_changes();
+        let scope = if force_full || self.is_partial { ChangeScope::Everything } else { scope };
         self.is_partial = true;
-        let (cluster, complaints) = (&mut self.cluster, &mut self.record_errors);
-        let looked = copies.read_entries(|trees| {
+        let (cluster, record_errors) = (&mut self.cluster, &mut self.record_errors);
+        let result = mirrors.read_entries(|entries| {
             match &scope {
-                ChangeScope::Everything => (*cluster, *complaints) = ClusterState::read(trees),
-                ChangeScope::Units(touched) => cluster.reread_units(trees, touched, complaints),
+                ChangeScope::Everything => (*cluster, *record_errors) = ClusterState::read(entries),
+                ChangeScope::Units(touched) => cluster.reread_units(entries, touched, record_errors),
             }
-            update_indexes(&mut self.indexes, trees, &scope);
+            update_indexes(&mut self.indexes, entries, &scope);
         });
-        let ((), index) = looked?;
+        let ((), index) = result?;
         self.is_partial = false;
         Some((scope, index))
     }
 
-    fn scope(&self) -> ChangeScope {
-        let is_other = |feed: &ChangeFeed| feed.take() != ChangedFiles::Files(BTreeSet::new());
+    fn take_changes(&self) -> ChangeScope {
+        let has_changes = |feed: &ChangeFeed| feed.take() != ChangedFiles::Files(BTreeSet::new());
         // Use `count`, not `any`: every feed must be drained.
-        let others = self.other_feeds.iter().filter(|feed| is_other(feed)).count();
+        let others = self.other_feeds.iter().filter(|feed| has_changes(feed)).count();
         let files = self.unit_feeds.each_ref().map(ChangeFeed::take);
         let mut touched = ChangedUnits::new();
         for changed in files {
@@ -97,15 +90,17 @@ impl ClusterCache {
     }
 }
 
-/// Updates only the keys in `scope`: an index must never be newer than the value in the cluster.
-fn update_indexes(indexes: &mut ReadIndexes, trees: &ClusterEntries<'_>, scope: &ChangeScope) {
+/// Records the modified indexes of the keys in `scope`. Other keys were not parsed again, and their indexes must keep
+/// matching the cached values.
+fn update_indexes(indexes: &mut ReadIndexes, entries: &ClusterEntries<'_>, scope: &ChangeScope) {
     let ChangeScope::Units(touched) = scope else {
-        *indexes = trees.assignments.iter().chain(trees.schedule).map(index_entry).collect();
+        *indexes = entries.assignments.iter().chain(entries.schedule).map(index_entry).collect();
         return;
     };
     for (unit, machines) in touched {
-        let assignments = machines.iter().map(|id| (trees.assignments, model::unit_assignment_key(id, unit)));
-        for (files, key) in assignments.chain([(trees.schedule, model::placement_key(unit))]) {
+        let assignments =
+            machines.iter().map(|id| (entries.assignments, model::unit_assignment_key(id, unit)));
+        for (files, key) in assignments.chain([(entries.schedule, model::placement_key(unit))]) {
             match files.get(&key) {
                 Some(file) => indexes.insert(key, file.modified_index),
                 None => indexes.remove(&key),

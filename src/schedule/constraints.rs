@@ -40,12 +40,12 @@ pub enum UnmetConstraint {
     OtherMachine {
         wanted: String,
     },
-    /// `MachineMetadata=`: the machine has none of the values of a key.
+    /// The machine's metadata has none of the values that `MachineMetadata=` accepts for a key.
     MissingMetadata {
         /// The key and its accepted values, as `key=a or b`.
         wanted: String,
     },
-    /// The `Conflicts=` of this unit or of a unit on the machine matches the other.
+    /// The unit conflicts with a unit on the machine. Either of the two may declare the `Conflicts=`.
     Conflict {
         with: UnitName,
         /// The other unit is only loaded, but still conflicts.
@@ -54,7 +54,7 @@ pub enum UnmetConstraint {
     /// The machine has reached the template's `MaxPerMachine=`.
     InstanceLimit {
         /// The value of `MaxPerMachine=`.
-        most: u32,
+        limit: u32,
     },
     /// A unit named in `MachineOf=` is not on the machine.
     MissingUnit {
@@ -80,7 +80,7 @@ pub enum UnmetConstraint {
 pub fn eviction_reason(machine: &MachineState) -> Option<UnmetConstraint> {
     let leaving = machine.leaving.then_some(UnmetConstraint::Leaving);
     let drained = || machine.drained.then_some(UnmetConstraint::Drained);
-    leaving.or_else(drained).or_else(|| machine.reboots.then_some(UnmetConstraint::Rebooting))
+    leaving.or_else(drained).or_else(|| machine.will_reboot.then_some(UnmetConstraint::Rebooting))
 }
 
 /// Checks `MachineID=` and `MachineMetadata=`, which do not depend on other units.
@@ -96,47 +96,47 @@ pub fn machine_mismatch(
     let lacking = options
         .machine_metadata
         .iter()
-        .find(|(key, values)| machine.metadata.get(*key).is_none_or(|has| !values.contains(has)));
+        .find(|(key, values)| machine.metadata.get(*key).is_none_or(|actual| !values.contains(actual)));
     lacking.map(|(key, values)| UnmetConstraint::MissingMetadata {
         wanted: format!("{key}={}", values.join(" or ")),
     })
 }
 
-/// Returns the first of `residents` that conflicts with `unit`, in either direction.
-pub fn conflict<'a>(
+/// Returns the first of `placed_units` that conflicts with `unit`, in either direction.
+pub fn find_conflict<'a>(
     unit: &UnitName,
     rules: &UnitConstraints<'_>,
-    residents: &UnitsOnMachine<'a>,
+    placed_units: &UnitsOnMachine<'a>,
 ) -> Option<&'a UnitName> {
-    let clash = |other: &UnitName, theirs: &UnitConstraints<'_>| {
-        other != unit && (rules.conflicts.matches(other) || theirs.conflicts.matches(unit))
+    let clash = |other: &UnitName, other_rules: &UnitConstraints<'_>| {
+        other != unit && (rules.conflicts.matches(other) || other_rules.conflicts.matches(unit))
     };
-    residents.iter().find(|(other, theirs)| clash(other, theirs)).map(|(other, _)| *other)
+    placed_units.iter().find(|(other, other_rules)| clash(other, other_rules)).map(|(other, _)| *other)
 }
 
-/// Returns the first of `residents` that replaces `unit`. Mutual `Replaces=` has no effect.
-pub fn replacement<'a>(
+/// Returns the first of `placed_units` that replaces `unit`. Mutual `Replaces=` has no effect.
+pub fn find_replacing_unit<'a>(
     unit: &UnitName,
     rules: &UnitConstraints<'_>,
-    residents: &UnitsOnMachine<'a>,
+    placed_units: &UnitsOnMachine<'a>,
 ) -> Option<&'a UnitName> {
-    let replaces = |other: &UnitName, theirs: &UnitConstraints<'_>| {
-        other != unit && theirs.replaces(unit) && !rules.replaces(other)
+    let replaces = |other: &UnitName, other_rules: &UnitConstraints<'_>| {
+        other != unit && other_rules.replaces(unit) && !rules.replaces(other)
     };
-    residents.iter().find(|(other, theirs)| replaces(other, theirs)).map(|(other, _)| *other)
+    placed_units.iter().find(|(other, other_rules)| replaces(other, other_rules)).map(|(other, _)| *other)
 }
 
-/// Returns the global units that match a machine and do not conflict with `residents`. Of two conflicting global units,
+/// Returns the global units that match a machine and do not conflict with `placed_units`. Of two conflicting global units,
 /// the first by name wins.
-pub fn globals_on<'a>(
+pub fn global_units_on<'a>(
     id: &MachineId,
     machine: &MachineState,
-    residents: &UnitsOnMachine<'a>,
+    placed_units: &UnitsOnMachine<'a>,
     globals: &UnitsOnMachine<'a>,
 ) -> UnitsOnMachine<'a> {
     let mut chosen = UnitsOnMachine::new();
     for (unit, rules) in globals {
-        let clash = [residents, &chosen].iter().any(|others| conflict(unit, rules, others).is_some());
+        let clash = [placed_units, &chosen].iter().any(|others| find_conflict(unit, rules, others).is_some());
         if !clash && machine_mismatch(rules.options, id, machine).is_none() {
             chosen.insert(unit, rules);
         }
@@ -199,9 +199,9 @@ mod tests {
         );
         let easy = UnitConstraints::new(&easy);
         let (a, b) = (unit("a.service"), unit("b.service"));
-        assert_eq!(conflict(&a, &shy, &UnitsOnMachine::from([(&b, &easy)])), Some(&b));
-        assert_eq!(conflict(&b, &easy, &UnitsOnMachine::from([(&a, &shy)])), Some(&a));
-        assert_eq!(conflict(&a, &shy, &UnitsOnMachine::from([(&a, &shy)])), None);
+        assert_eq!(find_conflict(&a, &shy, &UnitsOnMachine::from([(&b, &easy)])), Some(&b));
+        assert_eq!(find_conflict(&b, &easy, &UnitsOnMachine::from([(&a, &shy)])), Some(&a));
+        assert_eq!(find_conflict(&a, &shy, &UnitsOnMachine::from([(&a, &shy)])), None);
     }
 
     #[test]
@@ -211,7 +211,7 @@ mod tests {
         let rules = UnitConstraints::new(&options);
         let (a, b) = (unit("a.service"), unit("b.service"));
         let globals = UnitsOnMachine::from([(&b, &rules), (&a, &rules)]);
-        let chosen = globals_on(&"m".parse().unwrap(), &machine(&[]), &UnitsOnMachine::new(), &globals);
+        let chosen = global_units_on(&"m".parse().unwrap(), &machine(&[]), &UnitsOnMachine::new(), &globals);
         assert_eq!(chosen.keys().collect::<Vec<_>>(), [&&a]);
     }
 }

@@ -43,9 +43,10 @@ const MIN_ROUND_DELAY: Duration = Duration::from_millis(5);
 const MAX_ROUND_DELAY: Duration = Duration::from_millis(100);
 /// Delay before planning again after a failed write.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Applies while a careful run needs the store's member list.
+/// Time between reads of the store's member list, while a `muster run` with `--max-away` or `--budget` needs it to check
+/// the quorum.
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time from an incremental round to the next full round.
+/// Maximum time after an incremental scheduling round until all units are planned again.
 const FULL_PLAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The scheduler. It acts only while this machine holds the engine lease.
@@ -56,9 +57,10 @@ pub struct Engine {
     /// Time between automatic rebalancing moves; `None` rebalances only on request.
     pub rebalance: Option<Duration>,
     pub reachability: Arc<Mutex<StoreReachability>>,
-    /// Origin of the times in the reachability record.
+    /// The instant from which the times in `reachability` are measured.
     pub epoch: Instant,
-    /// The lease is held under the machine's id, so the engine writes only while the machine holds that id.
+    /// This machine's claim on its machine id. The lease names that id, so the engine writes only while the claim is
+    /// valid.
     pub id_claim: IdClaim,
     pub metrics: Arc<EngineMetrics>,
 }
@@ -66,22 +68,26 @@ pub struct Engine {
 impl Engine {
     /// Runs until `stop`, then releases the lease.
     pub async fn run(self, stop: CancellationToken) {
-        let (sender, mut held) = watch::channel(None);
+        let (sender, mut lease_watch) = watch::channel(None);
         let lease =
-            lease::maintain(self.client.clone(), self.me.clone(), self.lease_ttl, sender, stop.clone());
-        let decide = async {
+            lease::maintain_lease(self.client.clone(), self.me.clone(), self.lease_ttl, sender, stop.clone());
+        let scheduling = async {
             loop {
-                let Ok(Some(tenure)) = held.wait_for(Option::is_some).await.map(|tenure| *tenure) else {
+                let Ok(Some(held_lease)) =
+                    lease_watch.wait_for(Option::is_some).await.map(|held_lease| *held_lease)
+                else {
                     return;
                 };
-                self.metrics.lease_acquired();
-                ActiveEngine::new(&self, held.clone(), tenure.term).lead().await;
-                self.metrics.lease_lost();
+                self.metrics.record_lease_acquired();
+                ActiveEngine::new(&self, lease_watch.clone(), held_lease.term)
+                    .schedule_until_lease_lost()
+                    .await;
+                self.metrics.record_lease_lost();
             }
         };
         tokio::select! {
             () = lease => {}
-            () = decide => {}
+            () = scheduling => {}
         }
     }
 }
@@ -90,12 +96,13 @@ impl Engine {
 struct ActiveEngine<'a> {
     engine: &'a Engine,
     writer: EngineWriter,
-    /// Opened per lease term, so that standby engines mirror nothing.
+    /// Local copies of the store directories. They are opened when the lease is acquired, so that standby engines keep
+    /// no copies.
     mirrors: StoreMirrors,
     cache: ClusterCache,
-    /// `None` until the cluster has settled.
+    /// Planner for changes of a few units. It exists only after a full round has found nothing left to do.
     incremental: Option<IncrementalPlanner>,
-    /// Time of the full round that follows incremental rounds.
+    /// Time at which all units must be planned again. It is set after an incremental round.
     next_full_round: Option<Instant>,
     /// Units whose invalid records have already been logged.
     unreadable: BTreeSet<UnitName>,
@@ -113,20 +120,20 @@ struct ActiveEngine<'a> {
 }
 
 impl<'a> ActiveEngine<'a> {
-    fn new(engine: &'a Engine, held: LeaseReceiver, term: u64) -> Self {
-        let copies = StoreMirrors::open(&engine.client);
+    fn new(engine: &'a Engine, lease_watch: LeaseReceiver, term: u64) -> Self {
+        let mirrors = StoreMirrors::open(&engine.client);
         Self {
             engine,
             writer: EngineWriter {
                 client: engine.client.clone(),
                 id_claim: engine.id_claim.clone(),
                 metrics: engine.metrics.clone(),
-                lease: held,
+                lease: lease_watch,
                 term,
                 min_generation: 0,
             },
-            cache: ClusterCache::new(&copies),
-            mirrors: copies,
+            cache: ClusterCache::new(&mirrors),
+            mirrors,
             incremental: None,
             next_full_round: None,
             unreadable: BTreeSet::new(),
@@ -140,45 +147,44 @@ impl<'a> ActiveEngine<'a> {
     }
 
     /// Schedules until the lease is lost.
-    async fn lead(&mut self) {
-        let mut news = self.mirrors.clone();
-        let mut held = self.writer.lease.clone();
+    async fn schedule_until_lease_lost(&mut self) {
+        let mut mirrors = self.mirrors.clone();
+        let mut lease_watch = self.writer.lease.clone();
         let mut due = Some(Instant::now());
-        let mut rested = Instant::now();
+        let mut earliest_round = Instant::now();
         loop {
             tokio::select! {
-                () = news.changed() => {}
-                () = lease_lost(&mut held, self.writer.term) => return,
+                () = mirrors.changed() => {}
+                () = wait_for_lease_loss(&mut lease_watch, self.writer.term) => return,
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     let began = Instant::now();
-                    due = self.round().await;
-                    rested = Instant::now() + (began.elapsed() / 2).clamp(MIN_ROUND_DELAY, MAX_ROUND_DELAY);
+                    due = self.run_round().await;
+                    earliest_round = Instant::now() + (began.elapsed() / 2).clamp(MIN_ROUND_DELAY, MAX_ROUND_DELAY);
                     continue;
                 }
             }
-            due = Some(due.map_or(rested, |due| due.min(rested)));
+            due = Some(due.map_or(earliest_round, |due| due.min(earliest_round)));
         }
     }
 
-    /// Plans and writes once. Returns when the next round is due if nothing changes.
-    async fn round(&mut self) -> Option<Instant> {
+    /// Runs one scheduling round. Returns the time at which to run the next one even if nothing changes.
+    async fn run_round(&mut self) -> Option<Instant> {
         let began = Instant::now();
-        let (may_bury, again) = self.may_declare_dead();
-        let calm = self.incremental.take().filter(|_| may_bury);
+        let (may_declare_dead, recheck_at) = self.may_declare_dead();
+        let planner = self.incremental.take().filter(|_| may_declare_dead);
         let is_due = self.next_full_round.is_some_and(|check| check <= began);
-        let Some((scope, index)) = self.cache.refresh(&self.mirrors, is_due || calm.is_none()) else {
-            return again;
+        let Some((scope, index)) = self.cache.refresh(&self.mirrors, is_due || planner.is_none()) else {
+            return recheck_at;
         };
-        let mut cluster =
-            ClusterState { may_declare_dead: may_bury, ..std::mem::take(&mut self.cache.cluster) };
-        let done = match (scope, calm) {
-            (ChangeScope::Units(touched), Some(calm)) => {
-                self.incremental_round(calm, &touched, &mut cluster, index).await
+        let mut cluster = ClusterState { may_declare_dead, ..std::mem::take(&mut self.cache.cluster) };
+        let done = match (scope, planner) {
+            (ChangeScope::Units(changed), Some(planner)) => {
+                self.incremental_round(planner, &changed, &mut cluster, index).await
             }
             _ => false,
         };
         let next =
-            if done { self.next_full_round } else { self.full_round(&mut cluster, index, again).await };
+            if done { self.next_full_round } else { self.full_round(&mut cluster, index, recheck_at).await };
         self.cache.cluster = cluster;
         next
     }
@@ -186,60 +192,61 @@ impl<'a> ActiveEngine<'a> {
     /// Plans and writes only the changed units. Returns false if a full round is needed.
     async fn incremental_round(
         &mut self,
-        mut calm: IncrementalPlanner,
-        touched: &ChangedUnits,
+        mut planner: IncrementalPlanner,
+        changed: &ChangedUnits,
         cluster: &mut ClusterState,
         index: u64,
     ) -> bool {
         let began = Instant::now();
-        let Some(actions) = calm.plan_changes(cluster, touched.keys()) else { return false };
+        let Some(actions) = planner.plan_changes(cluster, changed.keys()) else { return false };
         self.engine.metrics.record_plan_time(began.elapsed());
         let placed = self.write_placements(actions, cluster, index).await;
-        let Some(changes) = assignments::plan_assignments_for(cluster, touched.keys()) else { return false };
-        let (told, next) = self.write_assignments(changes).await;
-        if !placed || !told || next.is_some() {
+        let Some(changes) = assignments::plan_assignments_for(cluster, changed.keys()) else { return false };
+        let (assigned, next) = self.write_assignments(changes).await;
+        if !placed || !assigned || next.is_some() {
             // `cluster` lacks the assignments just written: read it again before planning more.
             self.next_full_round = Some(Instant::now());
             return true;
         }
-        self.incremental = Some(calm);
+        self.incremental = Some(planner);
         self.next_full_round.get_or_insert_with(|| Instant::now() + FULL_PLAN_INTERVAL);
         true
     }
 
-    /// Plans and writes all units and runs. Returns when the next round is due, at the latest `again`.
+    /// Plans all units and `muster run` commands, and writes the results. Returns the time of the next round, which is
+    /// no later than `recheck_at`.
     async fn full_round(
         &mut self,
         cluster: &mut ClusterState,
         index: u64,
-        again: Option<Instant>,
+        recheck_at: Option<Instant>,
     ) -> Option<Instant> {
         let (began, metrics) = (Instant::now(), &self.engine.metrics);
         self.next_full_round = None;
         if !self.add_observations(cluster) {
-            return again;
+            return recheck_at;
         }
         metrics.update_gauges(cluster);
-        let (even, later) = self.next_rebalance_move(cluster).await;
-        let actions: Vec<PlacementAction> = plan(cluster).into_iter().chain(even).collect();
+        let (rebalance_move, rebalance_at) = self.next_rebalance_move(cluster).await;
+        let actions: Vec<PlacementAction> = plan(cluster).into_iter().chain(rebalance_move).collect();
         metrics.record_plan_time(began.elapsed());
         let mut snapshot = self.budget_snapshot().await;
         let wants_balance = self.engine.rebalance.is_some() || self.mirrors.balance_request().is_some();
-        let is_calm = actions.is_empty() && !wants_balance && snapshot.runs.all_finished();
+        let is_settled = actions.is_empty() && !wants_balance && snapshot.runs.all_finished();
         let (actions, steps, slots) = self.apply_budgets(actions, &mut snapshot, cluster).await;
         let placed = self.write_placements(actions, cluster, index).await;
         let changes = assignments::plan_assignments(cluster);
-        let is_calm =
-            is_calm && changes.now.is_empty() && steps.is_empty() && !self.mirrors.are_budgets_used();
-        let (told, next) = self.write_assignments(changes).await;
-        let conducted = self.write_run_steps(steps, &mut snapshot.indexes).await;
-        let retry = (!placed || !told || !conducted).then(|| Instant::now() + RETRY_DELAY);
-        let wait = retry::retries(cluster).map(|retry| retry.wait.max(MIN_ROUND_DELAY)).min();
+        let is_settled =
+            is_settled && changes.now.is_empty() && steps.is_empty() && !self.mirrors.has_reserved_slots();
+        let (assigned, next) = self.write_assignments(changes).await;
+        let steps_written = self.write_run_steps(steps, &mut snapshot.indexes).await;
+        let retry = (!placed || !assigned || !steps_written).then(|| Instant::now() + RETRY_DELAY);
+        let wait = retry::failure_retries(cluster).map(|retry| retry.backoff.max(MIN_ROUND_DELAY)).min();
         let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
         // The member list cannot be watched.
         let members = snapshot.runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
-        let next = [again, retry, next, later, slots, members].into_iter().flatten().min();
-        self.incremental = IncrementalPlanner::new(cluster).filter(|_| is_calm && next.is_none());
+        let next = [recheck_at, retry, next, rebalance_at, slots, members].into_iter().flatten().min();
+        self.incremental = IncrementalPlanner::new(cluster).filter(|_| is_settled && next.is_none());
         next
     }
 
@@ -250,23 +257,24 @@ impl<'a> ActiveEngine<'a> {
         cluster: &ClusterState,
     ) -> (Option<PlacementAction>, Option<Instant>) {
         let request = self.mirrors.balance_request();
-        let pause = if request.is_some() { Some(Duration::ZERO) } else { self.engine.rebalance };
-        let Some(pause) =
-            pause.filter(|_| cluster.may_declare_dead && balance::units_in_transition(cluster).is_empty())
+        let delay = if request.is_some() { Some(Duration::ZERO) } else { self.engine.rebalance };
+        let Some(delay) =
+            delay.filter(|_| cluster.may_declare_dead && balance::units_in_transition(cluster).is_empty())
         else {
             return (None, None);
         };
         let Some(action) = balance::next_move(cluster) else {
             if let Some(index) = request {
                 // The requester waits for this key to be deleted.
-                let mut seen = ReadIndexes::from([(BALANCE_REQUEST.into(), index)]);
+                let mut read_indexes = ReadIndexes::from([(BALANCE_REQUEST.into(), index)]);
                 let delete = vec![(BALANCE_REQUEST.into(), None)];
-                let written = self.writer.write(&self.mirrors.balance, &mut seen, delete).await;
+                let written =
+                    self.writer.write_if_unchanged(&self.mirrors.balance, &mut read_indexes, delete).await;
                 return (None, written.contains(&false).then(|| Instant::now() + RETRY_DELAY));
             }
             return (None, None);
         };
-        let due = self.last_rebalance.map(|moved| moved + pause).filter(|due| *due > Instant::now());
+        let due = self.last_rebalance.map(|moved| moved + delay).filter(|due| *due > Instant::now());
         if due.is_some() {
             return (None, due);
         }
@@ -290,21 +298,21 @@ impl<'a> ActiveEngine<'a> {
     }
 
     /// Writes the steps of `muster run` commands. Returns whether all writes succeeded.
-    async fn write_run_steps(&mut self, steps: Vec<RunStep>, seen: &mut ReadIndexes) -> bool {
+    async fn write_run_steps(&mut self, steps: Vec<RunStep>, read_indexes: &mut ReadIndexes) -> bool {
         let now = RecordTime::new(wall_time());
-        let (mut calls, mut notes, mut budgets) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut assignment_writes, mut record_writes, mut budgets) = (Vec::new(), Vec::new(), Vec::new());
         for step in steps {
-            let (place, key, value) = step.into_write(now);
-            match place {
-                RunWriteTarget::Assignments => calls.push((key, value)),
-                RunWriteTarget::RunRecords => notes.push((key, value)),
+            let (target, key, value) = step.into_write(now);
+            match target {
+                RunWriteTarget::Assignments => assignment_writes.push((key, value)),
+                RunWriteTarget::RunRecords => record_writes.push((key, value)),
                 RunWriteTarget::Budgets => budgets.push((key, value)),
             }
         }
-        let StoreMirrors { runs, assignments, budgets: books, .. } = &self.mirrors;
-        let mut written = self.writer.write(assignments, seen, calls).await;
-        written.extend(self.writer.write(runs, seen, notes).await);
-        written.extend(self.writer.write(books, seen, budgets).await);
+        let StoreMirrors { runs, assignments, budgets: budget_mirror, .. } = &self.mirrors;
+        let mut written = self.writer.write_if_unchanged(assignments, read_indexes, assignment_writes).await;
+        written.extend(self.writer.write_if_unchanged(runs, read_indexes, record_writes).await);
+        written.extend(self.writer.write_if_unchanged(budget_mirror, read_indexes, budgets).await);
         written.into_iter().all(|written| written)
     }
 
@@ -324,12 +332,13 @@ impl<'a> ActiveEngine<'a> {
         let named = |(name, budget): (&String, &Budget)| {
             budget.holders.iter().map(|slot| (name.clone(), slot.clone())).collect::<Vec<_>>()
         };
-        let held = self.slots.update(budgets.iter().flat_map(named).collect(), self.engine.epoch.elapsed());
+        let slot_ages =
+            self.slots.update(budgets.iter().flat_map(named).collect(), self.engine.epoch.elapsed());
         let now = RecordTime::new(wall_time());
         let planned = actions.len();
-        let books =
-            budget_updates::apply_budgets(cluster, budgets, error.as_deref(), actions, runs, &held, now);
-        if books.actions.len() < planned && self.budget_error != *error {
+        let updates =
+            budget_updates::apply_budgets(cluster, budgets, error.as_deref(), actions, runs, &slot_ages, now);
+        if updates.actions.len() < planned && self.budget_error != *error {
             tracing::warn!(error = error.as_deref(), "cannot read the budgets; running units are not moved");
             self.budget_error.clone_from(error);
         }
@@ -338,20 +347,20 @@ impl<'a> ActiveEngine<'a> {
         };
         let written = self
             .writer
-            .write(&self.mirrors.budgets, indexes, books.budgets.iter().map(write).collect())
+            .write_if_unchanged(&self.mirrors.budgets, indexes, updates.budgets.iter().map(write).collect())
             .await;
         let retry = written.contains(&false).then(|| Instant::now() + RETRY_DELAY);
-        let names = books.budgets.keys().zip(written).filter(|(_, written)| *written);
+        let names = updates.budgets.keys().zip(written).filter(|(_, written)| *written);
         let names: BTreeSet<&String> = names.map(|(name, _)| name).collect();
-        let is_paid = |needed: &BTreeSet<String>| needed.iter().all(|name| names.contains(name));
-        let actions = books.actions.into_iter().filter(|(_, needed)| is_paid(needed));
-        let stops = held.iter().filter(|((_, slot), _)| slot.by == DisruptionCause::Stop);
+        let is_reserved = |needed: &BTreeSet<String>| needed.iter().all(|name| names.contains(name));
+        let actions = updates.actions.into_iter().filter(|(_, needed)| is_reserved(needed));
+        let stops = slot_ages.iter().filter(|((_, slot), _)| slot.by == DisruptionCause::Stop);
         let left = stops
             .map(|(_, time)| budget_updates::STOP_GRACE_PERIOD.saturating_sub(*time))
             .filter(|left| !left.is_zero());
-        let again = left.min().map(|left| Instant::now() + left).into_iter().chain(retry).min();
-        let steps = books.steps.into_iter().filter(|(_, needed)| is_paid(needed));
-        (actions.map(|(action, _)| action).collect(), steps.map(|(step, _)| step).collect(), again)
+        let recheck_at = left.min().map(|left| Instant::now() + left).into_iter().chain(retry).min();
+        let steps = updates.steps.into_iter().filter(|(_, needed)| is_reserved(needed));
+        (actions.map(|(action, _)| action).collect(), steps.map(|(step, _)| step).collect(), recheck_at)
     }
 
     /// Writes placements to the store and to `cluster`. Returns whether all writes succeeded.
@@ -361,8 +370,8 @@ impl<'a> ActiveEngine<'a> {
         cluster: &mut ClusterState,
         index: u64,
     ) -> bool {
-        let tenure = self.writer.lease.borrow().map_or(0, |tenure| tenure.index);
-        let generation = index.max(self.writer.min_generation).max(tenure);
+        let lease = self.writer.lease.borrow().map_or(0, |lease| lease.index);
+        let generation = index.max(self.writer.min_generation).max(lease);
         let since = format!("{:.0}", wall_time());
         actions.iter().for_each(|action| self.engine.metrics.record_action(cluster, action));
         let records = actions.into_iter().map(|action| placement_record(action, cluster, generation, &since));
@@ -374,8 +383,9 @@ impl<'a> ActiveEngine<'a> {
             )
         };
         let writes = records.iter().map(write).collect();
-        let written = self.writer.write(&self.mirrors.schedule, &mut self.cache.indexes, writes).await;
-        let all = written.iter().all(|written| *written);
+        let written =
+            self.writer.write_if_unchanged(&self.mirrors.schedule, &mut self.cache.indexes, writes).await;
+        let all_ok = written.iter().all(|written| *written);
         for ((unit, record), _) in records.into_iter().zip(written).filter(|(_, written)| *written) {
             log_placement(&unit, cluster.schedule.get(&unit), record.as_ref());
             match record {
@@ -383,39 +393,43 @@ impl<'a> ActiveEngine<'a> {
                 None => drop(cluster.schedule.remove(&unit)),
             }
         }
-        all
+        all_ok
     }
 
-    /// Writes assignments. Returns whether all were written, and when the next wait for a stop timeout ends.
+    /// Writes assignments. Returns whether all were written, and the earliest time at which a unit can stop waiting for
+    /// its previous machine.
     async fn write_assignments(&mut self, changes: AssignmentChanges) -> (bool, Option<Instant>) {
-        let AssignmentChanges { now, waiting_for_stop: held } = changes;
-        for (unit, (machine, time)) in held.iter().filter(|(unit, _)| !self.logged_waits.contains(*unit)) {
+        let AssignmentChanges { now, waiting_for_stop } = changes;
+        for (unit, (machine, time)) in
+            waiting_for_stop.iter().filter(|(unit, _)| !self.logged_waits.contains(*unit))
+        {
             let max_wait_s = time.map(|time| time.as_secs());
             tracing::info!(%unit, %machine, max_wait_s, "waiting for the previous machine to stop the unit");
         }
-        let next = held.values().filter_map(|(_, time)| *time).min().map(|time| Instant::now() + time);
-        self.logged_waits = held.into_keys().collect();
+        let next =
+            waiting_for_stop.values().filter_map(|(_, time)| *time).min().map(|time| Instant::now() + time);
+        self.logged_waits = waiting_for_stop.into_keys().collect();
         let planned = now.len();
-        let proven = stop_evidence::verified_changes(&self.engine.client, now).await;
-        let all = proven.len() == planned;
+        let verified = stop_evidence::verified_changes(&self.engine.client, now).await;
+        let all_ok = verified.len() == planned;
         let mut writes = Vec::new();
-        for AssignmentChange { machine, unit, record, .. } in proven {
+        for AssignmentChange { machine, unit, record, .. } in verified {
             let value = record.and_then(|record| serde_json::to_string(&record).ok());
             writes.push((model::unit_assignment_key(&machine, &unit), value));
         }
         // Assign sockets first, because systemd refuses a socket whose service is already running.
         let (sockets, rest) = writes.into_iter().partition(|(key, _)| key.ends_with(".socket"));
-        let (copy, seen) = (&self.mirrors.assignments, &mut self.cache.indexes);
-        let mut written = self.writer.write(copy, seen, sockets).await;
-        written.extend(self.writer.write(copy, seen, rest).await);
-        (all && written.into_iter().all(|written| written), next)
+        let (mirror, read_indexes) = (&self.mirrors.assignments, &mut self.cache.indexes);
+        let mut written = self.writer.write_if_unchanged(mirror, read_indexes, sockets).await;
+        written.extend(self.writer.write_if_unchanged(mirror, read_indexes, rest).await);
+        (all_ok && written.into_iter().all(|written| written), next)
     }
 
     /// Returns whether absent machines count as dead and, if not, when to check again.
     fn may_declare_dead(&self) -> (bool, Option<Instant>) {
         let from = {
-            let contact = self.engine.reachability.lock().expect("contact lock poisoned");
-            contact.may_declare_dead_from()
+            let reachability = self.engine.reachability.lock().expect("contact lock poisoned");
+            reachability.may_declare_dead_from()
         };
         match from.map(|from| self.engine.epoch + from) {
             Some(from) if from <= Instant::now() => (true, None),
@@ -424,23 +438,23 @@ impl<'a> ActiveEngine<'a> {
         }
     }
 
-    /// Adds guard absence times, failure ages and reboot locks to `cluster`. Returns false until the guard keys have
-    /// loaded.
+    /// Adds to `cluster` how long each machine has had no lease guard, how old each failure is, and which machines hold
+    /// reboot locks. Returns false until the lease guard keys have loaded.
     fn add_observations(&mut self, cluster: &mut ClusterState) -> bool {
-        for (unit, complaint) in &self.cache.record_errors {
+        for (unit, message) in &self.cache.record_errors {
             if !self.unreadable.contains(unit) {
-                tracing::error!(%unit, error = %complaint, "invalid unit record or placement; the unit is left unchanged");
+                tracing::error!(%unit, error = %message, "invalid unit record or placement; the unit is left unchanged");
             }
         }
         self.unreadable = self.cache.record_errors.keys().cloned().collect();
         let Some(guarded) = self.mirrors.guarded_machines() else { return false };
         let now = self.engine.epoch.elapsed();
-        let without = cluster.assignments.keys().filter(|id| !guarded.contains(*id));
-        cluster.unguarded = self.guard_absence.update(without.cloned().collect(), now);
+        let unguarded = cluster.assignments.keys().filter(|id| !guarded.contains(*id));
+        cluster.unguarded = self.guard_absence.update(unguarded.cloned().collect(), now);
         let failed = cluster.failed.iter().map(|(unit, failure)| (unit.clone(), failure.generation));
         let failed = self.failures.update(failed.collect(), now);
-        for ((unit, _), known) in failed {
-            cluster.failed.entry(unit).and_modify(|failure: &mut UnitFailure| failure.observed_for = known);
+        for ((unit, _), age) in failed {
+            cluster.failed.entry(unit).and_modify(|failure: &mut UnitFailure| failure.observed_for = age);
         }
         cluster.reboot_lock_holders = self.mirrors.reboot_lock_holders();
         true
@@ -448,7 +462,8 @@ impl<'a> ActiveEngine<'a> {
 }
 
 /// Waits until the lease term ends, even if the next one has begun already.
-async fn lease_lost(held: &mut LeaseReceiver, term: u64) {
+async fn wait_for_lease_loss(lease_watch: &mut LeaseReceiver, term: u64) {
     // An error means that the lease task has ended.
-    let _ = held.wait_for(|tenure| tenure.is_none_or(|tenure| tenure.term != term)).await;
+    let _ =
+        lease_watch.wait_for(|held_lease| held_lease.is_none_or(|held_lease| held_lease.term != term)).await;
 }

@@ -15,8 +15,8 @@ pub fn unplaced_reason<'a>(
 ) -> String {
     let mut groups: BTreeMap<UnmetConstraint, Vec<&str>> = BTreeMap::new();
     let mut machines = 0;
-    for (machine, obstacle) in refusals {
-        groups.entry(obstacle).or_default().push(&machine.hostname);
+    for (machine, constraint) in refusals {
+        groups.entry(constraint).or_default().push(&machine.hostname);
         machines += 1;
     }
     if machines == 0 {
@@ -24,78 +24,90 @@ pub fn unplaced_reason<'a>(
     }
     let mut groups: Vec<(UnmetConstraint, Vec<&str>)> = groups.into_iter().collect();
     groups.sort_by(|(_, a), (_, b)| a.first().cmp(&b.first()));
-    let mut sentences: Vec<(bool, String)> =
-        groups.iter().map(|(obstacle, on)| describe(obstacle, on, on.len() == machines)).collect();
+    let mut sentences: Vec<(bool, String)> = groups
+        .iter()
+        .map(|(constraint, hostnames)| {
+            describe_constraint(constraint, hostnames, hostnames.len() == machines)
+        })
+        .collect();
     // List reasons about individual machines before cluster-wide ones.
     sentences.sort_by_key(|(everywhere, _)| *everywhere);
     let more = sentences.len().saturating_sub(MAX_LISTED_CONSTRAINTS);
-    let mut told: Vec<String> =
+    let mut parts: Vec<String> =
         sentences.into_iter().take(MAX_LISTED_CONSTRAINTS).map(|(_, text)| text).collect();
     if more > 0 {
-        told.push(format!("and {more} obstacles more"));
+        parts.push(format!("and {more} obstacles more"));
     }
-    told.join("; ")
+    parts.join("; ")
 }
 
 /// Explains why a unit must leave `machine`.
-pub fn eviction_message(machine: &MachineState, obstacle: &UnmetConstraint) -> String {
-    describe(obstacle, &[&machine.hostname], false).1
+pub fn eviction_message(machine: &MachineState, constraint: &UnmetConstraint) -> String {
+    describe_constraint(constraint, &[&machine.hostname], false).1
 }
 
-/// Describes one unmet constraint. The flag is true if the text is about the whole cluster.
-fn describe(obstacle: &UnmetConstraint, on: &[&str], all: bool) -> (bool, String) {
-    let several = on.len() > 1;
-    let machines = list(on);
-    let text = match obstacle {
-        UnmetConstraint::OtherMachine { wanted } if all => {
+/// Describes one unmet constraint. Returns whether the description applies to the whole cluster, and the description.
+fn describe_constraint(
+    constraint: &UnmetConstraint,
+    hostnames: &[&str],
+    is_everywhere: bool,
+) -> (bool, String) {
+    let several = hostnames.len() > 1;
+    let machines = format_names(hostnames);
+    let text = match constraint {
+        UnmetConstraint::OtherMachine { wanted } if is_everywhere => {
             return (true, format!("no present machine is called {wanted}"));
         }
         UnmetConstraint::OtherMachine { wanted } => {
-            format!("{machines} {} not {wanted}", pick(several, "is", "are"))
+            format!("{machines} {} not {wanted}", pluralize(several, "is", "are"))
         }
-        UnmetConstraint::MissingMetadata { wanted } if all => {
+        UnmetConstraint::MissingMetadata { wanted } if is_everywhere => {
             return (true, format!("no machine has {wanted}"));
         }
         UnmetConstraint::MissingMetadata { wanted } => {
-            format!("{machines} {} {wanted}", pick(several, "lacks", "lack"))
+            format!("{machines} {} {wanted}", pluralize(several, "lacks", "lack"))
         }
         UnmetConstraint::Conflict { with, stopped } => {
             let freed = if *stopped { " (not started; muster unit unload frees its place)" } else { "" };
-            format!("{machines} {} with {with}{freed}", pick(several, "conflicts", "conflict"))
+            format!("{machines} {} with {with}{freed}", pluralize(several, "conflicts", "conflict"))
         }
-        UnmetConstraint::InstanceLimit { most } => {
-            let instances = if *most == 1 { "instance" } else { "instances" };
-            format!("{machines} {} {most} {instances} already", pick(several, "has", "have"))
+        UnmetConstraint::InstanceLimit { limit } => {
+            let instances = if *limit == 1 { "instance" } else { "instances" };
+            format!("{machines} {} {limit} {instances} already", pluralize(several, "has", "have"))
         }
         UnmetConstraint::MissingUnit { unit, placed: false } => {
             return (true, format!("{unit} is placed nowhere"));
         }
         UnmetConstraint::MissingUnit { unit, .. } => {
-            format!("{machines} {} without {unit}", pick(several, "is", "are"))
+            format!("{machines} {} without {unit}", pluralize(several, "is", "are"))
         }
         UnmetConstraint::ReplacedBy { unit } => {
-            format!("{machines} {} {unit}, which replaces it", pick(several, "has", "have"))
+            format!("{machines} {} {unit}, which replaces it", pluralize(several, "has", "have"))
         }
         UnmetConstraint::AgentStopped => {
-            format!("{machines} {} a stopped agent", pick(several, "has", "have"))
+            format!("{machines} {} a stopped agent", pluralize(several, "has", "have"))
         }
-        UnmetConstraint::Leaving => format!("{machines} {} the cluster", pick(several, "leaves", "leave")),
-        UnmetConstraint::Drained => format!("{machines} {} drained", pick(several, "is", "are")),
-        UnmetConstraint::Rebooting => format!("{machines} {} about to reboot", pick(several, "is", "are")),
-        UnmetConstraint::Cordoned => format!("{machines} {} cordoned", pick(several, "is", "are")),
+        UnmetConstraint::Leaving => {
+            format!("{machines} {} the cluster", pluralize(several, "leaves", "leave"))
+        }
+        UnmetConstraint::Drained => format!("{machines} {} drained", pluralize(several, "is", "are")),
+        UnmetConstraint::Rebooting => {
+            format!("{machines} {} about to reboot", pluralize(several, "is", "are"))
+        }
+        UnmetConstraint::Cordoned => format!("{machines} {} cordoned", pluralize(several, "is", "are")),
     };
     (false, text)
 }
 
-fn pick<'a>(several: bool, one: &'a str, many: &'a str) -> &'a str {
+fn pluralize<'a>(several: bool, one: &'a str, many: &'a str) -> &'a str {
     if several { many } else { one }
 }
 
-fn list(names: &[&str]) -> String {
-    let shown = names.iter().take(MAX_LISTED_MACHINES).copied().collect::<Vec<_>>().join(", ");
+fn format_names(names: &[&str]) -> String {
+    let listed = names.iter().take(MAX_LISTED_MACHINES).copied().collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(MAX_LISTED_MACHINES) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
+        0 => listed,
+        more => format!("{listed} and {more} more"),
     }
 }
 

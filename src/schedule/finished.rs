@@ -11,8 +11,8 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::trigger::is_trigger;
 use crate::model::unit::DesiredUnitState;
 
-/// Returns the units on either side of a `MachineOf=`.
-pub(super) fn colocated(cluster: &ClusterState) -> BTreeSet<&UnitName> {
+/// Returns the units that have a `MachineOf=` or are named in one.
+pub(super) fn colocated_units(cluster: &ClusterState) -> BTreeSet<&UnitName> {
     let pairs = cluster
         .wanted_units()
         .flat_map(|(unit, record)| record.options.machine_of.iter().map(move |other| [unit, other]));
@@ -20,7 +20,9 @@ pub(super) fn colocated(cluster: &ClusterState) -> BTreeSet<&UnitName> {
 }
 
 /// Returns the units that have finished on their machine, and whose placement does not record that yet.
-pub(super) fn unrecorded(cluster: &ClusterState) -> impl Iterator<Item = (&UnitName, &MachineId)> {
+pub(super) fn unrecorded_completions(
+    cluster: &ClusterState,
+) -> impl Iterator<Item = (&UnitName, &MachineId)> {
     cluster.finished.iter().filter_map(|(unit, (machine, request))| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.schedule.get(unit)?);
         let is_current = placement.machine.as_ref() == Some(machine) && record.generation == *request;
@@ -28,7 +30,8 @@ pub(super) fn unrecorded(cluster: &ClusterState) -> impl Iterator<Item = (&UnitN
     })
 }
 
-/// Returns whether a launched unit other than a trigger follows `job` by `MachineOf=`, directly or through finished jobs.
+/// Returns whether the oneshot service `job` prepares its machine for another launched unit. That unit names `job` in
+/// `MachineOf=`, directly or through other finished oneshot services. Timers, paths and sockets do not count.
 pub(super) fn prepares_machine(cluster: &ClusterState, job: &UnitName) -> bool {
     let (mut pending, mut seen) = (vec![job], BTreeSet::from([job]));
     while let Some(target) = pending.pop() {

@@ -16,12 +16,12 @@ impl<T> Default for FirstSeenTracker<T> {
 
 impl<T: Ord + Clone> FirstSeenTracker<T> {
     /// Sets the items that meet the condition at `now`. Returns how long each has met it.
-    pub fn update(&mut self, all: BTreeSet<T>, now: Duration) -> BTreeMap<T, Duration> {
-        self.0.retain(|one, _| all.contains(one));
-        for one in all {
-            self.0.entry(one).or_insert(now);
+    pub fn update(&mut self, items: BTreeSet<T>, now: Duration) -> BTreeMap<T, Duration> {
+        self.0.retain(|item, _| items.contains(item));
+        for item in items {
+            self.0.entry(item).or_insert(now);
         }
-        self.0.iter().map(|(one, since)| (one.clone(), now.saturating_sub(*since))).collect()
+        self.0.iter().map(|(item, since)| (item.clone(), now.saturating_sub(*since))).collect()
     }
 }
 
@@ -32,8 +32,8 @@ mod tests {
     #[test]
     fn what_was_otherwise_for_a_moment_is_counted_anew() {
         let mut vigil = FirstSeenTracker::default();
-        let mut look = |all: &[&'static str], seconds| {
-            let known = vigil.update(all.iter().copied().collect(), Duration::from_secs(seconds));
+        let mut look = |items: &[&'static str], seconds| {
+            let known = vigil.update(items.iter().copied().collect(), Duration::from_secs(seconds));
             known.into_values().map(|time| time.as_secs()).collect::<Vec<_>>()
         };
         assert_eq!(look(&["m1", "m2"], 100), [0, 0]);

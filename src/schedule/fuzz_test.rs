@@ -23,10 +23,10 @@ use crate::model::{ASSIGNMENTS, MACHINE_SETTINGS, MACHINES, REBOOT, SCHEDULE, UN
 /// Takes lines of the form `KEY VALUE`.
 pub fn record(input: &[u8]) {
     let input = String::from_utf8_lossy(input);
-    let below = |folder: &str| -> BTreeMap<String, VersionedValue> {
+    let below = |directory: &str| -> BTreeMap<String, VersionedValue> {
         let pairs = input.lines().filter_map(|line| line.split_once(' '));
         let below =
-            pairs.filter(|(key, _)| key.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/')));
+            pairs.filter(|(key, _)| key.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/')));
         below
             .map(|(key, value)| (key.into(), VersionedValue { value: value.into(), modified_index: 1 }))
             .collect()
@@ -52,8 +52,8 @@ pub fn record(input: &[u8]) {
     plan(&cluster);
     assignments::plan_assignments(&cluster);
     for (key, value) in input.lines().filter_map(|line| line.split_once(' ')) {
-        let folder = key.rsplit_once('/').map_or(key, |(folder, _)| folder);
-        match folder {
+        let directory = key.rsplit_once('/').map_or(key, |(directory, _)| directory);
+        match directory {
             UNITS => reread::<UnitRecord>(value),
             SCHEDULE => reread::<ScheduleRecord>(value),
             MACHINE_SETTINGS => reread::<MachineSettings>(value),

@@ -14,7 +14,7 @@ use super::constraints::{self, UnitConstraints, UnitsOnMachine};
 use super::plan::PlacementAction;
 use super::retry;
 
-/// Loads and constraints of a settled cluster, kept between rounds.
+/// Plans changes of individual units, using machine loads and constraints cached from the last full scheduling round.
 #[derive(Clone, Debug, Default)]
 pub struct IncrementalPlanner {
     /// The machine of each placed, non-global unit.
@@ -40,36 +40,36 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
 }
 
 impl IncrementalPlanner {
-    /// Indexes a cluster whose plan is empty. Returns `None` if time alone can make an action due, as with a pending
-    /// retry.
+    /// Creates a planner for a cluster that needs no placement changes. Returns `None` if an action can become due
+    /// without a change in the store, as with a pending retry.
     pub fn new(cluster: &ClusterState) -> Option<Self> {
         if !cluster.may_declare_dead
-            || retry::retries(cluster).next().is_some()
+            || retry::failure_retries(cluster).next().is_some()
             || retry::refusal_retries(cluster).next().is_some()
         {
             return None;
         }
-        let mut calm = Self::default();
+        let mut planner = Self::default();
         let rules: BTreeMap<&UnitName, UnitConstraints<'_>> = cluster
             .wanted_units()
             .map(|(unit, record)| (unit, UnitConstraints::new(&record.options)))
             .collect();
-        let special = rules.iter().filter(|(_, rules)| !is_unconstrained(rules.options));
-        calm.constrained = special.map(|(unit, _)| (*unit).clone()).collect();
+        let constrained = rules.iter().filter(|(_, rules)| !is_unconstrained(rules.options));
+        planner.constrained = constrained.map(|(unit, _)| (*unit).clone()).collect();
         let mut residents: BTreeMap<&MachineId, UnitsOnMachine<'_>> =
             cluster.machines.keys().map(|id| (id, UnitsOnMachine::new())).collect();
         for (unit, rules) in rules.iter().filter(|(_, rules)| !rules.options.global) {
             let options = rules.options;
-            calm.conflict_patterns.extend(
+            planner.conflict_patterns.extend(
                 [&options.conflicts, &options.replaces]
                     .map(|list| UnitPatterns::new(list))
                     .into_iter()
                     .filter(|patterns| !patterns.is_empty()),
             );
-            calm.machine_of_targets.extend(options.machine_of.iter().cloned());
-            calm.affinity_templates.extend(unit.template().filter(|_| !options.taste.is_none()));
+            planner.machine_of_targets.extend(options.machine_of.iter().cloned());
+            planner.affinity_templates.extend(unit.template().filter(|_| !options.taste.is_none()));
             if let Some(id) = cluster.schedule.get(*unit).and_then(|record| record.machine.as_ref()) {
-                calm.placed.insert((*unit).clone(), id.clone());
+                planner.placed.insert((*unit).clone(), id.clone());
                 residents.entry(id).or_default().insert(unit, rules);
             }
         }
@@ -78,19 +78,20 @@ impl IncrementalPlanner {
             .filter(|(_, rules)| rules.options.global)
             .map(|(unit, rules)| (*unit, rules))
             .collect();
-        calm.conflict_patterns.extend(
+        planner.conflict_patterns.extend(
             globals
                 .values()
                 .map(|rules| UnitPatterns::new(&rules.options.conflicts))
                 .filter(|patterns| !patterns.is_empty()),
         );
         for (id, machine) in &cluster.machines {
-            let beside = &residents[id];
-            let load = beside.len() + constraints::globals_on(id, machine, beside, &globals).len();
-            calm.loads.insert(id.clone(), load);
-            calm.by_load.insert((load, id.clone()));
+            let placed_here = &residents[id];
+            let load =
+                placed_here.len() + constraints::global_units_on(id, machine, placed_here, &globals).len();
+            planner.loads.insert(id.clone(), load);
+            planner.by_load.insert((load, id.clone()));
         }
-        Some(calm)
+        Some(planner)
     }
 
     /// Returns the actions for the `changed` units, or `None` if a full plan is needed.
@@ -116,15 +117,15 @@ impl IncrementalPlanner {
         for unit in
             changed.filter(|unit| is_wanted(unit) && !self.placed.contains_key(*unit)).collect::<Vec<_>>()
         {
-            let takes = |id: &MachineId| {
+            let accepts_units = |id: &MachineId| {
                 cluster.machines.get(id).is_some_and(|machine| {
                     constraints::eviction_reason(machine).is_none()
                         && !machine.cordon
                         && !machine.agent_stopped
                 })
             };
-            let (load, id) = self.by_load.iter().find(|(_, id)| takes(id))?.clone();
-            self.place(unit, &id);
+            let (load, id) = self.by_load.iter().find(|(_, id)| accepts_units(id))?.clone();
+            self.record_placement(unit, &id);
             let reason = format!("least loaded ({load})");
             actions.push(PlacementAction::Place { unit: unit.clone(), machine: id, reason });
         }
@@ -147,39 +148,40 @@ impl IncrementalPlanner {
                 .is_some_and(|machine| constraints::eviction_reason(machine).is_none()),
             None => placement.is_none() && !cluster.running.contains_key(unit),
         };
-        let has_news = cluster.unreadable.contains(unit)
+        let needs_full_plan = cluster.unreadable.contains(unit)
             || cluster.finished.contains_key(unit)
             || cluster.failed.contains_key(unit)
             || cluster.refused.contains_key(unit)
             || placement.is_some_and(|record| record.finished.is_some());
-        is_simple && !concerns_others && stays && !has_news && !unit.is_template()
+        is_simple && !concerns_others && stays && !needs_full_plan && !unit.is_template()
     }
 
     /// Updates the machine loads to match the unit's current placement.
     fn sync_placement(&mut self, cluster: &ClusterState, unit: &UnitName) {
         let is_wanted =
             cluster.units.get(unit).is_some_and(|record| record.desired > DesiredUnitState::Inactive);
-        let now = cluster.schedule.get(unit).filter(|_| is_wanted).and_then(|record| record.machine.clone());
-        if self.placed.get(unit) == now.as_ref() {
+        let current =
+            cluster.schedule.get(unit).filter(|_| is_wanted).and_then(|record| record.machine.clone());
+        if self.placed.get(unit) == current.as_ref() {
             return;
         }
         if let Some(before) = self.placed.remove(unit) {
             self.update_load(&before, |load| load.saturating_sub(1));
         }
-        if let Some(id) = now {
-            self.place(unit, &id);
+        if let Some(id) = current {
+            self.record_placement(unit, &id);
         }
     }
 
-    fn place(&mut self, unit: &UnitName, id: &MachineId) {
+    fn record_placement(&mut self, unit: &UnitName, id: &MachineId) {
         self.placed.insert(unit.clone(), id.clone());
         self.update_load(id, |load| load + 1);
     }
 
-    fn update_load(&mut self, id: &MachineId, how: impl Fn(usize) -> usize) {
+    fn update_load(&mut self, id: &MachineId, update: impl Fn(usize) -> usize) {
         if let Some(load) = self.loads.get_mut(id) {
             self.by_load.remove(&(*load, id.clone()));
-            *load = how(*load);
+            *load = update(*load);
             self.by_load.insert((*load, id.clone()));
         }
     }
@@ -222,15 +224,15 @@ mod tests {
     #[test]
     fn a_unit_more_goes_to_the_least_loaded_machine_and_nobody_else_is_looked_at() {
         let mut cluster = cluster();
-        let mut calm = IncrementalPlanner::new(&cluster).unwrap();
+        let mut planner = IncrementalPlanner::new(&cluster).unwrap();
         for (name, machine) in [("b.service", "m2"), ("c.service", "m1"), ("d.service", "m2")] {
             want(&mut cluster, name, "{}");
             let actions =
-                calm.plan_changes(&cluster, [&unit(name)].into_iter()).expect("nothing more follows");
+                planner.plan_changes(&cluster, [&unit(name)].into_iter()).expect("nothing more follows");
             assert_eq!(actions, plan(&cluster));
             place(&mut cluster, name, machine);
             assert_eq!(
-                calm.plan_changes(&cluster, [&unit(name)].into_iter()),
+                planner.plan_changes(&cluster, [&unit(name)].into_iter()),
                 Some(Vec::new()),
                 "it is where it was sent"
             );
@@ -238,7 +240,7 @@ mod tests {
         cluster.units.remove(&unit("b.service"));
         let forgotten = [PlacementAction::Forget { unit: unit("b.service") }];
         assert_eq!(
-            calm.plan_changes(&cluster, [&unit("b.service")].into_iter()).as_deref(),
+            planner.plan_changes(&cluster, [&unit("b.service")].into_iter()).as_deref(),
             Some(&forgotten[..])
         );
     }
@@ -248,9 +250,9 @@ mod tests {
         let follows = |before: &str, after: &str| {
             let mut cluster = cluster();
             want(&mut cluster, "a.service", before);
-            let mut calm = IncrementalPlanner::new(&cluster).unwrap();
+            let mut planner = IncrementalPlanner::new(&cluster).unwrap();
             want(&mut cluster, "b.service", after);
-            calm.plan_changes(&cluster, [&unit("b.service")].into_iter()).is_some()
+            planner.plan_changes(&cluster, [&unit("b.service")].into_iter()).is_some()
         };
         assert!(follows("{}", "{}"));
         assert!(!follows(r#"{"conflicts":["b*"]}"#, "{}"));

@@ -31,27 +31,27 @@ pub(super) struct HeldLease {
 /// The current lease; `None` while this machine does not hold it.
 pub(super) type LeaseReceiver = watch::Receiver<Option<HeldLease>>;
 
-/// Acquires the lease whenever it is free, renews it and reports it through `held`. Releases it on `stop`.
-pub(super) async fn maintain(
+/// Acquires the lease whenever it is free, renews it and reports it through `lease_sender`. Releases it on `stop`.
+pub(super) async fn maintain_lease(
     client: Client,
     me: MachineId,
     ttl: Duration,
-    held: watch::Sender<Option<HeldLease>>,
+    lease_sender: watch::Sender<Option<HeldLease>>,
     stop: CancellationToken,
 ) {
     let mut lease = LeaseClient { client, me, ttl, value: String::new(), index: 0 };
     loop {
-        let taken = tokio::select! {
+        let acquired = tokio::select! {
             () = stop.cancelled() => return,
-            taken = lease.acquire() => taken,
+            acquired = lease.acquire() => acquired,
         };
-        held.send_replace(Some(taken));
+        lease_sender.send_replace(Some(acquired));
         tracing::info!("acquired the engine lease; this machine schedules units");
         let ended = tokio::select! {
             () = stop.cancelled() => true,
-            () = lease.renew(&held, taken) => false,
+            () = lease.renew(&lease_sender, acquired) => false,
         };
-        held.send_replace(None);
+        lease_sender.send_replace(None);
         if ended {
             lease.release().await;
             return;
@@ -75,7 +75,7 @@ impl LeaseClient {
     async fn acquire(&mut self) -> HeldLease {
         loop {
             match self.try_acquire().await {
-                Ok(Some(taken)) => return taken,
+                Ok(Some(acquired)) => return acquired,
                 Ok(None) => {}
                 Err(error) => {
                     tracing::debug!(%error, "cannot acquire the engine lease; retrying");
@@ -85,12 +85,12 @@ impl LeaseClient {
         }
     }
 
-    /// Creates the key, or takes over one that is from this machine or has no TTL. Otherwise waits for its removal and
-    /// returns `None`.
+    /// Tries once to acquire the lease. An existing key is taken over if it names this machine or has no TTL. If another
+    /// machine holds the lease, waits until it is free and returns `None`.
     async fn try_acquire(&mut self) -> Result<Option<HeldLease>, ClientError> {
         let record = EngineLease { holder: self.me.clone(), since: format!("{:.0}", wall_time()) };
         self.value = serde_json::to_string(&record).unwrap_or_default();
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let put = PutOptions {
             value: Some(self.value.clone()),
             ttl: Some(self.ttl.as_secs()),
@@ -98,11 +98,11 @@ impl LeaseClient {
         };
         let create = PutOptions { prev_exist: Some(false), ..put.clone() };
         match self.client.put(ENGINE_LEASE, &create).await {
-            Ok(answer) => return Ok(Some(self.record_write(asked, answer.node.modified_index))),
-            Err(error) if error.is_exists() => {}
+            Ok(response) => return Ok(Some(self.record_write(sent_at, response.node.modified_index))),
+            Err(error) if error.is_already_exists() => {}
             Err(error) => return Err(error),
         }
-        let (node, index) = match self.read().await {
+        let (node, index) = match self.read_lease().await {
             Ok(found) => found,
             Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => return Err(error),
@@ -112,23 +112,23 @@ impl LeaseClient {
             self.client.delete(ENGINE_LEASE, &DeleteOptions { dir: true, ..Default::default() }).await?;
             return Ok(None);
         }
-        let is_for_ever = node.ttl.is_none();
-        if is_for_ever {
+        let has_no_ttl = node.ttl.is_none();
+        if has_no_ttl {
             tracing::warn!(holder = node.value, "the engine lease has no TTL; taking it over");
         }
-        if is_for_ever || holder(&node).as_ref() == Some(&self.me) {
-            let asked = Instant::now();
+        if has_no_ttl || parse_holder(&node).as_ref() == Some(&self.me) {
+            let sent_at = Instant::now();
             let swap = PutOptions { prev_index: Some(node.modified_index), ..put };
-            let answer = self.client.put(ENGINE_LEASE, &swap).await?;
-            return Ok(Some(self.record_write(asked, answer.node.modified_index)));
+            let response = self.client.put(ENGINE_LEASE, &swap).await?;
+            return Ok(Some(self.record_write(sent_at, response.node.modified_index)));
         }
         self.wait_for_release(index).await?;
         Ok(None)
     }
 
-    async fn read(&self) -> Result<(KeyNode, u64), ClientError> {
-        let answer = self.client.get(ENGINE_LEASE, &GetOptions::linearizable()).await?;
-        Ok((answer.node, answer.index))
+    async fn read_lease(&self) -> Result<(KeyNode, u64), ClientError> {
+        let response = self.client.get(ENGINE_LEASE, &GetOptions::linearizable()).await?;
+        Ok((response.node, response.index))
     }
 
     async fn wait_for_release(&self, after: u64) -> Result<(), ClientError> {
@@ -141,14 +141,14 @@ impl LeaseClient {
         }
     }
 
-    fn record_write(&mut self, asked: Instant, index: u64) -> HeldLease {
+    fn record_write(&mut self, sent_at: Instant, index: u64) -> HeldLease {
         self.index = index;
-        HeldLease { until: asked + self.ttl, index, term: index }
+        HeldLease { until: sent_at + self.ttl, index, term: index }
     }
 
     /// Renews the lease until it is lost.
-    async fn renew(&mut self, held: &watch::Sender<Option<HeldLease>>, taken: HeldLease) {
-        let mut until = taken.until;
+    async fn renew(&mut self, lease_sender: &watch::Sender<Option<HeldLease>>, acquired: HeldLease) {
+        let mut until = acquired.until;
         // Counted from when the last renewal was sent, so that latency is not added to the interval.
         let lead_time = self.ttl - self.ttl / 3;
         let mut next = until - lead_time;
@@ -161,7 +161,7 @@ impl LeaseClient {
             next = match timeout(until - Instant::now(), self.renew_once()).await {
                 Ok(Ok(Some(renewed))) => {
                     until = renewed.until;
-                    held.send_replace(Some(HeldLease { term: taken.term, ..renewed }));
+                    lease_sender.send_replace(Some(HeldLease { term: acquired.term, ..renewed }));
                     until - lead_time
                 }
                 Ok(Ok(None)) => return,
@@ -174,9 +174,9 @@ impl LeaseClient {
         }
     }
 
-    /// Returns `None` if the lease is lost.
+    /// Refreshes the lease's TTL. Returns `None` if the lease is lost.
     async fn renew_once(&mut self) -> Result<Option<HeldLease>, ClientError> {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let refresh = PutOptions {
             refresh: true,
             ttl: Some(self.ttl.as_secs()),
@@ -184,11 +184,11 @@ impl LeaseClient {
             ..Default::default()
         };
         match self.client.put(ENGINE_LEASE, &refresh).await {
-            Ok(answer) => Ok(Some(self.record_write(asked, answer.node.modified_index))),
+            Ok(response) => Ok(Some(self.record_write(sent_at, response.node.modified_index))),
             Err(error) if error.is_not_found() => Ok(None),
             // A renewal whose response was lost changes the index but keeps our value.
             Err(error) if error.is_compare_failed() => {
-                let (node, _) = self.read().await?;
+                let (node, _) = self.read_lease().await?;
                 let ours = node.value.as_deref() == Some(&self.value) && node.modified_index != self.index;
                 self.index = node.modified_index;
                 if ours { Box::pin(self.renew_once()).await } else { Ok(None) }
@@ -208,8 +208,8 @@ impl LeaseClient {
     }
 }
 
-/// Returns `None` if the lease record is invalid.
-fn holder(node: &KeyNode) -> Option<MachineId> {
+/// Returns the machine that holds the lease, or `None` if the record is invalid.
+fn parse_holder(node: &KeyNode) -> Option<MachineId> {
     let lease: EngineLease = serde_json::from_str(node.value.as_deref()?).ok()?;
     Some(lease.holder)
 }

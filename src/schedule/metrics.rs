@@ -11,7 +11,7 @@ use prometheus::{
 use super::cluster::ClusterState;
 use super::plan::PlacementAction;
 
-/// The gauges are set only while this machine holds the engine lease.
+/// Prometheus metrics of the scheduler. The gauges are set only while this machine holds the engine lease.
 #[derive(Debug)]
 pub struct EngineMetrics {
     is_leader: IntGauge,
@@ -66,12 +66,12 @@ impl EngineMetrics {
         Ok(Arc::new(this))
     }
 
-    pub(super) fn lease_acquired(&self) {
+    pub(super) fn record_lease_acquired(&self) {
         self.is_leader.set(1);
         self.lease_terms.inc();
     }
 
-    pub(super) fn lease_lost(&self) {
+    pub(super) fn record_lease_lost(&self) {
         self.is_leader.set(0);
         self.machines.set(0);
         self.units.reset();
@@ -87,14 +87,15 @@ impl EngineMetrics {
 
     /// Counts an action. `cluster` is the state before the action.
     pub(super) fn record_action(&self, cluster: &ClusterState, action: &PlacementAction) {
-        self.decisions.with_label_values(&[reason(cluster, action)]).inc();
+        self.decisions.with_label_values(&[reason_label(cluster, action)]).inc();
     }
 
     pub(super) fn update_gauges(&self, cluster: &ClusterState) {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.machines.set(count(cluster.machines.len()));
-        let placed =
-            |such: bool| cluster.schedule.values().filter(|record| record.machine.is_some() == such).count();
+        let placed = |is_placed: bool| {
+            cluster.schedule.values().filter(|record| record.machine.is_some() == is_placed).count()
+        };
         for (state, number) in [
             ("placed", placed(true)),
             ("waiting", placed(false)),
@@ -107,7 +108,7 @@ impl EngineMetrics {
 }
 
 /// Returns the value of the `reason` label for an action.
-fn reason(cluster: &ClusterState, action: &PlacementAction) -> &'static str {
+fn reason_label(cluster: &ClusterState, action: &PlacementAction) -> &'static str {
     let unit = match action {
         PlacementAction::Place { unit, .. } => unit,
         PlacementAction::Retry { .. } => return "failure",
@@ -121,7 +122,7 @@ fn reason(cluster: &ClusterState, action: &PlacementAction) -> &'static str {
         None => "machine_lost",
         Some(machine) if machine.leaving => "machine_leaves",
         Some(machine) if machine.drained => "drain",
-        Some(machine) if machine.reboots => "reboot",
+        Some(machine) if machine.will_reboot => "reboot",
         Some(_) => "moved",
     }
 }
@@ -139,17 +140,17 @@ mod tests {
             machine: "m2".parse().unwrap(),
             reason: String::new(),
         };
-        assert_eq!(reason(&cluster, &place), "new");
+        assert_eq!(reason_label(&cluster, &place), "new");
         let record = r#"{"machine":"m1","generation":7,"reason":"","since":"","request":1}"#;
         cluster.schedule.insert("a.service".parse().unwrap(), serde_json::from_str(record).unwrap());
-        assert_eq!(reason(&cluster, &place), "machine_lost");
+        assert_eq!(reason_label(&cluster, &place), "machine_lost");
         let mut with = |machine: MachineState| {
             cluster.machines.insert("m1".parse().unwrap(), machine);
-            reason(&cluster, &place)
+            reason_label(&cluster, &place)
         };
         assert_eq!(with(MachineState::default()), "moved");
         assert_eq!(with(MachineState { drained: true, ..MachineState::default() }), "drain");
-        assert_eq!(with(MachineState { reboots: true, ..MachineState::default() }), "reboot");
+        assert_eq!(with(MachineState { will_reboot: true, ..MachineState::default() }), "reboot");
         assert_eq!(with(MachineState { leaving: true, ..MachineState::default() }), "machine_leaves");
     }
 }

@@ -16,18 +16,19 @@ use super::cluster::ClusterEntries;
 use super::runs::RunsSnapshot;
 use super::writer::{ReadIndexes, index_entry};
 
-/// The budgets and runs that one round plans with.
+/// The disruption budgets and `muster run` commands, as read for one scheduling round.
 #[derive(Default)]
 pub(super) struct BudgetSnapshot {
     pub budgets: BTreeMap<String, Budget>,
-    /// The store's members are not filled in.
+    /// State of the `muster run` commands. The engine fills in `members` separately.
     pub runs: RunsSnapshot,
     /// Why `budgets` may be incomplete. No slot is granted while this is set.
     pub error: Option<String>,
     pub indexes: ReadIndexes,
 }
 
-/// Clones share the data, but each is notified of changes separately.
+/// Local copies of the store directories that the scheduler reads. Clones share the data, but each is notified of
+/// changes separately.
 #[derive(Clone)]
 pub(super) struct StoreMirrors {
     units: Mirror,
@@ -86,7 +87,7 @@ impl StoreMirrors {
     }
 
     /// Returns change feeds: first for the mirrors with per-unit keys, then for all others.
-    pub fn feeds(&self) -> ([ChangeFeed; 4], [ChangeFeed; 7]) {
+    pub fn change_feeds(&self) -> ([ChangeFeed; 4], [ChangeFeed; 7]) {
         let Self {
             units,
             schedule,
@@ -100,8 +101,8 @@ impl StoreMirrors {
             locks,
             runs,
         } = self;
-        let of_units = [units, schedule, machines, assignments].map(Mirror::feed);
-        (of_units, [settings, guards, balance, reboots, budgets, locks, runs].map(Mirror::feed))
+        let unit_feeds = [units, schedule, machines, assignments].map(Mirror::change_feed);
+        (unit_feeds, [settings, guards, balance, reboots, budgets, locks, runs].map(Mirror::change_feed))
     }
 
     /// Returns the index of the pending request to balance the machines' loads.
@@ -111,7 +112,7 @@ impl StoreMirrors {
 
     pub fn budget_snapshot(&self) -> BudgetSnapshot {
         let mut snapshot = BudgetSnapshot::default();
-        // Budgets are left out while the runs are unknown, because the slots of runs would look unused.
+        // Skip the budgets until the runs have loaded. Otherwise the slots that runs have reserved would look unused.
         if self.read_runs(&mut snapshot).is_none() {
             snapshot.error = Some(format!("{RUNS} has not been loaded"));
         } else if self.read_budgets(&mut snapshot).is_none() {
@@ -123,7 +124,7 @@ impl StoreMirrors {
     fn read_budgets(&self, snapshot: &mut BudgetSnapshot) -> Option<()> {
         self.budgets.read(|tree| {
             snapshot.indexes.extend(tree.files.iter().map(index_entry));
-            snapshot.runs.budgets = budget::names(tree).into_iter().collect();
+            snapshot.runs.budgets = budget::budget_names(tree).into_iter().collect();
             for (key, file) in &tree.files {
                 let Some(name) = parse_budget_key(key) else { continue };
                 match serde_json::from_str(&file.value) {
@@ -140,21 +141,24 @@ impl StoreMirrors {
     fn read_runs(&self, snapshot: &mut BudgetSnapshot) -> Option<()> {
         let all = self.runs.read(|tree| {
             snapshot.indexes.extend(tree.files.iter().map(index_entry));
-            RunProgress::read(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str())))
+            RunProgress::parse_all(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str())))
         })?;
         self.assignments.read(|tree| {
             snapshot.runs.all = all;
             for (key, file) in &tree.files {
-                let Some(call) = parse_run_assignment_key(key) else { continue };
+                let Some(assignment_id) = parse_run_assignment_key(key) else { continue };
                 snapshot.indexes.insert(key.clone(), file.modified_index);
                 // An invalid run assignment still counts as an assignment.
-                snapshot.runs.assignments.insert(call, serde_json::from_str(&file.value).unwrap_or_default());
+                snapshot
+                    .runs
+                    .assignments
+                    .insert(assignment_id, serde_json::from_str(&file.value).unwrap_or_default());
             }
         })
     }
 
     /// Whether any budget has a slot taken.
-    pub fn are_budgets_used(&self) -> bool {
+    pub fn has_reserved_slots(&self) -> bool {
         let mut snapshot = BudgetSnapshot::default();
         self.read_budgets(&mut snapshot);
         snapshot.budgets.values().any(|budget| !budget.holders.is_empty())
@@ -177,17 +181,17 @@ impl StoreMirrors {
     /// has not loaded or the units directory has vanished.
     pub fn read_entries<T>(&self, read: impl FnOnce(&ClusterEntries<'_>) -> T) -> Option<(T, u64)> {
         let Self { units, schedule, machines, settings, assignments, reboots, .. } = self;
-        let held = [units, schedule, machines, settings, assignments].map(Mirror::lock);
+        let locked = [units, schedule, machines, settings, assignments].map(Mirror::lock);
         let [Some(units), Some(schedule), Some(machines), Some(settings), Some(assignments)] =
-            held.each_ref().map(|held| held.tree())
+            locked.each_ref().map(|locked| locked.tree())
         else {
             return None;
         };
         let is_state = |key: &String| matches!(model::parse_machine_key(key), Some((_, MachineKey::Unit(_))));
         let has_units = || {
             // The directory also holds run assignments.
-            let is_told = |key: &String| model::parse_assignment_key(key).is_some();
-            let written = !schedule.files.is_empty() || assignments.files.keys().any(is_told);
+            let is_unit_assignment = |key: &String| model::parse_assignment_key(key).is_some();
+            let written = !schedule.files.is_empty() || assignments.files.keys().any(is_unit_assignment);
             written || machines.files.keys().any(is_state)
         };
         if !units.exists && has_units() {
@@ -198,14 +202,14 @@ impl StoreMirrors {
             return None;
         }
         // Scheduling does not wait for the reboot records.
-        let (reboots, nothing) = (reboots.lock(), BTreeMap::new());
+        let (reboots, empty) = (reboots.lock(), BTreeMap::new());
         let trees = ClusterEntries {
             units: &units.files,
             schedule: &schedule.files,
             machines: &machines.files,
             settings: &settings.files,
             assignments: &assignments.files,
-            reboots: reboots.tree().map_or(&nothing, |tree| &tree.files),
+            reboots: reboots.tree().map_or(&empty, |tree| &tree.files),
         };
         Some((read(&trees), schedule.index.max(units.index)))
     }

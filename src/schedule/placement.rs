@@ -14,31 +14,33 @@ pub(super) fn placement_record(
     since: &str,
 ) -> (UnitName, Option<ScheduleRecord>) {
     // The failure history survives every move.
-    let known =
-        |unit: &UnitName| cluster.schedule.get(unit).map(|known| known.failures.clone()).unwrap_or_default();
+    let previous = |unit: &UnitName| {
+        cluster.schedule.get(unit).map(|previous| previous.failures.clone()).unwrap_or_default()
+    };
     let mut failures = None;
     let (unit, machine, reason) = match action {
         PlacementAction::Place { unit, machine, reason } => (unit, Some(machine), reason),
-        PlacementAction::Retry { unit, machine, reason, failures: known } => {
-            failures = Some(known);
+        PlacementAction::Retry { unit, machine, reason, failures: previous } => {
+            failures = Some(previous);
             (unit, Some(machine), reason)
         }
         PlacementAction::Wait { unit, reason } => (unit, None, reason),
         PlacementAction::Forget { unit } => return (unit, None),
         PlacementAction::Finish { unit } => {
-            let known = cluster.schedule.get(&unit).cloned();
+            let previous = cluster.schedule.get(&unit).cloned();
             let finished = cluster.units.get(&unit).map(|record| record.generation);
-            return (unit, known.map(|known| ScheduleRecord { finished, ..known }));
+            return (unit, previous.map(|previous| ScheduleRecord { finished, ..previous }));
         }
     };
     let request = cluster.units.get(&unit).map_or(0, |record| record.generation);
-    // A finished unit starts again only after a failed run, or to prepare a new machine for its followers.
+    // A finished unit starts again only after a failure, or to prepare a new machine for units that name it in
+    // `MachineOf=`.
     let is_restart = failures.is_some() && !cluster.refused.contains_key(&unit);
-    let moves = cluster.schedule.get(&unit).is_some_and(|known| known.machine != machine);
+    let moves = cluster.schedule.get(&unit).is_some_and(|previous| previous.machine != machine);
     let runs_again = || is_restart || moves && prepares_machine(cluster, &unit);
     let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(request);
     let since = since.into();
-    let failures = failures.unwrap_or_else(|| known(&unit));
+    let failures = failures.unwrap_or_else(|| previous(&unit));
     let record = ScheduleRecord { machine, generation, reason, since, request, finished, failures };
     (unit, Some(record))
 }

@@ -64,42 +64,44 @@ impl PlacementAction {
 pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     let rules: BTreeMap<&UnitName, UnitConstraints<'_>> =
         cluster.wanted_units().map(|(unit, record)| (unit, UnitConstraints::new(&record.options))).collect();
-    let mut board = Planner::new(cluster, &rules);
-    let mut homeless = board.keep_valid_placements();
-    board.add_globals();
-    homeless.extend(board.evict_without_globals());
-    let mut actions = obsolete_placements(cluster, &board);
+    let mut planner = Planner::new(cluster, &rules);
+    let mut unplaced = planner.keep_valid_placements();
+    planner.add_globals();
+    unplaced.extend(planner.evict_without_globals());
+    let mut actions = obsolete_placements(cluster, &planner);
     // A unit may wait for another that is placed later in the same round.
     loop {
-        let before = homeless.len();
-        homeless.retain(|unit, why_left| match board.place(unit, why_left.as_deref()) {
+        let before = unplaced.len();
+        unplaced.retain(|unit, eviction| match planner.place_unit(unit, eviction.as_deref()) {
             Some(action) => {
                 actions.extend(action);
                 false
             }
             None => true,
         });
-        if homeless.len() == before {
+        if unplaced.len() == before {
             break;
         }
     }
     // A finished unit that fits nowhere else keeps its placement.
-    homeless.retain(|unit, _| !cluster.is_finished(unit));
-    actions.extend(homeless.iter().filter_map(|(unit, why_left)| board.wait(unit, why_left.as_deref())));
-    actions.extend(board.idle_globals());
-    let again = retry::retries(cluster).chain(retry::refusal_retries(cluster));
-    actions.extend(again.filter_map(|retry| board.retry(retry)));
+    unplaced.retain(|unit, _| !cluster.is_finished(unit));
+    actions
+        .extend(unplaced.iter().filter_map(|(unit, eviction)| planner.plan_wait(unit, eviction.as_deref())));
+    actions.extend(planner.plan_global_waits());
+    let retries = retry::failure_retries(cluster).chain(retry::refusal_retries(cluster));
+    actions.extend(retries.filter_map(|retry| planner.plan_retry(retry)));
     // A move already records that the unit has finished.
-    let unmoved =
-        finished::unrecorded(cluster).filter(|(unit, id)| board.placed.get(unit).is_none_or(|to| to == id));
+    let unmoved = finished::unrecorded_completions(cluster)
+        .filter(|(unit, id)| planner.placed.get(unit).is_none_or(|to| to == id));
     actions.extend(unmoved.map(|(unit, _)| PlacementAction::Finish { unit: unit.clone() }));
     actions
 }
 
-/// Returns deletions for the placements of unwanted units, and of global units that some machine can run.
-fn obsolete_placements(cluster: &ClusterState, board: &Planner<'_>) -> Vec<PlacementAction> {
-    let needed = |unit: &UnitName| match board.rules.get(unit) {
-        Some(rules) if rules.options.global => !board.running_globals.contains(unit),
+/// Returns actions that delete unneeded placements. These belong to units that are no longer wanted, or to global units
+/// that are no longer waiting for a machine.
+fn obsolete_placements(cluster: &ClusterState, planner: &Planner<'_>) -> Vec<PlacementAction> {
+    let needed = |unit: &UnitName| match planner.rules.get(unit) {
+        Some(rules) if rules.options.global => !planner.running_globals.contains(unit),
         Some(_) => true,
         None => cluster.unreadable.contains(unit),
     };
@@ -127,7 +129,8 @@ pub(super) struct Planner<'a> {
 struct MachineRank<'a> {
     /// The unit is not running on this machine yet.
     moves: bool,
-    /// For each `Spread=` key, the number of sibling instances on machines with the same value.
+    /// For each `Spread=` key, the number of instances of the same template on machines that share this machine's value
+    /// for the key.
     spread_counts: Vec<usize>,
     /// The machine's unit count plus the affinity penalty.
     load: i64,
@@ -158,57 +161,57 @@ impl<'a> Planner<'a> {
     /// Keeps the valid placements, oldest first. Returns the units that need a machine.
     pub(super) fn keep_valid_placements(&mut self) -> UnplacedUnits<'a> {
         let cluster = self.cluster;
-        let single = |unit: &UnitName| self.rules.get(unit).is_some_and(|rules| !rules.options.global);
-        let mut homeless: UnplacedUnits<'a> =
-            self.rules.keys().filter(|unit| single(unit)).map(|unit| (*unit, None)).collect();
+        let is_non_global = |unit: &UnitName| self.rules.get(unit).is_some_and(|rules| !rules.options.global);
+        let mut unplaced: UnplacedUnits<'a> =
+            self.rules.keys().filter(|unit| is_non_global(unit)).map(|unit| (*unit, None)).collect();
         let mut placed: Vec<_> = cluster
             .schedule
             .iter()
-            .filter(|(unit, _)| homeless.contains_key(*unit))
+            .filter(|(unit, _)| unplaced.contains_key(*unit))
             .filter_map(|(unit, record)| Some((record.generation, unit, record.machine.as_ref()?)))
             .collect();
         placed.sort();
-        // Check against the current placements: a unit follows its moving `MachineOf=` target in the next round.
+        // Evaluate `MachineOf=` against the current placements. If its target moves now, the dependent unit follows in
+        // the next round.
         for (_, unit, machine) in &placed {
             self.record_placement(unit, machine);
         }
-        let colocated = finished::colocated(cluster);
+        let colocated = finished::colocated_units(cluster);
         for (_, unit, machine) in placed {
             let may_move = !cluster.is_finished(unit) || colocated.contains(unit);
             match self.reason_to_leave(unit, machine).filter(|_| may_move) {
                 None => {
-                    homeless.remove(unit);
+                    unplaced.remove(unit);
                     self.place_on(unit, machine);
                 }
-                Some(why) => {
-                    homeless.insert(unit, Some(why));
+                Some(cause) => {
+                    unplaced.insert(unit, Some(cause));
                 }
             }
         }
-        for unit in homeless.keys() {
+        for unit in unplaced.keys() {
             self.remove_unit(unit);
         }
-        homeless
+        unplaced
     }
 
     /// Evicts units whose `MachineOf=` names a global unit that cannot run on their machine.
     fn evict_without_globals(&mut self) -> UnplacedUnits<'a> {
         let cluster = self.cluster;
-        let lonely = self.placed.iter().filter_map(|(unit, id)| {
+        let evicted = self.placed.iter().filter_map(|(unit, id)| {
             let (machine, rules) = (cluster.machines.get(*id)?, self.rules.get(unit)?);
-            let obstacle =
-                self.missing_machine_of(rules, id).filter(|obstacle| self.is_about_global(obstacle))?;
-            Some((*unit, Some(explain::eviction_message(machine, &obstacle))))
+            let unmet = self.missing_machine_of(rules, id).filter(|unmet| self.is_missing_global(unmet))?;
+            Some((*unit, Some(explain::eviction_message(machine, &unmet))))
         });
-        let lonely: UnplacedUnits<'a> = lonely.collect();
-        for unit in lonely.keys() {
+        let evicted: UnplacedUnits<'a> = evicted.collect();
+        for unit in evicted.keys() {
             self.remove_unit(unit);
         }
-        lonely
+        evicted
     }
 
-    fn is_about_global(&self, obstacle: &UnmetConstraint) -> bool {
-        match obstacle {
+    fn is_missing_global(&self, unmet: &UnmetConstraint) -> bool {
+        match unmet {
             UnmetConstraint::MissingUnit { unit, .. } => {
                 self.rules.get(unit).is_some_and(|rules| rules.options.global)
             }
@@ -221,52 +224,63 @@ impl<'a> Planner<'a> {
             return self.cluster.may_declare_dead.then(|| format!("machine {} is gone", id.short()));
         };
         // Global units have not been added yet.
-        let obstacle =
-            self.unmet_constraint(unit, id, true).filter(|obstacle| !self.is_about_global(obstacle));
-        let obstacle = obstacle.or_else(|| self.replaced(unit, id));
+        let unmet = self.unmet_constraint(unit, id, true).filter(|unmet| !self.is_missing_global(unmet));
+        let unmet = unmet.or_else(|| self.check_replaces(unit, id));
         // Do not evict a starting unit: its work could be done twice.
         let is_starting =
             self.cluster.starting.contains(&(unit.clone(), id.clone())) && !self.cluster.is_finished(unit);
-        let obstacle = obstacle.or_else(|| constraints::eviction_reason(machine).filter(|_| !is_starting))?;
-        Some(explain::eviction_message(machine, &obstacle))
+        let unmet = unmet.or_else(|| constraints::eviction_reason(machine).filter(|_| !is_starting))?;
+        Some(explain::eviction_message(machine, &unmet))
     }
 
     /// Checks whether another unit on the machine names this one in `Replaces=`.
-    fn replaced(&self, unit: &UnitName, id: &MachineId) -> Option<UnmetConstraint> {
-        let by = constraints::replacement(unit, self.rules.get(unit)?, self.replacing.get(id)?)?;
+    fn check_replaces(&self, unit: &UnitName, id: &MachineId) -> Option<UnmetConstraint> {
+        let by = constraints::find_replacing_unit(unit, self.rules.get(unit)?, self.replacing.get(id)?)?;
         Some(UnmetConstraint::ReplacedBy { unit: by.clone() })
     }
 
-    /// Returns the first of the unit's constraints that the machine fails, ignoring cordons and drains. `is_there` means
+    /// Returns the first of the unit's constraints that the machine fails, ignoring cordons and drains. `is_placed_here` means
     /// that the unit is already placed on it.
-    fn unmet_constraint(&self, unit: &UnitName, id: &MachineId, is_there: bool) -> Option<UnmetConstraint> {
+    fn unmet_constraint(
+        &self,
+        unit: &UnitName,
+        id: &MachineId,
+        is_placed_here: bool,
+    ) -> Option<UnmetConstraint> {
         let (rules, machine) = (self.rules.get(unit)?, self.cluster.machines.get(id)?);
-        if let Some(obstacle) = constraints::machine_mismatch(rules.options, id, machine) {
-            return Some(obstacle);
+        if let Some(unmet) = constraints::machine_mismatch(rules.options, id, machine) {
+            return Some(unmet);
         }
-        if let Some(with) = constraints::conflict(unit, rules, self.residents.get(id)?) {
+        if let Some(with) = constraints::find_conflict(unit, rules, self.residents.get(id)?) {
             let stopped =
                 self.cluster.units.get(with).is_some_and(|record| record.desired == DesiredUnitState::Loaded);
             return Some(UnmetConstraint::Conflict { with: with.clone(), stopped });
         }
-        let most = rules.options.taste.max_per_machine;
-        if let Some(most) = most.filter(|most| self.is_full(unit, id, *most, is_there)) {
-            return Some(UnmetConstraint::InstanceLimit { most });
+        let limit = rules.options.taste.max_per_machine;
+        if let Some(limit) = limit.filter(|limit| self.is_at_instance_limit(unit, id, *limit, is_placed_here))
+        {
+            return Some(UnmetConstraint::InstanceLimit { limit });
         }
         self.missing_machine_of(rules, id)
     }
 
-    /// Returns whether the machine already has `most` instances of the unit's template. If the unit is already placed
+    /// Returns whether the machine already has `limit` instances of the unit's template. If the unit is already placed
     /// there, only instances with `MaxPerMachine=` count.
-    fn is_full(&self, unit: &UnitName, id: &MachineId, most: u32, is_there: bool) -> bool {
+    fn is_at_instance_limit(
+        &self,
+        unit: &UnitName,
+        id: &MachineId,
+        limit: u32,
+        is_placed_here: bool,
+    ) -> bool {
         let others = || {
             let is_limited = |(other, rules): &(&&UnitName, &&UnitConstraints<'_>)| {
                 rules.options.taste.max_per_machine.is_some() && other.template() == unit.template()
             };
             self.residents.get(id).map_or(0, |residents| residents.iter().filter(is_limited).count())
         };
-        let most = most as usize;
-        self.instances.count_on(unit, id) >= most && (!is_there || others() >= most)
+        let limit = limit as usize;
+        self.instances.count_on(unit, id) >= limit && (!is_placed_here || others() >= limit)
     }
 
     /// Returns the first `MachineOf=` unit that is not on the machine.
@@ -317,20 +331,20 @@ impl<'a> Planner<'a> {
             self.rules.iter().filter(|(_, rules)| rules.options.global).map(|(unit, r)| (*unit, r)).collect();
         for (id, machine) in &self.cluster.machines {
             let Some(residents) = self.residents.get_mut(id) else { continue };
-            let chosen = constraints::globals_on(id, machine, residents, &globals);
+            let chosen = constraints::global_units_on(id, machine, residents, &globals);
             self.running_globals.extend(chosen.keys());
             residents.extend(chosen);
         }
-        self.by_load = self.loads().into_iter().collect();
+        self.by_load = self.machine_loads().into_iter().collect();
     }
 
     /// Returns the unit count of each machine.
-    pub(super) fn loads(&self) -> Vec<(usize, &'a MachineId)> {
+    pub(super) fn machine_loads(&self) -> Vec<(usize, &'a MachineId)> {
         self.residents.iter().map(|(id, residents)| (residents.len(), *id)).collect()
     }
 
-    /// Returns the least loaded other machine that can run `unit` and suits it at least as well as `from`, with its unit
-    /// count.
+    /// Returns the least loaded machine to which `unit` could move, with its unit count. The machine must satisfy the
+    /// unit's spread and affinity preferences at least as well as `from`.
     pub(super) fn less_loaded_machine(
         &mut self,
         unit: &'a UnitName,
@@ -339,12 +353,12 @@ impl<'a> Planner<'a> {
         self.remove_unit(unit);
         let load = |id: &MachineId| self.residents.get(id).map_or(0, BTreeMap::len);
         // Compare spread and affinity without the load.
-        let likes = |rank: &MachineRank| (rank.spread_counts.clone(), rank.load - load(rank.id) as i64);
-        let ranks = self.candidates(unit);
-        let here = ranks.iter().find(|rank| rank.id == from).map(likes);
+        let preference = |rank: &MachineRank| (rank.spread_counts.clone(), rank.load - load(rank.id) as i64);
+        let ranks = self.rank_machines(unit);
+        let here = ranks.iter().find(|rank| rank.id == from).map(preference);
         let others = ranks
             .iter()
-            .filter(|rank| rank.id != from && here.as_ref().is_none_or(|here| likes(rank) <= *here));
+            .filter(|rank| rank.id != from && here.as_ref().is_none_or(|here| preference(rank) <= *here));
         let others = others.filter(|rank| self.placement_blocker(unit, rank.id).is_none());
         let others = others.filter(|rank| !self.cluster.has_failed_on(unit, rank.id));
         let best = others.map(|rank| (load(rank.id), rank.id)).min().map(|(load, id)| (id, load));
@@ -353,23 +367,27 @@ impl<'a> Planner<'a> {
     }
 
     /// Ranks every machine for a unit, without checking constraints.
-    fn candidates(&self, unit: &UnitName) -> Vec<MachineRank<'a>> {
+    fn rank_machines(&self, unit: &UnitName) -> Vec<MachineRank<'a>> {
         let cluster = self.cluster;
         let runs_on = cluster.running.get(unit);
-        let taste = self.rules.get(unit).map(|rules| &rules.options.taste).filter(|taste| !taste.is_none());
-        let spread = taste.map(|taste| taste.spread.as_slice()).unwrap_or_default();
-        let crowds: Vec<_> =
-            spread.iter().map(|key| (key, self.instances.by_value(unit, key, &cluster.machines))).collect();
+        let affinity =
+            self.rules.get(unit).map(|rules| &rules.options.taste).filter(|affinity| !affinity.is_none());
+        let spread = affinity.map(|affinity| affinity.spread.as_slice()).unwrap_or_default();
+        let counts_by_key: Vec<_> = spread
+            .iter()
+            .map(|key| (key, self.instances.count_by_metadata(unit, key, &cluster.machines)))
+            .collect();
         let rank = |(id, residents): (&&'a MachineId, &UnitsOnMachine<'a>)| {
             let machine = cluster.machines.get(*id);
-            let crowd = |(key, by_value): &(&String, BTreeMap<Option<&str>, usize>)| {
+            let spread_count = |(key, by_value): &(&String, BTreeMap<Option<&str>, usize>)| {
                 by_value.get(&instance_counts::metadata_value(machine, key)).copied().unwrap_or_default()
             };
-            let aversion = taste.zip(machine).map_or(0, |(taste, machine)| taste.penalty(&machine.metadata));
+            let penalty =
+                affinity.zip(machine).map_or(0, |(affinity, machine)| affinity.penalty(&machine.metadata));
             MachineRank {
                 moves: !runs_on.is_some_and(|machines| machines.contains(*id)),
-                spread_counts: crowds.iter().map(crowd).collect(),
-                load: residents.len() as i64 + aversion,
+                spread_counts: counts_by_key.iter().map(spread_count).collect(),
+                load: residents.len() as i64 + penalty,
                 id,
             }
         };
@@ -377,35 +395,36 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the action that retries a failed unit, if its backoff has elapsed and this plan has not moved it.
-    fn retry(&mut self, retry: UnitRetry<'a>) -> Option<PlacementAction> {
+    fn plan_retry(&mut self, retry: UnitRetry<'a>) -> Option<PlacementAction> {
         let UnitRetry { unit, from, failures, limit, .. } = retry;
-        if !retry.wait.is_zero() || self.placed.get(unit) != Some(&from) {
+        if !retry.backoff.is_zero() || self.placed.get(unit) != Some(&from) {
             return None;
         }
         self.remove_unit(unit);
-        let others = self.candidates(unit).into_iter().filter(|rank| retry.moves && rank.id != from);
+        let others =
+            self.rank_machines(unit).into_iter().filter(|rank| retry.prefers_move && rank.id != from);
         let others = others.filter(|rank| self.placement_blocker(unit, rank.id).is_none());
         let others = others.filter(|rank| !retry.refused || !failures.on.contains(rank.id));
         let best = others.min_by_key(|rank| (rank.moves, failures.on.contains(rank.id), rank.clone()));
         let id = best.map(|rank| rank.id).or(retry.may_stay.then_some(from));
         self.place_on(unit, id.unwrap_or(from));
         let id = id?;
-        let on = self.cluster.machines.get(from).map_or(from.short(), |machine| &machine.hostname);
+        let hostname = self.cluster.machines.get(from).map_or(from.short(), |machine| &machine.hostname);
         let limit = if limit == u32::MAX { String::new() } else { format!(" of {limit}") };
         let reason = match (self.cluster.refused.get(unit), retry.is_heartbeat_lost) {
-            (Some((_, why)), _) => format!("refused by {on}: {why}"),
-            (_, true) => format!("its heartbeat was lost on {on}; try {}{limit}", failures.count),
-            _ => format!("it has failed on {on}; try {}{limit}", failures.count),
+            (Some((_, cause)), _) => format!("refused by {hostname}: {cause}"),
+            (_, true) => format!("its heartbeat was lost on {hostname}; try {}{limit}", failures.count),
+            _ => format!("it has failed on {hostname}; try {}{limit}", failures.count),
         };
         Some(PlacementAction::Retry { unit: unit.clone(), machine: id.clone(), reason, failures })
     }
 
     /// Returns the best-ranked machine that can run the unit.
     fn best_machine(&self, unit: &UnitName) -> Option<MachineRank<'a>> {
-        let has_taste = self.rules.get(unit).is_some_and(|rules| !rules.options.taste.is_none());
+        let has_affinity = self.rules.get(unit).is_some_and(|rules| !rules.options.taste.is_none());
         let has_failures = self.cluster.schedule.get(unit).is_some_and(|record| !record.failures.is_none());
-        if has_taste || has_failures || self.cluster.running.contains_key(unit) {
-            let mut candidates = self.candidates(unit);
+        if has_affinity || has_failures || self.cluster.running.contains_key(unit) {
+            let mut candidates = self.rank_machines(unit);
             candidates.sort();
             candidates.sort_by_key(|rank| (rank.moves, self.cluster.has_failed_on(unit, rank.id)));
             return candidates.into_iter().find(|rank| self.placement_blocker(unit, rank.id).is_none());
@@ -415,16 +434,16 @@ impl<'a> Planner<'a> {
     }
 
     /// Places a unit. Returns `None` if no machine fits, and `Some(None)` if the best machine is its current one.
-    fn place(&mut self, unit: &'a UnitName, why_left: Option<&str>) -> Option<Option<PlacementAction>> {
-        let MachineRank { moves, spread_counts: crowd, load, id } = self.best_machine(unit)?;
+    fn place_unit(&mut self, unit: &'a UnitName, eviction: Option<&str>) -> Option<Option<PlacementAction>> {
+        let MachineRank { moves, spread_counts, load, id } = self.best_machine(unit)?;
         self.place_on(unit, id);
         if self.cluster.schedule.get(unit).is_some_and(|record| record.machine.as_ref() == Some(id)) {
             return Some(None);
         }
-        let mut reason = why_left.map(|why| format!("{why}; ")).unwrap_or_default();
+        let mut reason = eviction.map(|cause| format!("{cause}; ")).unwrap_or_default();
         let spread =
             self.rules.get(unit).map(|rules| rules.options.taste.spread.as_slice()).unwrap_or_default();
-        for (key, others) in spread.iter().zip(crowd).filter(|_| moves) {
+        for (key, others) in spread.iter().zip(spread_counts).filter(|_| moves) {
             let value = instance_counts::metadata_value(self.cluster.machines.get(id), key).unwrap_or("none");
             reason.push_str(&format!("{others} more in {key}={value}, "));
         }
@@ -434,7 +453,7 @@ impl<'a> Planner<'a> {
 
     /// Returns why a unit cannot be newly placed on a machine, including cordons, drains and a stopped agent.
     fn placement_blocker(&self, unit: &UnitName, id: &MachineId) -> Option<UnmetConstraint> {
-        let found = self.unmet_constraint(unit, id, false).or_else(|| self.replaced(unit, id));
+        let found = self.unmet_constraint(unit, id, false).or_else(|| self.check_replaces(unit, id));
         let machine = self.cluster.machines.get(id)?;
         found
             .or_else(|| constraints::eviction_reason(machine))
@@ -443,29 +462,29 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns an action that records why a unit is unplaced, unless that reason is already stored.
-    fn wait(&self, unit: &UnitName, why_left: Option<&str>) -> Option<PlacementAction> {
+    fn plan_wait(&self, unit: &UnitName, eviction: Option<&str>) -> Option<PlacementAction> {
         let machines = self.cluster.machines.iter();
         let refusals =
             machines.filter_map(|(id, machine)| Some((machine, self.placement_blocker(unit, id)?)));
         let reason = explain::unplaced_reason(refusals);
         let request = self.cluster.units.get(unit).map_or(0, |record| record.generation);
-        let noted = self.cluster.schedule.get(unit).is_some_and(|record| {
+        let is_recorded = self.cluster.schedule.get(unit).is_some_and(|record| {
             // Ignore the eviction reason that was appended in parentheses.
             let same = record.reason == reason || record.reason.starts_with(&format!("{reason} ("));
             record.machine.is_none() && record.request == request && same
         });
-        let reason = match why_left {
-            Some(why) if !reason.contains(why) => format!("{reason} ({why})"),
+        let reason = match eviction {
+            Some(cause) if !reason.contains(cause) => format!("{reason} ({cause})"),
             _ => reason,
         };
-        (!noted).then(|| PlacementAction::Wait { unit: unit.clone(), reason })
+        (!is_recorded).then(|| PlacementAction::Wait { unit: unit.clone(), reason })
     }
 
     /// Returns wait actions for the global units that no machine can run.
-    fn idle_globals(&self) -> Vec<PlacementAction> {
+    fn plan_global_waits(&self) -> Vec<PlacementAction> {
         let idle =
             self.rules.iter().filter(|(unit, r)| r.options.global && !self.running_globals.contains(*unit));
-        idle.filter_map(|(unit, _)| self.wait(unit, None)).collect()
+        idle.filter_map(|(unit, _)| self.plan_wait(unit, None)).collect()
     }
 }
 

@@ -404,7 +404,7 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
     let events: [fn(&mut ClusterState); 3] = [
         |cluster| drop(cluster.machines.remove(&machine("m1"))),
         |cluster| cluster.machines.get_mut(&machine("m1")).unwrap().drained = true,
-        |cluster| cluster.machines.get_mut(&machine("m1")).unwrap().reboots = true,
+        |cluster| cluster.machines.get_mut(&machine("m1")).unwrap().will_reboot = true,
     ];
     for (leader, follower) in [("cron.timer", "job.service"), ("job.service", "cron.timer")] {
         for event in events {

@@ -10,33 +10,34 @@ pub struct StoreReachability {
     presence_ttl: Duration,
     /// Start of the earliest request that has failed since the last success.
     failing_since: Option<Duration>,
-    /// End of the last outage that may have expired the presence of live machines.
+    /// Time at which the last store outage ended that was long enough to expire the registrations of live machines.
     reliable_since: Duration,
 }
 
 impl StoreReachability {
-    /// Assumes that the store was unreachable before `now`.
+    /// Creates a tracker that assumes that the store was unreachable before `now`.
     pub fn new(presence_ttl: Duration, now: Duration) -> Self {
         Self { presence_ttl, failing_since: None, reliable_since: now }
     }
 
-    /// Records a request that was sent at `began` and answered at `now`.
-    pub fn succeeded(&mut self, began: Duration, now: Duration) {
-        let since = self.failing_since.take().map_or(began, |trouble| trouble.min(began));
-        // Presences are refreshed every third of their TTL, so they survive an outage of up to half of it.
+    /// Records a request that was sent at `sent_at` and answered at `now`.
+    pub fn record_success(&mut self, sent_at: Duration, now: Duration) {
+        let since = self.failing_since.take().map_or(sent_at, |failed_at| failed_at.min(sent_at));
+        // Registrations are refreshed every third of their TTL, so they survive an outage of half the TTL.
         if now.saturating_sub(since) > self.presence_ttl / 2 {
             self.reliable_since = now;
         }
     }
 
-    /// Records that a request sent at `began` got no response.
-    pub fn failed(&mut self, began: Duration) {
-        let since = self.failing_since.get_or_insert(began);
-        *since = began.min(*since);
+    /// Records that a request sent at `sent_at` got no response.
+    pub fn record_failure(&mut self, sent_at: Duration) {
+        let since = self.failing_since.get_or_insert(sent_at);
+        *since = sent_at.min(*since);
     }
 
-    /// Records that this live machine lost its presence, so other absent machines may be alive too.
-    pub fn presence_lost(&mut self, now: Duration) {
+    /// Records that this machine's registration expired although the machine is alive. The same may have happened to
+    /// other machines.
+    pub fn record_presence_lost(&mut self, now: Duration) {
         self.reliable_since = now;
     }
 
@@ -62,32 +63,32 @@ mod tests {
     #[test]
     fn a_short_break_changes_nothing() {
         let mut contact = StoreReachability::new(s(10), s(0));
-        contact.failed(s(50));
+        contact.record_failure(s(50));
         assert_eq!(contact.may_declare_dead_from(), None);
-        contact.succeeded(s(54), s(55));
+        contact.record_success(s(54), s(55));
         assert_eq!(contact.may_declare_dead_from(), Some(s(10)));
     }
 
     #[test]
     fn after_a_long_break_everybody_gets_a_whole_ttl() {
         let mut contact = StoreReachability::new(s(10), s(0));
-        contact.failed(s(50));
-        contact.failed(s(70));
-        contact.succeeded(s(109), s(110));
+        contact.record_failure(s(50));
+        contact.record_failure(s(70));
+        contact.record_success(s(109), s(110));
         assert_eq!(contact.may_declare_dead_from(), Some(s(120)));
     }
 
     #[test]
     fn a_slow_answer_is_a_break_too() {
         let mut contact = StoreReachability::new(s(10), s(0));
-        contact.succeeded(s(50), s(56));
+        contact.record_success(s(50), s(56));
         assert_eq!(contact.may_declare_dead_from(), Some(s(66)));
     }
 
     #[test]
     fn a_store_that_lost_us_may_have_lost_others() {
         let mut contact = StoreReachability::new(s(10), s(0));
-        contact.presence_lost(s(30));
+        contact.record_presence_lost(s(30));
         assert_eq!(contact.may_declare_dead_from(), Some(s(40)));
     }
 }

@@ -14,32 +14,32 @@ pub(super) struct UnitRetry<'a> {
     /// The machine on which the unit failed.
     pub from: &'a MachineId,
     /// Prefer another machine, if one can run the unit.
-    pub moves: bool,
+    pub prefers_move: bool,
     /// The unit may restart on the same machine if it is not moved.
     pub may_stay: bool,
     /// The heartbeat was lost, so the unit may still be running.
     pub is_heartbeat_lost: bool,
-    /// The machine refused the unit. Machines in `failures` are then not tried.
+    /// Whether the machine refused the unit. If so, the retry skips the machines listed in `failures`.
     pub refused: bool,
     /// The failure history, including this failure.
     pub failures: FailureHistory,
     /// Maximum number of retries.
     pub limit: u32,
     /// Remaining backoff.
-    pub wait: Duration,
+    pub backoff: Duration,
 }
 
 /// Returns the retries of failed units, including those still in backoff.
-pub(super) fn retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+pub(super) fn failure_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.failed.iter().filter_map(|(unit, failure)| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.schedule.get(unit)?);
-        // If an old copy still runs on another machine, prefer it to the failed one.
+        // If the unit still runs on a previous machine, prefer that machine to the one where it failed.
         let runs_elsewhere = cluster
             .running
             .get(unit)
             .is_some_and(|machines| machines.iter().any(|id| *id != failure.machine));
         let options = &record.options;
-        let moves = match (options.on_failure, &options.on_lost) {
+        let prefers_move = match (options.on_failure, &options.on_lost) {
             _ if runs_elsewhere => true,
             (_, on_lost) if failure.is_heartbeat_lost => match on_lost {
                 OnHeartbeatLost::Nothing => return None,
@@ -48,25 +48,25 @@ pub(super) fn retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<
             (OnFailure::GiveUp, _) => return None,
             (on_failure, _) => on_failure == OnFailure::Move,
         };
-        let nothing = FailureHistory::default();
+        let no_failures = FailureHistory::default();
         let before =
-            if failure.ran_for >= failure::FAILURE_RESET_AFTER { &nothing } else { &placement.failures };
+            if failure.ran_for >= failure::FAILURE_RESET_AFTER { &no_failures } else { &placement.failures };
         let limit = record.options.failure_limit();
         if record.desired != DesiredUnitState::Launched || before.count_for(record.generation) >= limit {
             return None;
         }
         let failures = before.with_failure_on(record.generation, &failure.machine);
-        let wait = failures.restart_delay().saturating_sub(failure.observed_for);
+        let backoff = failures.restart_delay().saturating_sub(failure.observed_for);
         Some(UnitRetry {
             unit,
             from: &failure.machine,
-            moves,
+            prefers_move,
             may_stay: true,
             is_heartbeat_lost: failure.is_heartbeat_lost,
             refused: false,
             failures,
             limit,
-            wait,
+            backoff,
         })
     })
 }
@@ -79,14 +79,14 @@ pub(super) fn refusal_retries(cluster: &ClusterState) -> impl Iterator<Item = Un
         Some(UnitRetry {
             unit,
             from,
-            moves: true,
+            prefers_move: true,
             // Retry in place once, to record that no other machine is available.
             may_stay: !placement.failures.has_failed_on(record.generation, from),
             is_heartbeat_lost: false,
             refused: true,
             failures,
             limit: u32::MAX,
-            wait: Duration::ZERO,
+            backoff: Duration::ZERO,
         })
     })
 }
@@ -169,10 +169,14 @@ mod tests {
         later.machines.retain(|name, _| *name == id("m1"));
         assert_eq!(again(&later), on("m1", 2));
         assert_eq!(
-            retries(&cluster(OnFailure::Restart, failed(4, 2, &["m1"]))).next().unwrap().wait.as_secs(),
+            failure_retries(&cluster(OnFailure::Restart, failed(4, 2, &["m1"])))
+                .next()
+                .unwrap()
+                .backoff
+                .as_secs(),
             3
         );
-        assert_eq!(retries(&cluster(OnFailure::Restart, failed(4, 3, &["m1"]))).next(), None);
+        assert_eq!(failure_retries(&cluster(OnFailure::Restart, failed(4, 3, &["m1"]))).next(), None);
     }
 
     #[test]

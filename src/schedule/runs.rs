@@ -1,7 +1,8 @@
 //! Decides which machines execute a `muster run` command next. Does no I/O.
 //!
-//! A normal run starts on all machines at once. In a careful run, an executing machine counts as unavailable, so budgets
-//! and the store's quorum limit the concurrency.
+//! By default, a run starts on all machines at once. With `--max-away` or `--budget` (the record's `careful` flag), a
+//! machine counts as unavailable while it executes the command. Budgets and the store's quorum then limit the
+//! concurrency.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,18 +55,18 @@ pub enum RunWriteTarget {
 impl RunStep {
     /// Returns the directory, key and value to write. A value of `None` deletes the key.
     pub fn into_write(self, now: RecordTime) -> (RunWriteTarget, String, Option<String>) {
-        let call = |stop| serde_json::to_string(&RunAssignment { stop }).ok();
+        let assignment = |stop| serde_json::to_string(&RunAssignment { stop }).ok();
         match self {
             Self::Assign(run, machine) => {
-                (RunWriteTarget::Assignments, run.assignment_key(&machine), call(false))
+                (RunWriteTarget::Assignments, run.assignment_key(&machine), assignment(false))
             }
             Self::Stop(run, machine) => {
-                (RunWriteTarget::Assignments, run.assignment_key(&machine), call(true))
+                (RunWriteTarget::Assignments, run.assignment_key(&machine), assignment(true))
             }
             Self::Unassign(run, machine) => (RunWriteTarget::Assignments, run.assignment_key(&machine), None),
             Self::Abandon(run, machine, outcome) => {
                 let (boot_id, agent) = Default::default();
-                let turn = ExecutionRecord {
+                let execution = ExecutionRecord {
                     boot_id,
                     agent,
                     since: now,
@@ -76,18 +77,18 @@ impl RunStep {
                 (
                     RunWriteTarget::RunRecords,
                     run.abandoned_execution_key(&machine),
-                    serde_json::to_string(&turn).ok(),
+                    serde_json::to_string(&execution).ok(),
                 )
             }
             // Clear with an empty value, because deleting fails if the key was never written.
-            Self::SetBlockedReason(run, why) => {
-                (RunWriteTarget::RunRecords, run.blocked_reason_key(), Some(why.unwrap_or_default()))
+            Self::SetBlockedReason(run, reason) => {
+                (RunWriteTarget::RunRecords, run.blocked_reason_key(), Some(reason.unwrap_or_default()))
             }
             Self::ClearAbandoned(run, machine) => {
                 (RunWriteTarget::RunRecords, run.abandoned_execution_key(&machine), None)
             }
-            Self::CreateBudget(run, own) => {
-                (RunWriteTarget::Budgets, record_key(&run.budget_name()), serde_json::to_string(&own).ok())
+            Self::CreateBudget(run, budget) => {
+                (RunWriteTarget::Budgets, record_key(&run.budget_name()), serde_json::to_string(&budget).ok())
             }
             Self::DeleteBudget(run) => (RunWriteTarget::Budgets, record_key(&run.budget_name()), None),
         }
@@ -95,11 +96,13 @@ impl RunStep {
 }
 
 impl RunsSnapshot {
-    /// Returns whether a careful run is executing on, or assigned to, the machine.
+    /// Returns whether the machine is executing, or is about to execute, a run limited by `--max-away` or `--budget`.
     pub fn is_busy(&self, machine: &MachineId) -> bool {
         self.all.iter().filter(|(_, progress)| progress.run.careful).any(|(run, progress)| {
             match progress.executions.get(machine) {
-                Some(turn) => !turn.is_finished() || progress.abandoned_but_running.contains(machine),
+                Some(execution) => {
+                    !execution.is_finished() || progress.abandoned_but_running.contains(machine)
+                }
                 None => self.assignments.contains_key(&(machine.clone(), run.clone())),
             }
         })
@@ -110,13 +113,15 @@ impl RunsSnapshot {
         self.assignments.is_empty() && self.all.values().all(RunProgress::is_finished)
     }
 
-    /// Returns whether a careful run is in progress; its quorum check needs the member list.
+    /// Returns whether the store's member list is needed. Runs with `--max-away` or `--budget` use it to check the
+    /// quorum.
     pub fn needs_store_members(&self) -> bool {
         self.all.values().any(|progress| progress.run.careful && !progress.is_finished())
     }
 }
 
-/// Returns the slots that a careful execution needs: one for the machine and one for each unit running on it.
+/// Returns the budget slots needed to execute a run on `machine`: one for the machine and one for each unit running on
+/// it.
 pub fn required_slots(
     cluster: &ClusterState,
     run: &RunId,
@@ -135,11 +140,12 @@ pub fn required_slots(
     all.map(slot).collect()
 }
 
-/// Returns the next steps, each with the budgets that must be written first. `take` reserves a machine's slots.
+/// Returns the next steps of all runs. Each has the names of the budgets that must be stored before it is applied.
+/// `reserve` reserves the budget slots for one machine.
 pub fn plan_steps(
     cluster: &ClusterState,
     runs: &RunsSnapshot,
-    mut take: impl FnMut(&RunId, &MachineId) -> Result<BTreeSet<String>, String>,
+    mut reserve: impl FnMut(&RunId, &MachineId) -> Result<BTreeSet<String>, String>,
 ) -> Vec<(RunStep, BTreeSet<String>)> {
     let mut steps = Vec::new();
     let mut order: Vec<(&RunId, &RunProgress)> = runs.all.iter().collect();
@@ -149,18 +155,18 @@ pub fn plan_steps(
         steps.extend(
             steps_in_progress(cluster, runs, id, progress).into_iter().map(|step| (step, BTreeSet::new())),
         );
-        let own = progress
+        let budget = progress
             .run
             .dedicated_budget()
             .filter(|_| !progress.is_finished() && !runs.budgets.contains(&id.budget_name()));
-        if let Some(own) = own {
-            steps.push((RunStep::CreateBudget(id.clone(), own), BTreeSet::new()));
+        if let Some(budget) = budget {
+            steps.push((RunStep::CreateBudget(id.clone(), budget), BTreeSet::new()));
             continue;
         }
-        let mut obstacle = None;
+        let mut blocker = None;
         let is_free =
             |machine: &&MachineId| !runs.assignments.contains_key(&((*machine).clone(), id.clone()));
-        let waiting = progress.pending().filter(is_free).filter(|_| !progress.is_closed());
+        let waiting = progress.pending_machines().filter(is_free).filter(|_| !progress.is_closed());
         for machine in waiting {
             let Some(present) = cluster.machines.get(machine) else {
                 if cluster.may_declare_dead {
@@ -169,35 +175,35 @@ pub fn plan_steps(
                 }
                 continue;
             };
-            let may = if cluster.rebooting.contains(machine) || present.reboots {
+            let allowed = if cluster.rebooting.contains(machine) || present.will_reboot {
                 Err(format!("{machine} is about to reboot"))
             } else if present.agent_stopped {
                 Err(format!("the agent of {machine} does not run"))
             } else if progress.run.careful {
-                quorum.check_without(machine).and_then(|()| take(id, machine))
+                quorum.check_quorum_without(machine).and_then(|()| reserve(id, machine))
             } else {
                 Ok(BTreeSet::new())
             };
-            match may {
+            match allowed {
                 Ok(needed) => {
                     if progress.run.careful {
                         quorum.unavailable.insert(machine.clone());
                     }
                     steps.push((RunStep::Assign(id.clone(), machine.clone()), needed));
                 }
-                Err(why) => drop(obstacle.get_or_insert(why)),
+                Err(reason) => drop(blocker.get_or_insert(reason)),
             }
         }
-        if obstacle != progress.blocked_reason {
-            steps.push((RunStep::SetBlockedReason(id.clone(), obstacle), BTreeSet::new()));
+        if blocker != progress.blocked_reason {
+            steps.push((RunStep::SetBlockedReason(id.clone(), blocker), BTreeSet::new()));
         }
     }
     let orphans = runs.assignments.keys().filter(|(_, run)| !runs.all.contains_key(run));
     steps.extend(
         orphans.map(|(machine, run)| (RunStep::Unassign(run.clone(), machine.clone()), BTreeSet::new())),
     );
-    let own = runs.budgets.iter().filter_map(|name| RunId::from_budget_name(name));
-    let unneeded = own.filter(|id| runs.all.get(id).is_none_or(RunProgress::is_finished));
+    let budget = runs.budgets.iter().filter_map(|name| RunId::from_budget_name(name));
+    let unneeded = budget.filter(|id| runs.all.get(id).is_none_or(RunProgress::is_finished));
     steps.extend(unneeded.map(|id| (RunStep::DeleteBudget(id), BTreeSet::new())));
     steps
 }
@@ -212,7 +218,7 @@ fn steps_in_progress(
     let mut steps = Vec::new();
     for machine in &progress.run.machines {
         let step = |step: fn(RunId, MachineId) -> RunStep| step(id.clone(), machine.clone());
-        let called = runs.assignments.get(&(machine.clone(), id.clone()));
+        let assigned = runs.assignments.get(&(machine.clone(), id.clone()));
         let has_gone = cluster.may_declare_dead && !cluster.machines.contains_key(machine);
         match progress.executions.get(machine) {
             Some(_)
@@ -221,24 +227,28 @@ fn steps_in_progress(
             {
                 steps.push(step(RunStep::ClearAbandoned));
             }
-            Some(turn) if turn.is_finished() => steps.extend(called.map(|_| step(RunStep::Unassign))),
-            Some(_) if has_gone => {
-                let why = "the machine has gone while it ran".into();
-                steps.push(RunStep::Abandon(id.clone(), machine.clone(), ExecutionOutcome::Unknown(why)));
+            Some(execution) if execution.is_finished() => {
+                steps.extend(assigned.map(|_| step(RunStep::Unassign)))
             }
-            Some(_) if progress.run.stopped && !called.is_some_and(|call| call.stop) => {
+            Some(_) if has_gone => {
+                let reason = "the machine has gone while it ran".into();
+                steps.push(RunStep::Abandon(id.clone(), machine.clone(), ExecutionOutcome::Unknown(reason)));
+            }
+            Some(_) if progress.run.stopped && !assigned.is_some_and(|assignment| assignment.stop) => {
                 steps.push(step(RunStep::Stop));
             }
             // Assign the run again to an abandoned machine that has returned.
-            Some(_) => steps.extend(called.is_none().then(|| step(RunStep::Assign))),
-            None if progress.is_closed() || has_gone => steps.extend(called.map(|_| step(RunStep::Unassign))),
+            Some(_) => steps.extend(assigned.is_none().then(|| step(RunStep::Assign))),
+            None if progress.is_closed() || has_gone => {
+                steps.extend(assigned.map(|_| step(RunStep::Unassign)))
+            }
             None => {}
         }
     }
     steps
 }
 
-/// Checks that careful runs leave the store a quorum.
+/// Checks that the store keeps its quorum while machines are unavailable for a `muster run` command.
 struct QuorumCheck<'a> {
     cluster: &'a ClusterState,
     members: Option<&'a [Vec<String>]>,
@@ -248,17 +258,18 @@ struct QuorumCheck<'a> {
 
 impl<'a> QuorumCheck<'a> {
     fn new(cluster: &'a ClusterState, runs: &'a RunsSnapshot) -> Self {
-        let away = cluster.machines.keys().filter(|id| cluster.rebooting.contains(*id) || runs.is_busy(id));
-        Self { cluster, members: runs.members.as_deref(), unavailable: away.cloned().collect() }
+        let unavailable =
+            cluster.machines.keys().filter(|id| cluster.rebooting.contains(*id) || runs.is_busy(id));
+        Self { cluster, members: runs.members.as_deref(), unavailable: unavailable.cloned().collect() }
     }
 
-    /// Checks that the store keeps its quorum without `machine`. One member may always be down, or runs could never
-    /// proceed with one or two members.
-    fn check_without(&self, machine: &MachineId) -> Result<(), String> {
+    /// Checks that the store keeps its quorum without `machine`. One unavailable member is always allowed; otherwise a
+    /// run could never proceed in a store of one or two members.
+    fn check_quorum_without(&self, machine: &MachineId) -> Result<(), String> {
         let Some(members) = self.members else {
             return Err("the store does not say which members it has".into());
         };
-        let home = |urls: &Vec<String>| {
+        let host = |urls: &Vec<String>| {
             let mut machines = self.cluster.machines.iter();
             machines
                 .find(|(_, info)| {
@@ -266,14 +277,14 @@ impl<'a> QuorumCheck<'a> {
                 })
                 .map(|(id, _)| id)
         };
-        let homes: Vec<Option<&MachineId>> = members.iter().map(home).collect();
-        if !homes.contains(&Some(machine)) {
+        let hosts: Vec<Option<&MachineId>> = members.iter().map(host).collect();
+        if !hosts.contains(&Some(machine)) {
             return Ok(());
         }
-        let is_away =
-            |home: &&Option<&MachineId>| home.is_none_or(|id| self.unavailable.contains(id) || id == machine);
-        let away = homes.iter().filter(is_away).count();
-        if away <= ((members.len().saturating_sub(1)) / 2).max(1) {
+        let is_unavailable =
+            |host: &&Option<&MachineId>| host.is_none_or(|id| self.unavailable.contains(id) || id == machine);
+        let unavailable = hosts.iter().filter(is_unavailable).count();
+        if unavailable <= ((members.len().saturating_sub(1)) / 2).max(1) {
             return Ok(());
         }
         Err(format!("the store would lose its quorum without {machine}"))
@@ -373,7 +384,7 @@ mod tests {
         let steps = all_steps(&cluster, &runs);
         assert_eq!(called(&steps), ["m1", "m4"]);
         assert!(
-            matches!(steps.last(), Some(RunStep::SetBlockedReason(_, Some(why))) if why.contains("quorum")),
+            matches!(steps.last(), Some(RunStep::SetBlockedReason(_, Some(reason))) if reason.contains("quorum")),
             "{steps:?}"
         );
         runs.assignments.insert((id("m1"), run.clone()), RunAssignment::default());

@@ -18,35 +18,37 @@ pub(super) async fn verified_changes(
     client: &Client,
     mut changes: Vec<AssignmentChange>,
 ) -> Vec<AssignmentChange> {
-    let keys: BTreeSet<String> = changes.iter().flat_map(|change| &change.after).map(key).collect();
-    let reads: Vec<_> = keys.into_iter().map(|key| read(client, key)).collect();
+    let keys: BTreeSet<String> =
+        changes.iter().flat_map(|change| &change.evidence).map(evidence_key).collect();
+    let reads: Vec<_> = keys.into_iter().map(|key| read_tree(client, key)).collect();
     let trees: BTreeMap<_, _> = stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await;
     changes.retain(|change| {
-        change
-            .after
-            .iter()
-            .all(|proof| trees[&key(proof)].as_ref().is_some_and(|tree| holds(proof, &change.unit, tree)))
+        change.evidence.iter().all(|evidence| {
+            trees[&evidence_key(evidence)]
+                .as_ref()
+                .is_some_and(|tree| is_confirmed(evidence, &change.unit, tree))
+        })
     });
     changes
 }
 
-fn key(proof: &StopEvidence) -> String {
-    match proof {
+fn evidence_key(evidence: &StopEvidence) -> String {
+    match evidence {
         StopEvidence::NoUnitState(machine) => model::machine_dir(machine),
         StopEvidence::NoLeaseGuard(machine) => model::lease_guard_key(machine),
     }
 }
 
-async fn read(client: &Client, key: String) -> (String, Option<DirectoryTree>) {
-    let tree = client.tree(&key).await;
+async fn read_tree(client: &Client, key: String) -> (String, Option<DirectoryTree>) {
+    let tree = client.read_tree(&key).await;
     if let Err(error) = &tree {
         tracing::warn!(key, %error, "cannot confirm that a unit has stopped; it is not started elsewhere yet");
     }
     (key, tree.ok())
 }
 
-fn holds(proof: &StopEvidence, unit: &UnitName, tree: &DirectoryTree) -> bool {
-    match proof {
+fn is_confirmed(evidence: &StopEvidence, unit: &UnitName, tree: &DirectoryTree) -> bool {
+    match evidence {
         StopEvidence::NoLeaseGuard(_) => !tree.exists && tree.files.is_empty(),
         // The unit's state is also missing if the presence has expired or is being rebuilt.
         StopEvidence::NoUnitState(machine) => {

@@ -1,4 +1,5 @@
-//! The scheduler's writes: only within one lease term, and only to keys that are as the plan saw them.
+//! Writes the scheduler's decisions. A write requires that the lease is still held and that the key has not changed
+//! since it was read for planning.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,31 +24,30 @@ pub(super) struct EngineWriter {
     pub id_claim: IdClaim,
     pub metrics: Arc<EngineMetrics>,
     pub lease: LeaseReceiver,
-    /// The lease term in which the mirrors were opened. Another scheduler may write between two terms.
+    /// The lease term in which this writer may write. In a later term its data could be stale, because another scheduler
+    /// may have written in between.
     pub term: u64,
-    /// Highest index in a reply to a write; the lower bound for the generations of later placements.
+    /// Lower bound for the generation of new placements: the highest store index that a write has returned.
     pub min_generation: u64,
 }
 
 impl EngineWriter {
-    /// Sets each key, or deletes it for `None`, if its index is still the one in `seen`. Records successful
-    /// writes in `copy` and `seen`, and returns for each write whether it succeeded.
-    pub async fn write(
+    /// Writes each key by compare-and-swap against its index in `read_indexes`. A value of `None` deletes the key. Updates
+    /// `mirror` and `read_indexes` after each successful write, and returns which writes succeeded.
+    pub async fn write_if_unchanged(
         &mut self,
-        copy: &Mirror,
-        seen: &mut ReadIndexes,
+        mirror: &Mirror,
+        read_indexes: &mut ReadIndexes,
         writes: Vec<(String, Option<String>)>,
     ) -> Vec<bool> {
-        let mut done = vec![false; writes.len()];
-        let leads = self
-            .lease
-            .borrow()
-            .is_some_and(|tenure| tenure.term == self.term && tenure.until > Instant::now());
-        if !leads || !self.id_claim.is_valid() {
-            return done;
+        let mut succeeded = vec![false; writes.len()];
+        let holds_lease =
+            self.lease.borrow().is_some_and(|lease| lease.term == self.term && lease.until > Instant::now());
+        if !holds_lease || !self.id_claim.is_valid() {
+            return succeeded;
         }
         let conditional = |(position, (key, value)): (usize, (String, Option<String>))| {
-            let prev_index = seen.get(&key).copied();
+            let prev_index = read_indexes.get(&key).copied();
             let prev_exist = prev_index.is_none().then_some(false);
             let write = match value {
                 Some(_) => {
@@ -66,24 +66,26 @@ impl EngineWriter {
         let outcomes = self.client.write_all(&writes).await;
         for ((position, write), outcome) in positions.into_iter().zip(writes).zip(outcomes) {
             match outcome {
-                Ok(answer) => {
+                Ok(response) => {
                     self.min_generation =
-                        self.min_generation.max(answer.index).max(answer.node.modified_index);
-                    copy.apply_response(&answer);
+                        self.min_generation.max(response.index).max(response.node.modified_index);
+                    mirror.apply_response(&response);
                     match write {
-                        WriteOp::Put(key, _) => seen.insert(key, answer.node.modified_index),
-                        WriteOp::Delete(key, _) => seen.remove(&key),
+                        WriteOp::Put(key, _) => read_indexes.insert(key, response.node.modified_index),
+                        WriteOp::Delete(key, _) => read_indexes.remove(&key),
                     };
-                    done[position] = true;
+                    succeeded[position] = true;
                 }
                 // The plan is stale; the watch delivers the newer value.
-                Err(error) if error.is_compare_failed() || error.is_exists() || error.is_not_found() => {
+                Err(error)
+                    if error.is_compare_failed() || error.is_already_exists() || error.is_not_found() =>
+                {
                     self.metrics.write_conflict();
                     tracing::debug!(%error, "key changed since planning; planning again");
                 }
                 Err(error) => tracing::warn!(%error, "cannot write a scheduling decision; planning again"),
             }
         }
-        done
+        succeeded
     }
 }

@@ -13,7 +13,7 @@ pub enum MetricKind {
 
 impl MetricsText {
     /// Adds a metric with one sample per value of `label`.
-    pub fn add<'a>(
+    pub fn add_metric<'a>(
         &mut self,
         kind: MetricKind,
         name: &str,
@@ -27,9 +27,9 @@ impl MetricsText {
         };
         // Writing to a `String` cannot fail.
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        for (thing, value) in values {
-            let thing = thing.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let _ = writeln!(self.0, "{name}{{{label}=\"{thing}\"}} {value}");
+        for (label_value, value) in values {
+            let label_value = label_value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            let _ = writeln!(self.0, "{name}{{{label}=\"{label_value}\"}} {value}");
         }
     }
 }
@@ -47,7 +47,13 @@ mod tests {
     #[test]
     fn what_a_label_says_cannot_end_it() {
         let mut figures = MetricsText::default();
-        figures.add(MetricKind::Gauge, "doors", "How many are open.", "house", [("a\"b\\", 1), ("c\n", -2)]);
+        figures.add_metric(
+            MetricKind::Gauge,
+            "doors",
+            "How many are open.",
+            "house",
+            [("a\"b\\", 1), ("c\n", -2)],
+        );
         let text = "# HELP doors How many are open.\n# TYPE doors gauge\ndoors{house=\"a\\\"b\\\\\"} 1\ndoors{house=\"c\\n\"} -2\n";
         assert_eq!(figures.to_string(), text);
     }

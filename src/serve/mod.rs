@@ -87,7 +87,7 @@ impl HttpServer {
             tls.map(|tls| trust::TlsServer::new(tls.clone(), listener, vec![host.into()])).transpose();
         let server = server.map_err(|cause| HttpServerError::Trust { url: url.clone(), cause })?;
         let address = (host, url.port_or_known_default().unwrap_or_default());
-        let listener = listen(address).await;
+        let listener = bind_tcp(address).await;
         let listener = listener.map_err(|cause| HttpServerError::Listen { url: url.clone(), cause })?;
         Ok(Self::new(ServerListener::Network(listener, server)))
     }
@@ -98,8 +98,8 @@ impl HttpServer {
         Ok(Self::new(ServerListener::Socket(UnixListener::from_std(listener)?)))
     }
 
-    fn new(ears: ServerListener) -> Self {
-        Self { listener: ears, max_connections: MAX_CONNECTIONS, max_body_bytes: MAX_BODY_BYTES }
+    fn new(listener: ServerListener) -> Self {
+        Self { listener, max_connections: MAX_CONNECTIONS, max_body_bytes: MAX_BODY_BYTES }
     }
 
     /// Raises the body size limit and lowers the connection limit.
@@ -109,36 +109,36 @@ impl HttpServer {
 
     /// Listens without TLS, for local clients or a trusted network.
     pub async fn bind_plaintext(address: SocketAddr) -> io::Result<Self> {
-        Ok(Self::new(ServerListener::Network(listen(address).await?, None)))
+        Ok(Self::new(ServerListener::Network(bind_tcp(address).await?, None)))
     }
 
     /// Returns the bound address, including a port chosen by the kernel. Fails for a Unix socket.
-    pub fn address(&self) -> io::Result<SocketAddr> {
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.listener {
             ServerListener::Network(listener, _) => listener.local_addr(),
             ServerListener::Socket(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
-    /// Serves requests until the future is dropped. Oversized or slow bodies are rejected without calling `answer`.
-    pub async fn serve<F, A, C>(self, answer: F) -> Infallible
+    /// Serves requests until the future is dropped. Oversized or slow bodies are rejected without calling `handler`.
+    pub async fn serve<F, A, C>(self, handler: F) -> Infallible
     where
         F: Fn(Request<Bytes>) -> A + Clone + Send + Sync + 'static,
         A: Future<Output = Response<C>> + Send + 'static,
         C: Into<HttpBody> + 'static,
     {
-        let places = Arc::new(Semaphore::new(self.max_connections));
+        let permits = Arc::new(Semaphore::new(self.max_connections));
         let mut connections = JoinSet::new();
         loop {
             // The semaphore is never closed.
-            let place = places.clone().acquire_owned().await;
+            let permit = permits.clone().acquire_owned().await;
             while connections.try_join_next().is_some() {}
             match self.listener.accept().await {
-                Ok(arrival) => {
-                    let (answer, most) = (answer.clone(), self.max_body_bytes);
+                Ok(connection) => {
+                    let (handler, max_body_bytes) = (handler.clone(), self.max_body_bytes);
                     connections.spawn(async move {
-                        arrival.serve(most, answer).await;
-                        drop(place);
+                        connection.serve(max_body_bytes, handler).await;
+                        drop(permit);
                     });
                 }
                 Err(error) => {
@@ -171,31 +171,31 @@ impl ServerListener {
 
 impl AcceptedConnection {
     /// Performs the TLS handshake if needed, then serves the connection until it closes.
-    async fn serve<F, A, C>(self, most: usize, answer: F)
+    async fn serve<F, A, C>(self, max_body_bytes: usize, handler: F)
     where
         F: Fn(Request<Bytes>) -> A + Clone + Send + Sync + 'static,
         A: Future<Output = Response<C>> + Send + 'static,
         C: Into<HttpBody> + 'static,
     {
         match self {
-            Self::Socket(stream) => serve_connection(stream, HttpPeer::Socket, most, answer).await,
+            Self::Socket(stream) => serve_connection(stream, HttpPeer::Socket, max_body_bytes, handler).await,
             Self::Network(stream, _, None) => {
-                serve_connection(stream, HttpPeer::Network(None), most, answer).await
+                serve_connection(stream, HttpPeer::Network(None), max_body_bytes, handler).await
             }
             Self::Network(stream, from, Some(tls)) => match tls.accept(stream, from.ip()).await {
                 Ok(stream) => {
-                    let certificate = stream.certificate().filter(|_| tls.names_users()).cloned();
+                    let certificate = stream.certificate().filter(|_| tls.common_name_is_user()).cloned();
                     let (reading, writing) = stream.into_split();
                     serve_connection(
                         tokio::io::join(reading, writing),
                         HttpPeer::Network(certificate),
-                        most,
-                        answer,
+                        max_body_bytes,
+                        handler,
                     )
                     .await;
                 }
                 Err(error) => {
-                    let why = trust::explain(&error).unwrap_or_else(|| error.to_string());
+                    let why = trust::describe_tls_error(&error).unwrap_or_else(|| error.to_string());
                     tracing::warn!(%from, why, "client refused: TLS handshake with this daemon failed");
                 }
             },
@@ -205,14 +205,14 @@ impl AcceptedConnection {
 
 /// Like [`TcpListener::bind`], but with a large backlog, because a dropped connection attempt is retried only after
 /// seconds or minutes. Falls back from `[::]` to `0.0.0.0` on hosts without IPv6.
-async fn listen(place: impl ToSocketAddrs) -> io::Result<TcpListener> {
-    let mut last = None;
-    let everywhere = |address: &SocketAddr| {
-        let is_all = address.is_ipv6() && address.ip().is_unspecified();
-        is_all.then(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port())))
+async fn bind_tcp(target: impl ToSocketAddrs) -> io::Result<TcpListener> {
+    let mut last_error = None;
+    let ipv4_fallback = |address: &SocketAddr| {
+        let is_wildcard = address.is_ipv6() && address.ip().is_unspecified();
+        is_wildcard.then(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port())))
     };
-    let places: Vec<SocketAddr> = lookup_host(place).await?.collect();
-    for address in places.iter().copied().chain(places.iter().filter_map(everywhere)) {
+    let addresses: Vec<SocketAddr> = lookup_host(target).await?.collect();
+    for address in addresses.iter().copied().chain(addresses.iter().filter_map(ipv4_fallback)) {
         let listener = || {
             let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
             socket.set_reuseaddr(true)?;
@@ -221,14 +221,14 @@ async fn listen(place: impl ToSocketAddrs) -> io::Result<TcpListener> {
         };
         match listener() {
             Ok(listener) => return Ok(listener),
-            Err(error) => last = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(last.unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "it has no address")))
+    Err(last_error.unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "it has no address")))
 }
 
-/// Serves HTTP requests on `stream`, with bodies of up to `most` bytes.
-async fn serve_connection<S, F, A, C>(stream: S, peer: HttpPeer, most: usize, answer: F)
+/// Serves HTTP requests on `stream`, with bodies of up to `max_body_bytes` bytes.
+async fn serve_connection<S, F, A, C>(stream: S, peer: HttpPeer, max_body_bytes: usize, handler: F)
 where
     S: AsyncRead + AsyncWrite + Unpin,
     F: Fn(Request<Bytes>) -> A + Clone + Send + Sync + 'static,
@@ -236,16 +236,20 @@ where
     C: Into<HttpBody> + 'static,
 {
     let service = service_fn(move |request: Request<Incoming>| {
-        let (answer, peer) = (answer.clone(), peer.clone());
+        let (handler, peer) = (handler.clone(), peer.clone());
         async move {
             let (mut parts, body) = request.into_parts();
             parts.extensions.insert(peer);
-            let refuse = |status, why: &str| text_response(status, why).map(HttpBody::from);
-            Ok::<_, Infallible>(match tokio::time::timeout(BODY_TIMEOUT, read_body(body, most)).await {
-                Ok(Some(bytes)) => answer(Request::from_parts(parts, bytes)).await.map(Into::into),
-                Ok(None) => refuse(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large or broke off\n"),
-                Err(_) => refuse(StatusCode::REQUEST_TIMEOUT, "the request took too long\n"),
-            })
+            let refuse = |status, reason: &str| text_response(status, reason).map(HttpBody::from);
+            Ok::<_, Infallible>(
+                match tokio::time::timeout(BODY_TIMEOUT, read_body(body, max_body_bytes)).await {
+                    Ok(Some(bytes)) => handler(Request::from_parts(parts, bytes)).await.map(Into::into),
+                    Ok(None) => {
+                        refuse(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large or broke off\n")
+                    }
+                    Err(_) => refuse(StatusCode::REQUEST_TIMEOUT, "the request took too long\n"),
+                },
+            )
         }
     });
     let mut server = http1::Builder::new();
@@ -255,8 +259,8 @@ where
     }
 }
 
-/// Reads the whole body. Returns `None` if it exceeds `most` bytes or the connection fails.
-async fn read_body(mut body: Incoming, most: usize) -> Option<Bytes> {
+/// Reads the whole body. Returns `None` if it exceeds `max_body_bytes` bytes or the connection fails.
+async fn read_body(mut body: Incoming, max_body_bytes: usize) -> Option<Bytes> {
     let mut bytes = Vec::new();
     loop {
         let frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await;
@@ -265,7 +269,7 @@ async fn read_body(mut body: Incoming, most: usize) -> Option<Bytes> {
             Some(Err(_)) => return None,
             Some(Ok(frame)) => {
                 if let Ok(data) = frame.into_data() {
-                    if bytes.len() + data.len() > most {
+                    if bytes.len() + data.len() > max_body_bytes {
                         return None;
                     }
                     bytes.extend_from_slice(&data);
@@ -283,9 +287,9 @@ pub fn json_response(status: StatusCode, document: &serde_json::Value) -> Respon
     build_response(status, "application/json", document.to_string())
 }
 
-fn build_response(status: StatusCode, content: &'static str, body: String) -> Response<String> {
+fn build_response(status: StatusCode, content_type: &'static str, body: String) -> Response<String> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

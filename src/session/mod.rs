@@ -75,20 +75,20 @@ impl LockSession {
 
     async fn create_ticket(&mut self) -> Result<(), LockSessionError> {
         let text = serde_json::to_string(&self.ticket).unwrap_or_default();
-        let mut is_told = false;
+        let mut has_warned = false;
         loop {
-            let alive = Instant::now();
+            let sent_at = Instant::now();
             let key = match self.client.post(&self.dir, &text, Some(self.ttl)).await {
-                Ok(answer) => answer.node.key,
+                Ok(response) => response.node.key,
                 // The ticket may have been created anyway.
                 Err(ClientError::UnknownOutcome { .. }) => {
-                    match retry_while_unavailable(async || self.find().await).await? {
+                    match retry_while_unavailable(async || self.find_ticket_key().await).await? {
                         Some(key) => key,
                         None => continue,
                     }
                 }
                 Err(error) if error.is_unavailable() => {
-                    if !std::mem::replace(&mut is_told, true) {
+                    if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(%error, "store unreachable; still trying to queue for the lock");
                     }
                     sleep(RETRY_DELAY).await;
@@ -96,26 +96,26 @@ impl LockSession {
                 }
                 Err(error) => return Err(error.into()),
             };
-            (self.key, self.refreshed_at) = (key, alive);
+            (self.key, self.refreshed_at) = (key, sent_at);
             return Ok(());
         }
     }
 
     /// Finds the key of this session's ticket by its nonce.
-    async fn find(&self) -> Result<Option<String>, ClientError> {
+    async fn find_ticket_key(&self) -> Result<Option<String>, ClientError> {
         let (queue, _) = read_queue(&self.client, &self.dir).await?;
-        Ok(queue.into_iter().find(|place| place.ticket.nonce == self.ticket.nonce).map(|place| place.key))
+        Ok(queue.into_iter().find(|entry| entry.ticket.nonce == self.ticket.nonce).map(|entry| entry.key))
     }
 
-    /// Waits for the lock and returns the fencing token. Calls `wait` with the current holders whenever the queue
+    /// Waits for the lock and returns the fencing token. Calls `on_wait` with the current holders whenever the queue
     /// changes.
     ///
-    /// `until` limits only the wait for other holders: a free lock is acquired even after the deadline, and store
+    /// `deadline` limits only the wait for other holders: a free lock is acquired even after the deadline, and store
     /// outages are waited out.
     pub async fn acquire(
         &mut self,
-        until: Option<Instant>,
-        mut wait: impl FnMut(&[LockQueueEntry]),
+        deadline: Option<Instant>,
+        mut on_wait: impl FnMut(&[LockQueueEntry]),
     ) -> Result<u64, LockSessionError> {
         loop {
             let (queue, index) =
@@ -123,18 +123,18 @@ impl LockSession {
             match queue_position(&queue, &self.key) {
                 QueuePosition::Holding(token) => {
                     // Refresh first, because a store outage may have outlasted the ticket's TTL.
-                    let asked = Instant::now();
+                    let requested_at = Instant::now();
                     match self.refresh().await {
-                        Ok(()) if self.refreshed_at >= asked => return Ok(token),
+                        Ok(()) if self.refreshed_at >= requested_at => return Ok(token),
                         Ok(()) => sleep(RETRY_DELAY).await,
                         Err(_) => self.create_ticket().await?,
                     }
                     continue;
                 }
-                QueuePosition::Waiting(_) if until.is_some_and(|until| until <= Instant::now()) => {
+                QueuePosition::Waiting(_) if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
                     return Err(LockSessionError::Timeout);
                 }
-                QueuePosition::Waiting(holders) => wait(holders),
+                QueuePosition::Waiting(holders) => on_wait(holders),
                 // The ticket expired during an outage or was deleted.
                 QueuePosition::Missing => {
                     self.create_ticket().await?;
@@ -148,14 +148,14 @@ impl LockSession {
             }
             let mut changes = self.client.watch(&self.dir, true, Some(index));
             loop {
-                let pause = until.map_or(self.refresh_interval(), |until| {
-                    self.refresh_interval().min(until.saturating_duration_since(Instant::now()))
+                let max_wait = deadline.map_or(self.refresh_interval(), |deadline| {
+                    self.refresh_interval().min(deadline.saturating_duration_since(Instant::now()))
                 });
-                let is_over = timeout(pause, changes.next()).await.is_ok();
+                let has_changed = timeout(max_wait, changes.next()).await.is_ok();
                 // The outer loop recreates a missing ticket.
                 if self.refresh().await.is_err()
-                    || is_over
-                    || until.is_some_and(|until| until <= Instant::now())
+                    || has_changed
+                    || deadline.is_some_and(|deadline| deadline <= Instant::now())
                 {
                     break;
                 }
@@ -163,31 +163,31 @@ impl LockSession {
         }
     }
 
-    /// Refreshes the ticket periodically and calls `alive` after each success. Returns when the ticket is gone, or when
+    /// Refreshes the ticket periodically and calls `on_refresh` after each success. Returns when the ticket is gone, or when
     /// no refresh has succeeded for a third of the TTL.
-    pub async fn keep_alive(&mut self, mut alive: impl FnMut()) -> LockLoss {
+    pub async fn keep_alive(&mut self, mut on_refresh: impl FnMut()) -> LockLoss {
         // Watch the ticket to notice its deletion, or a replaced store, before the next refresh.
-        let mut own = Some(self.client.watch(&self.key, false, None));
+        let mut ticket_watch = Some(self.client.watch(&self.key, false, None));
         loop {
             let lost_at = self.refreshed_at + Duration::from_secs(self.ttl) / 3;
-            let news = async {
-                match &mut own {
+            let next_event = async {
+                match &mut ticket_watch {
                     Some(watch) => watch.next().await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 () = sleep(self.refresh_interval()) => {}
-                told = news => match told {
+                result = next_event => match result {
                     Ok(event) if REMOVALS.contains(&event.action.as_str()) => return LockLoss::Lost,
                     Ok(_) => {}
-                    Err(ClientError::HistoryCleared { .. }) => own = Some(self.client.watch(&self.key, false, None)),
-                    Err(_) => own = None,
+                    Err(ClientError::HistoryCleared { .. }) => ticket_watch = Some(self.client.watch(&self.key, false, None)),
+                    Err(_) => ticket_watch = None,
                 },
             }
             tokio::select! {
                 refreshed = self.refresh() => match refreshed {
-                    Ok(()) if self.refreshed_at + Duration::from_secs(self.ttl) / 3 > Instant::now() => alive(),
+                    Ok(()) if self.refreshed_at + Duration::from_secs(self.ttl) / 3 > Instant::now() => on_refresh(),
                     Ok(()) => {}
                     Err(_) => return LockLoss::Lost,
                 },
@@ -199,21 +199,21 @@ impl LockSession {
     /// Releases the lock or leaves the queue. If this fails, the ticket expires with its TTL.
     pub async fn release(self) -> Result<(), LockSessionError> {
         let mut key = Some(self.key.clone());
-        while let Some(known) = key.take() {
-            match self.client.delete(&known, &DeleteOptions::default()).await {
-                // The ticket may have been recreated under a key whose response was lost.
-                Err(error) if error.is_not_found() => key = self.find().await?,
+        while let Some(ticket_key) = key.take() {
+            match self.client.delete(&ticket_key, &DeleteOptions::default()).await {
+                // The ticket may exist under another key, if it was recreated and the response was lost.
+                Err(error) if error.is_not_found() => key = self.find_ticket_key().await?,
                 outcome => drop(outcome?),
             }
         }
         // Remove the lock's directory; this succeeds only if it is empty.
-        let folder = DeleteOptions { dir: true, ..DeleteOptions::default() };
-        let _ = self.client.delete(&self.dir, &folder).await;
+        let options = DeleteOptions { dir: true, ..DeleteOptions::default() };
+        let _ = self.client.delete(&self.dir, &options).await;
         Ok(())
     }
 
     /// Returns the earliest time at which the ticket can expire.
-    pub fn safe_until(&self) -> Instant {
+    pub fn earliest_expiry(&self) -> Instant {
         self.refreshed_at + Duration::from_secs(self.ttl)
     }
 
@@ -242,27 +242,27 @@ impl LockSession {
 }
 
 /// Returns a lock's holders and waiters in queue order, and the store index.
-pub async fn read_queue(client: &Client, folder: &str) -> Result<(Vec<LockQueueEntry>, u64), ClientError> {
+pub async fn read_queue(client: &Client, directory: &str) -> Result<(Vec<LockQueueEntry>, u64), ClientError> {
     let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
-    let (nodes, index) = match client.get(folder, &options).await {
-        Ok(answer) => (answer.node.nodes, answer.index),
-        Err(error) if error.is_not_found() => (Vec::new(), error.api().map_or(0, |api| api.index)),
+    let (nodes, index) = match client.get(directory, &options).await {
+        Ok(response) => (response.node.nodes, response.index),
+        Err(error) if error.is_not_found() => (Vec::new(), error.etcd_error().map_or(0, |api| api.index)),
         Err(error) => return Err(error),
     };
-    let place = |node: crate::client::KeyNode| {
+    let entry = |node: crate::client::KeyNode| {
         let ticket = serde_json::from_str(node.value.as_deref()?).ok()?;
         Some(LockQueueEntry { key: node.key, token: node.created_index, ticket })
     };
-    let mut queue: Vec<LockQueueEntry> = nodes.into_iter().filter_map(place).collect();
-    queue.sort_by_key(|place| place.token);
+    let mut queue: Vec<LockQueueEntry> = nodes.into_iter().filter_map(entry).collect();
+    queue.sort_by_key(|entry| entry.token);
     Ok((queue, index))
 }
 
 /// Returns the names of all locks that have a directory in the store.
 pub async fn lock_names(client: &Client) -> Result<Vec<String>, ClientError> {
     match client.get(LOCKS, &GetOptions::linearizable()).await {
-        Ok(answer) => {
-            let names = answer
+        Ok(response) => {
+            let names = response
                 .node
                 .nodes
                 .into_iter()
@@ -274,9 +274,11 @@ pub async fn lock_names(client: &Client) -> Result<Vec<String>, ClientError> {
     }
 }
 
-async fn retry_while_unavailable<T>(ask: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
+async fn retry_while_unavailable<T>(
+    operation: impl AsyncFn() -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
     loop {
-        match ask().await {
+        match operation().await {
             Err(error) if error.is_unavailable() => sleep(RETRY_DELAY).await,
             outcome => return outcome,
         }

@@ -45,11 +45,11 @@ pub enum QueuePosition<'a> {
 
 /// Returns the position of the ticket at `key`. `queue` must be sorted by token.
 pub fn queue_position<'a>(queue: &'a [LockQueueEntry], key: &str) -> QueuePosition<'a> {
-    let Some(position) = queue.iter().position(|place| place.key == key) else {
+    let Some(position) = queue.iter().position(|entry| entry.key == key) else {
         return QueuePosition::Missing;
     };
     let slots = queue[position].ticket.slots;
-    if let Some(other) = queue[..position].iter().find(|place| place.ticket.slots != slots) {
+    if let Some(other) = queue[..position].iter().find(|entry| entry.ticket.slots != slots) {
         return QueuePosition::SlotMismatch(other);
     }
     let slots = usize::try_from(slots).unwrap_or(usize::MAX);
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     fn queue(slots: &[u32]) -> Vec<LockQueueEntry> {
-        let place = |(at, slots): (usize, &u32)| LockQueueEntry {
+        let entry = |(at, slots): (usize, &u32)| LockQueueEntry {
             key: format!("k{at}"),
             token: at as u64 + 10,
             ticket: LockTicket {
@@ -78,7 +78,7 @@ mod tests {
                 nonce: at.to_string(),
             },
         };
-        slots.iter().enumerate().map(place).collect()
+        slots.iter().enumerate().map(entry).collect()
     }
 
     #[test]

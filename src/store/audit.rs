@@ -19,7 +19,8 @@ use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 /// Tracing target of audit lines, by which the logger identifies them.
 pub const AUDIT_LOG_TARGET: &str = "muster::audit";
 
-/// Queue capacity, once for human users and once for other clients. Each line holds a key of at most 8 KiB.
+/// Maximum number of queued audit lines. Human users have this many slots, and all other clients have as many again.
+/// Each line holds a key of at most 8 KiB.
 const MAX_QUEUED_LINES: usize = 1024;
 
 /// Time that a human user's request waits for queue space.
@@ -47,7 +48,7 @@ pub enum AuditOutcome {
 /// An audited request. Never contains a key's value.
 #[derive(Clone, Debug)]
 pub struct AuditEntry {
-    /// `None` for an anonymous client.
+    /// Name of the requesting user; `None` for an anonymous client.
     pub user: Option<String>,
     pub from: SocketAddr,
     /// HTTP method.
@@ -84,17 +85,19 @@ pub struct AuditQueueFull;
 impl AuditLog {
     /// Starts the writer thread, which exits when this value is dropped.
     pub fn start(scope: AuditScope) -> io::Result<Self> {
-        let (lines, waiting) = mpsc::channel();
-        let left_out = Arc::new(AtomicU64::new(0));
-        let counted = left_out.clone();
-        crate::raft::spawn_essential_thread("audit", move || write(&waiting, &counted, log_entry))?;
-        let places = || Arc::new(Semaphore::new(MAX_QUEUED_LINES));
+        let (lines, receiver) = mpsc::channel();
+        let dropped = Arc::new(AtomicU64::new(0));
+        let drop_counter = dropped.clone();
+        crate::raft::spawn_essential_thread("audit", move || {
+            run_writer(&receiver, &drop_counter, log_entry)
+        })?;
+        let new_permits = || Arc::new(Semaphore::new(MAX_QUEUED_LINES));
         Ok(Self {
             scope,
             lines,
-            human_permits: places(),
-            other_permits: places(),
-            dropped: left_out,
+            human_permits: new_permits(),
+            other_permits: new_permits(),
+            dropped,
             queue_timeout: QUEUE_TIMEOUT,
         })
     }
@@ -110,27 +113,24 @@ impl AuditLog {
 
     /// Reserves queue space for one line. If the queue is full, a human user waits and then fails. Other clients get
     /// `None`, and their line is counted as dropped.
-    pub async fn reserve_line(
-        &self,
-        is_persons: bool,
-    ) -> Result<Option<OwnedSemaphorePermit>, AuditQueueFull> {
-        if !is_persons {
-            let place = self.other_permits.clone().try_acquire_owned().ok();
-            if place.is_none() {
+    pub async fn reserve_line(&self, is_human: bool) -> Result<Option<OwnedSemaphorePermit>, AuditQueueFull> {
+        if !is_human {
+            let permit = self.other_permits.clone().try_acquire_owned().ok();
+            if permit.is_none() {
                 self.dropped.fetch_add(1, Ordering::Relaxed);
             }
-            return Ok(place);
+            return Ok(permit);
         }
         match tokio::time::timeout(self.queue_timeout, self.human_permits.clone().acquire_owned()).await {
-            Ok(Ok(place)) => Ok(Some(place)),
+            Ok(Ok(permit)) => Ok(Some(permit)),
             _ => Err(AuditQueueFull),
         }
     }
 
     /// Queues a line for the writer thread.
-    pub fn write(&self, entry: AuditEntry, place: OwnedSemaphorePermit) {
+    pub fn write(&self, entry: AuditEntry, permit: OwnedSemaphorePermit) {
         // The writer thread outlives `self`.
-        let _ = self.lines.send((entry, place));
+        let _ = self.lines.send((entry, permit));
     }
 
     /// Waits up to [`FLUSH_TIMEOUT`] until all queued lines are written.
@@ -151,38 +151,38 @@ struct RateWindow {
     written: u64,
 }
 
-/// Main loop of the writer thread: applies the rate limit and passes entries and drop counts to `tell`.
-fn write(
+/// Main loop of the writer thread: applies the rate limit and passes entries and drop counts to `emit`.
+fn run_writer(
     lines: &Receiver<(AuditEntry, OwnedSemaphorePermit)>,
-    left_out: &AtomicU64,
-    tell: impl Fn(Result<&AuditEntry, u64>),
+    dropped: &AtomicU64,
+    emit: impl Fn(Result<&AuditEntry, u64>),
 ) {
-    let mut second = RateWindow { since: Instant::now(), written: 0 };
+    let mut window = RateWindow { since: Instant::now(), written: 0 };
     loop {
         // Wake up on a timer only if there is a drop count to report.
-        let next = match left_out.load(Ordering::Relaxed) {
+        let next = match dropped.load(Ordering::Relaxed) {
             0 => lines.recv().map_err(|_| RecvTimeoutError::Disconnected),
             _ => lines.recv_timeout(SECOND),
         };
-        if second.since.elapsed() >= SECOND || matches!(next, Err(RecvTimeoutError::Disconnected)) {
-            let count = left_out.swap(0, Ordering::Relaxed);
+        if window.since.elapsed() >= SECOND || matches!(next, Err(RecvTimeoutError::Disconnected)) {
+            let count = dropped.swap(0, Ordering::Relaxed);
             if count > 0 {
-                tell(Err(count));
+                emit(Err(count));
             }
-            second = RateWindow { since: Instant::now(), written: 0 };
+            window = RateWindow { since: Instant::now(), written: 0 };
         }
         match next {
-            Ok((entry, _place))
+            Ok((entry, _permit))
                 if is_human_user(entry.user.as_deref()) && entry.outcome != AuditOutcome::Denied =>
             {
-                tell(Ok(&entry));
+                emit(Ok(&entry));
             }
-            Ok((entry, _place)) if second.written < MAX_OTHER_LINES_PER_SECOND => {
-                second.written += 1;
-                tell(Ok(&entry));
+            Ok((entry, _permit)) if window.written < MAX_OTHER_LINES_PER_SECOND => {
+                window.written += 1;
+                emit(Ok(&entry));
             }
             Ok(_) => {
-                left_out.fetch_add(1, Ordering::Relaxed);
+                dropped.fetch_add(1, Ordering::Relaxed);
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
@@ -212,7 +212,7 @@ fn log_entry(line: Result<&AuditEntry, u64>) {
         AuditOutcome::Unknown => "unknown",
     };
     // Escape client input, so that it cannot forge log lines.
-    let who = user.as_deref().unwrap_or("guest").escape_debug();
+    let user_name = user.as_deref().unwrap_or("guest").escape_debug();
     tracing::info!(
         target: AUDIT_LOG_TARGET,
         MUSTER_AUDIT = 1,
@@ -224,7 +224,7 @@ fn log_entry(line: Result<&AuditEntry, u64>) {
         MUSTER_AUDIT_CONDITION = Some(*condition).filter(|condition| !condition.is_empty()),
         MUSTER_AUDIT_OUTCOME = outcome,
         MUSTER_AUDIT_INDEX = Some(*index).filter(|index| *index > 0),
-        "{who}: {action} {}: {outcome}",
+        "{user_name}: {action} {}: {outcome}",
         key.escape_debug()
     );
 }
@@ -263,43 +263,43 @@ mod tests {
     #[test]
     fn of_machines_so_many_are_written_and_the_rest_counted_but_of_people_all() {
         let (sender, lines) = mpsc::channel();
-        let places = Arc::new(Semaphore::new(3000));
+        let new_permits = Arc::new(Semaphore::new(3000));
         for number in 0..1000 {
             for user in [Some("ann"), Some("machine:1"), None] {
-                let place = places.clone().try_acquire_owned().unwrap();
-                sender.send((entry(user, number), place)).unwrap();
+                let permit = new_permits.clone().try_acquire_owned().unwrap();
+                sender.send((entry(user, number), permit)).unwrap();
             }
         }
         drop(sender);
-        let (told, counted) = (Mutex::new(Vec::new()), Mutex::new(0));
-        write(&lines, &AtomicU64::new(7), |line| match line {
+        let (told, drop_counter) = (Mutex::new(Vec::new()), Mutex::new(0));
+        run_writer(&lines, &AtomicU64::new(7), |line| match line {
             Ok(entry) => told.lock().unwrap().push(entry.user.clone()),
-            Err(count) => *counted.lock().unwrap() += count,
+            Err(count) => *drop_counter.lock().unwrap() += count,
         });
         let told = told.into_inner().unwrap();
         let anns = told.iter().filter(|user| user.as_deref() == Some("ann")).count();
         assert_eq!(anns, 1000);
         let others = (told.len() - anns) as u64;
         assert!((MAX_OTHER_LINES_PER_SECOND..1000).contains(&others), "{others}");
-        assert_eq!(others + counted.into_inner().unwrap(), 2007, "none is forgotten");
-        assert_eq!(places.available_permits(), 3000);
+        assert_eq!(others + drop_counter.into_inner().unwrap(), 2007, "none is forgotten");
+        assert_eq!(new_permits.available_permits(), 3000);
     }
 
     #[tokio::test]
     async fn a_person_waits_for_a_place_and_is_refused_when_the_log_takes_nothing() {
         let (lines, _kept) = mpsc::channel();
-        let places = || Arc::new(Semaphore::new(1));
+        let new_permits = || Arc::new(Semaphore::new(1));
         let audit = AuditLog {
             scope: AuditScope::Changes,
             lines,
-            human_permits: places(),
-            other_permits: places(),
+            human_permits: new_permits(),
+            other_permits: new_permits(),
             dropped: Arc::default(),
             queue_timeout: Duration::from_millis(10),
         };
-        let place = audit.reserve_line(true).await.unwrap().expect("a place");
+        let permit = audit.reserve_line(true).await.unwrap().expect("a place");
         assert_eq!(audit.reserve_line(true).await.unwrap_err(), AuditQueueFull);
-        drop(place);
+        drop(permit);
         assert!(audit.reserve_line(true).await.is_ok());
         let _taken = audit.reserve_line(false).await.unwrap().expect("others have places of their own");
         assert!(audit.reserve_line(false).await.unwrap().is_none());

@@ -27,14 +27,16 @@ const TARGET_BATCH_BYTES: usize = 1 << 20;
 /// Limit on concurrently proposed batches.
 const MAX_IN_FLIGHT: usize = 4;
 
-/// Limit on concurrently proposed batches if a voter is distant. Allows one per [`MAX_BATCH_DELAY`] for over a second.
+/// Limit on concurrently proposed batches if the round trip to a voter is long. It is high enough to send a batch every
+/// [`MAX_BATCH_DELAY`] for more than a second.
 const MAX_IN_FLIGHT_DISTANT: usize = 256;
 
-/// A batch is sent without delay once it has this many commands per batch in flight.
+/// Threshold for sending a batch without delay: the batch needs this many commands, multiplied by the number of batches
+/// already in flight.
 const MIN_COMMANDS_PER_OPEN_BATCH: usize = 24;
 
-/// Time that a batch waits for more commands. If earlier batches take longer, disk or network latency dominates and
-/// concurrency helps.
+/// Longest time that a batch waits for more commands. If the batches in flight take longer than this, disk or network
+/// latency is the bottleneck, and sending another batch in parallel helps.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// Maximum number of times the batcher yields before closing a batch, so that ready senders can join it.
@@ -51,7 +53,8 @@ type WriteWaiter = oneshot::Sender<Result<ProposalResult, StoreError>>;
 struct QueuedCommand {
     command: Command,
     waiter: WriteWaiter,
-    /// Set by the batcher when it takes the command, or by the client on timeout. The first to set it wins.
+    /// Decides the race between the batcher, which sets this flag to propose the command, and the client, which sets it
+    /// to cancel on timeout. The first to set it wins.
     claimed: Arc<AtomicBool>,
     deadline: Instant,
     permit: OwnedSemaphorePermit,
@@ -76,7 +79,7 @@ impl CommandQueue {
             batch_finished: Arc::default(),
             seq: 0,
         };
-        node.supervise("the write batcher", batcher.run());
+        node.spawn_supervised("the write batcher", batcher.run());
         Self { requests, byte_permits: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)), node }
     }
 
@@ -87,24 +90,24 @@ impl CommandQueue {
     /// never proposed.
     pub async fn submit(&self, command: Command) -> Result<ProposalResult, StoreError> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
-        let (waiter, told) = oneshot::channel();
+        let (waiter, receiver) = oneshot::channel();
         let claimed = Arc::new(AtomicBool::new(false));
         let request = async {
             let bytes = u32::try_from(approx_bytes(&command).min(MAX_QUEUED_BYTES)).unwrap_or(u32::MAX);
-            let room = self
+            let permit = self
                 .byte_permits
                 .clone()
                 .acquire_many_owned(bytes)
                 .await
                 .map_err(|_| StoreError::Stopping)?;
-            let request = QueuedCommand { command, waiter, claimed: claimed.clone(), deadline, permit: room };
+            let request = QueuedCommand { command, waiter, claimed: claimed.clone(), deadline, permit };
             self.requests.send(request).await.map_err(|_| StoreError::Stopping)
         };
         match tokio::time::timeout_at(deadline.into(), request).await {
             Ok(queued) => queued?,
             Err(_) => return Err(self.queue_timeout_error()),
         }
-        match tokio::time::timeout_at((deadline + RESULT_GRACE_PERIOD).into(), told).await {
+        match tokio::time::timeout_at((deadline + RESULT_GRACE_PERIOD).into(), receiver).await {
             Ok(Ok(result)) => result,
             Err(_) if !claimed.swap(true, Ordering::AcqRel) => Err(self.queue_timeout_error()),
             Ok(Err(_)) | Err(_) => Err(StoreError::TimedOut),
@@ -131,9 +134,9 @@ impl CommandBatch {
         self.commands.len() >= MAX_BATCH_COMMANDS || self.bytes >= TARGET_BATCH_BYTES
     }
 
-    /// Whether the batch is large enough to send while `open` batches are in flight.
-    fn should_send(&self, open: usize) -> bool {
-        self.is_full() || self.commands.len() >= open * MIN_COMMANDS_PER_OPEN_BATCH
+    /// Whether the batch is large enough to send while `in_flight` batches are in flight.
+    fn should_send(&self, in_flight: usize) -> bool {
+        self.is_full() || self.commands.len() >= in_flight * MIN_COMMANDS_PER_OPEN_BATCH
     }
 
     fn add(&mut self, request: QueuedCommand) {
@@ -172,7 +175,7 @@ impl Batcher {
         while let Some(batch) = self.next_batch().await {
             // The semaphore is never closed.
             let Ok(slot) = self.slots.clone().acquire_owned().await else { return };
-            self.send(batch, slot);
+            self.propose_batch(batch, slot);
         }
     }
 
@@ -184,12 +187,12 @@ impl Batcher {
     async fn next_batch(&mut self) -> Option<CommandBatch> {
         let mut batch = CommandBatch::default();
         batch.add(self.queue.recv().await?);
-        let max_open = if self.node.should_pipeline() { MAX_IN_FLIGHT_DISTANT } else { MAX_IN_FLIGHT };
-        let mut patience = std::pin::pin!(tokio::time::sleep(MAX_BATCH_DELAY));
+        let max_in_flight = if self.node.should_pipeline() { MAX_IN_FLIGHT_DISTANT } else { MAX_IN_FLIGHT };
+        let mut delay = std::pin::pin!(tokio::time::sleep(MAX_BATCH_DELAY));
         loop {
             batch.fill_from(&mut self.queue);
-            let open = self.in_flight();
-            if open < max_open && batch.should_send(open) {
+            let in_flight = self.in_flight();
+            if in_flight < max_in_flight && batch.should_send(in_flight) {
                 break;
             }
             tokio::select! {
@@ -198,7 +201,7 @@ impl Batcher {
                     Some(next) => batch.add(next),
                     None => break,
                 },
-                () = &mut patience, if open < max_open => break,
+                () = &mut delay, if in_flight < max_in_flight => break,
             }
         }
         for _ in 0..BATCH_YIELDS {
@@ -212,8 +215,8 @@ impl Batcher {
         Some(batch)
     }
 
-    fn send(&mut self, batch: CommandBatch, slot: OwnedSemaphorePermit) {
-        let CommandBatch { commands, waiters, deadline, permits: room, .. } = batch;
+    fn propose_batch(&mut self, batch: CommandBatch, slot: OwnedSemaphorePermit) {
+        let CommandBatch { commands, waiters, deadline, permits, .. } = batch;
         let Some(deadline) = deadline else { return };
         let encoded = match batch::encode(&commands, self.node.state().cluster_version().current()) {
             Ok(encoded) => encoded.into(),
@@ -228,28 +231,29 @@ impl Batcher {
         };
         drop(commands);
         self.seq += 1;
-        let (tell, told) = oneshot::channel();
-        let ticket = self.pending.register(self.seq, tell);
-        let (node, pending, back) = (self.node.clone(), self.pending.clone(), self.batch_finished.clone());
+        let (sender, receiver) = oneshot::channel();
+        let batch_id = self.pending.register(self.seq, sender);
+        let (node, pending, batch_finished) =
+            (self.node.clone(), self.pending.clone(), self.batch_finished.clone());
         let answering = {
             let pending = pending.clone();
             async move {
-                match tokio::time::timeout_at((deadline + RESULT_GRACE_PERIOD).into(), told).await {
+                match tokio::time::timeout_at((deadline + RESULT_GRACE_PERIOD).into(), receiver).await {
                     Ok(Ok(results)) => send_results(waiters, results),
                     // Dropping the waiters signals an unknown outcome.
                     Ok(Err(_)) => {}
-                    // If a snapshot covered the batch, its results never arrive.
-                    Err(_) => pending.abandon(ticket, false),
+                    // The results never arrive if this node received the batch as part of a Raft snapshot.
+                    Err(_) => pending.abandon(batch_id, false),
                 }
             }
         };
         let proposing = async move {
-            if let Err(error) = node.propose(ticket, encoded, deadline).await {
+            if let Err(error) = node.propose(batch_id, encoded, deadline).await {
                 tracing::debug!(%error, "proposal failed; abandoning the write batch");
-                pending.abandon(ticket, matches!(error, NodeError::NoLeader));
+                pending.abandon(batch_id, matches!(error, NodeError::NoLeader));
             }
-            drop((slot, room));
-            back.notify_one();
+            drop((slot, permits));
+            batch_finished.notify_one();
         };
         let guard = self.node.state().panic_signal().guard("a write batch");
         tokio::spawn(async move {

@@ -15,10 +15,10 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// Runs until `stop`. Sets the gauge `left` to each listener's remaining certificate validity, in seconds.
+/// Runs until `stop`. Sets the gauge `validity_gauge` to each listener's remaining certificate validity, in seconds.
 pub async fn watch_certificates(
     servers: Vec<(ListenerKind, trust::TlsServer)>,
-    left: IntGaugeVec,
+    validity_gauge: IntGaugeVec,
     stop: CancellationToken,
 ) {
     let mut hang_up = match signal(SignalKind::hangup()) {
@@ -28,15 +28,17 @@ pub async fn watch_certificates(
             return;
         }
     };
-    let mut said: Option<Instant> = None;
+    let mut last_warning: Option<Instant> = None;
     loop {
         let now = clock::wall_time().as_second();
         for (listener, server) in &servers {
             server.refresh().await;
-            let lifetime = server.lifetime();
-            left.with_label_values(&[listener.table()]).set(lifetime.remaining_seconds(now));
-            if lifetime.is_expiring(now) && said.is_none_or(|at| at.elapsed() >= EXPIRY_WARNING_INTERVAL) {
-                said = Some(Instant::now());
+            let lifetime = server.validity_period();
+            validity_gauge.with_label_values(&[listener.table()]).set(lifetime.remaining_seconds(now));
+            if lifetime.is_expiring(now)
+                && last_warning.is_none_or(|at| at.elapsed() >= EXPIRY_WARNING_INTERVAL)
+            {
+                last_warning = Some(Instant::now());
                 let days = lifetime.remaining_seconds(now) / 86_400;
                 tracing::warn!(
                     table = listener.table(),

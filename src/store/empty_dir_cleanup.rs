@@ -12,10 +12,10 @@ use crate::model::{HEARTBEATS, LOCKS, REFUSED_MACHINES};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Prevents a burst of writes when many keys expire at once.
+/// Maximum number of directories removed per sweep. Prevents a burst of writes when many keys expire at once.
 const MAX_REMOVALS_PER_SWEEP: usize = 500;
 
-/// Runs until `stop`.
+/// Removes empty directories periodically while this node is the leader, until `stop` is cancelled.
 pub async fn run(store: Arc<Store>, stop: CancellationToken) {
     loop {
         tokio::select! {
@@ -25,15 +25,16 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
         if !store.node().is_leader() {
             continue;
         }
-        let frozen = store.node().state().read().keyspace.snapshot_keys();
-        let look = move || {
-            let folders = [HEARTBEATS, LOCKS, REFUSED_MACHINES]
+        let snapshot = store.node().state().read().keyspace.snapshot_keys();
+        let scan = move || {
+            let directories = [HEARTBEATS, LOCKS, REFUSED_MACHINES]
                 .into_iter()
-                .flat_map(|above| frozen.empty_directories(above));
-            folders.take(MAX_REMOVALS_PER_SWEEP).collect::<Vec<Key>>()
+                .flat_map(|parent| snapshot.empty_directories(parent));
+            directories.take(MAX_REMOVALS_PER_SWEEP).collect::<Vec<Key>>()
         };
-        // Scan on the runtime for large responses, because clients can create any number of directories.
-        let empty = match store.threads().responses.spawn(async move { look() }).await {
+        // The scan can be slow, because clients can create any number of directories. Run it on the runtime that renders
+        // large responses.
+        let empty = match store.runtimes().responses.spawn(async move { scan() }).await {
             Ok(empty) => empty,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => return,

@@ -37,29 +37,36 @@ impl Store {
         consistency: Consistency,
     ) -> Result<GetResponse, StoreError> {
         self.wait_for(consistency).await?;
-        let mut room = None;
+        let mut permit = None;
         loop {
-            let frozen = self.snapshot_listing(key, recursive);
+            let snapshot = self.snapshot_listing(key, recursive);
             let (raft_term, _) = self.node.term_and_last_index();
-            let answer = frozen.map(|mut frozen| (frozen.listing.next_chunk(SMALL_RESPONSE_BYTES), frozen));
-            let is_large = answer.as_ref().is_ok_and(|(_, frozen)| !frozen.listing.is_finished());
-            if is_large && room.is_none() {
-                room = self.limits.try_acquire_response();
+            let result =
+                snapshot.map(|mut snapshot| (snapshot.listing.next_chunk(SMALL_RESPONSE_BYTES), snapshot));
+            let is_large = result.as_ref().is_ok_and(|(_, snapshot)| !snapshot.listing.is_finished());
+            if is_large && permit.is_none() {
+                permit = self.limits.try_acquire_response();
             }
-            if is_large && room.is_none() {
+            if is_large && permit.is_none() {
                 // Release the snapshot first, because many reads may wait here.
-                drop_in_background(answer.map(|(_, frozen)| frozen.listing));
-                room = Some(self.limits.acquire_response().await.ok_or(StoreError::Busy)?);
+                drop_in_background(result.map(|(_, snapshot)| snapshot.listing));
+                permit = Some(self.limits.acquire_response().await.ok_or(StoreError::Busy)?);
                 continue;
             }
-            self.count_get(recursive, answer.is_ok());
-            let (first, ListingSnapshot { listing, index, raft_index, overwritten }) = answer?;
-            let body = match room.filter(|_| is_large) {
+            self.count_get(recursive, result.is_ok());
+            let (first, ListingSnapshot { listing, index, raft_index, overwritten }) = result?;
+            let body = match permit.filter(|_| is_large) {
                 None => ResponseContent::Small(first),
-                Some(room) => {
+                Some(permit) => {
                     self.node.state().read().keyspace.track_listing(index);
                     let rest = UnsentContent::Listing(listing);
-                    ResponseContent::Large(Box::new(LargeResponse::new(key, first, rest, overwritten, room)))
+                    ResponseContent::Large(Box::new(LargeResponse::new(
+                        key,
+                        first,
+                        rest,
+                        overwritten,
+                        permit,
+                    )))
                 }
             };
             return Ok(GetResponse { body, index, raft_index, raft_term });
@@ -71,14 +78,14 @@ impl Store {
         let replica = self.node.state().read();
         let listing = replica.keyspace.listing(key, recursive, clock)?;
         let raft_index = replica.applied.map_or(0, |id| id.index);
-        let (index, overwritten) = (replica.keyspace.index(), replica.keyspace.overwritten());
+        let (index, overwritten) = (replica.keyspace.index(), replica.keyspace.overwritten_bytes());
         Ok(ListingSnapshot { listing, index, raft_index, overwritten })
     }
 
-    fn count_get(&self, recursive: bool, good: bool) {
-        self.count_gets(OperationCount { success: u64::from(good), fail: u64::from(!good) });
+    fn count_get(&self, recursive: bool, succeeded: bool) {
+        self.count_gets(OperationCount { success: u64::from(succeeded), fail: u64::from(!succeeded) });
         let metrics = &self.pending.metrics;
         let kind = if recursive { &metrics.recursive_gets } else { &metrics.gets };
-        kind.count(good);
+        kind.count(succeeded);
     }
 }

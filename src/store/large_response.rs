@@ -16,12 +16,12 @@ pub enum ResponseContent {
     Large(Box<LargeResponse>),
 }
 
-/// A response that is rendered while it is sent. It pins the data overwritten since its creation, so the sender must
-/// enforce a timeout and check [`Store::exceeds_retained_bytes`].
+/// A response that is rendered while it is sent. It keeps old values in memory even after they are overwritten, so the
+/// sender must enforce a timeout and check [`Store::exceeds_retained_bytes`].
 #[derive(Debug)]
 pub struct LargeResponse {
     key: Key,
-    first: Vec<u8>,
+    first_chunk: Vec<u8>,
     rest: Option<UnsentContent>,
     /// The keyspace's count of overwritten bytes when the response was created.
     overwritten_at_start: u64,
@@ -41,10 +41,10 @@ impl LargeResponse {
         key: &Key,
         first: Vec<u8>,
         rest: UnsentContent,
-        since: u64,
-        room: ResourcePermit,
+        overwritten_at_start: u64,
+        permit: ResourcePermit,
     ) -> Self {
-        Self { key: key.clone(), first, rest: Some(rest), overwritten_at_start: since, _permit: room }
+        Self { key: key.clone(), first_chunk: first, rest: Some(rest), overwritten_at_start, _permit: permit }
     }
 
     pub fn key(&self) -> &Key {
@@ -54,8 +54,8 @@ impl LargeResponse {
     /// Renders the next chunk; call it when the socket is writable. A run of hidden nodes can yield an empty chunk.
     /// Returns `None` at the end.
     pub fn next_chunk(&mut self) -> Option<Vec<u8>> {
-        if !self.first.is_empty() {
-            return Some(mem::take(&mut self.first));
+        if !self.first_chunk.is_empty() {
+            return Some(mem::take(&mut self.first_chunk));
         }
         match self.rest.as_mut()? {
             UnsentContent::Listing(rest) => {
@@ -76,39 +76,40 @@ impl Drop for LargeResponse {
 impl Store {
     /// Prepares the response body for a write to `key`. Returns `None` if it is large and no permit becomes free in
     /// time.
-    pub async fn response_content(&self, key: &Key, outline: LazyJson) -> Option<ResponseContent> {
-        if outline.len() <= SMALL_RESPONSE_BYTES {
-            return Some(ResponseContent::Small(outline.into_bytes()));
+    pub async fn response_content(&self, key: &Key, json: LazyJson) -> Option<ResponseContent> {
+        if json.len() <= SMALL_RESPONSE_BYTES {
+            return Some(ResponseContent::Small(json.into_bytes()));
         }
-        // Start counting before the wait, and treat the response's own values as overwritten.
-        let since = {
+        // Start measuring retained memory before waiting for a permit. The values in this response count as retained
+        // from the start.
+        let overwritten_at_start = {
             let replica = self.node.state().read();
             replica.keyspace.track_listing(replica.keyspace.index());
-            replica.keyspace.overwritten().saturating_sub(outline.len() as u64)
+            replica.keyspace.overwritten_bytes().saturating_sub(json.len() as u64)
         };
-        let room = match self.limits.try_acquire_response() {
-            Some(room) => room,
+        let permit = match self.limits.try_acquire_response() {
+            Some(permit) => permit,
             None => self.limits.acquire_response().await?,
         };
         Some(ResponseContent::Large(Box::new(LargeResponse::new(
             key,
             Vec::new(),
-            UnsentContent::Json(outline),
-            since,
-            room,
+            UnsentContent::Json(json),
+            overwritten_at_start,
+            permit,
         ))))
     }
 
     /// Whether so much data was overwritten since the response began that it must be aborted.
-    pub fn exceeds_retained_bytes(&self, answer: &LargeResponse) -> bool {
-        exceeds_limit(self.node.state().read().keyspace.overwritten(), answer.overwritten_at_start)
+    pub fn exceeds_retained_bytes(&self, response: &LargeResponse) -> bool {
+        exceeds_limit(self.node.state().read().keyspace.overwritten_bytes(), response.overwritten_at_start)
     }
 }
 
-/// Whether the counter has grown by more than [`MAX_RETAINED_BYTES`]. Also true if an installed snapshot reset the
-/// counter, because the response then pins the whole old state.
-fn exceeds_limit(overwritten: u64, since: u64) -> bool {
-    overwritten.checked_sub(since).is_none_or(|kept| kept > MAX_RETAINED_BYTES)
+/// Whether the count of overwritten bytes has grown by more than [`MAX_RETAINED_BYTES`]. Also true if the count has
+/// dropped: then a Raft snapshot has replaced the keyspace, and the response keeps the whole old keyspace in memory.
+fn exceeds_limit(overwritten: u64, overwritten_at_start: u64) -> bool {
+    overwritten.checked_sub(overwritten_at_start).is_none_or(|retained| retained > MAX_RETAINED_BYTES)
 }
 
 #[cfg(test)]

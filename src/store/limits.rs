@@ -9,8 +9,8 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 /// File descriptors reserved for the Raft log, snapshots, peers and refused connections.
 const RESERVED_FILES: u64 = 512;
 
-/// A node does not start with a lower open file limit. The traditional default of 1024 suffices and leaves half for
-/// clients.
+/// Lowest open file limit with which a node starts. The traditional default of 1024 is enough and leaves half of the
+/// descriptors for clients.
 pub const MIN_OPEN_FILES: u64 = RESERVED_FILES + MIN_CLIENT_CONNECTIONS;
 
 const MIN_CLIENT_CONNECTIONS: u64 = 64;
@@ -18,17 +18,17 @@ const MIN_CLIENT_CONNECTIONS: u64 = 64;
 /// Memory budget for all large request bodies together.
 const MAX_BUFFERED_BODY_BYTES: usize = 64 << 20;
 
-/// Bodies up to this size need no permit.
+/// Largest request body that is read without reserving memory from the shared budget.
 pub const SMALL_BODY_BYTES: usize = 16 << 10;
 
-/// Responses up to this size are rendered at once and need no permit.
+/// Largest response that is rendered at once, without reserving memory from the shared budget.
 pub const SMALL_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Approximate chunk size of a large response.
 pub const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
 
-/// Memory charged per large response. It exceeds the chunk size, because the last node or value segment overshoots and
-/// escaping can expand it sixfold.
+/// Memory reserved for each large response. It is larger than [`RESPONSE_CHUNK_BYTES`], because a chunk can run over by
+/// one node or value segment, and JSON escaping can expand that part sixfold.
 const RESPONSE_PERMIT_BYTES: u32 = 192 << 10;
 
 /// Limit on the overwritten data that all responses in flight may pin. Beyond it the oldest responses are aborted.
@@ -40,7 +40,8 @@ const RESPONSE_BUDGET_BYTES: usize = 96 << 20;
 /// Limit on connections that are concurrently sent a "too many connections" response.
 const MAX_REFUSED_CONNECTIONS: usize = 128;
 
-/// If the cluster issues certificates, clients without one get the connection limit divided by this number.
+/// Restricts clients without a certificate to `1 / ANONYMOUS_DIVISOR` of all connections. Applies only if the cluster
+/// issues certificates.
 const ANONYMOUS_DIVISOR: usize = 2;
 
 /// Time that a large request or response waits for memory.
@@ -80,8 +81,8 @@ pub enum ClientConnectionPermit {
 pub struct ResourcePermit(OwnedSemaphorePermit);
 
 impl ResourcePermit {
-    pub fn merge(&mut self, more: Self) {
-        self.0.merge(more.0);
+    pub fn merge(&mut self, other: Self) {
+        self.0.merge(other.0);
     }
 }
 
@@ -98,33 +99,34 @@ impl ClientLimits {
         if open_files < MIN_OPEN_FILES {
             return Err(TooFewFiles { open_files });
         }
-        let possible = usize::try_from(open_files - RESERVED_FILES).unwrap_or(usize::MAX);
-        let most = connections.min(possible).min(Semaphore::MAX_PERMITS);
-        if most < connections {
+        let available_files = usize::try_from(open_files - RESERVED_FILES).unwrap_or(usize::MAX);
+        let max_connections = connections.min(available_files).min(Semaphore::MAX_PERMITS);
+        if max_connections < connections {
             tracing::warn!(
                 open_files,
-                connections = most,
+                connections = max_connections,
                 "fewer client connections than max_connections: raise LimitNOFILE= or ulimit -n"
             );
         }
         Ok(Self {
-            connections: Arc::new(Semaphore::new(most)),
-            max_connections: most,
-            anonymous: Arc::new(Semaphore::new(most / ANONYMOUS_DIVISOR)),
+            connections: Arc::new(Semaphore::new(max_connections)),
+            max_connections,
+            anonymous: Arc::new(Semaphore::new(max_connections / ANONYMOUS_DIVISOR)),
             bodies: Arc::new(Semaphore::new(MAX_BUFFERED_BODY_BYTES)),
             large_responses: Arc::new(Semaphore::new(RESPONSE_BUDGET_BYTES)),
             refusals: Arc::new(Semaphore::new(MAX_REFUSED_CONNECTIONS)),
         })
     }
 
-    /// Acquires a client permit, or else a refusal permit. Waits if both are exhausted.
+    /// Acquires a permit to serve a new connection. At the connection limit, acquires a permit to send a refusal
+    /// instead. Waits if neither kind is available.
     pub async fn acquire_connection(&self) -> ClientConnectionPermit {
-        let held =
+        let into_permit =
             |permit: Result<_, AcquireError>| ResourcePermit(permit.expect("the limits are never closed"));
         tokio::select! {
             biased;
-            permit = self.connections.clone().acquire_owned() => ClientConnectionPermit::Client(held(permit)),
-            permit = self.refusals.clone().acquire_owned() => ClientConnectionPermit::Refusal(held(permit)),
+            permit = self.connections.clone().acquire_owned() => ClientConnectionPermit::Client(into_permit(permit)),
+            permit = self.refusals.clone().acquire_owned() => ClientConnectionPermit::Refusal(into_permit(permit)),
         }
     }
 
@@ -151,7 +153,7 @@ impl ClientLimits {
     }
 
     /// Returns the memory currently reserved for request bodies.
-    pub fn bodies_bytes(&self) -> usize {
+    pub fn reserved_body_bytes(&self) -> usize {
         MAX_BUFFERED_BODY_BYTES - self.bodies.available_permits()
     }
 
@@ -240,12 +242,12 @@ mod tests {
     #[tokio::test]
     async fn large_answers_are_limited_by_what_they_may_take() {
         let limits = ClientLimits::new(10_000, 10).unwrap();
-        let most = RESPONSE_BUDGET_BYTES / RESPONSE_PERMIT_BYTES as usize;
+        let max_connections = RESPONSE_BUDGET_BYTES / RESPONSE_PERMIT_BYTES as usize;
         let mut all: Vec<_> = std::iter::from_fn(|| limits.try_acquire_response()).collect();
-        assert_eq!((all.len(), limits.large_responses()), (most, most));
+        assert_eq!((all.len(), limits.large_responses()), (max_connections, max_connections));
         assert!(limits.acquire_response().now_or_never().is_none());
         all.pop();
         assert!(limits.acquire_response().await.is_some());
-        assert_eq!(limits.large_responses(), most - 1);
+        assert_eq!(limits.large_responses(), max_connections - 1);
     }
 }

@@ -31,20 +31,21 @@ impl StoreListeners {
     pub async fn open(settings: &StoreSettings) -> Result<Self, StoreNodeError> {
         let clients_tls = tls_server(settings.tls.as_ref(), ListenerKind::Clients, &settings.listen_client)?;
         let peers_tls = tls_server(settings.peer_tls.as_ref(), ListenerKind::Peers, &settings.listen_peer)?;
-        let calling = settings.peer_tls.as_ref().map_or_else(ClientTls::default, ListenerTls::client_tls);
-        let dialer = trust::TlsClient::new(&calling)
+        let dialer_tls = settings.peer_tls.as_ref().map_or_else(ClientTls::default, ListenerTls::client_tls);
+        let dialer = trust::TlsClient::new(&dialer_tls)
             .map_err(|cause| StoreNodeError::Trust { table: ListenerKind::Peers.table(), cause })?;
-        let secure =
+        let tls_for =
             |url: &Url, tls: &Option<trust::TlsServer>| tls.clone().filter(|_| url.scheme() == "https");
         let clients = bind(&settings.listen_client).await?.into_iter().zip(&settings.listen_client);
         let peers = bind(&settings.listen_peer).await?.into_iter().zip(&settings.listen_peer);
-        let shown = [(ListenerKind::Clients, clients_tls.clone()), (ListenerKind::Peers, peers_tls.clone())];
+        let servers =
+            [(ListenerKind::Clients, clients_tls.clone()), (ListenerKind::Peers, peers_tls.clone())];
         warn_of_plaintext_urls(settings);
         Ok(Self {
-            certificates: shown.into_iter().filter_map(|(listener, tls)| Some((listener, tls?))).collect(),
-            clients: clients.map(|(tcp, url)| (tcp, secure(url, &clients_tls))).collect(),
+            certificates: servers.into_iter().filter_map(|(listener, tls)| Some((listener, tls?))).collect(),
+            clients: clients.map(|(tcp, url)| (tcp, tls_for(url, &clients_tls))).collect(),
             peers: peers
-                .map(|(tcp, url)| Arc::new(PeerListener::new(tcp, secure(url, &peers_tls))))
+                .map(|(tcp, url)| Arc::new(PeerListener::new(tcp, tls_for(url, &peers_tls))))
                 .collect(),
             dialer: Dialer::new(dialer),
         })
@@ -54,10 +55,10 @@ impl StoreListeners {
 /// Logs one warning for all URLs that are reachable from the network without TLS.
 fn warn_of_plaintext_urls(settings: &StoreSettings) {
     let all = settings.listen_client.iter().chain(&settings.listen_peer);
-    let open: Vec<&str> = all.filter(|url| is_plaintext_remote(url)).map(Url::as_str).collect();
-    if !open.is_empty() {
+    let plaintext: Vec<&str> = all.filter(|url| is_plaintext_remote(url)).map(Url::as_str).collect();
+    if !plaintext.is_empty() {
         tracing::warn!(
-            urls = %open.join(" "), "listening on the network without TLS; traffic can be read and modified"
+            urls = %plaintext.join(" "), "listening on the network without TLS; traffic can be read and modified"
         );
     }
 }

@@ -96,17 +96,17 @@ pub struct Store {
     commands: batcher::CommandQueue,
     reads: mpsc::Sender<read_barrier::ReadWaiter>,
     name: String,
-    started: (Timestamp, Instant),
+    started_at: (Timestamp, Instant),
     limits: ClientLimits,
     passwords: PasswordHasher,
     gets: LocalReadCounters,
     backup_permits: Arc<Semaphore>,
-    threads: RuntimeHandles,
+    runtimes: RuntimeHandles,
     audit: AuditLog,
     /// Whether this member has published its attributes since it started.
     published: AtomicBool,
     /// Notified when `published` is set.
-    publishing: Notify,
+    published_notify: Notify,
     authority: AuthorityFiles,
 }
 
@@ -136,16 +136,16 @@ impl Store {
     fn start(
         node: Arc<RaftNode>,
         pending: Arc<PendingBatches>,
-        duties: StoreOptions,
+        options: StoreOptions,
         limits: ClientLimits,
-        threads: RuntimeHandles,
+        runtimes: RuntimeHandles,
         stop: &CancellationToken,
     ) -> io::Result<Arc<Self>> {
-        let StoreOptions { name, authority, audit } = duties;
+        let StoreOptions { name, authority, audit } = options;
         let commands = batcher::CommandQueue::start(node.clone(), pending.clone());
         let (reads, read_queue) = mpsc::channel(read_barrier::MAX_QUEUED_READS);
-        node.supervise("the read batcher", read_barrier::run(node.clone(), read_queue));
-        let started = (wall_time(), Instant::now());
+        node.spawn_supervised("the read batcher", read_barrier::run(node.clone(), read_queue));
+        let started_at = (wall_time(), Instant::now());
         // etcd starts with one failed read, of its member list.
         let gets = LocalReadCounters { success: AtomicU64::new(0), fail: AtomicU64::new(1) };
         let passwords = PasswordHasher::new()?;
@@ -154,27 +154,30 @@ impl Store {
             let replica = node.state().read();
             pending.auth.send_replace(replica.keyspace.auth().clone());
         }
-        let copies = backup::live::backup_permits();
+        let backup_permits = backup::live::backup_permits();
         let store = Arc::new(Self {
             node,
             pending,
             commands,
             reads,
             name,
-            started,
+            started_at,
             limits,
             passwords,
             gets,
-            backup_permits: copies,
-            threads,
+            backup_permits,
+            runtimes,
             audit: AuditLog::start(audit)?,
             published: AtomicBool::new(false),
-            publishing: Notify::new(),
+            published_notify: Notify::new(),
             authority,
         });
-        store.node.supervise("key expiry", expire::run(store.clone(), stop.clone()));
-        store.node.supervise("the cluster version check", members::version::run(store.clone(), stop.clone()));
-        store.node.supervise(
+        store.node.spawn_supervised("key expiry", expire::run(store.clone(), stop.clone()));
+        store.node.spawn_supervised(
+            "the cluster version check",
+            members::version::run(store.clone(), stop.clone()),
+        );
+        store.node.spawn_supervised(
             "the removal of empty directories",
             empty_dir_cleanup::run(store.clone(), stop.clone()),
         );
@@ -183,7 +186,7 @@ impl Store {
 
     fn mark_published(&self) {
         self.published.store(true, Ordering::Release);
-        self.publishing.notify_waiters();
+        self.published_notify.notify_waiters();
     }
 
     /// Whether this member has published its name and client URLs since it started. The node is not ready until then.
@@ -196,8 +199,8 @@ impl Store {
         &self.node
     }
 
-    pub fn threads(&self) -> &RuntimeHandles {
-        &self.threads
+    pub fn runtimes(&self) -> &RuntimeHandles {
+        &self.runtimes
     }
 
     pub fn audit(&self) -> &AuditLog {
@@ -210,17 +213,17 @@ impl Store {
     }
 
     /// Returns the store's start time on the wall clock and on the monotonic clock.
-    pub fn started(&self) -> (Timestamp, Instant) {
-        self.started
+    pub fn started_at(&self) -> (Timestamp, Instant) {
+        self.started_at
     }
 
     pub fn members(&self) -> Vec<MemberInfo> {
-        members::list::list(&self.node)
+        members::list::local_members(&self.node)
     }
 
     /// Like [`Self::members`], but waits briefly after startup if the list is incomplete.
     async fn members_for_clients(&self) -> Vec<MemberInfo> {
-        if !members::list::is_complete(&self.members()) {
+        if !members::list::all_published(&self.members()) {
             self.catch_up().await;
         }
         self.members()
@@ -232,20 +235,20 @@ impl Store {
     /// After `Refused` nothing changed. After `TimedOut` the command may still take effect. After any other error it was
     /// not proposed.
     pub async fn propose(&self, command: Command) -> Result<ProposalResult, StoreError> {
-        let reached = self.node.state().cluster_version().current();
-        if command.min_version() > reached {
+        let cluster_version = self.node.state().cluster_version().current();
+        if command.min_version() > cluster_version {
             let needed = command.min_version();
             return Err(StoreError::FailedPrecondition(
-                BatchError::ClusterVersionTooLow { needed, cluster: reached }.to_string(),
+                BatchError::ClusterVersionTooLow { needed, cluster: cluster_version }.to_string(),
             ));
         }
         let metrics = &self.pending.metrics;
         // The guard also decrements the gauge if the caller is cancelled.
-        let waiting = GaugeGuard::new(&metrics.pending);
+        let waiting = GaugeGuard::new(&metrics.proposals_pending);
         let result = self.commands.submit(command).await;
         drop(waiting);
         if !matches!(result, Ok(_) | Err(StoreError::Refused(_))) {
-            metrics.failed.inc();
+            metrics.proposals_failed.inc();
         }
         result
     }
@@ -259,9 +262,9 @@ impl Store {
             self.catch_up().await;
             return Ok(());
         }
-        let (tell, told) = oneshot::channel();
-        self.reads.send(tell).await.map_err(|_| StoreError::Stopping)?;
-        match tokio::time::timeout(read_barrier::READ_TIMEOUT, told).await {
+        let (sender, notified) = oneshot::channel();
+        self.reads.send(sender).await.map_err(|_| StoreError::Stopping)?;
+        match tokio::time::timeout(read_barrier::READ_TIMEOUT, notified).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => {
                 self.pending.metrics.reads_failed.inc();
@@ -270,18 +273,22 @@ impl Store {
         }
     }
 
-    /// Waits briefly after startup for the node to reapply its log, whose commit index it learns only from a leader.
+    /// Waits briefly after startup until the node has reapplied its log. The node needs a leader to tell it which
+    /// entries are committed.
     async fn catch_up(&self) {
         if self.is_published() {
             return;
         }
         loop {
-            let told = self.publishing.notified();
+            let notified = self.published_notify.notified();
             // The round trip is not known at first, so the limit may grow.
             let limit = CATCH_UP_TIMEOUT + self.node.timeouts().round_trip * CATCH_UP_ROUND_TRIPS;
-            let left = limit.saturating_sub(self.started.1.elapsed());
+            let remaining = limit.saturating_sub(self.started_at.1.elapsed());
             // On timeout serve the local state; without a quorum nothing newer is available.
-            if self.is_published() || left.is_zero() || tokio::time::timeout(left, told).await.is_ok() {
+            if self.is_published()
+                || remaining.is_zero()
+                || tokio::time::timeout(remaining, notified).await.is_ok()
+            {
                 return;
             }
         }
@@ -291,21 +298,20 @@ impl Store {
     ///
     /// # Errors
     /// `Refused` if the requested events have left the history, or `TooManyWatches`.
-    pub fn watch(&self, interest: WatchRequest) -> Result<Subscription, StoreError> {
+    pub fn watch(&self, request: WatchRequest) -> Result<Subscription, StoreError> {
         self.pending.metrics.watch_requests.inc();
         let (state, hub) = (self.node.state(), &self.pending.hub);
-        hub.subscribe(interest, || state.read(), history_and_index)
-            .map_err(|refused| self.watch_error(refused))
+        hub.subscribe(request, || state.read(), history_and_index).map_err(|error| self.watch_error(error))
     }
 
     /// Feeds a lagging watch its next events from the history. Fails if they have been dropped.
-    pub fn advance(&self, subscription: &mut Subscription) -> Result<(), CommandError> {
+    pub fn advance_watch(&self, subscription: &mut Subscription) -> Result<(), CommandError> {
         let (state, hub) = (self.node.state(), &self.pending.hub);
         hub.advance(subscription, || state.read(), history_and_index)
     }
 
-    fn watch_error(&self, refused: watch::hub::SubscribeError) -> StoreError {
-        match refused {
+    fn watch_error(&self, error: watch::hub::SubscribeError) -> StoreError {
+        match error {
             watch::hub::SubscribeError::Cleared(refusal) => StoreError::Refused(refusal),
             watch::hub::SubscribeError::Full(count) => {
                 self.pending.metrics.watches_refused.inc();
@@ -339,8 +345,8 @@ impl Store {
     }
 
     /// Returns the number of watchers registered on this node.
-    pub fn watchers(&self) -> u64 {
-        self.pending.hub.watchers()
+    pub fn watcher_count(&self) -> u64 {
+        self.pending.hub.watcher_count()
     }
 
     /// Returns all metrics in Prometheus's text format. Blocks on disk I/O.

@@ -13,12 +13,12 @@ use tokio::sync::Semaphore;
 
 use crate::keyspace::auth::PasswordHash;
 
-/// Base 2 logarithm of the number of rounds; the same as in etcd.
+/// bcrypt cost: the base 2 logarithm of the number of rounds. etcd uses the same value.
 const BCRYPT_COST: u32 = 10;
 
 const CACHE_TTL: Duration = Duration::from_secs(300);
 
-/// Applies separately to successful and failed checks.
+/// Maximum number of cached password checks. The limit applies separately to successful and failed checks.
 const MAX_CACHED_RESULTS: usize = 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -32,15 +32,15 @@ type PasswordCacheKey = [u8; 32];
 pub struct PasswordHasher {
     /// Limits concurrent bcrypt work, to leave CPU for requests without passwords.
     permits: Arc<Semaphore>,
-    /// Random per process, so that cache keys are useless elsewhere.
+    /// Secret that is hashed into every cache key. It is random per process, so that cache keys are useless elsewhere.
     key: [u64; 2],
     cache: Mutex<PasswordCache>,
 }
 
 #[derive(Default)]
 struct PasswordCache {
-    good: HashMap<PasswordCacheKey, Instant>,
-    bad: HashMap<PasswordCacheKey, Instant>,
+    accepted: HashMap<PasswordCacheKey, Instant>,
+    rejected: HashMap<PasswordCacheKey, Instant>,
 }
 
 impl PasswordHasher {
@@ -59,20 +59,20 @@ impl PasswordHasher {
     }
 
     /// Whether `password` matches `hash`.
-    pub async fn check(&self, hash: &PasswordHash, password: &[u8]) -> bool {
-        let fingerprint = self.fingerprint(hash, password);
-        if let Some(known) = self.cache().get(&fingerprint) {
-            return known;
+    pub async fn verify(&self, hash: &PasswordHash, password: &[u8]) -> bool {
+        let cache_key = self.cache_key(hash, password);
+        if let Some(cached) = self.cache().get(&cache_key) {
+            return cached;
         }
         let Ok(_slot) = self.permits.acquire().await else { return false };
         // Another request may have cached the result during the wait.
-        if let Some(known) = self.cache().get(&fingerprint) {
-            return known;
+        if let Some(cached) = self.cache().get(&cache_key) {
+            return cached;
         }
         let (text, password) = (hash.as_str().to_string(), password.to_vec());
         let work = move || bcrypt::verify(password, &text);
-        let good = match tokio::task::spawn_blocking(work).await {
-            Ok(Ok(good)) => good,
+        let is_valid = match tokio::task::spawn_blocking(work).await {
+            Ok(Ok(is_valid)) => is_valid,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "stored password hash is invalid; access denied until the password is reset");
                 false
@@ -82,15 +82,15 @@ impl PasswordHasher {
                 return false;
             }
         };
-        self.cache().insert(fingerprint, good);
-        good
+        self.cache().insert(cache_key, is_valid);
+        is_valid
     }
 
     fn cache(&self) -> MutexGuard<'_, PasswordCache> {
         self.cache.lock().expect("password memory lock poisoned")
     }
 
-    fn fingerprint(&self, hash: &PasswordHash, password: &[u8]) -> PasswordCacheKey {
+    fn cache_key(&self, hash: &PasswordHash, password: &[u8]) -> PasswordCacheKey {
         let digest =
             self.key.iter().fold(Sha256::new(), |digest, part| digest.chain_update(part.to_le_bytes()));
         digest.chain_update(hash.as_str()).chain_update([0]).chain_update(password).finalize().into()
@@ -98,14 +98,14 @@ impl PasswordHasher {
 }
 
 impl PasswordCache {
-    fn get(&self, fingerprint: &PasswordCacheKey) -> Option<bool> {
+    fn get(&self, cache_key: &PasswordCacheKey) -> Option<bool> {
         let fresh = |at: &Instant| at.elapsed() < CACHE_TTL;
-        let good = self.good.get(fingerprint).is_some_and(fresh);
-        (good || self.bad.get(fingerprint).is_some_and(fresh)).then_some(good)
+        let is_valid = self.accepted.get(cache_key).is_some_and(fresh);
+        (is_valid || self.rejected.get(cache_key).is_some_and(fresh)).then_some(is_valid)
     }
 
-    fn insert(&mut self, fingerprint: PasswordCacheKey, good: bool) {
-        let outcomes = if good { &mut self.good } else { &mut self.bad };
+    fn insert(&mut self, cache_key: PasswordCacheKey, is_valid: bool) {
+        let outcomes = if is_valid { &mut self.accepted } else { &mut self.rejected };
         if outcomes.len() >= MAX_CACHED_RESULTS {
             outcomes.retain(|_, at| at.elapsed() < CACHE_TTL);
         }
@@ -114,7 +114,7 @@ impl PasswordCache {
         {
             outcomes.remove(&oldest);
         }
-        outcomes.insert(fingerprint, Instant::now());
+        outcomes.insert(cache_key, Instant::now());
     }
 }
 
@@ -126,13 +126,13 @@ mod tests {
     async fn the_right_password_is_known_and_the_second_check_is_quick() {
         let passwords = PasswordHasher::new().unwrap();
         let hash = passwords.hash("secret\0ä".into()).await.unwrap();
-        assert!(passwords.check(&hash, "secret\0ä".as_bytes()).await);
-        assert!(!passwords.check(&hash, b"secret").await);
-        assert!(!passwords.check(&hash, b"").await);
+        assert!(passwords.verify(&hash, "secret\0ä".as_bytes()).await);
+        assert!(!passwords.verify(&hash, b"secret").await);
+        assert!(!passwords.verify(&hash, b"").await);
         let began = Instant::now();
         for _ in 0..100 {
-            assert!(passwords.check(&hash, "secret\0ä".as_bytes()).await);
-            assert!(!passwords.check(&hash, b"secret").await);
+            assert!(passwords.verify(&hash, "secret\0ä".as_bytes()).await);
+            assert!(!passwords.verify(&hash, b"secret").await);
         }
         assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
     }
@@ -142,17 +142,17 @@ mod tests {
         let passwords = PasswordHasher::new().unwrap();
         let (one, other) =
             (passwords.hash("a".into()).await.unwrap(), passwords.hash("b".into()).await.unwrap());
-        assert!(passwords.check(&one, b"a").await);
-        assert!(!passwords.check(&other, b"a").await);
+        assert!(passwords.verify(&one, b"a").await);
+        assert!(!passwords.verify(&other, b"a").await);
     }
 
     #[tokio::test]
     async fn hashes_of_etcd_are_understood() {
         // Hash that etcd 3.4.23 wrote for the password "p".
         let hash = PasswordHash::new("$2a$10$Nswzsie2QquyaqkQSCoG2uojgPcepFB/xU1NODDoIHRIKE5O91k9G");
-        assert!(PasswordHasher::new().unwrap().check(&hash, b"p").await);
-        assert!(!PasswordHasher::new().unwrap().check(&hash, b"wrong").await);
-        assert!(!PasswordHasher::new().unwrap().check(&PasswordHash::new("no hash"), b"wrong").await);
+        assert!(PasswordHasher::new().unwrap().verify(&hash, b"p").await);
+        assert!(!PasswordHasher::new().unwrap().verify(&hash, b"wrong").await);
+        assert!(!PasswordHasher::new().unwrap().verify(&PasswordHash::new("no hash"), b"wrong").await);
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
             memory.insert(name(n), n % 2 == 0);
             memory.insert(name(n + 1_000_000), true);
         }
-        assert!(memory.good.len() <= MAX_CACHED_RESULTS && memory.bad.len() <= MAX_CACHED_RESULTS);
+        assert!(memory.accepted.len() <= MAX_CACHED_RESULTS && memory.rejected.len() <= MAX_CACHED_RESULTS);
         assert_eq!(memory.get(&name(0)), None);
         assert_eq!(memory.get(&name(MAX_CACHED_RESULTS + 1_000_000)), Some(true));
         assert_eq!(memory.get(&name(1)), Some(false));

@@ -34,7 +34,8 @@ pub type BatchResults = Result<Vec<Result<ProposalResult, StoreError>>, NotPropo
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotProposed;
 
-/// Batches that wait to be applied, and the other consumers of applied entries.
+/// Tracks the write batches that this node has proposed until they are applied. Also passes applied entries on to
+/// watchers, metrics and subscribers to the auth state.
 #[derive(Debug)]
 pub struct PendingBatches {
     node: u64,
@@ -48,14 +49,19 @@ pub struct PendingBatches {
 }
 
 impl PendingBatches {
-    /// Creates the observer for member `node` in start epoch `session`, and starts the fan-out thread. `watchers` limits
-    /// the number of watches.
-    pub fn new(node: u64, session: u64, watchers: u64, metrics: Arc<StoreMetrics>) -> io::Result<Self> {
-        let hub = Arc::new(WatcherHub::new(watchers));
+    /// Creates the tracker for member `node` and starts the thread that delivers watch events. `start_epoch` distinguishes
+    /// this start of the member from earlier ones. `max_watchers` limits the number of watches.
+    pub fn new(
+        node: u64,
+        start_epoch: u64,
+        max_watchers: u64,
+        metrics: Arc<StoreMetrics>,
+    ) -> io::Result<Self> {
+        let hub = Arc::new(WatcherHub::new(max_watchers));
         let fanout = Fanout::start(hub.clone(), metrics.clone())?;
         Ok(Self {
             node,
-            start_epoch: session,
+            start_epoch,
             waiting: Mutex::default(),
             hub,
             auth: watch::Sender::default(),
@@ -70,10 +76,10 @@ impl PendingBatches {
         BatchId { node: self.node, session: self.start_epoch, seq }
     }
 
-    /// Stops waiting for a batch. If `leaderless`, the waiter gets [`NotProposed`]. Otherwise it is dropped, which
-    /// signals an unknown outcome.
-    pub fn abandon(&self, ticket: BatchId, leaderless: bool) {
-        if let Some(waiter) = self.take(ticket)
+    /// Stops waiting for a batch. If `leaderless`, the waiter gets [`NotProposed`]. Otherwise the waiter's channel is
+    /// closed, which signals an unknown outcome.
+    pub fn abandon(&self, batch_id: BatchId, leaderless: bool) {
+        if let Some(waiter) = self.take_waiter(batch_id)
             && leaderless
         {
             // The receiver may have been dropped.
@@ -81,24 +87,24 @@ impl PendingBatches {
         }
     }
 
-    fn take(&self, ticket: BatchId) -> Option<oneshot::Sender<BatchResults>> {
-        if (ticket.node, ticket.session) != (self.node, self.start_epoch) {
+    fn take_waiter(&self, batch_id: BatchId) -> Option<oneshot::Sender<BatchResults>> {
+        if (batch_id.node, batch_id.session) != (self.node, self.start_epoch) {
             return None;
         }
-        self.waiting.lock().expect("pending batches lock poisoned").remove(&ticket.seq)
+        self.waiting.lock().expect("pending batches lock poisoned").remove(&batch_id.seq)
     }
 }
 
 impl ApplyObserver for PendingBatches {
-    fn applied(&self, outcome: AppliedBatch) {
-        let good = outcome.results.iter().map(Result::is_ok);
-        self.metrics.applied(outcome.commands.iter().zip(good), &outcome.changes);
+    fn on_applied(&self, outcome: AppliedBatch) {
+        let succeeded = outcome.results.iter().map(Result::is_ok);
+        self.metrics.record_applied(outcome.commands.iter().zip(succeeded), &outcome.changes);
         // Update auth first, so that no watcher gets an event it may no longer read.
         if let Some(auth) = outcome.auth {
             self.auth.send_replace(auth);
         }
         self.fanout.send(EventBatch { changes: outcome.changes, replaced_after: outcome.replaced_after });
-        let Some(waiter) = self.take(outcome.batch_id) else { return };
+        let Some(waiter) = self.take_waiter(outcome.batch_id) else { return };
         let (raft_index, raft_term) = (outcome.log_id.index, **outcome.log_id.committed_leader_id());
         let results = outcome.results.into_iter().map(|result| {
             result.map_err(StoreError::Refused).map(|applied| {
@@ -110,8 +116,8 @@ impl ApplyObserver for PendingBatches {
         let _ = waiter.send(Ok(results.collect()));
     }
 
-    fn replaced(&self, auth: Arc<AuthState>, index: u64) {
+    fn on_state_replaced(&self, auth: Arc<AuthState>, index: u64) {
         self.auth.send_replace(auth);
-        self.fanout.replaced(index);
+        self.fanout.notify_snapshot_installed(index);
     }
 }

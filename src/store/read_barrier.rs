@@ -9,10 +9,12 @@ use crate::raft::RaftNode;
 
 pub const MAX_QUEUED_READS: usize = 65_536;
 
-/// Two rounds overlap, so that one can collect or notify readers while the other waits for the quorum.
+/// Limit on concurrent ReadIndex rounds. With two, one round can collect or notify readers while the other waits for the
+/// quorum.
 const MAX_OPEN_ROUNDS: usize = 2;
 
-/// Time after which a further round starts if a voter is distant. [`READ_TIMEOUT`] limits how many are open.
+/// Interval at which ReadIndex rounds start beyond [`MAX_OPEN_ROUNDS`] if the round trip to a voter is long. Their
+/// number is bounded, because each round ends within [`READ_TIMEOUT`].
 const DISTANT_ROUND_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum number of yields before a round starts, so that ready readers can join it.
@@ -21,10 +23,11 @@ const BATCH_YIELDS: usize = 4;
 /// How long a read may wait for a leader with a quorum.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Notified once the local state is recent enough; dropped if the round fails.
+/// Channel that wakes a read once the local state is recent enough. It is dropped if the ReadIndex round fails.
 pub type ReadWaiter = oneshot::Sender<()>;
 
-/// Runs until the queue is closed. For linearizability, a read joins only a round that starts after it arrives.
+/// Groups queued reads into ReadIndex rounds until the queue is closed. For linearizability, a read joins only a round
+/// that starts after the read arrived.
 pub async fn run(node: Arc<RaftNode>, mut queue: mpsc::Receiver<ReadWaiter>) {
     let rounds = Arc::new(Semaphore::new(MAX_OPEN_ROUNDS));
     while let Some(first) = queue.recv().await {

@@ -59,7 +59,8 @@ impl StoreNodePhase {
     }
 }
 
-/// Runs a node until `stop` and calls `report` on each phase change. The first call does not wait for other members.
+/// Runs a node until `stop` and calls `report` on each phase change. The first phase is reported without waiting for
+/// other members.
 ///
 /// Raft's tasks run on the caller's runtime. A single thread suits them best, because they exchange many messages and do
 /// little work. All other tasks run on `threads`.
@@ -70,9 +71,9 @@ pub async fn run(
     stop: CancellationToken,
     report: fn(StoreNodePhase),
 ) -> Result<(), StoreNodeError> {
-    let doors = StoreListeners::open(&settings).await?;
-    let (pending, node, run) = tokio::select! {
-        started = start(&settings, &doors, report) => started?,
+    let listeners = StoreListeners::open(&settings).await?;
+    let (pending, node, start_epoch) = tokio::select! {
+        started = start_raft_node(&settings, &listeners, report) => started?,
         // Startup can wait indefinitely for other members.
         () = stop.cancelled() => return Ok(()),
     };
@@ -82,24 +83,24 @@ pub async fn run(
 
     let inner_stop = CancellationToken::new();
     let tasks = TaskTracker::new();
-    for listener in doors.peers {
+    for listener in listeners.peers {
         tasks.spawn(raft::serve(node.clone(), listener, inner_stop.clone()));
     }
     let store = {
         // Spawn the store's tasks on the client runtime.
         let _entered = threads.clients.enter();
-        let duties = StoreOptions::from_settings(&settings);
-        Store::start(node.clone(), pending, duties, limits, threads.clone(), &inner_stop)
+        let options = StoreOptions::from_settings(&settings);
+        Store::start(node.clone(), pending, options, limits, threads.clone(), &inner_stop)
             .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?
     };
-    if !doors.certificates.is_empty() {
-        let left = store.metrics().http.certificate_seconds.clone();
-        let check = certificates::watch_certificates(doors.certificates, left, inner_stop.clone());
-        node.supervise("the certificate check", check);
+    if !listeners.certificates.is_empty() {
+        let gauge = store.metrics().http.certificate_seconds.clone();
+        let check = certificates::watch_certificates(listeners.certificates, gauge, inner_stop.clone());
+        node.spawn_supervised("the certificate check", check);
     }
     let client_stop = CancellationToken::new();
     let connections = TaskTracker::new();
-    for (listener, tls) in doors.clients {
+    for (listener, tls) in listeners.clients {
         let listener = move_to_runtime(listener, &threads.clients)
             .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?;
         let serving = http::serve(store.clone(), listener, tls, client_stop.clone(), connections.clone());
@@ -108,7 +109,7 @@ pub async fn run(
 
     let serve = async {
         report(StoreNodePhase::NoLeader);
-        publish(&store, &settings, run).await?;
+        publish_member(&store, &settings, start_epoch).await?;
         store.mark_published();
         log_ready(&settings, id.cluster);
         report_phases(&node, report).await
@@ -116,18 +117,18 @@ pub async fn run(
     let result = tokio::select! {
         result = serve => result,
         needed = node.state().cluster_version().wait_until_unsupported() => Err(StoreNodeError::VersionTooOld { needed, can: max_supported_version() }),
-        reason = node.failed() => Err(StoreNodeError::Failed(reason)),
-        noted = node.wait_until_rejected() => {
-            let folder = settings.data_dir.display().to_string();
-            Err(match noted {
-                Ok(why) => rejection_error(id.member, folder, why),
-                Err(cause) => StoreNodeError::DataDir { folder, cause },
+        reason = node.wait_for_failure() => Err(StoreNodeError::Failed(reason)),
+        rejection = node.wait_until_rejected() => {
+            let directory = settings.data_dir.display().to_string();
+            Err(match rejection {
+                Ok(rejected_for) => rejection_error(id.member, directory, rejected_for),
+                Err(cause) => StoreNodeError::DataDir { folder: directory, cause },
             })
         }
         () = stop.cancelled() => Ok(()),
     };
 
-    drain(&node, result.is_ok(), &client_stop, &connections).await;
+    drain_clients(&node, result.is_ok(), &client_stop, &connections).await;
     store.audit().flush().await;
     stop_peers(&inner_stop, &tasks).await;
     node.stop().await;
@@ -153,10 +154,15 @@ async fn report_phases(node: &RaftNode, report: fn(StoreNodePhase)) -> ! {
     }
 }
 
-/// Transfers leadership if the shutdown is clean (`well`), then lets client connections finish their current requests.
-async fn drain(node: &RaftNode, well: bool, client_stop: &CancellationToken, connections: &TaskTracker) {
-    if well && node.is_leader() && node.members().len() > 1 {
-        let handed = node.hand_over(node.timeouts().extend(LEADER_TRANSFER_TIMEOUT)).await;
+/// Transfers leadership if the shutdown is clean (`is_clean`), then lets client connections finish their current requests.
+async fn drain_clients(
+    node: &RaftNode,
+    is_clean: bool,
+    client_stop: &CancellationToken,
+    connections: &TaskTracker,
+) {
+    if is_clean && node.is_leader() && node.members().len() > 1 {
+        let handed = node.hand_over_leadership(node.timeouts().extend(LEADER_TRANSFER_TIMEOUT)).await;
         tracing::info!(handed, "attempted leadership transfer before shutdown");
     }
     client_stop.cancel();
@@ -183,78 +189,78 @@ fn log_ready(settings: &StoreSettings, cluster: u64) {
     tracing::info!("ready to serve client requests");
 }
 
-async fn start(
+async fn start_raft_node(
     settings: &StoreSettings,
-    doors: &StoreListeners,
+    listeners: &StoreListeners,
     report: fn(StoreNodePhase),
 ) -> Result<(Arc<PendingBatches>, Arc<RaftNode>, u64), StoreNodeError> {
-    let unusable =
+    let data_dir_error =
         |cause: io::Error| StoreNodeError::DataDir { folder: settings.data_dir.display().to_string(), cause };
-    let folder = settings.data_dir.clone();
-    if folder.join("member").join("wal").exists() {
-        return Err(StoreNodeError::EtcdData { folder: folder.display().to_string() });
+    let directory = settings.data_dir.clone();
+    if directory.join("member").join("wal").exists() {
+        return Err(StoreNodeError::EtcdData { folder: directory.display().to_string() });
     }
-    let open = move || raft::check_free_space(&folder).and_then(|()| Storage::open(&folder));
+    let open = move || raft::check_free_space(&directory).and_then(|()| Storage::open(&directory));
     let opened = tokio::task::spawn_blocking(open).await;
-    let mut storage = opened.map_err(io::Error::other).and_then(|opened| opened).map_err(unusable)?;
+    let mut storage = opened.map_err(io::Error::other).and_then(|opened| opened).map_err(data_dir_error)?;
     if settings.force_new_cluster {
         tracing::warn!("starting a single-member cluster; remove --force-new-cluster before the next start");
-        storage.force_new_cluster(&settings.advertise_peer).map_err(unusable)?;
+        storage.force_new_cluster(&settings.advertise_peer).map_err(data_dir_error)?;
     }
     if storage.join_record.is_none() {
         report(StoreNodePhase::Joining);
     }
-    let member = ensure_joined(settings, &mut storage, doors).await?;
-    let run = storage.start_epoch;
+    let member = ensure_joined(settings, &mut storage, listeners).await?;
+    let start_epoch = storage.start_epoch;
     let metrics =
-        StoreMetrics::new(storage.metrics().registry()).map_err(io::Error::other).map_err(unusable)?;
-    let pending = PendingBatches::new(member, run, settings.max_watchers, metrics);
-    let pending = pending.map(Arc::new).map_err(unusable)?;
-    let tuning = RaftSettings {
+        StoreMetrics::new(storage.metrics().registry()).map_err(io::Error::other).map_err(data_dir_error)?;
+    let pending = PendingBatches::new(member, start_epoch, settings.max_watchers, metrics);
+    let pending = pending.map(Arc::new).map_err(data_dir_error)?;
+    let raft_settings = RaftSettings {
         heartbeat_interval: settings.heartbeat_interval,
         election_timeout: settings.election_timeout,
         snapshot_count: settings.snapshot_count,
         history: HistoryLimits { events: settings.history_events, bytes: settings.history_bytes },
-        dialer: doors.dialer.clone(),
+        dialer: listeners.dialer.clone(),
     };
-    let node = RaftNode::start(storage, &tuning, pending.clone()).await.map_err(unusable)?;
-    Ok((pending, node, run))
+    let node = RaftNode::start(storage, &raft_settings, pending.clone()).await.map_err(data_dir_error)?;
+    Ok((pending, node, start_epoch))
 }
 
 /// Joins or bootstraps the cluster if necessary and returns the member id. May wait indefinitely.
 async fn ensure_joined(
     settings: &StoreSettings,
     storage: &mut Storage,
-    doors: &StoreListeners,
+    listeners: &StoreListeners,
 ) -> Result<u64, StoreNodeError> {
-    let folder = || settings.data_dir.display().to_string();
-    let known = storage.join_record.as_ref().map(|admission| admission.identity.member);
-    if let (Some(why), Some(member)) = (storage.rejection, known) {
-        return Err(rejection_error(member, folder(), why));
+    let directory = || settings.data_dir.display().to_string();
+    let stored_member = storage.join_record.as_ref().map(|join_record| join_record.identity.member);
+    if let (Some(reason), Some(member)) = (storage.rejection, stored_member) {
+        return Err(rejection_error(member, directory(), reason));
     }
-    if let Some(member) = known {
+    if let Some(member) = stored_member {
         if settings.bootstrap != BootstrapMethod::Static {
             tracing::info!("skipping discovery: this node is already a member");
         }
         return Ok(member);
     }
-    let candidate = member_config(settings, storage, &doors.dialer).await?;
+    let candidate = member_config(settings, storage, &listeners.dialer).await?;
     let member = candidate.identity.member;
-    let admission =
-        raft::join_or_bootstrap(storage, &doors.peers, candidate).await.map_err(|error| match error {
+    let join_record =
+        raft::join_or_bootstrap(storage, &listeners.peers, candidate).await.map_err(|error| match error {
             RaftBootstrapError::DataDirLost(_) => StoreNodeError::DataLost(error),
-            RaftBootstrapError::Removed(member) => StoreNodeError::Removed { member, folder: folder() },
-            RaftBootstrapError::Disk(cause) => StoreNodeError::DataDir { folder: folder(), cause },
+            RaftBootstrapError::Removed(member) => StoreNodeError::Removed { member, folder: directory() },
+            RaftBootstrapError::Disk(cause) => StoreNodeError::DataDir { folder: directory(), cause },
             error => StoreNodeError::Enter(error),
         })?;
-    let admitted = admission.identity.member;
-    if admitted != member {
-        tracing::info!(member = format!("{admitted:x}"), "joined the cluster with a new member id");
+    let joined_member = join_record.identity.member;
+    if joined_member != member {
+        tracing::info!(member = format!("{joined_member:x}"), "joined the cluster with a new member id");
     }
     storage
-        .save_join_record(admission)
-        .map_err(|cause| StoreNodeError::DataDir { folder: folder(), cause })?;
-    Ok(admitted)
+        .save_join_record(join_record)
+        .map_err(|cause| StoreNodeError::DataDir { folder: directory(), cause })?;
+    Ok(joined_member)
 }
 
 /// Determines the identity and peers of a node that has not joined its cluster yet.
@@ -265,14 +271,14 @@ async fn member_config(
 ) -> Result<BootstrapConfig, StoreNodeError> {
     if let Some(identity) = &storage.identity {
         // The data directory was restored from a backup.
-        let members = storage.members();
+        let members = storage.snapshot_members();
         let members = members.map_err(|cause| StoreNodeError::DataDir {
             folder: settings.data_dir.display().to_string(),
             cause,
         })?;
         return Ok(join::member_config(settings, dialer, identity.clone(), members, true));
     }
-    let settings = &discovery::resolve(settings).await?;
+    let settings = &discovery::resolve_initial_cluster(settings).await?;
     if settings.is_new_cluster && settings.join.is_none() {
         return Ok(join::initial_member_config(settings, dialer));
     }
@@ -280,19 +286,23 @@ async fn member_config(
 }
 
 /// Publishes this member's data directory id, start epoch and attributes. Waits indefinitely for a leader.
-async fn publish(store: &Store, settings: &StoreSettings, run: u64) -> Result<(), StoreNodeError> {
+async fn publish_member(
+    store: &Store,
+    settings: &StoreSettings,
+    start_epoch: u64,
+) -> Result<(), StoreNodeError> {
     let id = store.node().identity().member;
-    let folder = store.node().data_dir_id();
+    let data_dir_id = store.node().data_dir_id();
     let published = Command::Publish {
         id,
         name: settings.name.clone(),
         client_urls: settings.advertise_client.clone(),
         version: max_supported_version(),
         #[cfg(debug_assertions)]
-        remark: crate::format::remark("published"),
+        remark: crate::format::simulated_attribute("published"),
     };
-    let commands = [Command::Introduce { id, folder, run }, published];
-    let mut said: Option<(String, Instant)> = None;
+    let commands = [Command::Introduce { id, folder: data_dir_id, run: start_epoch }, published];
+    let mut last_logged: Option<(String, Instant)> = None;
     for command in commands {
         loop {
             match store.propose(command.clone()).await {
@@ -310,12 +320,12 @@ async fn publish(store: &Store, settings: &StoreSettings, run: u64) -> Result<()
                 }
                 Err(StoreError::TimedOut | StoreError::NoLeader | StoreError::Busy) => {
                     let waiting = store.node().waiting_reason();
-                    let news = said
-                        .as_ref()
-                        .is_none_or(|(what, at)| *what != waiting || at.elapsed() >= WAIT_LOG_INTERVAL);
-                    if news {
+                    let should_log = last_logged.as_ref().is_none_or(|(logged_reason, at)| {
+                        *logged_reason != waiting || at.elapsed() >= WAIT_LOG_INTERVAL
+                    });
+                    if should_log {
                         tracing::info!(reason = %waiting, "waiting for a leader");
-                        said = Some((waiting, Instant::now()));
+                        last_logged = Some((waiting, Instant::now()));
                     }
                 }
                 Err(error) => return Err(StoreNodeError::Failed(error.to_string())),

@@ -52,7 +52,7 @@ pub enum StoreNodeError {
         /// Highest version that this process supports.
         can: Version,
     },
-    /// The member's data directory is lost or is not the one bound to it.
+    /// The member has lost its data directory, or uses a different directory than the cluster has recorded for it.
     #[error("{0}")]
     DataLost(RaftBootstrapError),
     /// The node failed to bootstrap or enter the cluster.
@@ -70,48 +70,50 @@ impl StoreNodeError {
     /// Whether the data directory conflicts with the cluster's record of this member. A restart cannot fix this; an
     /// operator must act.
     pub fn is_data_dir_mismatch(&self) -> bool {
-        let twice = matches!(self, Self::Discovery(DiscoveryError::DuplicateId { .. }));
-        twice || matches!(self, Self::DataLost(_) | Self::Rejected { .. })
+        let is_duplicate = matches!(self, Self::Discovery(DiscoveryError::DuplicateId { .. }));
+        is_duplicate || matches!(self, Self::DataLost(_) | Self::Rejected { .. })
     }
 }
 
 /// Converts a permanent rejection by peers into the node's exit error.
-pub fn rejection_error(member: u64, folder: String, why: RejectionReason) -> StoreNodeError {
-    match why {
-        RejectionReason::Removed | RejectionReason::LeftBehind => StoreNodeError::Removed { member, folder },
-        why => StoreNodeError::Rejected { member, folder, why },
+pub fn rejection_error(member: u64, directory: String, reason: RejectionReason) -> StoreNodeError {
+    match reason {
+        RejectionReason::Removed | RejectionReason::LeftBehind => {
+            StoreNodeError::Removed { member, folder: directory }
+        }
+        reason => StoreNodeError::Rejected { member, folder: directory, why: reason },
     }
 }
 
 /// Explains a permanent rejection and how to recover.
-fn rejection_message(member: u64, folder: &str, why: RejectionReason) -> String {
-    let again = format!(
-        "remove it (muster member remove {member:x}), empty {folder} and add it anew (muster member add, or --join)"
+fn rejection_message(member: u64, directory: &str, reason: RejectionReason) -> String {
+    let rejoin_advice = format!(
+        "remove it (muster member remove {member:x}), empty {directory} and add it anew (muster member add, or --join)"
     );
-    match why {
+    match reason {
         RejectionReason::OtherFounding(_) => format!(
             "member {member:x} belongs to an earlier founding of its cluster: another one was founded without it, and has \
-             nothing to do with what it holds. Its data stays in {folder}: save what is needed of it (muster backup \
-             --data-dir {folder} FILE), then empty the folder and start it again to be taken into the new cluster"
+             nothing to do with what it holds. Its data stays in {directory}: save what is needed of it (muster backup \
+             --data-dir {directory} FILE), then empty the folder and start it again to be taken into the new cluster"
         ),
-        RejectionReason::OtherMember(wanted) => format!(
-            "the data in {folder} is that of member {member:x}, but the cluster looks for member {wanted:x} here: every \
-             machine needs a data folder of its own. Give {wanted:x} its own folder back, or {again}"
+        RejectionReason::OtherMember(expected) => format!(
+            "the data in {directory} is that of member {member:x}, but the cluster looks for member {expected:x} here: every \
+             machine needs a data folder of its own. Give {expected:x} its own folder back, or {rejoin_advice}"
         ),
         RejectionReason::Twice => format!(
-            "member {member:x} runs elsewhere, at the peer URLs that the cluster knows, with a copy of {folder}: stop one of \
+            "member {member:x} runs elsewhere, at the peer URLs that the cluster knows, with a copy of {directory}: stop one of \
              the two. If this one is to stay, tell the cluster where it is (muster member update {member:x} URL); if it is \
-             to be a member of its own, empty {folder} and start it with --join"
+             to be a member of its own, empty {directory} and start it with --join"
         ),
-        // Restoring the newest data would not help: peers have since seen a later start epoch and would reject it as
-        // stale.
+        // Restoring the newest data would not help. The peers have seen the member start again since then, so they would
+        // reject that data as stale.
         RejectionReason::LostEntries => {
             format!(
-                "the cluster has nothing more to do with member {member:x}: {why}. To have it back, {again}"
+                "the cluster has nothing more to do with member {member:x}: {reason}. To have it back, {rejoin_advice}"
             )
         }
-        why => format!(
-            "the cluster has nothing more to do with member {member:x}: {why}. Give its newest data back, or {again}"
+        reason => format!(
+            "the cluster has nothing more to do with member {member:x}: {reason}. Give its newest data back, or {rejoin_advice}"
         ),
     }
 }

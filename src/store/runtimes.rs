@@ -5,12 +5,14 @@ use tokio::runtime::Handle;
 /// Runtimes for all tasks except Raft's.
 #[derive(Clone, Debug)]
 pub struct RuntimeHandles {
-    /// Client connections.
+    /// Runtime for client connections.
     pub clients: Handle,
-    /// TLS handshakes of clients, each as costly as many requests. Should have low priority.
+    /// Runtime for the TLS handshakes of clients. One handshake costs as much as many requests, so these threads should
+    /// have low priority.
     pub handshakes: Handle,
-    /// Open watches, isolated so that notifying thousands of them does not delay other responses.
+    /// Runtime for open watches. It is separate so that notifying thousands of watchers does not delay other responses.
     pub watchers: Handle,
-    /// Large responses, isolated so that rendering them does not delay other requests. Should have low priority.
+    /// Runtime that renders large responses, so that they do not delay other requests. Its threads should have low
+    /// priority.
     pub responses: Handle,
 }

@@ -4,34 +4,34 @@ use std::time::Duration;
 
 pub const MIN_BYTES_PER_SECOND: u32 = 64 << 10;
 
-/// A time budget that waiting uses up and transferred bytes refill.
+/// Time budget for a transfer. Waiting for the client reduces the budget, and each transferred byte adds to it.
 #[derive(Debug)]
 pub struct StallTimeout {
     limit: Duration,
-    left: Duration,
+    remaining: Duration,
 }
 
 impl StallTimeout {
-    /// Creates a full budget. `patience` is the longest allowed stall.
-    pub fn new(patience: Duration) -> Self {
-        Self { limit: patience, left: patience }
+    /// Creates a full budget. `limit` is the longest allowed stall.
+    pub fn new(limit: Duration) -> Self {
+        Self { limit, remaining: limit }
     }
 
     /// Returns the timeout for the next wait.
-    pub fn left(&self) -> Duration {
-        self.left
+    pub fn remaining(&self) -> Duration {
+        self.remaining
     }
 
     /// Refills the budget by the time that `bytes` take at the minimum rate.
     pub fn record_bytes(&mut self, bytes: usize) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let earned = Duration::from_secs(1) * bytes / MIN_BYTES_PER_SECOND;
-        self.left = (self.left + earned).min(self.limit);
+        self.remaining = (self.remaining + earned).min(self.limit);
     }
 
     /// Deducts `time` from the budget.
     pub fn record_wait(&mut self, time: Duration) {
-        self.left = self.left.saturating_sub(time);
+        self.remaining = self.remaining.saturating_sub(time);
     }
 }
 
@@ -49,9 +49,9 @@ mod tests {
             pace.record_wait(SECOND);
             pace.record_bytes(MIN_BYTES_PER_SECOND as usize);
         }
-        assert_eq!(pace.left(), PATIENCE);
+        assert_eq!(pace.remaining(), PATIENCE);
         let mut waits = 0;
-        while pace.left() > 2 * SECOND {
+        while pace.remaining() > 2 * SECOND {
             pace.record_wait(2 * SECOND);
             pace.record_bytes(MIN_BYTES_PER_SECOND as usize);
             waits += 1;
@@ -66,15 +66,15 @@ mod tests {
             pace.record_wait(SECOND / 100);
             pace.record_bytes(1);
         }
-        assert!(pace.left() < SECOND / 10, "{:?}", pace.left());
+        assert!(pace.remaining() < SECOND / 10, "{:?}", pace.remaining());
     }
 
     #[test]
     fn speed_earns_no_more_than_the_patience() {
         let mut pace = StallTimeout::new(PATIENCE);
         pace.record_bytes(100 << 20);
-        assert_eq!(pace.left(), PATIENCE);
+        assert_eq!(pace.remaining(), PATIENCE);
         pace.record_wait(PATIENCE * 2);
-        assert_eq!(pace.left(), Duration::ZERO);
+        assert_eq!(pace.remaining(), Duration::ZERO);
     }
 }

@@ -19,7 +19,7 @@ impl Aliases {
         }
     }
 
-    pub(super) fn of(&self, primary: &UnitName) -> Vec<UnitName> {
+    pub(super) fn aliases_of(&self, primary: &UnitName) -> Vec<UnitName> {
         let aliases = self.0.lock().expect("aliases lock poisoned");
         aliases.iter().filter(|(_, name)| *name == primary.as_str()).map(|(alias, _)| alias.clone()).collect()
     }

@@ -12,16 +12,16 @@ const BOOT_ID_VARIABLE: &str = "MUSTER_BOOT_ID";
 /// Prefers the value from systemd: in a container, a sandboxed service has its own /proc, which shows the host's boot
 /// id.
 pub fn boot_id() -> io::Result<String> {
-    if let Some(id) = std::env::var(BOOT_ID_VARIABLE).ok().and_then(|id| dashed(&id)) {
+    if let Some(id) = std::env::var(BOOT_ID_VARIABLE).ok().and_then(|id| to_dashed_uuid(&id)) {
         return Ok(id);
     }
     Ok(std::fs::read_to_string(BOOT_ID_PATH)?.trim().into())
 }
 
 /// Converts systemd's 32 hexadecimal digits to the kernel's dashed format.
-fn dashed(id: &str) -> Option<String> {
-    let whole = id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
-    whole.then(|| format!("{}-{}-{}-{}-{}", &id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]))
+fn to_dashed_uuid(id: &str) -> Option<String> {
+    let is_valid = id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    is_valid.then(|| format!("{}-{}-{}-{}-{}", &id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]))
 }
 
 #[cfg(test)]
@@ -31,9 +31,9 @@ mod tests {
     #[test]
     fn systemds_form_of_a_boot_id_becomes_the_kernels() {
         let kernels = "c2051a27-ec0e-41d1-9ad9-199b14bdedd3";
-        assert_eq!(dashed(&kernels.replace('-', "")).as_deref(), Some(kernels));
+        assert_eq!(to_dashed_uuid(&kernels.replace('-', "")).as_deref(), Some(kernels));
         for other in ["", "%b", kernels, "ä2051a27ec0e41d19ad9199b14bdedd"] {
-            assert_eq!(dashed(other), None, "{other}");
+            assert_eq!(to_dashed_uuid(other), None, "{other}");
         }
     }
 

@@ -12,7 +12,8 @@ use super::BusError;
 /// Timeout of one method call. It does not limit the job that a call starts.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Stays below the system bus's limit of 128 pending calls (`max_replies_per_connection` in dbus-daemon(1)).
+/// Limit on pending D-Bus calls. It is below the system bus's limit of 128 (`max_replies_per_connection` in
+/// dbus-daemon(1)).
 const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// Limits pending calls across the whole process.
@@ -42,7 +43,7 @@ impl Bus {
     }
 
     /// Uses the bus at a D-Bus address such as `unix:path=…`, for example in a container.
-    pub fn at(address: &str) -> Self {
+    pub fn at_address(address: &str) -> Self {
         Self { address: Some(address.into()), ..Self::default() }
     }
 
@@ -109,12 +110,12 @@ where
     R: for<'d> DynamicDeserialize<'d>,
 {
     // Cannot fail: the semaphore is never closed.
-    let _place = CALL_PERMITS.acquire().await;
-    let answer = connection
+    let _permit = CALL_PERMITS.acquire().await;
+    let reply = connection
         .call_method(Some(object.service), object.path, Some(object.interface), method, body)
         .await
         .map_err(|cause| classify_error(what, cause))?;
-    answer.body().deserialize().map_err(|cause| BusError::Call { what: what.into(), cause })
+    reply.body().deserialize().map_err(|cause| BusError::Call { what: what.into(), cause })
 }
 
 /// Errors by which the bus reports that the service will not reply (D-Bus specification), as happens while systemd

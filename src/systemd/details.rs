@@ -1,7 +1,7 @@
 //! Builds unit statuses from `ListUnitsByNames` and per-unit properties.
 
 use super::bus::BusObject;
-use super::systemd1::{SERVICE, Systemd1, SystemdUnitRow, UNIT, names};
+use super::systemd1::{SERVICE, Systemd1, SystemdUnitRow, UNIT, unit_names};
 use super::{BusError, UnitStatus};
 use crate::ids::UnitName;
 
@@ -28,13 +28,14 @@ impl Systemd1 {
         Ok((templates, rows))
     }
 
-    /// Lists `units` and replaces each primary name by the requested one. Rows are matched by position, so this returns
-    /// `None` if systemd skipped a name as invalid.
+    /// Lists `units` under the requested names, even if those are aliases. Rows are matched to names by position, so the
+    /// result is `None` if systemd skipped an invalid name.
     async fn rows_by_requested_name(
         &self,
         units: &[UnitName],
     ) -> Result<Option<Vec<SystemdUnitRow>>, BusError> {
-        let mut rows: Vec<SystemdUnitRow> = self.call_manager("ListUnitsByNames", "", &names(units)).await?;
+        let mut rows: Vec<SystemdUnitRow> =
+            self.call_manager("ListUnitsByNames", "", &unit_names(units)).await?;
         if rows.len() != units.len() {
             return Ok(None);
         }
@@ -55,8 +56,8 @@ impl Systemd1 {
             self.bus.property(unit, "FragmentPath"),
             self.bus.property(unit, "DropInPaths"),
         )?;
-        let nothing = UnitStatus::not_found(name);
-        let mut status = UnitStatus { load, active, sub, since_us, fragment, drop_ins, ..nothing };
+        let defaults = UnitStatus::not_found(name);
+        let mut status = UnitStatus { load, active, sub, since_us, fragment, drop_ins, ..defaults };
         if status.load != "loaded" {
             return Ok(Some(status));
         }
@@ -96,13 +97,14 @@ impl Systemd1 {
             return Ok(String::new());
         }
         // `ConditionResult` is also false before the first evaluation.
-        let looked: u64 = self.bus.property(unit, "ConditionTimestampMonotonic").await?;
-        if looked == 0 {
+        let evaluated_us: u64 = self.bus.property(unit, "ConditionTimestampMonotonic").await?;
+        if evaluated_us == 0 {
             return Ok(String::new());
         }
         // Fields: type, is triggering, is negated, parameter, state (negative if failed).
-        let all: Vec<(String, bool, bool, String, i32)> = self.bus.property(unit, "Conditions").await?;
-        let unmet = all.into_iter().find(|(.., state)| *state < 0);
+        let conditions: Vec<(String, bool, bool, String, i32)> =
+            self.bus.property(unit, "Conditions").await?;
+        let unmet = conditions.into_iter().find(|(.., state)| *state < 0);
         Ok(unmet.map_or_else(
             || "a Condition…= of its [Unit] section".into(),
             |(kind, _, negated, parameter, _)| {

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::ids::UnitName;
 
-/// Clones share their state, so a test can inspect the manager that it gave to an agent.
+/// An in-memory service manager. Clones share their state, so a test can inspect the manager that it gave to an agent.
 #[derive(Clone)]
 pub struct FakeSystemd {
     state: Arc<Mutex<FakeSystemdState>>,
@@ -29,14 +29,14 @@ struct FakeSystemdState {
     units: BTreeMap<UnitName, UnitStatus>,
     fail_start: BTreeSet<UnitName>,
     refuse_start: BTreeMap<UnitName, String>,
-    slow: BTreeSet<UnitName>,
+    blocked: BTreeSet<UnitName>,
     host_units: BTreeMap<UnitName, UnitOrigin>,
     refuse_reload: Option<String>,
     refuse_origins: Option<String>,
     refuse_status: Option<String>,
     panic_in: Option<&'static str>,
     hidden: BTreeSet<UnitName>,
-    kept: BTreeSet<UnitName>,
+    kept_loaded: BTreeSet<UnitName>,
     unit_path: Vec<PathBuf>,
     calls: Vec<String>,
     next_pid: u32,
@@ -112,33 +112,33 @@ impl FakeSystemd {
     }
 
     /// Makes starts of `unit` fail with `NoSuchUnit` until the next daemon-reload.
-    pub fn hide(&self, unit: &UnitName) {
+    pub fn hide_until_reload(&self, unit: &UnitName) {
         self.state().hidden.insert(unit.clone());
     }
 
     /// Keeps `unit` loaded without its file until the next daemon-reload, as if another unit referred to it.
     pub fn keep_loaded(&self, unit: &UnitName) {
-        self.state().kept.insert(unit.clone());
+        self.state().kept_loaded.insert(unit.clone());
     }
 
-    pub fn set_unit_path(&self, folders: &[PathBuf]) {
-        self.state().unit_path = folders.into();
+    pub fn set_unit_path(&self, directories: &[PathBuf]) {
+        self.state().unit_path = directories.into();
     }
 
-    /// Blocks the jobs of `unit` until [`Self::release`].
-    pub fn hang(&self, unit: &UnitName) {
-        self.state().slow.insert(unit.clone());
+    /// Blocks the jobs of `unit` until [`Self::unblock_jobs`].
+    pub fn block_jobs(&self, unit: &UnitName) {
+        self.state().blocked.insert(unit.clone());
     }
 
     /// Unblocks all jobs.
-    pub fn release(&self) {
-        self.state().slow.clear();
+    pub fn unblock_jobs(&self) {
+        self.state().blocked.clear();
         self.released.notify_waiters();
     }
 
     /// Changes a unit's active state without the agent, as `systemctl stop` or a crash would.
     pub fn set_active_state(&self, unit: &UnitName, active: &str) {
-        self.state().enter(unit, active);
+        self.state().enter_state(unit, active);
         let _ = self.changes.send(UnitChange::Unit(unit.clone()));
     }
 
@@ -146,25 +146,25 @@ impl FakeSystemd {
         self.state().units.get(unit).cloned()
     }
 
-    async fn job(&self, verb: &str, unit: &UnitName) -> Result<JobResult, BusError> {
+    async fn run_job(&self, verb: &str, unit: &UnitName) -> Result<JobResult, BusError> {
         self.state().calls.push(format!("{verb} {unit}"));
         loop {
             let released = self.released.notified();
-            if !self.state().slow.contains(unit) {
+            if !self.state().blocked.contains(unit) {
                 break;
             }
             released.await;
         }
-        let result = self.state().finish(verb, unit);
+        let result = self.state().finish_job(verb, unit);
         let _ = self.changes.send(UnitChange::Unit(unit.clone()));
         result
     }
 }
 
 impl FakeSystemdState {
-    fn finish(&mut self, verb: &str, unit: &UnitName) -> Result<JobResult, BusError> {
+    fn finish_job(&mut self, verb: &str, unit: &UnitName) -> Result<JobResult, BusError> {
         if verb == "stop" {
-            self.enter(unit, "inactive");
+            self.enter_state(unit, "inactive");
             return Ok(JobResult::Done);
         }
         let refusal = |name: &str, message: &str| BusError::Refused {
@@ -179,16 +179,16 @@ impl FakeSystemdState {
             return Err(refusal("NoSuchUnit", "no such unit"));
         }
         if self.fail_start.contains(unit) {
-            self.enter(unit, "failed");
+            self.enter_state(unit, "failed");
             return Ok(JobResult::Failed);
         }
         if verb == "restart" || self.units.get(unit).is_none_or(|status| status.active != "active") {
-            self.enter(unit, "active");
+            self.enter_state(unit, "active");
         }
         Ok(JobResult::Done)
     }
 
-    fn enter(&mut self, unit: &UnitName, active: &str) {
+    fn enter_state(&mut self, unit: &UnitName, active: &str) {
         let main_pid = (active == "active").then(|| {
             self.next_pid += 1;
             self.next_pid
@@ -212,7 +212,7 @@ impl FakeSystemdState {
     }
 }
 
-fn failure(what: &str, message: String) -> BusError {
+fn refusal_error(what: &str, message: String) -> BusError {
     BusError::Refused { what: what.into(), name: "org.freedesktop.DBus.Error.Failed".into(), message }
 }
 
@@ -224,7 +224,7 @@ impl ServiceManager for FakeSystemd {
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
         self.panic_if_scripted("start");
         queued();
-        self.job("start", unit).boxed()
+        self.run_job("start", unit).boxed()
     }
 
     fn restart<'a>(
@@ -233,15 +233,15 @@ impl ServiceManager for FakeSystemd {
         queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
         queued();
-        self.job("restart", unit).boxed()
+        self.run_job("restart", unit).boxed()
     }
 
     fn reload_unit<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<JobResult, BusError>> {
-        self.job("reload", unit).boxed()
+        self.run_job("reload", unit).boxed()
     }
 
     fn stop<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<JobResult, BusError>> {
-        self.job("stop", unit).boxed()
+        self.run_job("stop", unit).boxed()
     }
 
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>> {
@@ -294,10 +294,10 @@ impl ServiceManager for FakeSystemd {
                 state.refuse_reload.clone()
             };
             if let Some(message) = refusal {
-                return Err(failure("Reload", message));
+                return Err(refusal_error("Reload", message));
             }
             self.state().hidden.clear();
-            self.state().kept.clear();
+            self.state().kept_loaded.clear();
             let _ = self.changes.send(UnitChange::Everything);
             Ok(())
         }
@@ -308,7 +308,7 @@ impl ServiceManager for FakeSystemd {
         async move {
             let mut state = self.state();
             if state.units.get(unit).is_some_and(|status| status.active == "failed") {
-                state.enter(unit, "inactive");
+                state.enter_state(unit, "inactive");
             }
             Ok(())
         }
@@ -328,16 +328,16 @@ impl ServiceManager for FakeSystemd {
         async move {
             let state = self.state();
             if let Some(message) = &state.refuse_status {
-                return Err(failure("GetAll", message.clone()));
+                return Err(refusal_error("GetAll", message.clone()));
             }
-            let of = |unit: &UnitName| {
+            let lookup = |unit: &UnitName| {
                 let linked = state.linked.contains_key(unit);
                 let mut status =
                     state.units.get(unit).cloned().unwrap_or_else(|| UnitStatus::not_found(unit.clone()));
                 status.load = if linked { "loaded" } else { "not-found" }.into();
                 status
             };
-            Ok(units.iter().map(of).collect())
+            Ok(units.iter().map(lookup).collect())
         }
         .boxed()
     }
@@ -346,14 +346,14 @@ impl ServiceManager for FakeSystemd {
         async move {
             let state = self.state();
             if let Some(message) = &state.refuse_origins {
-                return Err(failure("GetUnit", message.clone()));
+                return Err(refusal_error("GetUnit", message.clone()));
             }
             let free = |unit: &UnitName| {
                 let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
                 UnitOrigin { id, load, fragment: String::new(), active }
             };
-            let of = |unit: &UnitName| state.host_units.get(unit).cloned().unwrap_or_else(|| free(unit));
-            Ok(units.iter().map(of).collect())
+            let lookup = |unit: &UnitName| state.host_units.get(unit).cloned().unwrap_or_else(|| free(unit));
+            Ok(units.iter().map(lookup).collect())
         }
         .boxed()
     }
@@ -365,9 +365,9 @@ impl ServiceManager for FakeSystemd {
     fn needing_reload<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
         async {
             let state = self.state();
-            let is_unread =
-                |unit: &&UnitName| !state.linked.contains_key(*unit) && state.kept.contains(*unit);
-            Ok(units.iter().filter(is_unread).cloned().collect())
+            let needs_reload =
+                |unit: &&UnitName| !state.linked.contains_key(*unit) && state.kept_loaded.contains(*unit);
+            Ok(units.iter().filter(needs_reload).cloned().collect())
         }
         .boxed()
     }

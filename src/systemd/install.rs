@@ -10,7 +10,7 @@ const MANAGER: BusObject<'static> = BusObject {
     interface: "org.freedesktop.systemd1.Manager",
 };
 
-/// Reply entries: kind of change, file, link target.
+/// Changes that `EnableUnitFiles` and `DisableUnitFiles` report, as (kind of change, file, link target).
 type FileChanges = Vec<(String, String, String)>;
 
 /// Enables `units` persistently, like `systemctl enable --no-reload`.

@@ -9,7 +9,8 @@ use tokio::sync::oneshot;
 
 use super::JobResult;
 
-/// Far more than the number of jobs that can end between a reply's arrival and its processing.
+/// Number of job results kept for waiters that register late. Far fewer jobs can end between the arrival of a reply and
+/// its processing.
 const MAX_RECENT_RESULTS: usize = 4096;
 
 /// Shared table of job results and waiters; cheap to clone.
@@ -18,7 +19,7 @@ pub(super) struct JobTracker(Arc<Mutex<JobTable>>);
 
 #[derive(Default)]
 struct JobTable {
-    /// Incremented on each lost connection. Results of jobs from an earlier epoch never arrive.
+    /// Number of times the connection has been lost. Results of jobs requested before a loss never arrive.
     connection_epoch: u64,
     waiting: BTreeMap<String, Vec<oneshot::Sender<JobResult>>>,
     recent: VecDeque<(String, JobResult)>,
@@ -29,37 +30,38 @@ impl JobTracker {
         self.0.lock().expect("jobs lock poisoned")
     }
 
-    /// Read this before requesting a job, and pass it to [`Self::result_of`].
+    /// Returns how often the connection has been lost. Read it before requesting a job, and pass it to
+    /// [`Self::wait_for_result`].
     pub fn connection_epoch(&self) -> u64 {
         self.table().connection_epoch
     }
 
-    /// Waits for a job requested in the connection epoch `era`. Returns `None` if the connection has been lost since.
-    pub async fn result_of(&self, job: &str, era: u64) -> Option<JobResult> {
+    /// Waits for a job requested in the connection epoch `epoch`. Returns `None` if the connection has been lost since.
+    pub async fn wait_for_result(&self, job: &str, epoch: u64) -> Option<JobResult> {
         let end = {
-            let mut book = self.table();
-            if let Some((_, result)) = book.recent.iter().rev().find(|(ended, _)| ended == job) {
+            let mut table = self.table();
+            if let Some((_, result)) = table.recent.iter().rev().find(|(ended, _)| ended == job) {
                 return Some(result.clone());
             }
-            if book.connection_epoch != era {
+            if table.connection_epoch != epoch {
                 return None;
             }
             let (sender, receiver) = oneshot::channel();
-            book.waiting.entry(job.into()).or_default().push(sender);
+            table.waiting.entry(job.into()).or_default().push(sender);
             receiver
         };
         end.await.ok()
     }
 
     /// Stores a job's result and wakes its waiters.
-    pub fn ended(&self, job: &str, result: JobResult) {
+    pub fn record_result(&self, job: &str, result: JobResult) {
         let waiting = {
-            let mut book = self.table();
-            if book.recent.len() == MAX_RECENT_RESULTS {
-                book.recent.pop_front();
+            let mut table = self.table();
+            if table.recent.len() == MAX_RECENT_RESULTS {
+                table.recent.pop_front();
             }
-            book.recent.push_back((job.into(), result.clone()));
-            book.waiting.remove(job).unwrap_or_default()
+            table.recent.push_back((job.into(), result.clone()));
+            table.waiting.remove(job).unwrap_or_default()
         };
         for waiter in waiting {
             // The waiter may have been dropped.
@@ -69,10 +71,10 @@ impl JobTracker {
 
     /// Fails all waiters and starts a new connection epoch.
     pub fn connection_lost(&self) {
-        let mut book = self.table();
-        book.connection_epoch += 1;
-        book.waiting.clear();
-        book.recent.clear();
+        let mut table = self.table();
+        table.connection_epoch += 1;
+        table.waiting.clear();
+        table.recent.clear();
     }
 }
 
@@ -84,28 +86,32 @@ mod tests {
     #[test]
     fn a_job_that_ended_before_anyone_asked_is_known() {
         let jobs = JobTracker::default();
-        let era = jobs.connection_epoch();
-        jobs.ended("/job/1", JobResult::Done);
-        assert_eq!(jobs.result_of("/job/1", era).now_or_never(), Some(Some(JobResult::Done)));
+        let epoch = jobs.connection_epoch();
+        jobs.record_result("/job/1", JobResult::Done);
+        assert_eq!(jobs.wait_for_result("/job/1", epoch).now_or_never(), Some(Some(JobResult::Done)));
     }
 
     #[tokio::test]
     async fn those_who_wait_are_told() {
         let jobs = JobTracker::default();
-        let era = jobs.connection_epoch();
-        let (one, two, ()) =
-            tokio::join!(jobs.result_of("/job/7", era), jobs.result_of("/job/7", era), async {
-                jobs.ended("/job/7", JobResult::Failed);
-            });
+        let epoch = jobs.connection_epoch();
+        let (one, two, ()) = tokio::join!(
+            jobs.wait_for_result("/job/7", epoch),
+            jobs.wait_for_result("/job/7", epoch),
+            async {
+                jobs.record_result("/job/7", JobResult::Failed);
+            }
+        );
         assert_eq!((one, two), (Some(JobResult::Failed), Some(JobResult::Failed)));
     }
 
     #[tokio::test]
     async fn a_lost_connection_ends_the_waiting() {
         let jobs = JobTracker::default();
-        let era = jobs.connection_epoch();
-        let (result, ()) = tokio::join!(jobs.result_of("/job/7", era), async { jobs.connection_lost() });
+        let epoch = jobs.connection_epoch();
+        let (result, ()) =
+            tokio::join!(jobs.wait_for_result("/job/7", epoch), async { jobs.connection_lost() });
         assert_eq!(result, None);
-        assert_eq!(jobs.result_of("/job/8", era).now_or_never(), Some(None));
+        assert_eq!(jobs.wait_for_result("/job/8", epoch).now_or_never(), Some(None));
     }
 }

@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use super::BusError;
 use crate::ids::UnitName;
 
-/// On a tmpfs, so blocking calls are acceptable.
+/// systemd's directory for runtime units. It is on a tmpfs, so blocking calls are acceptable.
 pub(super) const RUNTIME_DIRECTORY: &str = "/run/systemd/system";
 
 const DEPENDENCY_SUFFIXES: [&str; 3] = ["wants", "requires", "upholds"];
 
 /// Links `file` into `directory`. Replaces a symlink of the same name, but never a regular file.
-pub(super) fn create(directory: &Path, file: &Path) -> Result<(), BusError> {
+pub(super) fn create_link(directory: &Path, file: &Path) -> Result<(), BusError> {
     let link = directory.join(file.file_name().unwrap_or_default());
     match fs::read_link(&link) {
         Ok(target) if target == file => return Ok(()),
@@ -28,8 +28,9 @@ pub(super) fn create(directory: &Path, file: &Path) -> Result<(), BusError> {
     std::os::unix::fs::symlink(file, &link).map_err(file_error("create", &link))
 }
 
-/// Corrects a `link` to `target` that systemd has just created while enabling `files`.
-pub(super) fn correct(
+/// Fixes a symlink that systemd has just created while enabling `files`. A link caused by `Also=` is removed, and an
+/// alias is redirected to the unit's link in `directory`.
+pub(super) fn fix_enabled_link(
     directory: &Path,
     files: &[PathBuf],
     link: &Path,
@@ -50,10 +51,10 @@ pub(super) fn correct(
 }
 
 /// Removes the links to the files of `units`, including aliases and dependency links.
-pub(super) fn remove(directory: &Path, units: &[UnitName]) -> Result<(), BusError> {
+pub(super) fn remove_unit_links(directory: &Path, units: &[UnitName]) -> Result<(), BusError> {
     let names: BTreeSet<&str> = units.iter().map(UnitName::as_str).collect();
-    for entry in list(directory)? {
-        let paths = if is_dependency_directory(&entry) { list(&entry)? } else { vec![entry] };
+    for entry in list_directory(directory)? {
+        let paths = if is_dependency_directory(&entry) { list_directory(&entry)? } else { vec![entry] };
         for path in paths {
             let Ok(target) = fs::read_link(&path) else { continue };
             let name = target.file_name().and_then(OsStr::to_str).unwrap_or_default();
@@ -85,7 +86,7 @@ fn is_dependency_directory(path: &Path) -> bool {
         && fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir())
 }
 
-fn list(directory: &Path) -> Result<Vec<PathBuf>, BusError> {
+fn list_directory(directory: &Path) -> Result<Vec<PathBuf>, BusError> {
     fs::read_dir(directory)
         .and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect())
         .map_err(file_error("read", directory))
@@ -118,7 +119,7 @@ mod tests {
             std::os::unix::fs::symlink(target, link).unwrap();
         }
         let units = ["app.service", "web@.service", "masked.service"].map(|name| name.parse().unwrap());
-        remove(directory.path(), &units).unwrap();
+        remove_unit_links(directory.path(), &units).unwrap();
         for (name, _, is_kept) in links {
             assert_eq!(directory.path().join(name).is_symlink(), is_kept, "{name}");
         }
@@ -128,7 +129,7 @@ mod tests {
     #[test]
     fn linking_is_idempotent_and_keeps_regular_files() {
         let directory = tempfile::tempdir().unwrap();
-        let link = |file: &str| create(directory.path(), Path::new(file));
+        let link = |file: &str| create_link(directory.path(), Path::new(file));
         link("/units/a.service").unwrap();
         link("/units/a.service").unwrap();
         fs::write(directory.path().join("b.service"), "host").unwrap();
@@ -143,7 +144,7 @@ mod tests {
         let [primary, alias] = ["a.service", "b.service"].map(|name| directory.path().join(name));
         for link in [&primary, &alias] {
             std::os::unix::fs::symlink(&files[0], link).unwrap();
-            correct(directory.path(), &files, link, &files[0]).unwrap();
+            fix_enabled_link(directory.path(), &files, link, &files[0]).unwrap();
         }
         assert_eq!(fs::read_link(alias).unwrap(), primary);
         assert_eq!(fs::read_link(primary).unwrap(), files[0]);

@@ -44,14 +44,14 @@ impl fmt::Display for Inhibitor {
 type InhibitorRows = Vec<(String, String, String, String, u32, u32)>;
 
 /// Returns the inhibitors that block shutdown. logind handles delay inhibitors itself.
-pub async fn inhibitors(bus: &Bus) -> Result<Vec<Inhibitor>, BusError> {
+pub async fn shutdown_inhibitors(bus: &Bus) -> Result<Vec<Inhibitor>, BusError> {
     let rows: InhibitorRows = bus.call(MANAGER, "ListInhibitors", &()).await?;
-    let blocking = rows.into_iter().filter(|(what, _, _, mode, ..)| blocks(what, mode));
+    let blocking = rows.into_iter().filter(|(what, _, _, mode, ..)| blocks_shutdown(what, mode));
     Ok(blocking.map(|(_, who, why, _, uid, pid)| Inhibitor { who, why, uid, pid }).collect())
 }
 
 /// Returns whether an inhibitor blocks shutdown. `block-weak` (systemd 257) behaves like the earlier `block`.
-fn blocks(what: &str, mode: &str) -> bool {
+fn blocks_shutdown(what: &str, mode: &str) -> bool {
     matches!(mode, "block" | "block-weak") && what.split(':').any(|what| what == "shutdown")
 }
 
@@ -73,24 +73,24 @@ pub enum ShutdownMethod {
 ///
 /// # Errors
 /// [`BusError::Refused`]: not permitted, blocked by an inhibitor, or already shutting down.
-pub async fn shut_down(bus: &Bus, way: ShutdownMethod) -> Result<(), BusError> {
-    if let Some(inhibitor) = inhibitors(bus).await?.first() {
+pub async fn shut_down(bus: &Bus, kind: ShutdownMethod) -> Result<(), BusError> {
+    if let Some(inhibitor) = shutdown_inhibitors(bus).await?.first() {
         return Err(BusError::Refused {
             what: "a reboot".into(),
             name: "org.freedesktop.login1.BlockedByInhibitorLock".into(),
             message: inhibitor.to_string(),
         });
     }
-    let (method, flags, old) = match way {
+    let (method, flags, legacy_method) = match kind {
         ShutdownMethod::Reboot => ("RebootWithFlags", ROOT_CHECK_INHIBITORS, Some("Reboot")),
         ShutdownMethod::SoftReboot => ("RebootWithFlags", ROOT_CHECK_INHIBITORS | SOFT_REBOOT, None),
         ShutdownMethod::Kexec => ("RebootWithFlags", ROOT_CHECK_INHIBITORS | KEXEC_REBOOT, None),
         ShutdownMethod::PowerOff => ("PowerOffWithFlags", ROOT_CHECK_INHIBITORS, Some("PowerOff")),
     };
-    match (bus.call(MANAGER, method, &(flags,)).await, old) {
-        (Err(BusError::Refused { name, .. }), Some(old)) if name == UNKNOWN_METHOD => {
+    match (bus.call(MANAGER, method, &(flags,)).await, legacy_method) {
+        (Err(BusError::Refused { name, .. }), Some(legacy_method)) if name == UNKNOWN_METHOD => {
             let interactive = false;
-            bus.call(MANAGER, old, &(interactive,)).await
+            bus.call(MANAGER, legacy_method, &(interactive,)).await
         }
         (outcome, _) => outcome,
     }
@@ -105,7 +105,7 @@ pub async fn is_shutting_down(bus: &Bus) -> Result<bool, BusError> {
 }
 
 /// Returns the logged-in users. Ignores background, greeter and closing sessions.
-pub async fn users(bus: &Bus) -> Result<BTreeSet<String>, BusError> {
+pub async fn logged_in_users(bus: &Bus) -> Result<BTreeSet<String>, BusError> {
     let sessions: SessionRows = bus.call(MANAGER, "ListSessions", &()).await?;
     let mut users = BTreeSet::new();
     for (.., user, _, path) in sessions {
@@ -127,12 +127,12 @@ mod tests {
 
     #[test]
     fn only_who_blocks_a_shutdown_holds_a_reboot() {
-        assert!(blocks("shutdown", "block"));
-        assert!(blocks("sleep:shutdown:idle", "block"));
-        assert!(blocks("shutdown", "block-weak"));
-        assert!(!blocks("shutdown", "delay"));
-        assert!(!blocks("sleep:idle", "block"));
-        assert!(!blocks("handle-power-key", "block"));
+        assert!(blocks_shutdown("shutdown", "block"));
+        assert!(blocks_shutdown("sleep:shutdown:idle", "block"));
+        assert!(blocks_shutdown("shutdown", "block-weak"));
+        assert!(!blocks_shutdown("shutdown", "delay"));
+        assert!(!blocks_shutdown("sleep:idle", "block"));
+        assert!(!blocks_shutdown("handle-power-key", "block"));
     }
 
     #[test]

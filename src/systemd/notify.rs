@@ -19,9 +19,9 @@ pub fn stopping() {
     send(&[NotifyState::Stopping]);
 }
 
-/// Extends the start or stop timeout to `more` from now.
-pub fn extend_timeout(more: Duration) {
-    send(&[NotifyState::ExtendTimeoutUsec(u32::try_from(more.as_micros()).unwrap_or(u32::MAX))]);
+/// Extends the start or stop timeout to `extension` from now.
+pub fn extend_timeout(extension: Duration) {
+    send(&[NotifyState::ExtendTimeoutUsec(u32::try_from(extension.as_micros()).unwrap_or(u32::MAX))]);
 }
 
 /// Sends `WATCHDOG=1`. Call it every [`watchdog_period`].
@@ -34,7 +34,7 @@ pub fn watchdog_period() -> Option<Duration> {
     sd_notify::watchdog_enabled().map(|limit| limit / 2)
 }
 
-/// Failures are only logged.
+/// Sends an sd_notify(3) message. Failures are only logged.
 fn send(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::debug!(%error, "cannot send an sd_notify message");

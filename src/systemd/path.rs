@@ -6,7 +6,7 @@ use crate::ids::UnitName;
 pub const UNIT_PREFIX: &str = "/org/freedesktop/systemd1/unit";
 
 /// Decodes an object path. Returns `None` unless it holds a valid unit name.
-pub fn unit_of(path: &str) -> Option<UnitName> {
+pub fn parse_unit_path(path: &str) -> Option<UnitName> {
     let escaped = path.strip_prefix(UNIT_PREFIX)?.strip_prefix('/')?;
     let mut bytes = Vec::with_capacity(escaped.len());
     let mut rest = escaped.as_bytes();
@@ -56,7 +56,7 @@ mod tests {
     fn paths_and_names_go_both_ways() {
         for name in ["a.service", "web@a-b_c.timer", "x\\x2dy.mount", "0.socket"] {
             let unit: UnitName = name.parse().unwrap();
-            assert_eq!(unit_of(&path_of(&unit)), Some(unit));
+            assert_eq!(parse_unit_path(&path_of(&unit)), Some(unit));
         }
     }
 
@@ -68,7 +68,7 @@ mod tests {
             "/x",
             "/org/freedesktop/systemd1/unit/a_2",
         ] {
-            assert_eq!(unit_of(path), None);
+            assert_eq!(parse_unit_path(path), None);
         }
     }
 }

@@ -21,8 +21,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// # Errors
 /// systemd is unreachable or refuses the unit, for example because the name is taken.
 pub async fn start(bus: &Bus, unit: &UnitName, command: &TransientCommand) -> Result<(), BusError> {
-    let mut all = transient::properties(command);
-    all.extend([
+    let mut unit_properties = transient::unit_properties(command);
+    unit_properties.extend([
         ("RemainAfterExit", Variant::from(true)),
         // Keep a failed unit loaded, even after the caller has exited.
         ("CollectMode", Variant::from("inactive")),
@@ -35,17 +35,17 @@ pub async fn start(bus: &Bus, unit: &UnitName, command: &TransientCommand) -> Re
         // entries to the unit.
         ("UnsetEnvironment", Variant::from(vec!["JOURNAL_STREAM".to_string()])),
     ]);
-    let others: Vec<(&str, Vec<(&str, Variant<'_>)>)> = Vec::new();
+    let auxiliary_units: Vec<(&str, Vec<(&str, Variant<'_>)>)> = Vec::new();
     let what = format!("running {}", command.argv.first().map_or("nothing", String::as_str));
     let connection = bus.connection().await?;
-    let body = (unit.as_str(), "fail", all, others);
+    let body = (unit.as_str(), "fail", unit_properties, auxiliary_units);
     let _: OwnedObjectPath = call_on(&connection, MANAGER, "StartTransientUnit", &what, &body).await?;
     Ok(())
 }
 
 /// Waits for the command to exit. Returns `None` if the unit is not loaded.
 pub async fn wait_for_exit(bus: &Bus, unit: &UnitName) -> Result<Option<TransientOutcome>, BusError> {
-    let mut pause = MIN_POLL_INTERVAL;
+    let mut delay = MIN_POLL_INTERVAL;
     loop {
         let connection = bus.connection().await?;
         let found = call_on(&connection, MANAGER, "GetUnit", "GetUnit", &unit.as_str()).await;
@@ -60,17 +60,17 @@ pub async fn wait_for_exit(bus: &Bus, unit: &UnitName) -> Result<Option<Transien
             active => active?,
         };
         // A unit whose start job is still queued is also inactive.
-        let is_due = async || -> Result<bool, BusError> {
+        let has_queued_job = async || -> Result<bool, BusError> {
             let (job, _): (u32, OwnedObjectPath) = bus.property(object, "Job").await?;
             Ok(job != 0)
         };
-        let goes_on = matches!(active.as_str(), "activating" | "deactivating" | "reloading");
+        let is_in_transition = matches!(active.as_str(), "activating" | "deactivating" | "reloading");
         // A `oneshot` service becomes active only after its command has exited.
-        if !(goes_on || active == "inactive" && is_due().await?) {
-            return transient::outcome(bus, &connection, unit.as_str()).await.map(Some);
+        if !(is_in_transition || active == "inactive" && has_queued_job().await?) {
+            return transient::read_outcome(bus, &connection, unit.as_str()).await.map(Some);
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(MAX_POLL_INTERVAL);
+        sleep(delay).await;
+        delay = (delay * 2).min(MAX_POLL_INTERVAL);
     }
 }
 
@@ -79,9 +79,9 @@ pub async fn stop_and_unload(bus: &Bus, unit: &UnitName) -> Result<(), BusError>
     let connection = bus.connection().await?;
     let stopped: Result<OwnedObjectPath, BusError> =
         call_on(&connection, MANAGER, "StopUnit", "StopUnit", &(unit.as_str(), "replace")).await;
-    let forgotten: Result<(), BusError> =
+    let reset: Result<(), BusError> =
         call_on(&connection, MANAGER, "ResetFailedUnit", "ResetFailedUnit", &unit.as_str()).await;
-    for outcome in [stopped.map(drop), forgotten] {
+    for outcome in [stopped.map(drop), reset] {
         outcome.or_else(|error| if error.is_no_such_unit() { Ok(()) } else { Err(error) })?;
     }
     Ok(())

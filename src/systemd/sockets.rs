@@ -9,8 +9,8 @@ use listenfd::ListenFd;
 ///
 /// # Errors
 /// A passed descriptor is not a Unix stream socket.
-pub fn inherited() -> io::Result<Vec<UnixListener>> {
-    let mut handed = ListenFd::from_env();
-    let all = (0..handed.len()).map(|place| handed.take_unix_listener(place));
-    Ok(all.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().collect())
+pub fn take_inherited_listeners() -> io::Result<Vec<UnixListener>> {
+    let mut descriptors = ListenFd::from_env();
+    let listeners = (0..descriptors.len()).map(|index| descriptors.take_unix_listener(index));
+    Ok(listeners.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().collect())
 }

@@ -21,7 +21,7 @@ const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 const PROPERTIES: &str =
     "--property=Id,InvocationID,ControlGroup,InactiveExitTimestampMonotonic,InactiveEnterTimestampMonotonic";
 
-/// Mount points in the unified, hybrid and legacy layouts (cgroups(7)).
+/// Mount points of the cgroup hierarchy in the unified, hybrid and legacy layouts (cgroups(7)).
 const CGROUP_ROOTS: [&str; 3] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"];
 
 /// A unit's current or last invocation. Times are on the clock of [`monotonic_us`]; 0 means never.
@@ -45,32 +45,33 @@ pub fn monotonic_us() -> u64 {
 }
 
 /// Queries `units` with `systemctl show`. Returns `None` on failure or timeout.
-pub async fn show(units: &[UnitName], patience: Duration) -> Option<Vec<UnitInvocation>> {
+pub async fn show_invocations(units: &[UnitName], timeout: Duration) -> Option<Vec<UnitInvocation>> {
     // A template has no state, and naming one fails the whole command.
     let names = units.iter().filter(|unit| !unit.is_template()).map(UnitName::as_str);
     let arguments: Vec<&str> = [PROPERTIES, "--"].into_iter().chain(names).collect();
-    run_show(&arguments, patience).await.map(|said| parse_show(&said))
+    run_show(&arguments, timeout).await.map(|output| parse_show(&output))
 }
 
 /// Reads the named unit properties (org.freedesktop.systemd1(5)). Returns `None` on failure or timeout.
-pub async fn properties(unit: &str, names: &[&str]) -> Option<BTreeMap<String, String>> {
-    let said = run_show(&[&format!("--property={}", names.join(",")), "--", unit], SYSTEMCTL_TIMEOUT).await?;
-    let pairs = said.lines().filter_map(|line| line.split_once('='));
+pub async fn read_properties(unit: &str, names: &[&str]) -> Option<BTreeMap<String, String>> {
+    let output =
+        run_show(&[&format!("--property={}", names.join(",")), "--", unit], SYSTEMCTL_TIMEOUT).await?;
+    let pairs = output.lines().filter_map(|line| line.split_once('='));
     Some(pairs.map(|(name, value)| (name.into(), value.into())).collect())
 }
 
 /// Returns the major version of the running systemd, if it can be determined.
 pub async fn version() -> Option<u32> {
-    let said = run_show(&["--property=Version", "--value"], SYSTEMCTL_TIMEOUT).await?;
+    let output = run_show(&["--property=Version", "--value"], SYSTEMCTL_TIMEOUT).await?;
     // Such as 252.39-1~deb12u1, 257.9 or 258~rc1.
-    said.trim_start().split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
+    output.trim_start().split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
 }
 
 /// Returns the output of `systemctl show`, or `None` on failure or timeout.
-async fn run_show(arguments: &[&str], patience: Duration) -> Option<String> {
+async fn run_show(arguments: &[&str], timeout: Duration) -> Option<String> {
     let mut command = Command::new("systemctl");
     command.arg("show").args(arguments).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(patience, command.output()).await.ok()?.ok()?;
+    let output = tokio::time::timeout(timeout, command.output()).await.ok()?.ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -88,55 +89,55 @@ pub async fn status(unit: &UnitName) -> io::Result<(i32, String)> {
 }
 
 /// Parses one block of `Key=value` lines per unit, separated by empty lines.
-fn parse_show(said: &str) -> Vec<UnitInvocation> {
+fn parse_show(output: &str) -> Vec<UnitInvocation> {
     let unit = |block: &str| {
-        let mut shown = UnitInvocation::default();
+        let mut parsed = UnitInvocation::default();
         for (key, value) in block.lines().filter_map(|line| line.split_once('=')) {
             match key {
-                "Id" => shown.name = value.into(),
-                "InvocationID" => shown.invocation = value.into(),
-                "ControlGroup" => shown.cgroup = value.into(),
-                "InactiveExitTimestampMonotonic" => shown.began_us = value.parse().unwrap_or_default(),
-                "InactiveEnterTimestampMonotonic" => shown.ended_us = value.parse().unwrap_or_default(),
+                "Id" => parsed.name = value.into(),
+                "InvocationID" => parsed.invocation = value.into(),
+                "ControlGroup" => parsed.cgroup = value.into(),
+                "InactiveExitTimestampMonotonic" => parsed.began_us = value.parse().unwrap_or_default(),
+                "InactiveEnterTimestampMonotonic" => parsed.ended_us = value.parse().unwrap_or_default(),
                 _ => {}
             }
         }
-        shown
+        parsed
     };
-    said.split("\n\n").map(unit).filter(|shown| !shown.name.is_empty()).collect()
+    output.split("\n\n").map(unit).filter(|parsed| !parsed.name.is_empty()).collect()
 }
 
 /// Reads a unit's current invocation id from `/run/systemd/units`.
-pub fn invocation(unit: &UnitName) -> Option<String> {
+pub fn invocation_id(unit: &UnitName) -> Option<String> {
     let link = std::fs::read_link(format!("/run/systemd/units/invocation:{unit}")).ok()?;
     Some(link.to_string_lossy().into_owned())
 }
 
 /// Returns the processes in a control group and its descendants.
-pub fn processes(group: &str) -> Vec<Pid> {
-    let folders = CGROUP_ROOTS.map(|root| PathBuf::from(format!("{root}{group}")));
+pub fn cgroup_processes(cgroup: &str) -> Vec<Pid> {
+    let directories = CGROUP_ROOTS.map(|root| PathBuf::from(format!("{root}{cgroup}")));
     let mut found = Vec::new();
-    if let Some(folder) = folders.iter().find(|folder| folder.join("cgroup.procs").exists()) {
-        collect(folder, &mut found);
+    if let Some(directory) = directories.iter().find(|directory| directory.join("cgroup.procs").exists()) {
+        collect_pids(directory, &mut found);
     }
     found
 }
 
-fn collect(folder: &Path, into: &mut Vec<Pid>) {
+fn collect_pids(directory: &Path, into: &mut Vec<Pid>) {
     // An unreadable control group has been removed.
-    let members = std::fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
+    let members = std::fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
     into.extend(
         members.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0).map(Pid::from_raw),
     );
-    let below = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    for entry in below.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
-        collect(&entry.path(), into);
+    let children = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    for entry in children.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+        collect_pids(&entry.path(), into);
     }
 }
 
 /// Sends SIGKILL to every process currently in a control group.
-pub fn kill_all(group: &str) {
-    for process in processes(group) {
+pub fn kill_cgroup(cgroup: &str) {
+    for process in cgroup_processes(cgroup) {
         if let Err(error) = kill(process, Signal::SIGKILL) {
             tracing::debug!(%process, %error, "cannot kill a process of the control group");
         }
@@ -149,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_block_for_each_unit_is_read() {
-        let said = "Id=a.service\nInvocationID=1f\nControlGroup=/system.slice/a.service\n\
+        let output = "Id=a.service\nInvocationID=1f\nControlGroup=/system.slice/a.service\n\
             InactiveExitTimestampMonotonic=7\nInactiveEnterTimestampMonotonic=0\n\n\
             Id=b.service\nInvocationID=\nControlGroup=\nInactiveExitTimestampMonotonic=0\nInactiveEnterTimestampMonotonic=9\n";
         let a = UnitInvocation {
@@ -160,7 +161,7 @@ mod tests {
             ended_us: 0,
         };
         let b = UnitInvocation { name: "b.service".into(), ended_us: 9, ..UnitInvocation::default() };
-        assert_eq!(parse_show(said), [a, b]);
+        assert_eq!(parse_show(output), [a, b]);
         assert_eq!(parse_show(""), []);
     }
 
@@ -171,7 +172,7 @@ mod tests {
         // The build machine may not expose a unified cgroup hierarchy.
         if let Some(own) = own.filter(|own| Path::new(&format!("/sys/fs/cgroup{own}/cgroup.procs")).exists())
         {
-            let all = processes(if own == "/" { "" } else { own });
+            let all = cgroup_processes(if own == "/" { "" } else { own });
             assert!(all.contains(&nix::unistd::getpid()), "{own}: {all:?}");
         }
     }

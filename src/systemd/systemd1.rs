@@ -62,28 +62,20 @@ pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
     let jobs = JobTracker::default();
     let (changes, _) = broadcast::channel(CHANGE_QUEUE_LEN);
     let first = SystemdSignals::subscribe(&bus).await?;
-    let (hear, heard) = watch::channel(Some(first.connection.clone()));
+    let (connection_sender, subscribed) = watch::channel(Some(first.connection.clone()));
     let aliases = Aliases::default();
     let referenced = Arc::default();
-    let listener = listen(
+    let listener = listen_for_signals(
         bus.clone(),
         first,
-        hear,
+        connection_sender,
         jobs.clone(),
         aliases.clone(),
         changes.clone(),
         Arc::clone(&referenced),
     );
     let listener = AbortOnDropHandle::new(tokio::spawn(listener));
-    Ok(Systemd::new(Systemd1 {
-        bus,
-        aliases,
-        jobs,
-        subscribed: heard,
-        changes,
-        referenced,
-        _listener: listener,
-    }))
+    Ok(Systemd::new(Systemd1 { bus, aliases, jobs, subscribed, changes, referenced, _listener: listener }))
 }
 
 /// Reads the `SystemState` property without subscribing to signals.
@@ -103,7 +95,7 @@ pub async fn version(bus: &Bus) -> Result<u32, BusError> {
 ///
 /// # Errors
 /// The bus or systemd cannot be reached.
-pub async fn active(bus: &Bus, units: &[&str]) -> Result<BTreeSet<String>, BusError> {
+pub async fn active_units(bus: &Bus, units: &[&str]) -> Result<BTreeSet<String>, BusError> {
     let rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsByNames", &units).await?;
     let active = units.iter().zip(rows).filter(|(_, (_, _, _, state, ..))| state == "active");
     Ok(active.map(|(name, _)| name.to_string()).collect())
@@ -151,10 +143,10 @@ pub(super) async fn subscribe(connection: &Connection) -> Result<(), BusError> {
 }
 
 /// Forwards signals forever, reconnecting as needed.
-async fn listen(
+async fn listen_for_signals(
     bus: Bus,
     first: SystemdSignals,
-    hear: watch::Sender<Option<Connection>>,
+    connection_sender: watch::Sender<Option<Connection>>,
     jobs: JobTracker,
     aliases: Aliases,
     changes: broadcast::Sender<UnitChange>,
@@ -164,33 +156,33 @@ async fn listen(
     loop {
         let closed = signals.connection.clone();
         tokio::select! {
-            ended = AssertUnwindSafe(relay(&mut signals, &jobs, &aliases, &changes)).catch_unwind() => if ended.is_err() {
+            ended = AssertUnwindSafe(forward_signals(&mut signals, &jobs, &aliases, &changes)).catch_unwind() => if ended.is_err() {
                 tracing::error!("the listener for systemd's signals panicked; subscribing again");
             },
             () = closed.closed() => {}
         }
         tracing::warn!("lost the connection to the system bus");
-        hear.send_replace(None);
+        connection_sender.send_replace(None);
         jobs.connection_lost();
         // systemd drops a client's references when it disconnects.
         referenced.lock().expect("kept units lock poisoned").clear();
-        let mut pause = MIN_RECONNECT_DELAY;
+        let mut delay = MIN_RECONNECT_DELAY;
         signals = loop {
             match SystemdSignals::subscribe(&bus).await {
                 Ok(signals) => break signals,
                 Err(error) => tracing::debug!(%error, "cannot reconnect to systemd; retrying"),
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_RECONNECT_DELAY);
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(MAX_RECONNECT_DELAY);
         };
         tracing::info!("connected to the system bus again");
-        hear.send_replace(Some(signals.connection.clone()));
+        connection_sender.send_replace(Some(signals.connection.clone()));
         let _ = changes.send(UnitChange::Everything);
     }
 }
 
 /// Forwards one connection's signals until its stream ends.
-async fn relay(
+async fn forward_signals(
     signals: &mut SystemdSignals,
     jobs: &JobTracker,
     aliases: &Aliases,
@@ -200,20 +192,22 @@ async fn relay(
         let header = message.header();
         let member = header.member().map(|m| m.as_str().to_string()).unwrap_or_default();
         let change = match member.as_str() {
-            "JobRemoved" => job_removed(&message, jobs),
+            "JobRemoved" => handle_job_removed(&message, jobs),
             "PropertiesChanged" => {
-                header.path().and_then(|p| path::unit_of(p.as_str())).map(UnitChange::Unit)
+                header.path().and_then(|p| path::parse_unit_path(p.as_str())).map(UnitChange::Unit)
             }
             // The argument is true before a daemon-reload and false after it.
             "Reloading" => {
                 matches!(message.body().deserialize(), Ok(false)).then_some(UnitChange::Everything)
             }
-            "NameOwnerChanged" => owner_changed(&message, signals.connection.clone(), jobs),
+            "NameOwnerChanged" => handle_owner_changed(&message, signals.connection.clone(), jobs),
             // Our own queries cause UnitNew and UnitRemoved, so reacting to them would loop.
             _ => None,
         };
         if let Some(UnitChange::Unit(unit)) = &change {
-            aliases.of(unit).into_iter().for_each(|alias| drop(changes.send(UnitChange::Unit(alias))));
+            for alias in aliases.aliases_of(unit) {
+                let _ = changes.send(UnitChange::Unit(alias));
+            }
         }
         if let Some(change) = change {
             // There may be no receivers.
@@ -222,15 +216,19 @@ async fn relay(
     }
 }
 
-fn job_removed(message: &zbus::Message, jobs: &JobTracker) -> Option<UnitChange> {
+fn handle_job_removed(message: &zbus::Message, jobs: &JobTracker) -> Option<UnitChange> {
     let body = message.body();
     let (_, job, unit, result): (u32, OwnedObjectPath, String, String) = body.deserialize().ok()?;
-    jobs.ended(job.as_str(), JobResult::parse(&result));
+    jobs.record_result(job.as_str(), JobResult::parse(&result));
     unit.parse().ok().map(UnitChange::Unit)
 }
 
 /// Handles systemd leaving or rejoining the bus, as it does when it re-executes.
-fn owner_changed(message: &zbus::Message, connection: Connection, jobs: &JobTracker) -> Option<UnitChange> {
+fn handle_owner_changed(
+    message: &zbus::Message,
+    connection: Connection,
+    jobs: &JobTracker,
+) -> Option<UnitChange> {
     let body = message.body();
     let (_, _, new): (String, String, String) = body.deserialize().ok()?;
     if new.is_empty() {
@@ -247,12 +245,17 @@ fn owner_changed(message: &zbus::Message, connection: Connection, jobs: &JobTrac
 }
 
 impl Systemd1 {
-    pub(super) async fn call_manager<B, R>(&self, method: &str, about: &str, body: &B) -> Result<R, BusError>
+    pub(super) async fn call_manager<B, R>(
+        &self,
+        method: &str,
+        subject: &str,
+        body: &B,
+    ) -> Result<R, BusError>
     where
         B: serde::Serialize + DynamicType,
         R: for<'d> DynamicDeserialize<'d>,
     {
-        let what = format!("{method} {about}");
+        let what = format!("{method} {subject}");
         let connection =
             self.connection().await.ok_or_else(|| BusError::ConnectionLost { what: what.clone() })?;
         call_on(&connection, MANAGER, method, what.trim_end(), body).await
@@ -260,26 +263,27 @@ impl Systemd1 {
 
     /// Waits up to [`CALL_TIMEOUT`] for a subscribed connection.
     async fn connection(&self) -> Option<Connection> {
-        let mut heard = self.subscribed.clone();
-        let ready = tokio::time::timeout(CALL_TIMEOUT, heard.wait_for(Option::is_some)).await;
+        let mut subscribed = self.subscribed.clone();
+        let ready = tokio::time::timeout(CALL_TIMEOUT, subscribed.wait_for(Option::is_some)).await;
         ready.ok()?.ok()?.clone()
     }
 
-    async fn job(
+    async fn run_job(
         &self,
         method: &str,
         unit: &UnitName,
         queued: JobQueuedCallback<'_>,
     ) -> Result<JobResult, BusError> {
-        let era = self.jobs.connection_epoch();
+        let epoch = self.jobs.connection_epoch();
         let body = (unit.as_str(), "replace");
         let job: OwnedObjectPath = self.call_manager(method, unit.as_str(), &body).await?;
         queued();
-        let ended = self.jobs.result_of(job.as_str(), era);
+        let ended = self.jobs.wait_for_result(job.as_str(), epoch);
         ended.await.ok_or_else(|| BusError::ConnectionLost { what: format!("{method} {unit}") })
     }
 
-    /// Keeps a unit loaded for the lifetime of the connection. A failure only costs status details.
+    /// Keeps a unit loaded for the lifetime of the connection. If this fails, systemd may forget the unit's result when
+    /// the unit exits.
     async fn ref_unit(&self, unit: &UnitName) {
         if self.referenced.lock().expect("kept units lock poisoned").insert(unit.clone())
             && let Err(error) = self.call_manager::<_, ()>("RefUnit", unit.as_str(), &unit.as_str()).await
@@ -301,17 +305,17 @@ impl Systemd1 {
         self.call_manager("LoadUnit", unit.as_str(), &unit.as_str()).await
     }
 
-    async fn origin(&self, unit: &UnitName) -> Result<UnitOrigin, BusError> {
-        let nothing = || {
+    async fn read_origin(&self, unit: &UnitName) -> Result<UnitOrigin, BusError> {
+        let not_found = || {
             let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
             Ok(UnitOrigin { id, load, fragment: String::new(), active })
         };
         if unit.is_template() {
-            return nothing();
+            return not_found();
         }
         let path = match self.load_unit(unit).await {
             Ok(path) => path,
-            Err(error) if error.is_no_such_unit() => return nothing(),
+            Err(error) if error.is_no_such_unit() => return not_found(),
             Err(error) => return Err(error),
         };
         let object = BusObject { service: SERVICE, path: path.as_str(), interface: UNIT };
@@ -325,7 +329,7 @@ impl Systemd1 {
     }
 }
 
-pub(super) fn names(units: &[UnitName]) -> Vec<&str> {
+pub(super) fn unit_names(units: &[UnitName]) -> Vec<&str> {
     units.iter().map(UnitName::as_str).collect()
 }
 
@@ -340,7 +344,7 @@ impl ServiceManager for Systemd1 {
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
         async move {
             self.ref_unit(unit).await;
-            self.job("StartUnit", unit, queued).await
+            self.run_job("StartUnit", unit, queued).await
         }
         .boxed()
     }
@@ -350,16 +354,16 @@ impl ServiceManager for Systemd1 {
         unit: &'a UnitName,
         queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
-        self.job("RestartUnit", unit, queued).boxed()
+        self.run_job("RestartUnit", unit, queued).boxed()
     }
 
     fn reload_unit<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<JobResult, BusError>> {
-        self.job("ReloadUnit", unit, &|| {}).boxed()
+        self.run_job("ReloadUnit", unit, &|| {}).boxed()
     }
 
     fn stop<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<JobResult, BusError>> {
         async move {
-            match self.job("StopUnit", unit, &|| {}).await {
+            match self.run_job("StopUnit", unit, &|| {}).await {
                 Err(error) if error.is_no_such_unit() => Ok(JobResult::Done),
                 other => other,
             }
@@ -374,25 +378,30 @@ impl ServiceManager for Systemd1 {
     fn enable<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>> {
         async move {
             let paths: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
-            let about = paths.join(" ");
+            let subject = paths.join(" ");
             // Arguments: runtime = true, force = false.
             let (_, changes): (bool, FileChanges) =
-                self.call_manager("EnableUnitFiles", &about, &(&paths, true, false)).await?;
+                self.call_manager("EnableUnitFiles", &subject, &(&paths, true, false)).await?;
             changes.iter().filter(|(kind, ..)| kind == "symlink").try_for_each(|(_, link, target)| {
-                links::correct(Path::new(RUNTIME_DIRECTORY), files, Path::new(link), Path::new(target))
+                links::fix_enabled_link(
+                    Path::new(RUNTIME_DIRECTORY),
+                    files,
+                    Path::new(link),
+                    Path::new(target),
+                )
             })
         }
         .boxed()
     }
 
     fn link<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>> {
-        async move { files.iter().try_for_each(|file| links::create(Path::new(RUNTIME_DIRECTORY), file)) }
+        async move { files.iter().try_for_each(|file| links::create_link(Path::new(RUNTIME_DIRECTORY), file)) }
             .boxed()
     }
 
     fn unlink<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<(), BusError>> {
         async move {
-            links::remove(Path::new(RUNTIME_DIRECTORY), units)?;
+            links::remove_unit_links(Path::new(RUNTIME_DIRECTORY), units)?;
             futures_util::future::join_all(units.iter().map(|unit| self.unref_unit(unit))).await;
             Ok(())
         }
@@ -455,13 +464,13 @@ impl ServiceManager for Systemd1 {
     }
 
     fn origins<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>> {
-        futures_util::future::try_join_all(units.iter().map(|unit| self.origin(unit))).boxed()
+        futures_util::future::try_join_all(units.iter().map(|unit| self.read_origin(unit))).boxed()
     }
 
     fn unit_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>> {
         async move {
-            let folders: Vec<String> = self.bus.property(MANAGER, "UnitPath").await?;
-            Ok(folders.into_iter().map(PathBuf::from).collect())
+            let directories: Vec<String> = self.bus.property(MANAGER, "UnitPath").await?;
+            Ok(directories.into_iter().map(PathBuf::from).collect())
         }
         .boxed()
     }
@@ -470,13 +479,13 @@ impl ServiceManager for Systemd1 {
         async move {
             // Most removed units are already unloaded and need no property query.
             let (_, rows) = self.list_units(units).await?;
-            let there = rows.into_iter().filter(|(_, _, load, ..)| load != "not-found");
-            let told = there.map(|(name, .., path, _, _, _)| async move {
+            let loaded = rows.into_iter().filter(|(_, _, load, ..)| load != "not-found");
+            let queries = loaded.map(|(name, .., path, _, _, _)| async move {
                 let object = BusObject { service: SERVICE, path: path.as_str(), interface: UNIT };
-                let unread: bool = self.bus.property(object, "NeedDaemonReload").await?;
-                Ok::<_, BusError>(name.parse().ok().filter(|_| unread))
+                let needs_reload: bool = self.bus.property(object, "NeedDaemonReload").await?;
+                Ok::<_, BusError>(name.parse().ok().filter(|_| needs_reload))
             });
-            Ok(futures_util::future::try_join_all(told).await?.into_iter().flatten().collect())
+            Ok(futures_util::future::try_join_all(queries).await?.into_iter().flatten().collect())
         }
         .boxed()
     }

@@ -20,15 +20,15 @@ use super::{Bus, BusError, CHANGE_QUEUE_LEN, JobResult};
 
 #[derive(Clone, Debug)]
 pub struct TransientCommand {
-    /// Lower-case word for the unit name, `muster-run-PURPOSE-…`.
+    /// Lower-case word that becomes part of the unit name: `muster-run-PURPOSE-…`.
     pub purpose: &'static str,
     /// Absolute program path and arguments. No shell or variable expansion is applied.
     pub argv: Vec<String>,
     /// Variables added to systemd's default environment.
     pub environment: BTreeMap<String, String>,
-    /// Defaults to root.
+    /// User that runs the command. The default is root.
     pub user: Option<String>,
-    /// Defaults to `/`.
+    /// Working directory of the command. The default is `/`.
     pub working_dir: Option<PathBuf>,
     /// Time after which the command and its children are killed.
     pub timeout: Duration,
@@ -53,7 +53,7 @@ impl fmt::Display for TransientOutcome {
             Self::Exited(status) => write!(f, "ended with status {status}"),
             Self::Killed(signal) => write!(f, "was ended by signal {signal}"),
             Self::TimedOut => f.write_str("took too long"),
-            Self::Interrupted(how) => write!(f, "was broken off: {how}"),
+            Self::Interrupted(result) => write!(f, "was broken off: {result}"),
         }
     }
 }
@@ -76,10 +76,12 @@ async fn run_to_end(bus: Bus, command: TransientCommand, what: String) -> Result
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let unit = format!("muster-run-{}-{}-{count}.service", command.purpose, std::process::id());
     let connection = bus.connection().await?;
-    let job = start(&connection, &unit, &what, &command).await?;
+    let job = start_and_wait(&connection, &unit, &what, &command).await?;
     let result = job.ok_or(BusError::ConnectionLost { what })?;
     let outcome = match result {
-        JobResult::Done | JobResult::Failed | JobResult::Timeout => outcome(&bus, &connection, &unit).await,
+        JobResult::Done | JobResult::Failed | JobResult::Timeout => {
+            read_outcome(&bus, &connection, &unit).await
+        }
         other => Ok(TransientOutcome::Interrupted(other.as_str().into())),
     };
     // Let systemd unload the unit.
@@ -88,7 +90,7 @@ async fn run_to_end(bus: Bus, command: TransientCommand, what: String) -> Result
 }
 
 /// Starts the unit and waits for the job, which ends when the command exits. Returns `None` if the connection is lost.
-async fn start(
+async fn start_and_wait(
     connection: &Connection,
     unit: &str,
     what: &str,
@@ -105,15 +107,15 @@ async fn start(
         .map_err(failed)?;
     let queue = std::num::NonZeroUsize::new(CHANGE_QUEUE_LEN);
     // Subscribe first: the job may end before the reply with its path is read.
-    let mut ends = MessageStream::for_match_rule(rule, connection, queue).await.map_err(failed)?;
+    let mut job_signals = MessageStream::for_match_rule(rule, connection, queue).await.map_err(failed)?;
     subscribe(connection).await?;
-    let others: Vec<(&str, Vec<(&str, Variant<'_>)>)> = Vec::new();
-    let mut all = properties(command);
+    let auxiliary_units: Vec<(&str, Vec<(&str, Variant<'_>)>)> = Vec::new();
+    let mut settings = unit_properties(command);
     // Keep the unit loaded only while this connection holds a reference.
-    all.extend([("AddRef", Variant::from(true)), ("CollectMode", Variant::from("inactive-or-failed"))]);
-    let body = (unit, "fail", all, others);
+    settings.extend([("AddRef", Variant::from(true)), ("CollectMode", Variant::from("inactive-or-failed"))]);
+    let body = (unit, "fail", settings, auxiliary_units);
     let job: OwnedObjectPath = call_on(connection, MANAGER, "StartTransientUnit", what, &body).await?;
-    while let Some(Ok(message)) = ends.next().await {
+    while let Some(Ok(message)) = job_signals.next().await {
         let body = message.body();
         let (_, ended, _, result): (u32, OwnedObjectPath, String, String) =
             body.deserialize().map_err(failed)?;
@@ -125,29 +127,29 @@ async fn start(
 }
 
 /// Returns the unit's properties (systemd.service(5), systemd.exec(5)), except those that control when it is unloaded.
-pub(super) fn properties(command: &TransientCommand) -> Vec<(&'static str, Variant<'static>)> {
-    let words = command.argv.clone();
-    let program = words.first().cloned().unwrap_or_default();
+pub(super) fn unit_properties(command: &TransientCommand) -> Vec<(&'static str, Variant<'static>)> {
+    let argv = command.argv.clone();
+    let program = argv.first().cloned().unwrap_or_default();
     let environment: Vec<String> =
         command.environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let limit = u64::try_from(command.timeout.as_micros()).unwrap_or(u64::MAX);
-    let mut all = vec![
+    let mut settings = vec![
         ("Description", Variant::from(format!("Command of Muster's ({})", command.purpose))),
-        // The start job then ends when the command exits.
+        // With `Type=oneshot`, the start job ends when the command exits.
         ("Type", Variant::from("oneshot")),
         // Pass `$` literally.
-        ("ExecStartEx", Variant::from(vec![(program, words, vec!["no-env-expand"])])),
+        ("ExecStartEx", Variant::from(vec![(program, argv, vec!["no-env-expand"])])),
         ("Environment", Variant::from(environment)),
         ("TimeoutStartUSec", Variant::from(limit)),
     ];
-    all.extend(command.user.clone().map(|user| ("User", Variant::from(user))));
-    let folder = command.working_dir.as_ref().map(|folder| folder.display().to_string());
-    all.extend(folder.map(|folder| ("WorkingDirectory", Variant::from(folder))));
-    all
+    settings.extend(command.user.clone().map(|user| ("User", Variant::from(user))));
+    let directory = command.working_dir.as_ref().map(|directory| directory.display().to_string());
+    settings.extend(directory.map(|directory| ("WorkingDirectory", Variant::from(directory))));
+    settings
 }
 
 /// Reads the outcome of a service whose start job has ended.
-pub(super) async fn outcome(
+pub(super) async fn read_outcome(
     bus: &Bus,
     connection: &Connection,
     unit: &str,

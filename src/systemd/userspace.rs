@@ -1,4 +1,4 @@
-//! The start time of user space, which reveals a soft-reboot: the boot id stays the same.
+//! Reads the time at which user space started. This detects a soft-reboot, which does not change the boot id.
 
 use super::bus::BusObject;
 use super::{Bus, BusError, systemd1};
@@ -12,7 +12,8 @@ pub async fn userspace_start(bus: &Bus) -> Result<u64, BusError> {
     bus.property(object, property).await
 }
 
-/// systemd 254 and 255 keep the manager's timestamps across a soft-reboot, but reach `sysinit.target` again.
+/// Returns the D-Bus object and property that hold the start time of user space. systemd 254 and 255 keep the manager's
+/// timestamps across a soft-reboot, so the activation time of `sysinit.target` is used for them.
 fn userspace_start_property(version: u32) -> (BusObject<'static>, &'static str) {
     let path = "/org/freedesktop/systemd1/unit/sysinit_2etarget";
     let sysinit = BusObject { path, interface: systemd1::UNIT, ..systemd1::MANAGER };
@@ -32,7 +33,7 @@ mod tests {
         assert!(sysinit.is_some());
         for (version, unit) in [(252, None), (254, sysinit.clone()), (255, sysinit), (256, None)] {
             let (object, _) = userspace_start_property(version);
-            assert_eq!(crate::systemd::path::unit_of(object.path), unit, "{version}");
+            assert_eq!(crate::systemd::path::parse_unit_path(object.path), unit, "{version}");
         }
     }
 }

@@ -7,16 +7,16 @@ use tokio::runtime::Handle;
 
 use super::notify;
 
-/// Pings the watchdog while this runtime and all `others` are responsive. Never returns; does nothing if the watchdog is
+/// Pings the watchdog while this runtime and all `other_runtimes` are responsive. Never returns; does nothing if the watchdog is
 /// disabled.
-pub async fn keep_alive(others: Vec<Handle>) {
+pub async fn keep_alive(other_runtimes: Vec<Handle>) {
     let Some(period) = notify::watchdog_period() else { return std::future::pending().await };
     #[cfg(debug_assertions)]
-    faults::hang_on_signal(&others);
+    faults::hang_on_signal(&other_runtimes);
     loop {
-        for other in &others {
+        for runtime in &other_runtimes {
             // Completes once that runtime has a free thread. An error means that it is shutting down, not hung.
-            let _ = other.spawn(std::future::ready(())).await;
+            let _ = runtime.spawn(std::future::ready(())).await;
         }
         notify::watchdog();
         tokio::time::sleep(period).await;
@@ -31,13 +31,13 @@ mod faults {
     use tokio::runtime::Handle;
     use tokio::signal::unix::{SignalKind, signal};
 
-    /// If `MUSTER_TEST_HANG` is set, SIGUSR1 permanently blocks this runtime and SIGUSR2 the first of `others`.
-    pub fn hang_on_signal(others: &[Handle]) {
+    /// If `MUSTER_TEST_HANG` is set, SIGUSR1 permanently blocks this runtime and SIGUSR2 the first of `other_runtimes`.
+    pub fn hang_on_signal(other_runtimes: &[Handle]) {
         if std::env::var_os("MUSTER_TEST_HANG").is_none() {
             return;
         }
         let this = Handle::current();
-        let victims = std::iter::once(&this).chain(others).cloned();
+        let victims = std::iter::once(&this).chain(other_runtimes).cloned();
         for (kind, victim) in
             [SignalKind::user_defined1(), SignalKind::user_defined2()].into_iter().zip(victims)
         {

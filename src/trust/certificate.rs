@@ -10,7 +10,8 @@ use super::{TrustError, pem};
 pub struct Certificate {
     /// Subject common name, which access control uses as the user name.
     pub common_name: Option<String>,
-    /// Holds the admission id in certificates from the cluster's CA.
+    /// Organizational unit of the subject. The cluster's CA uses it for the id under which a certificate and its
+    /// renewals are revoked.
     pub organizational_unit: Option<String>,
     /// Common name of the issuer.
     pub issuer: Option<String>,
@@ -34,14 +35,14 @@ pub(in crate::trust) fn key_id(bits: &[u8]) -> String {
 
 impl Certificate {
     /// Parses a DER certificate without verifying it.
-    pub fn read(der: &[u8]) -> Result<Self, TrustError> {
+    pub fn from_der(der: &[u8]) -> Result<Self, TrustError> {
         let (_, parsed) =
             X509Certificate::from_der(der).map_err(|error| TrustError::Certificate(error.to_string()))?;
         let subject = parsed.subject();
         let text = |attribute: Option<&x509_parser::x509::AttributeTypeAndValue<'_>>| {
             attribute.and_then(|attribute| attribute.as_str().ok()).map(str::to_string)
         };
-        let mut this = Self {
+        let mut certificate = Self {
             // Like Go, use the last of several common names.
             common_name: text(subject.iter_common_name().last()),
             organizational_unit: text(subject.iter_organizational_unit().next()),
@@ -56,28 +57,28 @@ impl Certificate {
         let names = parsed.subject_alternative_name().map_err(|e| TrustError::Certificate(e.to_string()))?;
         for name in names.iter().flat_map(|names| &names.value.general_names) {
             match name {
-                GeneralName::DNSName(name) => this.dns_names.push((*name).into()),
-                GeneralName::IPAddress(bytes) => this.addresses.extend(address(bytes)),
+                GeneralName::DNSName(name) => certificate.dns_names.push((*name).into()),
+                GeneralName::IPAddress(bytes) => certificate.addresses.extend(parse_ip_address(bytes)),
                 _ => {}
             }
         }
-        Ok(this)
+        Ok(certificate)
     }
 
     /// Parses the first certificate in a PEM text.
-    pub fn read_pem(text: &str) -> Result<Self, TrustError> {
-        let all = pem::certificates(text).unwrap_or_default();
+    pub fn from_pem(text: &str) -> Result<Self, TrustError> {
+        let all = pem::parse_certificates(text).unwrap_or_default();
         let first = all.first().ok_or_else(|| TrustError::Certificate("there is none in the text".into()))?;
-        Self::read(first)
+        Self::from_der(first)
     }
 
     /// Parses all certificates in a PEM text. Returns none if any is malformed.
-    pub fn read_all(text: &str) -> Vec<Self> {
-        let all = pem::certificates(text).unwrap_or_default();
-        all.iter().map(|der| Self::read(der)).collect::<Result<_, _>>().unwrap_or_default()
+    pub fn all_from_pem(text: &str) -> Vec<Self> {
+        let all = pem::parse_certificates(text).unwrap_or_default();
+        all.iter().map(|der| Self::from_der(der)).collect::<Result<_, _>>().unwrap_or_default()
     }
 
-    /// `now` is in Unix seconds.
+    /// Whether the certificate has expired at `now`, in Unix seconds.
     pub fn is_expired(&self, now: i64) -> bool {
         now > self.not_after
     }
@@ -93,7 +94,7 @@ impl Certificate {
     }
 }
 
-fn address(bytes: &[u8]) -> Option<std::net::IpAddr> {
+fn parse_ip_address(bytes: &[u8]) -> Option<std::net::IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(Into::into),
         16 => <[u8; 16]>::try_from(bytes).ok().map(Into::into),
@@ -120,7 +121,7 @@ mod tests {
         params.not_before = rcgen::date_time_ymd(2026, 1, 1);
         params.not_after = rcgen::date_time_ymd(2026, 1, 2);
         let made = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
-        let read = Certificate::read(made.der()).unwrap();
+        let read = Certificate::from_der(made.der()).unwrap();
         assert_eq!(read.common_name.as_deref(), Some("machine:07"));
         assert_eq!((read.organizational_unit.as_deref(), &*read.serial), (Some("00ff"), "01ab"));
         assert_eq!(read.addresses, ["10.0.0.1".parse::<std::net::IpAddr>().unwrap(), "::1".parse().unwrap()]);
@@ -137,6 +138,6 @@ mod tests {
         ] {
             assert_eq!(read.is_for_host(host), is, "{host}");
         }
-        assert!(Certificate::read(b"nonsense").is_err());
+        assert!(Certificate::from_der(b"nonsense").is_err());
     }
 }

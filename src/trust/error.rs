@@ -23,7 +23,7 @@ pub enum TrustError {
 
 impl TrustError {
     /// Returns a `map_err` adapter for I/O errors on `path`.
-    pub fn read(path: &std::path::Path) -> impl Fn(io::Error) -> Self + '_ {
+    pub fn read_error(path: &std::path::Path) -> impl Fn(io::Error) -> Self + '_ {
         |cause| Self::Read { path: path.to_path_buf(), cause }
     }
 

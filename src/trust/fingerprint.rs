@@ -13,23 +13,26 @@ use super::pem;
 pub struct Fingerprint(pub [u8; 32]);
 
 impl Fingerprint {
-    pub fn of(certificate: &CertificateDer<'_>) -> Self {
+    pub fn from_der(certificate: &CertificateDer<'_>) -> Self {
         Self(Sha256::digest(certificate).into())
     }
 
     /// Returns the fingerprint of the first certificate in a PEM text.
-    pub fn first(text: &str) -> Option<Self> {
-        pem::certificates(text)?.first().map(Self::of)
+    pub fn first_in_pem(text: &str) -> Option<Self> {
+        pem::parse_certificates(text)?.first().map(Self::from_der)
     }
 
     /// Returns the fingerprints of all certificates in a PEM text, in order; none if the PEM is malformed.
-    pub fn all(text: &str) -> Vec<Self> {
-        pem::certificates(text).unwrap_or_default().iter().map(Self::of).collect()
+    pub fn all_in_pem(text: &str) -> Vec<Self> {
+        pem::parse_certificates(text).unwrap_or_default().iter().map(Self::from_der).collect()
     }
 
     /// Returns the certificate in `text` that has this fingerprint. Input and output are PEM.
-    pub fn find(&self, text: &str) -> Option<String> {
-        pem::certificates(text)?.iter().find(|certificate| Self::of(certificate) == *self).map(pem::encode)
+    pub fn find_certificate(&self, text: &str) -> Option<String> {
+        pem::parse_certificates(text)?
+            .iter()
+            .find(|certificate| Self::from_der(certificate) == *self)
+            .map(pem::encode)
     }
 }
 

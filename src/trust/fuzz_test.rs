@@ -8,7 +8,7 @@ use rcgen::{KeyPair, SigningKey};
 
 use super::Certificate;
 use super::authority::{CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest};
-use super::token::{ParsedJoinToken, encode};
+use super::token::{ParsedJoinToken, encode_base32};
 use crate::ids::AdmissionId;
 
 pub use super::tls::fuzz_test::{certificate, revocation_list};
@@ -53,7 +53,7 @@ fn tagged(tag: u8, content: &[u8]) -> Vec<u8> {
 pub fn token(input: &[u8]) {
     let text = match std::str::from_utf8(input) {
         Ok(text) if text.is_ascii() => text.to_string(),
-        _ => format!("muster1_{}", encode(&[input, &crc32fast::hash(input).to_be_bytes()].concat())),
+        _ => format!("muster1_{}", encode_base32(&[input, &crc32fast::hash(input).to_be_bytes()].concat())),
     };
     let Ok(token) = text.parse::<ParsedJoinToken>() else { return };
     assert!((1..=super::token::MAX_TOKEN_ADDRESSES).contains(&token.addresses().len()));
@@ -69,7 +69,7 @@ pub fn token(input: &[u8]) {
 pub fn signing_request(input: &[u8]) {
     thread_local! {
         static SIGNER: (Signer, CertificateAuthority) =
-            (Signer::of_authority(), CertificateAuthority::read(AUTHORITY, &[PrivateKey::read(KEY).expect("a key")]).expect("an authority"));
+            (Signer::of_authority(), CertificateAuthority::from_pem(AUTHORITY, &[PrivateKey::from_pem(KEY).expect("a key")]).expect("an authority"));
     }
     SIGNER.with(|(signer, authority)| {
         let text = match input.starts_with(b"-----") {
@@ -79,13 +79,13 @@ pub fn signing_request(input: &[u8]) {
                 format!("-----BEGIN CERTIFICATE REQUEST-----\n{digits}\n-----END CERTIFICATE REQUEST-----\n")
             }
         };
-        let Ok(request) = SigningRequest::read(&text) else { return };
+        let Ok(request) = SigningRequest::from_pem(&text) else { return };
         let id = "8cd4acaff41c4de68c0a81e5d0070daa".parse().expect("a machine's id");
         let subject =
             CertificateSubject::Store { id, hostname: "m1".into(), addresses: request.addresses().to_vec() };
         let now = Timestamp::from_second(NOW).expect("a time");
         let signed = authority.sign(&request, &subject, &AdmissionId::new(7), now).expect("it is good");
-        let signed = Certificate::read_pem(&signed).expect("a certificate");
+        let signed = Certificate::from_pem(&signed).expect("a certificate");
         assert_eq!(signed.common_name, subject.common_name().ok());
         assert_eq!(signed.organizational_unit.as_deref(), Some("0000000000000007"));
         assert_eq!(signed.dns_names, ["store.muster.internal", "localhost", "m1"]);

@@ -7,7 +7,7 @@ use rustls::pki_types::pem::PemObject;
 const LINE_CHARS: usize = 64;
 
 /// Decodes all certificates in `text`, in order; `None` if the PEM is malformed.
-pub(super) fn certificates(text: &str) -> Option<Vec<CertificateDer<'static>>> {
+pub(super) fn parse_certificates(text: &str) -> Option<Vec<CertificateDer<'static>>> {
     CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<_, _>>().ok()
 }
 

@@ -18,10 +18,10 @@ const ANY_PREFIX: &str = "muster";
 
 pub const MAX_TOKEN_ADDRESSES: usize = 5;
 
-/// Limit from RFC 1035.
+/// Maximum length of a host name (RFC 1035).
 const MAX_HOSTNAME_BYTES: usize = 253;
 
-/// Enough for five host names of maximum length and some white space.
+/// Maximum length of a token's text. It fits five host names of maximum length and some white space.
 const MAX_TOKEN_BYTES: usize = 3 << 10;
 
 /// Crockford's base32 alphabet, which avoids look-alike characters.
@@ -81,19 +81,20 @@ impl JoinSecret {
         Ok(Self(bytes))
     }
 
-    /// Returns the SHA-256 in hex, the only form that the cluster stores. 128 random bits need no slow password hash.
+    /// Returns the secret's SHA-256 in hex. The cluster stores only this hash. A slow password hash is unnecessary,
+    /// because the secret has 128 random bits.
     pub fn hash(&self) -> String {
         Sha256::digest(self.0).iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     /// Returns the secret in base32, as sent in a join request.
     pub fn reveal(&self) -> String {
-        encode(&self.0)
+        encode_base32(&self.0)
     }
 
     /// Parses the output of [`JoinSecret::reveal`].
-    pub fn read(text: &str) -> Option<Self> {
-        let bytes = decode(text)?;
+    pub fn from_base32(text: &str) -> Option<Self> {
+        let bytes = decode_base32(text)?;
         bytes.try_into().ok().map(Self)
     }
 }
@@ -105,14 +106,14 @@ impl fmt::Debug for JoinSecret {
 }
 
 impl TokenAddress {
-    /// `host` must be a DNS name or an IP address, with or without brackets.
+    /// Creates an address. `host` must be a DNS name or an IP address, with or without brackets.
     pub fn new(host: &str, port: u16) -> Result<Self, TokenError> {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         if let Ok(ip) = bare.parse() {
             return Ok(Self { host: TokenHost::Ip(ip), port });
         }
-        let known = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-        if host.is_empty() || host.len() > MAX_HOSTNAME_BYTES || !host.bytes().all(known) {
+        let is_host_char = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+        if host.is_empty() || host.len() > MAX_HOSTNAME_BYTES || !host.bytes().all(is_host_char) {
             return Err(TokenError::Host(host.into()));
         }
         Ok(Self { host: TokenHost::Name(host.to_ascii_lowercase()), port })
@@ -131,7 +132,7 @@ impl fmt::Display for TokenAddress {
 }
 
 impl ParsedJoinToken {
-    /// Fails unless there are between one and [`MAX_TOKEN_ADDRESSES`] addresses.
+    /// Creates a token. Fails unless there are between one and [`MAX_TOKEN_ADDRESSES`] addresses.
     pub fn new(
         addresses: Vec<TokenAddress>,
         authority: Fingerprint,
@@ -143,7 +144,7 @@ impl ParsedJoinToken {
         Ok(Self { addresses, authority, secret })
     }
 
-    /// Returns at least one address.
+    /// Returns the store addresses in the token. There is always at least one.
     pub fn addresses(&self) -> &[TokenAddress] {
         &self.addresses
     }
@@ -170,28 +171,28 @@ impl ParsedJoinToken {
             bytes.extend(port.to_be_bytes());
         }
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
-        format!("{PREFIX}{}", encode(&bytes))
+        format!("{PREFIX}{}", encode_base32(&bytes))
     }
 }
 
 impl FromStr for ParsedJoinToken {
     type Err = TokenError;
 
-    /// Ignores white space, because long tokens often get wrapped in transit.
+    /// Parses a token. White space is ignored, because long tokens often get wrapped when copied.
     fn from_str(text: &str) -> Result<Self, TokenError> {
         if text.len() > MAX_TOKEN_BYTES {
             return Err(TokenError::NotAToken);
         }
-        let word: String =
+        let normalized: String =
             text.chars().filter(|c| !c.is_whitespace()).map(|c| c.to_ascii_lowercase()).collect();
-        let Some(digits) = word.strip_prefix(PREFIX) else {
-            let number = word.strip_prefix(ANY_PREFIX).and_then(|rest| rest.split_once('_'));
+        let Some(digits) = normalized.strip_prefix(PREFIX) else {
+            let number = normalized.strip_prefix(ANY_PREFIX).and_then(|rest| rest.split_once('_'));
             let newer = number.is_some_and(|(number, _)| number.parse::<u16>().is_ok());
             return Err(if newer { TokenError::UnsupportedVersion } else { TokenError::NotAToken });
         };
-        let bytes = decode(digits).ok_or(TokenError::Damaged)?;
-        let (content, check) = bytes.split_last_chunk::<4>().ok_or(TokenError::Damaged)?;
-        if crc32fast::hash(content) != u32::from_be_bytes(*check) {
+        let bytes = decode_base32(digits).ok_or(TokenError::Damaged)?;
+        let (content, checksum) = bytes.split_last_chunk::<4>().ok_or(TokenError::Damaged)?;
+        if crc32fast::hash(content) != u32::from_be_bytes(*checksum) {
             return Err(TokenError::Damaged);
         }
         parse_content(content).ok_or(TokenError::Damaged)
@@ -233,38 +234,38 @@ fn parse_host(bytes: &[u8]) -> Option<(TokenHost, &[u8])> {
 }
 
 /// Encodes `bytes` in base32, padding the last character with zero bits.
-pub(super) fn encode(bytes: &[u8]) -> String {
+pub(super) fn encode_base32(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() * 8 / 5 + 1);
-    let (mut held, mut bits) = (0_u32, 0);
+    let (mut buffer, mut bits) = (0_u32, 0);
     for byte in bytes {
-        (held, bits) = (held << 8 | u32::from(*byte), bits + 8);
+        (buffer, bits) = (buffer << 8 | u32::from(*byte), bits + 8);
         while bits >= 5 {
             bits -= 5;
-            text.push(char::from(DIGITS[(held >> bits & 31) as usize]));
+            text.push(char::from(DIGITS[(buffer >> bits & 31) as usize]));
         }
-        held &= 31;
+        buffer &= 31;
     }
     if bits > 0 {
-        text.push(char::from(DIGITS[(held << (5 - bits) & 31) as usize]));
+        text.push(char::from(DIGITS[(buffer << (5 - bits) & 31) as usize]));
     }
     text
 }
 
-/// Decodes base32, accepting only the canonical form that [`encode`] produces.
-fn decode(text: &str) -> Option<Vec<u8>> {
+/// Decodes base32, accepting only the canonical form that [`encode_base32`] produces.
+fn decode_base32(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
-    let (mut held, mut bits) = (0_u32, 0);
+    let (mut buffer, mut bits) = (0_u32, 0);
     for letter in text.bytes() {
         let digit = DIGITS.iter().position(|digit| *digit == letter)?;
-        (held, bits) = (held << 5 | u32::try_from(digit).ok()?, bits + 5);
+        (buffer, bits) = (buffer << 5 | u32::try_from(digit).ok()?, bits + 5);
         if bits >= 8 {
             bits -= 8;
-            bytes.push(u8::try_from(held >> bits & 255).ok()?);
+            bytes.push(u8::try_from(buffer >> bits & 255).ok()?);
         }
-        held &= 255;
+        buffer &= 255;
     }
     // The padding must be fewer than five bits, all zero.
-    (bits < 5 && held & ((1 << bits) - 1) == 0).then_some(bytes)
+    (bits < 5 && buffer & ((1 << bits) - 1) == 0).then_some(bytes)
 }
 
 #[cfg(test)]
@@ -295,20 +296,20 @@ mod tests {
             secret: [u8; 16],
         ) {
             let token = ParsedJoinToken::new(addresses, Fingerprint(authority), JoinSecret(secret)).unwrap();
-            let word = token.reveal();
-            prop_assert!(word.len() <= MAX_TOKEN_BYTES);
-            prop_assert_eq!(word.parse(), Ok(token.clone()));
-            prop_assert_eq!(word.to_uppercase().parse(), Ok(token.clone()));
-            prop_assert_eq!(JoinSecret::read(&token.secret.reveal()), Some(token.secret));
+            let normalized = token.reveal();
+            prop_assert!(normalized.len() <= MAX_TOKEN_BYTES);
+            prop_assert_eq!(normalized.parse(), Ok(token.clone()));
+            prop_assert_eq!(normalized.to_uppercase().parse(), Ok(token.clone()));
+            prop_assert_eq!(JoinSecret::from_base32(&token.secret.reveal()), Some(token.secret));
         }
 
         #[test]
         fn a_mistake_in_one_character_is_told(at in 0..90_usize, digit in 0..32_usize) {
             let token = token(&["10.0.0.1"]);
-            let mut word = token.reveal().into_bytes();
-            let place = PREFIX.len() + at % (word.len() - PREFIX.len());
-            let before = std::mem::replace(&mut word[place], DIGITS[digit]);
-            let read = String::from_utf8(word).unwrap().parse::<ParsedJoinToken>();
+            let mut normalized = token.reveal().into_bytes();
+            let place = PREFIX.len() + at % (normalized.len() - PREFIX.len());
+            let before = std::mem::replace(&mut normalized[place], DIGITS[digit]);
+            let read = String::from_utf8(normalized).unwrap().parse::<ParsedJoinToken>();
             prop_assert_eq!(read, if before == DIGITS[digit] { Ok(token) } else { Err(TokenError::Damaged) });
         }
 
@@ -316,13 +317,13 @@ mod tests {
         fn no_text_is_too_strange(text in "(muster1_)?\\PC{0,300}", digits in "muster1_[0-9a-hjkmnp-tv-z]{0,300}") {
             let _ = text.parse::<ParsedJoinToken>();
             let _ = digits.parse::<ParsedJoinToken>();
-            let _ = JoinSecret::read(&text);
+            let _ = JoinSecret::from_base32(&text);
         }
 
         #[test]
         fn no_content_is_too_strange(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let content = [&bytes[..], &crc32fast::hash(&bytes).to_be_bytes()].concat();
-            if let Ok(token) = format!("{PREFIX}{}", encode(&content)).parse::<ParsedJoinToken>() {
+            if let Ok(token) = format!("{PREFIX}{}", encode_base32(&content)).parse::<ParsedJoinToken>() {
                 prop_assert_eq!(token.reveal().parse(), Ok(token));
             }
         }
@@ -330,13 +331,13 @@ mod tests {
 
     #[test]
     fn what_is_missing_or_wrong_is_said() {
-        let word = token(&["10.0.0.1", "fd00::1", "[::1]", "Store.example.com"]).reveal();
-        assert_eq!(word[..word.len() - 1].parse::<ParsedJoinToken>(), Err(TokenError::Damaged));
+        let normalized = token(&["10.0.0.1", "fd00::1", "[::1]", "Store.example.com"]).reveal();
+        assert_eq!(normalized[..normalized.len() - 1].parse::<ParsedJoinToken>(), Err(TokenError::Damaged));
         assert_eq!("muster2_abc".parse::<ParsedJoinToken>(), Err(TokenError::UnsupportedVersion));
         for other in ["", "muster", "muster_", "10.0.0.1", &"x".repeat(9000)] {
             assert_eq!(other.parse::<ParsedJoinToken>(), Err(TokenError::NotAToken), "{other}");
         }
-        let (first, second) = word.split_at(40);
+        let (first, second) = normalized.split_at(40);
         assert!(
             format!(" {first}\r\n  {second}\n").parse::<ParsedJoinToken>().is_ok(),
             "a broken line is no mistake"

@@ -61,7 +61,7 @@ impl Enrolled {
         let mut cluster = Self { machines: (0..count).map(machine).collect(), authority, place };
         for machine in &cluster.machines {
             machine.folder.write(EnrollmentFile::Authority, cluster.authority.pem()).expect("a file");
-            let keys = PrivateKey::read_all(&cluster.authority.key_pem()).expect("a key");
+            let keys = PrivateKey::all_from_pem(&cluster.authority.key_pem()).expect("a key");
             machine.folder.save_authority_keys(&keys).expect("a file");
         }
         cluster.sign_all(0);
@@ -85,9 +85,9 @@ impl Enrolled {
             for (file, subject) in subjects {
                 let request = machine
                     .folder
-                    .load_or_create_key(file.key())
+                    .load_or_create_key(file.key_file())
                     .and_then(|key| Ok(key.signing_request(&[])?));
-                let request = SigningRequest::read(&request.expect("a request")).expect("a request");
+                let request = SigningRequest::from_pem(&request.expect("a request")).expect("a request");
                 let signed = self.authority.sign(&request, &subject, &admission(i), days_ago(ago));
                 machine.folder.write(file, &signed.expect("a certificate")).expect("a file");
             }

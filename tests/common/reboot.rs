@@ -284,7 +284,7 @@ pub async fn until(
         loop {
             let index = match client.get(REBOOT, &GetOptions::linearizable()).await {
                 Ok(answer) => answer.index,
-                Err(error) => error.api().expect("the store answers").index,
+                Err(error) => error.etcd_error().expect("the store answers").index,
             };
             let overview =
                 RebootGroupStatus::read(client, &RebootGroup::default()).await.expect("an overview");

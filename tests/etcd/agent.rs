@@ -78,7 +78,7 @@ fn a_wiped_or_broken_registry_stops_nothing() {
 #[test]
 fn a_unit_that_hangs_or_fails_holds_up_nobody_and_one_stopped_by_hand_is_not_fought() {
     with_a_machine(async |_etcd, machine, client| {
-        machine.systemd.hang(&name("hangs.service"));
+        machine.systemd.block_jobs(&name("hangs.service"));
         machine.systemd.fail_start(&name("fails.service"));
         machine.systemd.refuse_start(&name("refused.service"), "Unit has a bad setting.");
         for unit in ["fails.service", "hangs.service", "refused.service", "works.service"] {
@@ -97,7 +97,7 @@ fn a_unit_that_hangs_or_fails_holds_up_nobody_and_one_stopped_by_hand_is_not_fou
         })
         .await;
         assert!(!machine.active("hangs.service"));
-        machine.systemd.release();
+        machine.systemd.unblock_jobs();
         until("the unit that hung", async || machine.active("hangs.service")).await;
 
         machine.systemd.set_active_state(&name("works.service"), "inactive");
@@ -367,7 +367,7 @@ fn while_systemd_does_not_tell_whose_a_name_is_nothing_of_the_hosts_own_unit_is_
 #[test]
 fn a_unit_that_systemd_does_not_find_before_it_reads_its_files_starts_when_it_has_read_them() {
     with_a_machine(async |_etcd, machine, client| {
-        machine.systemd.hide(&name("a.service"));
+        machine.systemd.hide_until_reload(&name("a.service"));
         machine.systemd.refuse_reload(Some("no space in /run"));
         launch(&client, "a.service", PLAIN).await;
         until("the failure", async || {

@@ -46,11 +46,12 @@ async fn keys_are_written_read_and_removed_under_conditions() {
 
     let missing = client.get("/a/none", &quorum).await.expect_err("no such key");
     assert!(
-        missing.is_not_found() && missing.api().is_some_and(|api| api.cause == "/a/none" && api.index > 0)
+        missing.is_not_found()
+            && missing.etcd_error().is_some_and(|api| api.cause == "/a/none" && api.index > 0)
     );
 
     let again = PutOptions { prev_exist: Some(false), ..value("two") };
-    assert!(client.put("/a/b", &again).await.expect_err("it exists").is_exists());
+    assert!(client.put("/a/b", &again).await.expect_err("it exists").is_already_exists());
 
     let swap = PutOptions { prev_index: Some(made.node.modified_index), ..value("two") };
     let swapped = client.put("/a/b", &swap).await.expect("the index holds");
@@ -62,7 +63,7 @@ async fn keys_are_written_read_and_removed_under_conditions() {
     let wrong = DeleteOptions { prev_value: Some("x".into()), ..DeleteOptions::default() };
     assert!(client.delete("/a/b", &wrong).await.expect_err("another value").is_compare_failed());
     let dir_left = client.delete("/a", &DeleteOptions { dir: true, ..DeleteOptions::default() }).await;
-    assert_eq!(dir_left.expect_err("not empty").api().map(|api| api.code), Some(108));
+    assert_eq!(dir_left.expect_err("not empty").etcd_error().map(|api| api.code), Some(108));
     let gone = client.delete("/a", &DeleteOptions { recursive: true, ..DeleteOptions::default() }).await;
     assert_eq!(gone.expect("the tree is gone").action, "delete");
 }

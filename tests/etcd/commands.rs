@@ -73,7 +73,7 @@ fn assert_not_started_after(key: &str, value: &Value) {
     in_a_cluster(async |etcd| {
         let (client, relay) = (client(&etcd), write_before(&etcd, "PUT", EXECUTION, key, value));
         set(&etcd.url(), RUN, &run_record(false).to_string());
-        let index = client.tree(&RunId::new(1).dir()).await.expect("the run").index;
+        let index = client.read_tree(&RunId::new(1).dir()).await.expect("the run").index;
         let mut changes = client.watch(EXECUTION, false, Some(index));
         let mut machine = Machine::new("m1");
         machine.start_agent_at(&relay.url);

@@ -123,7 +123,7 @@ fn after_a_partition_the_old_copy_goes_only_once_the_new_one_runs() {
         launch(&client, "a.service", PLAIN).await;
         until("the unit", async || one.active("a.service")).await;
         two.start_agent(&etcd);
-        two.systemd.hang(&name("a.service"));
+        two.systemd.block_jobs(&name("a.service"));
         way.cut();
         until("its start elsewhere", async || two.systemd.calls().contains(&"start a.service".into())).await;
         way.heal();
@@ -131,7 +131,7 @@ fn after_a_partition_the_old_copy_goes_only_once_the_new_one_runs() {
         let since = Instant::now();
         until("time to do harm", async || since.elapsed() > Duration::from_secs(1)).await;
         assert!(one.active("a.service"), "nobody else has it yet");
-        two.systemd.release();
+        two.systemd.unblock_jobs();
         until("the change", async || two.active("a.service") && !one.active("a.service")).await;
     });
 }
@@ -243,13 +243,13 @@ fn files_are_there_before_the_first_start_and_until_the_stop_is_over() {
         let at = |call: &str| calls.iter().position(|known| known.starts_with(call));
         assert!(at("link").expect("a link") < at("start a.service").expect("a start"), "{calls:?}");
         let file = machine.disk.path().join("run/units/a.service");
-        machine.systemd.hang(&name("a.service"));
+        machine.systemd.block_jobs(&name("a.service"));
         client.delete("/muster/units/a.service", &DeleteOptions::default()).await.expect("a removal");
         until("the stop", async || machine.systemd.calls().contains(&"stop a.service".into())).await;
         let since = Instant::now();
         until("time to do harm", async || since.elapsed() > Duration::from_millis(500)).await;
         assert!(file.exists() && !machine.systemd.calls().iter().any(|call| call.starts_with("unlink")));
-        machine.systemd.release();
+        machine.systemd.unblock_jobs();
         until("the end of it", async || !file.exists()).await;
     });
 }

@@ -23,7 +23,7 @@ async fn serve(etcd: &Etcd) -> String {
     let client = Client::new(&settings).expect("a client");
     let api = Arc::new(AgentApi::new(client, settings, None).expect("an API"));
     let door = HttpServer::bind_plaintext("127.0.0.1:0".parse().expect("an address")).await.expect("a door");
-    let url = format!("http://{}", door.address().expect("its address"));
+    let url = format!("http://{}", door.local_addr().expect("its address"));
     spawn_local(api.serve(door));
     url
 }
@@ -110,7 +110,7 @@ fn a_unit_goes_all_the_ways_that_fleets_clients_send_it() {
         goes("inactive", None).await;
         assert_eq!(ask(url, "DELETE", UNIT, "", "").await.status, 204);
         assert_eq!(ask(url, "GET", UNIT, "", "").await.status, 404);
-        let left = client(&etcd).tree("/muster/files").await.expect("a folder");
+        let left = client(&etcd).read_tree("/muster/files").await.expect("a folder");
         assert!(left.files.is_empty(), "{left:?}");
     });
 }

@@ -37,7 +37,7 @@ fn caller(name: &str) -> FleetLockClient {
 }
 
 async fn holds(story: &Story, name: &str) -> bool {
-    story.lock().read().await.expect("the lock").semaphore.holds(&id(name))
+    story.lock().read().await.expect("the lock").semaphore.is_held_by(&id(name))
 }
 
 /// What was refused has left nothing behind.
@@ -56,11 +56,11 @@ async fn the_machine_itself_goes_the_whole_way_and_the_program_that_asked_reboot
     let Some(mut story) = Story::begin() else { return };
     story.live(settings());
     let server = server(&story, settings());
-    server.grant(&caller("m1")).await.expect("a free lock");
+    server.grant_reboot(&caller("m1")).await.expect("a free lock");
     assert!(holds(&story, "m1").await);
-    server.grant(&caller("m1")).await.expect("it has it");
+    server.grant_reboot(&caller("m1")).await.expect("it has it");
     assert_eq!(story.machine.boots(), 1);
-    let refusal = server.grant(&caller("m2")).await.expect_err("the slot is taken");
+    let refusal = server.grant_reboot(&caller("m2")).await.expect_err("the slot is taken");
     assert_eq!((refusal.status.as_u16(), refusal.kind), (423, "lock_held"));
     // What a program says at its start frees nothing that the coordinator still needs.
     story.machine.says("degraded");
@@ -80,7 +80,7 @@ async fn who_asked_and_has_thought_better_of_it_leaves_nothing() {
     story.live(settings());
     let server = server(&story, settings());
     for _ in 0..3 {
-        server.grant(&caller("m1")).await.expect("a free lock");
+        server.grant_reboot(&caller("m1")).await.expect("a free lock");
         server.release_grant(&caller("m1")).await.expect("an answer");
         assert!(!holds(&story, "m1").await);
     }
@@ -91,7 +91,7 @@ async fn who_asked_and_has_thought_better_of_it_leaves_nothing() {
 async fn a_person_who_asks_as_well_gets_one_reboot_and_the_lock_is_free_afterwards() {
     let Some(mut story) = Story::begin() else { return };
     story.live(settings());
-    server(&story, settings()).grant(&caller("m1")).await.expect("a free lock");
+    server(&story, settings()).grant_reboot(&caller("m1")).await.expect("a free lock");
     story.ask().await;
     story.until_done(2).await;
     assert!(!holds(&story, "m1").await);
@@ -99,7 +99,8 @@ async fn a_person_who_asks_as_well_gets_one_reboot_and_the_lock_is_free_afterwar
     story.machine.says("starting");
     story.ask().await;
     story.until("waiting", does_not_get_on).await;
-    let refusal = server(&story, settings()).grant(&caller("m1")).await.expect_err("it reboots by itself");
+    let refusal =
+        server(&story, settings()).grant_reboot(&caller("m1")).await.expect_err("it reboots by itself");
     assert!(refusal.value.contains("reboots by itself"), "{refusal:?}");
     story.machine.says("running");
     story.until_done(3).await;
@@ -114,7 +115,7 @@ async fn a_coordinator_that_starts_anew_keeps_what_was_granted() {
         tokio::spawn(live(machine, Arc::default(), client, settings()))
     };
     let first = live();
-    server(&story, settings()).grant(&caller("m1")).await.expect("a free lock");
+    server(&story, settings()).grant_reboot(&caller("m1")).await.expect("a free lock");
     first.abort();
     let _ = first.await;
     // Its time is over, but it has been told that it may go.
@@ -147,11 +148,12 @@ async fn what_holds_reboots_back_holds_back_those_of_others_too() {
     let machine = story.machine.clone();
     machine.statuses.lock().expect("the statuses").insert("block", 3);
     for name in ["m1", "m2"] {
-        assert_refused(&story, server.grant(&caller(name)).await, "/bin/look ended with status 3").await;
+        assert_refused(&story, server.grant_reboot(&caller(name)).await, "/bin/look ended with status 3")
+            .await;
     }
     machine.statuses.lock().expect("the statuses").clear();
     *machine.inhibitors.lock().expect("the inhibitors") = vec!["apt is at work".into()];
-    assert_refused(&story, server.grant(&caller("m1")).await, "apt is at work").await;
+    assert_refused(&story, server.grant_reboot(&caller("m1")).await, "apt is at work").await;
     machine.inhibitors.lock().expect("the inhibitors").clear();
     let pause = RebootPause {
         since: RecordTime::new(jiff::Timestamp::now()),
@@ -160,16 +162,16 @@ async fn what_holds_reboots_back_holds_back_those_of_others_too() {
     };
     story.records().put_pause(None, &pause).await.expect("a pause");
     for name in ["m1", "m2"] {
-        assert_refused(&story, server.grant(&caller(name)).await, "holidays").await;
+        assert_refused(&story, server.grant_reboot(&caller(name)).await, "holidays").await;
     }
     story.records().remove_pause(None).await.expect("no pause");
     // What was granted is not granted again once something is against it.
-    server.grant(&caller("m1")).await.expect("a free lock");
+    server.grant_reboot(&caller("m1")).await.expect("a free lock");
     story.records().put_pause(None, &pause).await.expect("a pause");
-    assert_refused(&story, server.grant(&caller("m1")).await, "holidays").await;
+    assert_refused(&story, server.grant_reboot(&caller("m1")).await, "holidays").await;
     story.records().remove_pause(None).await.expect("no pause");
     for name in ["m1", "m2"] {
-        server.grant(&caller(name)).await.expect("a free lock");
+        server.grant_reboot(&caller(name)).await.expect("a free lock");
         server.release_grant(&caller(name)).await.expect("an answer");
     }
 }
@@ -212,7 +214,7 @@ async fn who_asks_hears_what_fails_while_the_machine_is_drained() {
     let settings = RebootdSettings { hooks: hooks.path().into(), ..settings() };
     story.live(settings.clone());
     let server = server(&story, settings);
-    assert_refused(&story, server.grant(&caller("m1")).await, "10-no ended with status 1").await;
+    assert_refused(&story, server.grant_reboot(&caller("m1")).await, "10-no ended with status 1").await;
 }
 
 #[tokio::test]
@@ -232,7 +234,7 @@ async fn a_client_that_goes_away_leaves_nothing() {
         overview.machines.iter().any(|line| line.phase == "draining")
     };
     tokio::select! {
-        said = server.grant(&caller) => panic!("{said:?}"),
+        said = server.grant_reboot(&caller) => panic!("{said:?}"),
         _ = story.until("draining", is_draining) => {}
     }
     story.until("as before", |overview| overview.machines.is_empty() && overview.available == 1).await;
@@ -247,9 +249,9 @@ async fn a_machine_without_an_agent_is_known_by_the_name_that_zincati_gives_it()
     let machine = id("3d1219c7c4c5404aaa1f6d2a48adfda4");
     story.lock().acquire(&machine).await.expect("a free lock");
     let zincati = caller("975228d46dc94622b9bbe16671e2b58d");
-    server.grant(&zincati).await.expect("it has the slot");
+    server.grant_reboot(&zincati).await.expect("it has the slot");
     server.release_grant(&zincati).await.expect("an answer");
-    assert_eq!(story.lock().read().await.expect("the lock").semaphore.available(), 1);
+    assert_eq!(story.lock().read().await.expect("the lock").semaphore.free_slots(), 1);
 }
 
 #[tokio::test]
@@ -258,7 +260,7 @@ async fn the_slot_of_a_machine_that_is_lost_goes_to_those_who_ask_too() {
     story.lock().acquire(&id("gone")).await.expect("a slot");
     let settings = RebootdSettings { lost_after: Some(Duration::from_millis(300)), ..settings() };
     let server = server(&story, settings);
-    let ask = async || while server.grant(&caller("m2")).await.is_err() {};
+    let ask = async || while server.grant_reboot(&caller("m2")).await.is_err() {};
     tokio::time::timeout(LIMIT, ask()).await.expect("a slot in time");
 }
 
@@ -304,7 +306,7 @@ async fn thousands_that_ask_at_once_for_one_slot_are_all_answered() {
         assert_eq!((is("HTTP/1.1 200 "), is("HTTP/1.1 423 ")), (1, CLIENTS - 1));
         let (winner, _) = answers.iter().find(|(_, answer)| answer.contains(" 200 ")).expect("one");
         ask(port, *winner, "steady-state").await.expect("an answer");
-        assert_eq!(story.lock().read().await.expect("the lock").semaphore.available(), 1);
+        assert_eq!(story.lock().read().await.expect("the lock").semaphore.free_slots(), 1);
     }
 }
 
@@ -316,7 +318,7 @@ async fn a_store_outage_does_not_count_towards_lost_after() {
     story.client = common::machines::client_with(&relay.url, Duration::from_secs(2));
     story.lock().acquire(&id("rebooting")).await.expect("a slot");
     let server = server(&story, RebootdSettings { lost_after: Some(LOST_AFTER), ..settings() });
-    let grant = async || server.grant(&caller("m2")).await.map_err(|refusal| refusal.kind);
+    let grant = async || server.grant_reboot(&caller("m2")).await.map_err(|refusal| refusal.kind);
     assert_eq!(grant().await, Err("lock_held"));
     relay.cut();
     assert_eq!(tokio::join!(grant(), tokio::time::sleep(LOST_AFTER)).0, Err("store_error"));
@@ -328,15 +330,15 @@ async fn a_store_outage_does_not_count_towards_lost_after() {
 async fn a_refused_client_loses_its_slot_unless_its_own_rebootd_holds_it() {
     let Some(story) = Story::begin() else { return };
     let server = server(&story, settings());
-    server.grant(&caller("m2")).await.expect("a free lock");
-    server.grant(&caller("m2")).await.expect("the lock is recursive");
+    server.grant_reboot(&caller("m2")).await.expect("a free lock");
+    server.grant_reboot(&caller("m2")).await.expect("the lock is recursive");
     let since = RecordTime::new(jiff::Timestamp::now());
     story
         .records()
         .put_pause(None, &RebootPause { since, reason: "holidays".into(), until: None })
         .await
         .expect("a pause");
-    assert_refused(&story, server.grant(&caller("m2")).await, "holidays").await;
+    assert_refused(&story, server.grant_reboot(&caller("m2")).await, "holidays").await;
 
     story.lock().acquire(&id("m2")).await.expect("a free lock");
     story
@@ -344,6 +346,6 @@ async fn a_refused_client_loses_its_slot_unless_its_own_rebootd_holds_it() {
         .put_reboot(&id("m2"), &RebootRecord::new(since, "b".into(), "kernel".into()))
         .await
         .expect("a record");
-    server.grant(&caller("m2")).await.expect_err("its rebootd is rebooting it");
+    server.grant_reboot(&caller("m2")).await.expect_err("its rebootd is rebooting it");
     assert!(holds(&story, "m2").await);
 }

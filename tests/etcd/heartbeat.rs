@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use common::etcd::Etcd;
 use muster::client::{Client, GetOptions, KeyWatch};
 use muster::config::{ClientFragment, ClientSettings};
-use muster::heartbeat::list::list;
+use muster::heartbeat::list::list_heartbeats;
 use muster::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
 use muster::heartbeat::tracker::{HeartbeatChange, HeartbeatEvent};
 use muster::heartbeat::watch::watch;
@@ -87,7 +87,7 @@ async fn a_beat_wakes_no_watcher_and_keeps_the_value() {
     let first = pulse(&client, 20).with_pid(Some(7));
     first.beat().await.expect("the first beat");
     let since = beat_value(&client).await;
-    let index = list(&client, None).await.expect("a list").index;
+    let index = list_heartbeats(&client, None).await.expect("a list").index;
     for _ in 0..3 {
         first.beat().await.expect("a beat");
     }
@@ -98,7 +98,7 @@ async fn a_beat_wakes_no_watcher_and_keeps_the_value() {
     assert_eq!((since.ttl, since.pid), (20, Some(7)));
     let now = beat_value(&client).await;
     assert_eq!((now.ttl, now.pid, now.source), (30, None, HeartbeatSource::Beat));
-    let lines = list(&client, Some("web")).await.expect("a list").heartbeats;
+    let lines = list_heartbeats(&client, Some("web")).await.expect("a list").heartbeats;
     assert_eq!((lines.len(), lines[0].state), (1, "alive"));
     assert!(lines[0].left.is_some_and(|left| (28..=30).contains(&left)));
 }
@@ -157,7 +157,7 @@ fn muster(etcd: &Etcd, arguments: &[&str]) -> Output {
 async fn a_command_that_succeeds_has_stopped_and_one_that_fails_runs_out() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
-    let beats = async || list(&client, None).await.expect("a list").heartbeats;
+    let beats = async || list_heartbeats(&client, None).await.expect("a list").heartbeats;
 
     // The command itself waits for its own heartbeat.
     let alive = format!(

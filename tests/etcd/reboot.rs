@@ -51,7 +51,7 @@ async fn no_slot_is_given_twice_however_many_ask_at_once() {
     }
     tokio::time::timeout(LIMIT, tasks.join_all()).await.expect("all got their turns");
     assert!((1..=2).contains(&most.load(Ordering::SeqCst)));
-    assert_eq!(lock.read().await.expect("the lock").semaphore.available(), 2);
+    assert_eq!(lock.read().await.expect("the lock").semaphore.free_slots(), 2);
 }
 
 #[tokio::test]
@@ -145,7 +145,7 @@ async fn a_coordinator_that_starts_anew_in_any_phase_goes_on_where_it_was() {
         story.machine = Machine::new("m1");
         let id = story.machine.id.clone();
         story.ask().await;
-        let request_index = records.request(&id).await.expect("the request").0.map(|(_, index)| index);
+        let request_index = records.read_request(&id).await.expect("the request").0.map(|(_, index)| index);
         if phase >= RebootPhase::Draining {
             lock.acquire(&id).await.expect("a free lock");
         }
@@ -355,7 +355,7 @@ async fn a_machine_that_is_of_another_group_now_leaves_nothing_in_the_one_before
         (RebootLock::new(story.client.clone(), &old), RebootRecords::new(story.client.clone(), old.clone()));
     story.machine.says("starting");
     story.live(RebootdSettings { group: old, ..settings() });
-    let look = async || while records.members().await.expect("the members").is_empty() {};
+    let look = async || while records.list_rebootd_infos().await.expect("the members").is_empty() {};
     tokio::time::timeout(LIMIT, look()).await.expect("it introduces itself");
     story.tasks.shutdown().await;
     lock.acquire(&story.machine.id).await.expect("a free lock");
@@ -369,9 +369,9 @@ async fn a_machine_that_is_of_another_group_now_leaves_nothing_in_the_one_before
     story.until("asked in the new one", comes_along).await;
     story.machine.says("running");
     story.until_done(2).await;
-    assert_eq!(lock.read().await.expect("the lock").semaphore.available(), 1);
-    assert!(records.members().await.expect("the members").is_empty());
-    assert!(records.reboots().await.expect("the records").is_empty());
+    assert_eq!(lock.read().await.expect("the lock").semaphore.free_slots(), 1);
+    assert!(records.list_rebootd_infos().await.expect("the members").is_empty());
+    assert!(records.list_reboots().await.expect("the records").is_empty());
 }
 
 #[tokio::test]
@@ -394,7 +394,7 @@ async fn a_reboot_is_finished_in_the_group_in_which_it_began() {
     assert!(matches!(said, RebootError::Unfinished(ref group) if *group == old), "{said}");
     let in_old = driver(RebootdSettings { group: old, ..settings() });
     tokio::time::timeout(LIMIT, in_old.finish()).await.expect("an end").expect("a good one");
-    assert_eq!(lock.read().await.expect("the lock").semaphore.available(), 1);
+    assert_eq!(lock.read().await.expect("the lock").semaphore.free_slots(), 1);
     story.live(settings());
     story.ask().await;
     story.until_done(2).await;
@@ -419,7 +419,7 @@ async fn a_lock_that_a_person_takes_while_the_machine_waits_stays_theirs() {
         let is_over =
             |overview: &RebootGroupStatus| overview.machines.iter().all(|line| line.phase == "locked");
         story.until("over", |overview| is_over(overview) && story.machine.boots() == boots).await;
-        assert!(story.lock().read().await.expect("the lock").semaphore.holds(&story.machine.id));
+        assert!(story.lock().read().await.expect("the lock").semaphore.is_held_by(&story.machine.id));
         story.lock().release(&story.machine.id).await.expect("a lock");
     }
 }
@@ -522,7 +522,7 @@ async fn a_machine_reboots_once_when_its_time_has_come_and_not_for_one_before_th
     };
     story.live(scheduled(&text));
     story.until("rebooted", |overview| overview.machines.is_empty() && story.machine.boots() == 2).await;
-    let members = story.records().members().await.expect("the members");
+    let members = story.records().list_rebootd_infos().await.expect("the members");
     assert!(members[&story.machine.id].0.schedule.is_some());
 
     // Up for months, and told only now to reboot every day: nothing of that is due.
@@ -531,7 +531,7 @@ async fn a_machine_reboots_once_when_its_time_has_come_and_not_for_one_before_th
     let (an_hour_ago, day) = (Timestamp::now() - Duration::from_secs(3600), Duration::from_secs(86_400));
     story.live(scheduled(&an_hour_ago.strftime("*-*-* %H:%M:%S UTC").to_string()));
     let told = async || {
-        let members = story.records().members().await.expect("the members");
+        let members = story.records().list_rebootd_infos().await.expect("the members");
         members[&story.machine.id]
             .0
             .schedule
@@ -734,9 +734,9 @@ async fn a_coordinator_whose_machine_id_is_anothers_takes_neither_its_record_nor
         RebootCoordinator::new(story.client.clone(), Boot(machine.clone()), machine.id.clone(), settings());
     let ended = tokio::time::timeout(LIMIT, second.run()).await.expect("an end");
     assert!(matches!(ended, Err(RebootError::Duplicate(_))), "{ended:?}");
-    assert_eq!(records.reboot(&machine.id).await.expect("the record"), Some((holder, written)));
-    assert!(lock.read().await.expect("the lock").semaphore.holds(&machine.id));
-    assert!(records.request(&machine.id).await.expect("the request").0.is_some());
+    assert_eq!(records.read_reboot(&machine.id).await.expect("the record"), Some((holder, written)));
+    assert!(lock.read().await.expect("the lock").semaphore.is_held_by(&machine.id));
+    assert!(records.read_request(&machine.id).await.expect("the request").0.is_some());
     let note =
         story.client.get("/muster/refused/m1/boot-1", &GetOptions::linearizable()).await.expect("a note");
     let note: RefusedMachineRecord =
@@ -1056,7 +1056,7 @@ async fn a_second_attempt_to_leave_records_the_userspace_start_again() {
         ended = driver.run() => panic!("{ended:?}"),
         requested = tokio::time::timeout(LIMIT, story.machine.down.notified()) => requested.expect("a shutdown"),
     }
-    assert_eq!(records.reboot(&m1).await.expect("a read").expect("a record").0.userspace, Some(1));
+    assert_eq!(records.read_reboot(&m1).await.expect("a read").expect("a record").0.userspace, Some(1));
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ use muster::client::{Client, DeleteOptions, GetOptions, Mirror, PermissionKind, 
 use muster::config::{
     AgentFragment, AgentSettings, ClientFragment, ClientSettings, RebootdFragment, RebootdSettings,
 };
-use muster::heartbeat::list::list;
+use muster::heartbeat::list::list_heartbeats;
 use muster::heartbeat::sender::HeartbeatSender;
 use muster::ids::{MachineId, UnitName};
 use muster::model::builtin_roles::{self, BuiltinRole};
@@ -194,7 +194,7 @@ impl Round {
             };
             claim::record_refusal(&client, &id("m1"), &note).await;
             // As muster dns.
-            let _ = list(&client, None).await;
+            let _ = list_heartbeats(&client, None).await;
             // As an agent that is shown a certificate.
             let mut barred = Mirror::open(&client, REVOCATIONS);
             while barred.read(|_| ()).is_none() {
@@ -437,7 +437,7 @@ async fn a_log_stream_ends_when_its_reader_loses_the_right() {
     let api = AgentApi::new(root.clone(), fragment.try_into().expect("settings"), None).expect("an API");
     let door =
         HttpServer::bind_plaintext("127.0.0.1:0".parse().expect("an address")).await.expect("a listener");
-    let mut stream = TcpStream::connect(door.address().expect("its address")).await.expect("a connection");
+    let mut stream = TcpStream::connect(door.local_addr().expect("its address")).await.expect("a connection");
     tokio::spawn(Arc::new(api).serve(door));
 
     // The credentials are ann:secret.

@@ -134,7 +134,7 @@ async fn a_persons_command_runs_as_a_unit_of_its_own() {
         std::fs::read_to_string(format!("{root}/etc/hostname"))
             .is_ok_and(|name| name.trim() == machine.name())
     });
-    let bus = Bus::at(&format!("unix:path={root}/run/dbus/system_bus_socket"));
+    let bus = Bus::at_address(&format!("unix:path={root}/run/dbus/system_bus_socket"));
     let command = |script: &str| TransientCommand {
         purpose: "test",
         argv: ["/bin/sh", "-c", script].map(String::from).into(),

@@ -109,7 +109,7 @@ fn a_token_for_one_machine_lets_one_in_however_many_ask_at_once_and_wherever() {
     let again = join(&urls[(winner + 1) % 3], &machines[winner].asks(&secret, |_| {}));
     let again: JoinResponse = serde_json::from_str(&again.text()).expect("an answer to a machine");
     assert_eq!(again.admission, first.admission);
-    let certificate = Certificate::read_pem(&first.machine).expect("a certificate");
+    let certificate = Certificate::from_pem(&first.machine).expect("a certificate");
     assert_eq!(certificate.common_name, Some(format!("machine:{}", machines[winner].id)));
     assert_eq!(certificate.organizational_unit, Some(first.admission.to_string()));
     assert!(first.store.is_some(), "the store has fewer than three members that have joined");

@@ -103,7 +103,7 @@ async fn the_authority_is_changed_while_a_writer_goes_on_and_whoever_drives_it_m
     let key = || folder(0).read(EnrollmentFile::StoreKey).expect("a file").expect("a key");
     let before = key();
     for (number, machine) in cluster.machines.iter().enumerate() {
-        for held in LocalCertificate::all(&machine.folder).expect("certificates") {
+        for held in LocalCertificate::load_all(&machine.folder).expect("certificates") {
             // By the agent, and by somebody who cannot wait.
             let urls = cluster.urls();
             let renewed = || renew(&machine.folder, &held, &urls, "", &[], wall_time());
@@ -117,7 +117,7 @@ async fn the_authority_is_changed_while_a_writer_goes_on_and_whoever_drives_it_m
     // A machine crashes for good that has made the new authority and told of it, before anybody has its key.
     cluster.rotation(0).begin(&[], wall_time()).await.expect("a beginning");
     let lost = cluster.rotation(0).status(wall_time()).await.expect("the store answers").authorities;
-    folder(0).save_authority_keys([&PrivateKey::read(&old.key_pem()).expect("a key")]).expect("a file");
+    folder(0).save_authority_keys([&PrivateKey::from_pem(&old.key_pem()).expect("a key")]).expect("a file");
     // Whoever goes on makes another one; and the next one goes on with that.
     for machine in [1, 2] {
         cluster.rotation(machine).begin(&[], wall_time()).await.expect("a beginning");
@@ -133,14 +133,17 @@ async fn the_authority_is_changed_while_a_writer_goes_on_and_whoever_drives_it_m
         rotation.begin(&[], wall_time()).await.expect("it goes on");
         finish_stage(&cluster, &rotation, at).await;
         for machine in &cluster.machines {
-            assert!(machine.folder.authority().expect("a key").is_some(), "each member can sign at any time");
+            assert!(
+                machine.folder.load_signing_ca().expect("a key").is_some(),
+                "each member can sign at any time"
+            );
         }
     }
     assert_eq!(stage(&cluster.rotation(0)).await, None);
     writer.check(&cluster.client(1)).await;
 
     for machine in &cluster.machines {
-        let new = machine.folder.authority().expect("a key").expect("an authority");
+        let new = machine.folder.load_signing_ca().expect("a key").expect("an authority");
         assert_eq!(new.fingerprint().to_string(), known[1]);
         assert_eq!(machine.folder.authority_keys().expect("keys").len(), 1, "the old key is destroyed");
     }
@@ -209,7 +212,8 @@ async fn whoever_had_a_key_while_the_authority_changed_is_named() {
         {
             let forged = forge(&cluster, &thief, (file, subject), &admission, wall_time());
             thief.write(file, &forged).expect("a file");
-            let held = LocalCertificate::all(&thief).expect("a certificate").pop().expect("a certificate");
+            let held =
+                LocalCertificate::load_all(&thief).expect("a certificate").pop().expect("a certificate");
             let refused =
                 renew(&thief, &held, &urls, "thief", &[], wall_time()).await.expect_err("it is forged");
             assert!(
@@ -228,7 +232,7 @@ async fn whoever_had_a_key_while_the_authority_changed_is_named() {
 
     finish_stage(&cluster, &rotation, RotationStage::Renew).await;
     finish_stage(&cluster, &rotation, RotationStage::Forget).await;
-    assert_eq!(rotation.status(wall_time()).await.expect("the store answers").removed, ["m9"]);
+    assert_eq!(rotation.status(wall_time()).await.expect("the store answers").removed_members, ["m9"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -257,8 +261,8 @@ fn forge(
     made: Timestamp,
 ) -> String {
     let request =
-        folder.load_or_create_key(file.key()).expect("a key").signing_request(&[]).expect("a request");
-    let request = SigningRequest::read(&request).expect("a request");
+        folder.load_or_create_key(file.key_file()).expect("a key").signing_request(&[]).expect("a request");
+    let request = SigningRequest::from_pem(&request).expect("a request");
     cluster.authority.sign(&request, subject, admission, made).expect("a certificate")
 }
 
@@ -347,8 +351,8 @@ async fn a_cluster_whose_certificates_have_all_ended_is_brought_back_from_its_me
 
     // As `muster cert recover` does it on two of them; the third has lost its key.
     for machine in &cluster.machines[..2] {
-        let authority = machine.folder.authority().expect("a key").expect("an authority");
-        for held in LocalCertificate::all(&machine.folder).expect("certificates") {
+        let authority = machine.folder.load_signing_ca().expect("a key").expect("an authority");
+        for held in LocalCertificate::load_all(&machine.folder).expect("certificates") {
             sign_locally(&machine.folder, &authority, &held, "", &[], wall_time())
                 .await
                 .expect("a certificate");
@@ -362,11 +366,11 @@ async fn a_cluster_whose_certificates_have_all_ended_is_brought_back_from_its_me
     let third = &cluster.machines[2];
     third.folder.remove(EnrollmentFile::AuthorityKey).expect("it is removed");
     let urls = &cluster.urls()[..2];
-    for held in LocalCertificate::all(&third.folder).expect("certificates") {
+    for held in LocalCertificate::load_all(&third.folder).expect("certificates") {
         renew(&third.folder, &held, urls, "", &[], wall_time()).await.expect("it is let in to renew");
     }
     cluster.follow(2).await.expect("it gets the key again");
-    assert!(third.folder.authority().expect("a key").is_some());
+    assert!(third.folder.load_signing_ca().expect("a key").is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -392,7 +396,7 @@ async fn when_the_clock_has_passed_the_end_of_a_certificate_both_sides_say_so_an
     // For a node whose clock is ahead that of the caller has: it is good for its renewal, and for nothing else.
     cluster.stop();
     cluster.launch(Some("+31d"));
-    let held = LocalCertificate::all(&folder).expect("certificates");
+    let held = LocalCertificate::load_all(&folder).expect("certificates");
     let root = held.iter().find(|held| held.file == EnrollmentFile::Root).expect("root's");
     let began = Instant::now();
     let refused = loop {
@@ -404,7 +408,7 @@ async fn when_the_clock_has_passed_the_end_of_a_certificate_both_sides_say_so_an
     assert!(refused.is_denied(), "{refused}");
     let urls = [url];
     renew(&folder, root, &urls, "", &[], wall_time()).await.expect("it is renewed");
-    let renewed = LocalCertificate::all(&folder)
+    let renewed = LocalCertificate::load_all(&folder)
         .expect("certificates")
         .into_iter()
         .find(|held| held.file == EnrollmentFile::Root);

@@ -187,7 +187,7 @@ async fn site(machines: usize, lasts: Duration, dead: usize) {
     let began = Instant::now();
     while lost.lock().expect("a lock").len() < dead * BEATS {
         if began.elapsed() >= 3 * TTL {
-            let left = clients[0].tree(model::MACHINES).await.expect("an answer").files;
+            let left = clients[0].read_tree(model::MACHINES).await.expect("an answer").files;
             let heard = lost.lock().expect("a lock").clone();
             for machine in &all[..dead] {
                 let heard = heard.keys().filter(|(id, _)| *id == machine.id).count();

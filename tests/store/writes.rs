@@ -52,7 +52,7 @@ async fn outcomes(client: &Client) -> Vec<String> {
                 );
                 answer.action
             }
-            Err(error) => error.api().expect("a refusal").code.to_string(),
+            Err(error) => error.etcd_error().expect("a refusal").code.to_string(),
         });
     }
     let removed = client.write_all(&[delete("/a/new", None), delete("/b", None)]).await;

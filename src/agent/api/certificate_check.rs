@@ -22,41 +22,44 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct CertificateChecker {
     client: Client,
-    /// Opened on first use, because many agents never see a client certificate.
+    /// Mirror of the revocation list. It is opened on first use, because many agents never see a client certificate.
     revocations: OnceLock<Mirror>,
     /// Path of the listener's trusted CA file.
     authorities: Option<PathBuf>,
 }
 
 impl CertificateChecker {
-    pub(super) fn new(machine: Client, authorities: Option<PathBuf>) -> Self {
-        Self { client: machine, revocations: OnceLock::new(), authorities }
+    pub(super) fn new(client: Client, authorities: Option<PathBuf>) -> Self {
+        Self { client, revocations: OnceLock::new(), authorities }
     }
 
     /// Checks that a certificate is still valid.
     ///
     /// # Errors
     /// 403 if it is expired, revoked or from a replaced CA; 503 if the CA file or the revocation list is unavailable.
-    pub(super) async fn verify(&self, shown: &Certificate) -> Result<(), AgentApiError> {
-        if admission_id(shown).is_some() {
-            let mut barred = self.revocations().clone();
-            let known = async {
-                while barred.read(|_| ()).is_none() {
-                    barred.changed().await;
+    pub(super) async fn verify(&self, certificate: &Certificate) -> Result<(), AgentApiError> {
+        if admission_id(certificate).is_some() {
+            let mut revocations = self.revocations().clone();
+            let loaded = async {
+                while revocations.read(|_| ()).is_none() {
+                    revocations.changed().await;
                 }
             };
-            // After a timeout, `check` reports that the list is unavailable.
-            let _ = tokio::time::timeout(REVOCATION_LIST_TIMEOUT, known).await;
+            // After a timeout, `check_validity` reports that the list is unavailable.
+            let _ = tokio::time::timeout(REVOCATION_LIST_TIMEOUT, loaded).await;
         }
-        self.check(shown)
+        self.check_validity(certificate)
     }
 
     /// Resolves when the certificate stops being valid. Never resolves for `None`.
-    pub(super) async fn until_invalid(self: Arc<Self>, shown: Option<Arc<Certificate>>) -> AgentApiError {
-        let Some(shown) = shown else { return std::future::pending().await };
+    pub(super) async fn until_invalid(
+        self: Arc<Self>,
+        certificate: Option<Arc<Certificate>>,
+    ) -> AgentApiError {
+        let Some(certificate) = certificate else { return std::future::pending().await };
         loop {
-            if let Err(problem) = self.check(&shown) {
-                return problem;
+            if let Err(error) = self.check_validity(&certificate) {
+                return error;
             }
             tokio::time::sleep(RECHECK_INTERVAL).await;
         }
@@ -66,9 +69,9 @@ impl CertificateChecker {
         self.revocations.get_or_init(|| Mirror::open(&self.client, REVOCATIONS))
     }
 
-    fn check(&self, shown: &Certificate) -> Result<(), AgentApiError> {
-        let refuse = |why: &str| Err(AgentApiError::new(StatusCode::FORBIDDEN, why));
-        if shown.is_expired(wall_time().as_second()) {
+    fn check_validity(&self, certificate: &Certificate) -> Result<(), AgentApiError> {
+        let refuse = |reason: &str| Err(AgentApiError::new(StatusCode::FORBIDDEN, reason));
+        if certificate.is_expired(wall_time().as_second()) {
             return refuse("the certificate has ended");
         }
         // A client with a stolen CA key may have connected before that CA was replaced.
@@ -79,11 +82,11 @@ impl CertificateChecker {
             )
         })?;
         if authorities.is_some_and(|pem| {
-            TrustedAuthorities::from_pem(&String::from_utf8_lossy(&pem)).is_from_removed_ca(shown)
+            TrustedAuthorities::from_pem(&String::from_utf8_lossy(&pem)).is_from_removed_ca(certificate)
         }) {
             return refuse("the authority of the certificate was replaced");
         }
-        let Some(admission) = admission_id(shown) else { return Ok(()) };
+        let Some(admission) = admission_id(certificate) else { return Ok(()) };
         match self.revocations().read(|tree| tree.files.contains_key(&revocation_key(&admission))) {
             Some(false) => Ok(()),
             Some(true) => refuse("the certificate was revoked"),
@@ -96,7 +99,8 @@ impl CertificateChecker {
     }
 }
 
-/// Returns the admission id in a certificate. Only certificates from the cluster's own CA have one.
-fn admission_id(shown: &Certificate) -> Option<AdmissionId> {
-    shown.organizational_unit.as_ref()?.parse().ok()
+/// Returns the id under which the certificate's holder was admitted to the cluster. Revocations refer to this id. Only
+/// certificates from the cluster's own CA have one.
+fn admission_id(certificate: &Certificate) -> Option<AdmissionId> {
+    certificate.organizational_unit.as_ref()?.parse().ok()
 }

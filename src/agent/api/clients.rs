@@ -33,25 +33,25 @@ enum CallerIdentity {
 /// Store clients for each identity that the API acts as.
 pub(super) struct StoreClients {
     pub(super) certificates: Arc<CertificateChecker>,
-    /// Acts as this machine, which cannot change units if access control is enabled.
+    /// Store client with this machine's identity. It cannot change units if access control is enabled.
     machine: Client,
-    /// Acts with the credentials of this machine's command line.
+    /// Store client with the credentials that the `muster` CLI uses on this machine.
     cli_client: Client,
     settings: ClientSettings,
     /// Cached clients of other callers, newest first.
-    others: Mutex<VecDeque<(CallerIdentity, Client)>>,
+    caller_clients: Mutex<VecDeque<(CallerIdentity, Client)>>,
 }
 
 impl StoreClients {
-    /// `authorities` is the path of the listener's trusted CA file.
+    /// Creates the store clients. `authorities` is the path of the listener's trusted CA file.
     pub(super) fn new(
         machine: Client,
         settings: ClientSettings,
         authorities: Option<PathBuf>,
     ) -> Result<Self, ClientError> {
-        let barring = Arc::new(CertificateChecker::new(machine.clone(), authorities));
-        let person = Client::new(&settings)?;
-        Ok(Self { certificates: barring, machine, cli_client: person, settings, others: Mutex::default() })
+        let certificates = Arc::new(CertificateChecker::new(machine.clone(), authorities));
+        let cli_client = Client::new(&settings)?;
+        Ok(Self { certificates, machine, cli_client, settings, caller_clients: Mutex::default() })
     }
 
     /// Returns the store client for a request. It uses the first identity that applies:
@@ -64,16 +64,16 @@ impl StoreClients {
     /// # Errors
     /// The certificate is no longer valid, or the store is unreachable.
     pub(super) async fn for_request(&self, request: &Request<Bytes>) -> Result<Client, AgentApiError> {
-        if let Some(shown) = client_certificate(request) {
-            self.certificates.verify(shown).await?;
+        if let Some(certificate) = client_certificate(request) {
+            self.certificates.verify(certificate).await?;
         }
-        if let Some(credentials) = credentials(request) {
+        if let Some(credentials) = parse_basic_credentials(request) {
             return Ok(self.for_caller(CallerIdentity::Password(credentials))?);
         }
         if let Some(HttpPeer::Socket) = request.extensions().get::<HttpPeer>() {
             return Ok(self.cli_client.clone());
         }
-        let name = client_certificate(request).and_then(|shown| shown.common_name.as_ref());
+        let name = client_certificate(request).and_then(|certificate| certificate.common_name.as_ref());
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         let Some(name) = name.filter(|_| !is_read) else { return Ok(self.machine.clone()) };
         // etcd does not support acting on behalf of a user, and would give the caller the agent's credentials.
@@ -93,75 +93,76 @@ impl StoreClients {
         request: &Request<Bytes>,
         units: &[UnitName],
     ) -> Result<(), AgentApiError> {
-        if let Some(shown) = client_certificate(request) {
-            self.certificates.verify(shown).await?;
+        if let Some(certificate) = client_certificate(request) {
+            self.certificates.verify(certificate).await?;
         }
-        let credentials = credentials(request);
+        let credentials = parse_basic_credentials(request);
         let has_password = credentials.is_some();
-        let (asker, name) = match (credentials, request.extensions().get::<HttpPeer>()) {
+        let (caller, name) = match (credentials, request.extensions().get::<HttpPeer>()) {
             // The store verifies the password.
             (Some(credentials), _) => {
                 let name = credentials.username.clone();
                 (self.for_caller(CallerIdentity::Password(credentials))?, name)
             }
             (None, Some(HttpPeer::Socket)) => return Ok(()),
-            (None, Some(HttpPeer::Network(Some(shown)))) => {
-                (self.machine.clone(), shown.common_name.clone().unwrap_or_else(|| "nobody".into()))
+            (None, Some(HttpPeer::Network(Some(certificate)))) => {
+                (self.machine.clone(), certificate.common_name.clone().unwrap_or_else(|| "nobody".into()))
             }
             (None, Some(HttpPeer::Network(None)) | None) => {
-                let why = "who reads units' logs has to show a certificate, or to ask through /run/muster/fleet.sock";
-                return Err(AgentApiError::new(StatusCode::FORBIDDEN, why));
+                let reason = "who reads units' logs has to show a certificate, or to ask through /run/muster/fleet.sock";
+                return Err(AgentApiError::new(StatusCode::FORBIDDEN, reason));
             }
         };
         // Machines may read all unit records. Deny them the logs, which only a compromised machine would want.
-        let is_machine = [MACHINE_USER_PREFIX, STORE_USER_PREFIX].iter().any(|kind| name.starts_with(kind));
+        let is_machine =
+            [MACHINE_USER_PREFIX, STORE_USER_PREFIX].iter().any(|prefix| name.starts_with(prefix));
         for unit in units {
-            let rights = match asker.unit_permissions(&name, unit).await? {
+            let rights = match caller.unit_permissions(&name, unit).await? {
                 Some(rights) => rights,
                 // etcd cannot report a user's rights, so test them by reading the unit record with the caller's
                 // password.
                 None if has_password => UnitPermissions { read: true, write: false },
                 None => {
-                    let may = name == ROOT || !self.machine.is_auth_enabled().await?;
-                    UnitPermissions { read: may, write: may }
+                    let is_allowed = name == ROOT || !self.machine.is_auth_enabled().await?;
+                    UnitPermissions { read: is_allowed, write: is_allowed }
                 }
             };
             match rights {
                 UnitPermissions { write: true, .. } => {}
                 UnitPermissions { read: true, .. } if !is_machine => {
-                    require_cluster_unit(&asker, unit).await?
+                    require_cluster_unit(&caller, unit).await?
                 }
                 _ => {
-                    let why = format!("{name} may not read {unit}");
-                    return Err(AgentApiError::new(StatusCode::FORBIDDEN, why));
+                    let reason = format!("{name} may not read {unit}");
+                    return Err(AgentApiError::new(StatusCode::FORBIDDEN, reason));
                 }
             }
         }
         Ok(())
     }
 
-    fn for_caller(&self, asker: CallerIdentity) -> Result<Client, ClientError> {
-        let mut others = self.others.lock().expect("nobody panics with it");
-        if let Some((_, client)) = others.iter().find(|(known, _)| *known == asker) {
+    fn for_caller(&self, caller: CallerIdentity) -> Result<Client, ClientError> {
+        let mut cache = self.caller_clients.lock().expect("nobody panics with it");
+        if let Some((_, client)) = cache.iter().find(|(cached, _)| *cached == caller) {
             return Ok(client.clone());
         }
         let settings = self.settings.clone();
-        let client = Client::new(&match asker.clone() {
+        let client = Client::new(&match caller.clone() {
             CallerIdentity::Password(credentials) => {
                 ClientSettings { credentials: Some(credentials), ..settings }
             }
             // Uses the credentials in this machine's configuration, which must be root's.
             CallerIdentity::Certificate(name) => ClientSettings { on_behalf_of: Some(name), ..settings },
         })?;
-        others.push_front((asker, client.clone()));
-        others.truncate(MAX_CACHED_CLIENTS);
+        cache.push_front((caller, client.clone()));
+        cache.truncate(MAX_CACHED_CLIENTS);
         Ok(client)
     }
 }
 
 pub(super) fn client_certificate(request: &Request<Bytes>) -> Option<&Arc<Certificate>> {
     match request.extensions().get::<HttpPeer>()? {
-        HttpPeer::Network(shown) => shown.as_ref(),
+        HttpPeer::Network(certificate) => certificate.as_ref(),
         HttpPeer::Socket => None,
     }
 }
@@ -179,14 +180,14 @@ async fn require_cluster_unit(client: &Client, unit: &UnitName) -> Result<(), Ag
     if is_known {
         return Ok(());
     }
-    let why = format!(
+    let reason = format!(
         "{unit} is no unit of the cluster: only those who may change units may read what others write"
     );
-    Err(AgentApiError::new(StatusCode::FORBIDDEN, why))
+    Err(AgentApiError::new(StatusCode::FORBIDDEN, reason))
 }
 
 /// Parses HTTP Basic credentials (RFC 7617).
-fn credentials(request: &Request<Bytes>) -> Option<Credentials> {
+fn parse_basic_credentials(request: &Request<Bytes>) -> Option<Credentials> {
     let value = request.headers().get(AUTHORIZATION)?.to_str().ok()?;
     let (scheme, encoded) = value.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {
@@ -205,7 +206,7 @@ mod tests {
     fn names_and_passwords_are_read_as_browsers_send_them() {
         let of = |value: &str| {
             let request = Request::builder().header(AUTHORIZATION, value).body(Bytes::new()).unwrap();
-            credentials(&request).map(|found| (found.username, found.password))
+            parse_basic_credentials(&request).map(|found| (found.username, found.password))
         };
         assert_eq!(of("Basic YTpiOmM="), Some(("a".into(), "b:c".into())));
         for other in ["Bearer YTpi", "Basic YQ==", "Basic !", "Basic"] {

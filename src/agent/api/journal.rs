@@ -43,66 +43,69 @@ const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(5);
 const REAUTHORIZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles a request under `/muster/v1/`. Returns `None` for other paths.
-pub(super) async fn handle(api: &AgentApi, request: &Request<Bytes>) -> Option<Response<HttpBody>> {
+pub(super) async fn handle_request(api: &AgentApi, request: &Request<Bytes>) -> Option<Response<HttpBody>> {
     let page = request.uri().path().strip_prefix("/muster/v1/")?;
-    let answer = match (page, request.method()) {
+    let response = match (page, request.method()) {
         ("journal" | "status", method) if method != Method::GET => {
             Err(AgentApiError::new(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported here"))
         }
-        ("journal", _) => journal(api, request).await,
-        ("status", _) => status(api, request).await,
+        ("journal", _) => journal_response(api, request).await,
+        ("status", _) => status_response(api, request).await,
         _ => Err(AgentApiError::not_found("there is no such page")),
     };
-    Some(answer.unwrap_or_else(|problem| problem.response().map(Into::into)))
+    Some(response.unwrap_or_else(|api_error| api_error.response().map(Into::into)))
 }
 
 fn parse_query(text: &str) -> Result<(JournalQuery, JournalReadMode), AgentApiError> {
-    let (mut query, mut follows, mut form) = (JournalQuery::default(), false, None);
+    let (mut query, mut follows, mut output_format) = (JournalQuery::default(), false, None);
     for (name, value) in form_urlencoded::parse(text.as_bytes()) {
-        let bad = || AgentApiError::bad_request(format!("{name}=\"{value}\" makes no sense"));
+        let invalid_value = || AgentApiError::bad_request(format!("{name}=\"{value}\" makes no sense"));
         match &*name {
             "unit" => query
                 .units
                 .push(value.parse().map_err(|error| AgentApiError::bad_request(format!("{error}")))?),
-            "lines" => query.lines = Some(value.parse().map_err(|_| bad())?),
-            "since" => query.since = Some(value.parse().map_err(|_| bad())?),
-            "until" => query.until = Some(value.parse().map_err(|_| bad())?),
+            "lines" => query.lines = Some(value.parse().map_err(|_| invalid_value())?),
+            "since" => query.since = Some(value.parse().map_err(|_| invalid_value())?),
+            "until" => query.until = Some(value.parse().map_err(|_| invalid_value())?),
             "grep" => query.grep = Some(value.into_owned()),
             "after" => query.after = Some(value.into_owned()),
-            "boot" => query.this_boot = value.parse().map_err(|_| bad())?,
-            "follow" => follows = value.parse().map_err(|_| bad())?,
-            "output" => form = Some(value.into_owned()),
+            "boot" => query.this_boot = value.parse().map_err(|_| invalid_value())?,
+            "follow" => follows = value.parse().map_err(|_| invalid_value())?,
+            "output" => output_format = Some(value.into_owned()),
             _ => return Err(AgentApiError::bad_request(format!("there is no parameter {name}"))),
         }
     }
     if query.units.is_empty() {
         return Err(AgentApiError::bad_request("name a unit: ?unit=web.service"));
     }
-    let how = match form {
-        Some(form) => JournalReadMode::Formatted(form, follows),
+    let mode = match output_format {
+        Some(output_format) => JournalReadMode::Formatted(output_format, follows),
         None if follows => JournalReadMode::Follow,
         None => JournalReadMode::Once,
     };
-    Ok((query, how))
+    Ok((query, mode))
 }
 
-async fn journal(api: &AgentApi, request: &Request<Bytes>) -> Result<Response<HttpBody>, AgentApiError> {
-    let (query, how) = parse_query(request.uri().query().unwrap_or_default())?;
+async fn journal_response(
+    api: &AgentApi,
+    request: &Request<Bytes>,
+) -> Result<Response<HttpBody>, AgentApiError> {
+    let (query, mode) = parse_query(request.uri().query().unwrap_or_default())?;
     api.clients.authorize_logs(request, &query.units).await?;
     let busy = format!("{MAX_JOURNAL_READERS} read this machine's journal already");
-    let place = api.readers.clone().try_acquire_owned();
-    let place = place.map_err(|_| AgentApiError::new(StatusCode::SERVICE_UNAVAILABLE, busy))?;
-    let (parts, told) = mpsc::channel(CHUNK_QUEUE_LEN);
+    let permit = api.readers.clone().try_acquire_owned();
+    let permit = permit.map_err(|_| AgentApiError::new(StatusCode::SERVICE_UNAVAILABLE, busy))?;
+    let (chunks, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
     let (clients, request, units) = (api.clients.clone(), request.clone(), query.units.clone());
-    let bad = async move {
+    let access_lost = async move {
         let authorize = || clients.authorize_logs(&request, &units);
         tokio::select! {
-            problem = clients.certificates.clone().until_invalid(client_certificate(&request).cloned()) => problem,
-            problem = until_unauthorized(authorize, REAUTHORIZE_INTERVAL, REAUTHORIZE_TIMEOUT) => problem,
+            api_error = clients.certificates.clone().until_invalid(client_certificate(&request).cloned()) => api_error,
+            api_error = until_unauthorized(authorize, REAUTHORIZE_INTERVAL, REAUTHORIZE_TIMEOUT) => api_error,
         }
     };
-    tokio::spawn(stream_journal(query, how, parts, bad, place));
-    let mut response = Response::new(HttpBody::Stream(told));
+    tokio::spawn(stream_journal(query, mode, chunks, access_lost, permit));
+    let mut response = Response::new(HttpBody::Stream(receiver));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
     Ok(response)
 }
@@ -118,7 +121,7 @@ async fn until_unauthorized<F: Future<Output = Result<(), AgentApiError>>>(
         sleep(interval).await;
         match timeout_at(deadline, authorize()).await {
             Ok(Ok(())) => deadline = Instant::now() + timeout,
-            Ok(Err(problem)) if problem.status.is_client_error() => return problem,
+            Ok(Err(api_error)) if api_error.status.is_client_error() => return api_error,
             Ok(Err(_)) | Err(_) => {}
         }
     }
@@ -128,38 +131,38 @@ async fn until_unauthorized<F: Future<Output = Result<(), AgentApiError>>>(
 /// Streams entries until they end, the client disconnects or the client loses access.
 async fn stream_journal(
     query: JournalQuery,
-    how: JournalReadMode,
-    parts: mpsc::Sender<Bytes>,
-    bad: impl Future<Output = AgentApiError>,
-    _place: OwnedSemaphorePermit,
+    mode: JournalReadMode,
+    chunks: mpsc::Sender<Bytes>,
+    access_lost: impl Future<Output = AgentApiError>,
+    _permit: OwnedSemaphorePermit,
 ) {
-    let end = parts.clone();
-    let telling = async {
-        match &how {
-            JournalReadMode::Formatted(..) => send_all(query.read(&how)?, &parts).await.map(drop),
-            _ => stream_entries(query, how == JournalReadMode::Follow, &parts).await,
+    let end = chunks.clone();
+    let streaming = async {
+        match &mode {
+            JournalReadMode::Formatted(..) => send_all(query.read(&mode)?, &chunks).await.map(drop),
+            _ => stream_entries(query, mode == JournalReadMode::Follow, &chunks).await,
         }
     };
-    let why = tokio::select! {
-        outcome = telling => match outcome {
+    let reason = tokio::select! {
+        outcome = streaming => match outcome {
             Ok(()) => return,
             Err(error) => error.to_string(),
         },
         () = end.closed() => return,
-        problem = bad => {
-            if problem.status.is_server_error() {
+        api_error = access_lost => {
+            if api_error.status.is_server_error() {
                 // Clients give up after an error line, but reconnect if the stream just ends.
-                tracing::warn!(error = problem.message, "cannot authorize a log stream; closing it");
+                tracing::warn!(error = api_error.message, "cannot authorize a log stream; closing it");
                 return;
             }
-            problem.message
+            api_error.message
         }
     };
     // The client may have disconnected.
-    let _ = end.send(line(&json!({ "error": why }))).await;
+    let _ = end.send(json_line(&json!({ "error": reason }))).await;
 }
 
-fn line(value: &serde_json::Value) -> Bytes {
+fn json_line(value: &serde_json::Value) -> Bytes {
     format!("{value}\n").into()
 }
 
@@ -167,7 +170,7 @@ fn line(value: &serde_json::Value) -> Bytes {
 async fn stream_entries(
     query: JournalQuery,
     follows: bool,
-    parts: &mpsc::Sender<Bytes>,
+    chunks: &mpsc::Sender<Bytes>,
 ) -> Result<(), JournalError> {
     // Get the end cursor first, so that entries written during the read are not missed.
     let end = match &query.after {
@@ -175,16 +178,16 @@ async fn stream_entries(
         None => JournalQuery::end_cursor().await?,
     };
     let entries = query.read(&JournalReadMode::Once)?;
-    let told = if query.is_reversed() {
-        send_reversed(entries, parts).await?
+    let last_cursor = if query.is_reversed() {
+        send_reversed(entries, chunks).await?
     } else {
-        send_all(entries, parts).await?
+        send_all(entries, chunks).await?
     };
-    let position = told.or(end);
-    let _ = parts.send(line(&json!({ "position": position }))).await;
+    let position = last_cursor.or(end);
+    let _ = chunks.send(json_line(&json!({ "position": position }))).await;
     if follows {
         let rest = JournalQuery { after: position, lines: None, since: None, ..query };
-        send_all(rest.read(&JournalReadMode::Follow)?, parts).await?;
+        send_all(rest.read(&JournalReadMode::Follow)?, chunks).await?;
     }
     Ok(())
 }
@@ -193,14 +196,14 @@ async fn stream_entries(
 /// cursor.
 async fn send_reversed(
     mut entries: JournalEntries,
-    parts: &mpsc::Sender<Bytes>,
+    chunks: &mpsc::Sender<Bytes>,
 ) -> Result<Option<String>, JournalError> {
     let (mut all, mut bytes, mut newest) = (Vec::new(), 0, None);
     loop {
         let entry = match tokio::time::timeout(KEEPALIVE_INTERVAL, entries.next()).await {
             Ok(entry) => entry?,
             // journalctl is still searching, so send a keepalive.
-            Err(_) if parts.send("\n".into()).await.is_ok() => continue,
+            Err(_) if chunks.send("\n".into()).await.is_ok() => continue,
             Err(_) => break,
         };
         let Some(entry) = entry else { break };
@@ -212,7 +215,7 @@ async fn send_reversed(
         all.push(entry);
     }
     while let Some(entry) = all.pop() {
-        if parts.send(entry.into()).await.is_err() {
+        if chunks.send(entry.into()).await.is_err() {
             break;
         }
     }
@@ -222,23 +225,23 @@ async fn send_reversed(
 /// Forwards all entries and returns the last cursor. A slow client blocks journalctl instead of filling a buffer.
 async fn send_all(
     mut entries: JournalEntries,
-    parts: &mpsc::Sender<Bytes>,
+    chunks: &mpsc::Sender<Bytes>,
 ) -> Result<Option<String>, JournalError> {
-    let mut part = Vec::new();
+    let mut chunk = Vec::new();
     loop {
         match tokio::time::timeout(KEEPALIVE_INTERVAL, entries.next()).await {
-            Ok(Ok(Some(entry))) => part.extend_from_slice(&entry),
+            Ok(Ok(Some(entry))) => chunk.extend_from_slice(&entry),
             Ok(Ok(None)) => {
-                let _ = parts.send(std::mem::take(&mut part).into()).await;
+                let _ = chunks.send(std::mem::take(&mut chunk).into()).await;
                 return Ok(entries.last_cursor().cloned());
             }
             Ok(Err(error)) => return Err(error),
-            Err(_) => part.push(b'\n'),
+            Err(_) => chunk.push(b'\n'),
         }
-        if entries.has_more() && part.len() < MAX_CHUNK_BYTES {
+        if entries.has_more() && chunk.len() < MAX_CHUNK_BYTES {
             continue;
         }
-        if parts.send(std::mem::take(&mut part).into()).await.is_err() {
+        if chunks.send(std::mem::take(&mut chunk).into()).await.is_err() {
             return Ok(entries.last_cursor().cloned());
         }
     }
@@ -248,22 +251,26 @@ async fn send_all(
 ///
 /// Journal lines are read separately. In a container, a service may see a different boot id than systemd, and systemctl
 /// then finds none.
-async fn status(api: &AgentApi, request: &Request<Bytes>) -> Result<Response<HttpBody>, AgentApiError> {
+async fn status_response(
+    api: &AgentApi,
+    request: &Request<Bytes>,
+) -> Result<Response<HttpBody>, AgentApiError> {
     let (query, _) = parse_query(request.uri().query().unwrap_or_default())?;
     api.clients.authorize_logs(request, &query.units).await?;
     let [unit] = query.units.as_slice() else { return Err(AgentApiError::bad_request("name one unit")) };
-    let told = systemctl::status(unit).await;
-    let (code, mut text) = told.map_err(|error| AgentApiError::internal(format!("systemctl: {error}")))?;
+    let result = systemctl::status(unit).await;
+    let (code, mut text) = result.map_err(|error| AgentApiError::internal(format!("systemctl: {error}")))?;
     let recent = JournalQuery { lines: query.lines.or(Some(DEFAULT_STATUS_LINES)), this_boot: true, ..query };
-    let mut lines = recent.read(&JournalReadMode::Formatted("short".into(), false)).map_err(internal)?;
+    let mut lines =
+        recent.read(&JournalReadMode::Formatted("short".into(), false)).map_err(internal_error)?;
     text.push('\n');
-    while let Some(line) = lines.next().await.map_err(internal)? {
+    while let Some(line) = lines.next().await.map_err(internal_error)? {
         text.push_str(&String::from_utf8_lossy(&line));
     }
     Ok(serve::json_response(StatusCode::OK, &json!({ "code": code, "text": text })).map(Into::into))
 }
 
-fn internal(error: JournalError) -> AgentApiError {
+fn internal_error(error: JournalError) -> AgentApiError {
     AgentApiError::internal(error.to_string())
 }
 
@@ -287,12 +294,16 @@ mod tests {
 
     #[test]
     fn a_question_is_understood_as_a_whole_or_refused() {
-        let (query, how) = parse_query("unit=a.service&unit=b%401.service&lines=3&follow=true").unwrap();
-        assert_eq!((query.units.len(), query.lines, how), (2, Some(3), JournalReadMode::Follow));
-        let (_, how) = parse_query("unit=a.service&output=short").unwrap();
-        assert_eq!(how, JournalReadMode::Formatted("short".into(), false));
-        for bad in ["", "lines=3", "unit=a", "unit=a.service&lines=x", "unit=a.service&x=1"] {
-            assert_eq!(parse_query(bad).unwrap_err().status, StatusCode::BAD_REQUEST, "{bad}");
+        let (query, mode) = parse_query("unit=a.service&unit=b%401.service&lines=3&follow=true").unwrap();
+        assert_eq!((query.units.len(), query.lines, mode), (2, Some(3), JournalReadMode::Follow));
+        let (_, mode) = parse_query("unit=a.service&output=short").unwrap();
+        assert_eq!(mode, JournalReadMode::Formatted("short".into(), false));
+        for access_lost in ["", "lines=3", "unit=a", "unit=a.service&lines=x", "unit=a.service&x=1"] {
+            assert_eq!(
+                parse_query(access_lost).unwrap_err().status,
+                StatusCode::BAD_REQUEST,
+                "{access_lost}"
+            );
         }
     }
 }

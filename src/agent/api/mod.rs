@@ -33,19 +33,19 @@ pub struct AgentApi {
 }
 
 impl AgentApi {
-    /// `machine` has this machine's identity, `person` the command line's. `authorities` is the path of the CA file for
-    /// network clients.
+    /// Creates the API. The client `machine` has this machine's identity, and `cli_settings` has the credentials of the local
+    /// `muster` CLI. `authorities` is the path of the CA file that verifies network clients.
     ///
     /// # Errors
-    /// No client can be built from `person`.
+    /// No client can be built from `cli_settings`.
     pub fn new(
         machine: Client,
-        person: ClientSettings,
+        cli_settings: ClientSettings,
         authorities: Option<PathBuf>,
     ) -> Result<Self, ClientError> {
         let readers = Arc::new(Semaphore::new(journal::MAX_JOURNAL_READERS));
         Ok(Self {
-            clients: Arc::new(StoreClients::new(machine, person, authorities)?),
+            clients: Arc::new(StoreClients::new(machine, cli_settings, authorities)?),
             pages: ListCache::default(),
             readers,
             metrics: None,
@@ -59,19 +59,19 @@ impl AgentApi {
 
     /// Handles one request to fleet's API.
     pub async fn handle(&self, request: &Request<Bytes>) -> Response<String> {
-        fleet::handle(self, request).await
+        fleet::handle_request(self, request).await
     }
 
     /// Serves requests until the future is dropped.
-    pub async fn serve(self: Arc<Self>, door: HttpServer) {
-        let never = door.for_large_bodies().serve(move |request| {
+    pub async fn serve(self: Arc<Self>, server: HttpServer) {
+        let never = server.for_large_bodies().serve(move |request| {
             let api = self.clone();
             async move {
                 if let Some(metrics) = api.metrics.as_ref().filter(|_| request.uri().path() == "/metrics") {
                     return api.metrics_response(metrics, &request).await.map(HttpBody::from);
                 }
-                match journal::handle(&api, &request).await {
-                    Some(answer) => answer,
+                match journal::handle_request(&api, &request).await {
+                    Some(response) => response,
                     None => api.handle(&request).await.map(HttpBody::from),
                 }
             }
@@ -81,15 +81,15 @@ impl AgentApi {
 
     /// Serves `/metrics`, even while the store is unreachable.
     async fn metrics_response(&self, metrics: &AgentMetrics, request: &Request<Bytes>) -> Response<String> {
-        if let Some(shown) = clients::client_certificate(request) {
-            let outcome = self.clients.certificates.verify(shown).await;
-            if let Err(problem) = outcome
-                && problem.status == StatusCode::FORBIDDEN
+        if let Some(certificate) = clients::client_certificate(request) {
+            let outcome = self.clients.certificates.verify(certificate).await;
+            if let Err(api_error) = outcome
+                && api_error.status == StatusCode::FORBIDDEN
             {
-                return problem.response();
+                return api_error.response();
             }
         }
-        match metrics.text() {
+        match metrics.encode_text() {
             Ok(text) => serve::text_response(StatusCode::OK, text),
             Err(error) => serve::text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         }

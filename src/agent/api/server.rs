@@ -23,7 +23,7 @@ pub struct AgentApiServer {
     pub listen: Option<ListenAddress>,
     /// Store client settings with this machine's identity.
     pub machine: ClientSettings,
-    /// Store client settings of this machine's command line.
+    /// Store client settings that the `muster` CLI uses on this machine.
     pub cli: ClientSettings,
     pub metrics: Arc<AgentMetrics>,
 }
@@ -37,26 +37,26 @@ impl AgentApiServer {
     }
 
     async fn serve(self) {
-        let Self { sockets, listen, machine, cli: person, metrics } = self;
+        let Self { sockets, listen, machine, cli, metrics } = self;
         if sockets.is_empty() && listen.is_none() {
             return;
         }
         let tls = listen.as_ref().and_then(|(_, tls)| tls.as_ref());
         let authorities = tls.and_then(|tls| tls.trusted_ca_file.clone());
-        let open = async || AgentApi::new(Client::new(&machine)?, person.clone(), authorities.clone());
+        let open = async || AgentApi::new(Client::new(&machine)?, cli.clone(), authorities.clone());
         let api = Arc::new(retry_until_ok::<_, ClientError>(open).await.with_metrics(metrics));
         let mut serving = JoinSet::new();
         for socket in sockets {
             match HttpServer::from_unix_listener(socket) {
-                Ok(door) => drop(serving.spawn(api.clone().serve(door))),
+                Ok(server) => drop(serving.spawn(api.clone().serve(server))),
                 Err(error) => tracing::error!(%error, "cannot serve the agent API on a Unix socket"),
             }
         }
         if let Some((url, tls)) = listen {
             let open = async || HttpServer::bind(&url, tls.as_ref(), ListenerKind::Agent).await;
-            let door = retry_until_ok::<_, HttpServerError>(open).await;
+            let server = retry_until_ok::<_, HttpServerError>(open).await;
             tracing::info!(%url, "agent API is listening");
-            serving.spawn(api.clone().serve(door));
+            serving.spawn(api.clone().serve(server));
         }
         while serving.join_next().await.is_some() {}
     }
@@ -64,15 +64,15 @@ impl AgentApiServer {
 
 /// Retries `attempt` until it succeeds. Logs an error only if it differs from the previous one.
 async fn retry_until_ok<T, E: std::error::Error>(attempt: impl AsyncFn() -> Result<T, E>) -> T {
-    let mut said = String::new();
+    let mut last_logged = String::new();
     loop {
         match attempt().await {
             Ok(done) => return done,
             Err(error) => {
-                let why = format_error_chain(&error);
-                if said != why {
-                    tracing::error!(error = %why, "cannot start the agent API; retrying");
-                    said = why;
+                let reason = format_error_chain(&error);
+                if last_logged != reason {
+                    tracing::error!(error = %reason, "cannot start the agent API; retrying");
+                    last_logged = reason;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }

@@ -21,7 +21,7 @@ use super::{RETRY_DELAY, SAME_CAUSE_WINDOW_US, UnitDriver};
 impl UnitDriver {
     pub(super) async fn apply_steps(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
         let known = desired.keys().chain(self.managed.keys()).chain(&self.needs_reload);
-        let observed = known.map(|unit| (unit.clone(), self.observed(unit)));
+        let observed = known.map(|unit| (unit.clone(), self.observe_unit(unit)));
         let texts = self.texts.keys().cloned().collect();
         let steps = plan_steps(desired, &observed.collect(), &texts);
         // Batch the writes, since many files cost systemd no more than one.
@@ -31,10 +31,10 @@ impl UnitDriver {
             }
             _ => None,
         });
-        let written = self.write(writes.collect()).await;
+        let written = self.install_units(writes.collect()).await;
         self.retry_triggers(&written);
         self.retry_starts(self.units_with_arrived_dependency());
-        self.remove(
+        self.remove_units(
             steps
                 .iter()
                 .filter_map(|step| match step {
@@ -62,26 +62,30 @@ impl UnitDriver {
         }
     }
 
-    pub(super) fn observed(&self, unit: &UnitName) -> ObservedUnit {
-        let disk = self.managed.get(unit);
-        let unread = self.needs_reload.contains(unit);
+    pub(super) fn observe_unit(&self, unit: &UnitName) -> ObservedUnit {
+        let installed = self.managed.get(unit);
+        let needs_reload = self.needs_reload.contains(unit);
         ObservedUnit {
-            file: disk.filter(|disk| disk.generation.is_some()).map(|disk| disk.hash.clone()),
-            generation: disk.and_then(|disk| disk.generation),
-            is_partial: disk.is_some_and(|disk| disk.generation.is_none()),
+            file_hash: installed
+                .filter(|installed| installed.generation.is_some())
+                .map(|installed| installed.hash.clone()),
+            generation: installed.and_then(|installed| installed.generation),
+            is_partial: installed.is_some_and(|installed| installed.generation.is_none()),
             is_running: self
                 .statuses
                 .get(unit)
                 .filter(|_| !self.stale_statuses.contains(unit))
                 .map(UnitStatus::is_running),
             loaded: self.statuses.get(unit).is_none_or(|status| status.load != "not-found"),
-            completed: disk.and_then(|disk| disk.completed.as_ref()).map(|done| done.ticket),
-            needs_reload: unread,
+            completed: installed
+                .and_then(|installed| installed.completed.as_ref())
+                .map(|completed| completed.ticket),
+            needs_reload,
             busy: self.is_name_blocked(unit)
                 || self.running_jobs.contains_key(unit)
                 || self.deferred.contains_key(unit),
             has_job: self.running_jobs.contains_key(unit),
-            starting: self.running_jobs.get(unit).is_some_and(|work| work.is_start),
+            starting: self.running_jobs.get(unit).is_some_and(|job| job.is_start),
             recovery: self.context.lost_heartbeats.borrow().get(unit).map(|loss| match loss.on_lost {
                 OnHeartbeatLost::Exec(_) | OnHeartbeatLost::Reboot => RecoveryAction::RunProgram,
                 _ => RecoveryAction::Restart,
@@ -89,31 +93,32 @@ impl UnitDriver {
         }
     }
 
-    /// Clears the completed request of units that stopped because the lease guard failed, so that they start again.
+    /// Makes units start again that were stopped because the lease guard failed. It does so by clearing their records of
+    /// completed requests.
     pub(super) fn restart_after_guard_failure(&mut self) {
         let Some(guard) = self.statuses.get(&self.guard).filter(|guard| guard.active == "failed") else {
             return;
         };
         // systemd may have unloaded the unit and lost its timestamp.
-        let fell_with_it = |unit: &UnitName| {
+        let stopped_with_guard = |unit: &UnitName| {
             let status = self.statuses.get(unit).filter(|status| !status.is_running());
             status.is_some_and(|status| {
                 status.since_us == 0 || status.since_us + SAME_CAUSE_WINDOW_US >= guard.since_us
             })
         };
-        let is_let_down = |(unit, disk): &(&UnitName, &ManagedUnit)| {
-            disk.stop_within.is_some()
-                && disk.completed.is_some()
+        let needs_restart = |(unit, installed): &(&UnitName, &ManagedUnit)| {
+            installed.stop_within.is_some()
+                && installed.completed.is_some()
                 && !self.running_jobs.contains_key(*unit)
-                && fell_with_it(unit)
+                && stopped_with_guard(unit)
         };
-        let let_down: Vec<UnitName> =
-            self.managed.iter().filter(is_let_down).map(|(unit, _)| unit.clone()).collect();
-        for unit in let_down {
+        let to_restart: Vec<UnitName> =
+            self.managed.iter().filter(needs_restart).map(|(unit, _)| unit.clone()).collect();
+        for unit in to_restart {
             if let Err(error) = self.context.files.remove_completed(&unit) {
-                self.defer(unit, format_error_chain(&error));
-            } else if let Some(disk) = self.managed.get_mut(&unit) {
-                disk.completed = None;
+                self.defer_unit(unit, format_error_chain(&error));
+            } else if let Some(installed) = self.managed.get_mut(&unit) {
+                installed.completed = None;
             }
         }
     }
@@ -123,38 +128,48 @@ impl UnitDriver {
     pub(super) fn is_name_blocked(&self, unit: &UnitName) -> bool {
         !self.managed.contains_key(unit)
             && !self.needs_reload.contains(unit)
-            && self.name_checker.blocks(unit)
+            && self.name_checker.is_blocked(unit)
     }
 
     pub(super) async fn apply_step(&mut self, step: UnitStep) {
         match step {
-            UnitStep::Fetch { unit, hash } => self.fetch(unit, hash),
+            UnitStep::Fetch { unit, hash } => self.spawn_fetch(unit, hash),
             // `apply_steps` has already run these as a batch.
             UnitStep::Write { .. } | UnitStep::Remove { .. } => {}
-            UnitStep::Reload => self.reload().await,
+            UnitStep::Reload => self.daemon_reload().await,
             // Skip a unit whose file write has just failed.
             UnitStep::Start { unit, .. } | UnitStep::MarkCompleted { unit, .. }
                 if self.deferred.contains_key(&unit) => {}
-            UnitStep::Start { unit, ticket } if is_trigger(&unit) => self.start_trigger(unit, ticket).await,
-            UnitStep::Start { unit, ticket } => self.spawn_job(unit, Some(ticket), true),
-            UnitStep::Stop { unit, ticket } => self.spawn_job(unit, ticket, false),
-            UnitStep::RunRecoveryProgram { unit, ticket } => self.run_recovery_program(unit, ticket),
-            UnitStep::MarkCompleted { unit, ticket } => {
+            UnitStep::Start { unit, request } if is_trigger(&unit) => self.start_trigger(unit, request).await,
+            UnitStep::Start { unit, request } => self.spawn_job(unit, Some(request), true),
+            UnitStep::Stop { unit, request } => self.spawn_job(unit, request, false),
+            UnitStep::RunRecoveryProgram { unit, request } => self.run_recovery_program(unit, request),
+            UnitStep::MarkCompleted { unit, request } => {
                 // A unit that is only loaded has no job to trigger a status refresh.
                 if self.statuses.get(&unit).is_none_or(|status| status.load == "not-found") {
                     self.stale_statuses.insert(unit.clone());
                 }
                 self.mark_completed(
                     &unit,
-                    CompletedRequest { ticket, problem: String::new(), failed: false, refused: false },
+                    CompletedRequest {
+                        ticket: request,
+                        problem: String::new(),
+                        failed: false,
+                        refused: false,
+                    },
                 );
             }
         }
     }
 
-    /// Writes and links unit files, given as (name, hash, generation, stop timeout in seconds under the lease guard).
-    /// Returns the units that were installed completely.
-    async fn write(&mut self, units: Vec<(&UnitName, &String, u64, Option<u64>)>) -> BTreeSet<UnitName> {
+    /// Writes unit files and links them into systemd. Returns the units that were installed completely.
+    ///
+    /// Each entry has the unit name, the file's hash, the placement generation and, for an `OnPartition=stop` unit, the
+    /// stop timeout in seconds.
+    async fn install_units(
+        &mut self,
+        units: Vec<(&UnitName, &String, u64, Option<u64>)>,
+    ) -> BTreeSet<UnitName> {
         let (mut installed, mut to_enable) = (BTreeSet::new(), BTreeSet::new());
         if units.is_empty() {
             return installed;
@@ -175,7 +190,8 @@ impl UnitDriver {
                 // Without its links, the old version is no longer installed completely.
                 self.managed.entry(unit.clone()).and_modify(|disk| disk.generation = None);
                 if let Err(error) = self.context.systemd.unlink(std::slice::from_ref(unit)).await {
-                    self.retry_later(unit.clone(), ProblemKind::of(&error), format_error_chain(&error));
+                    let kind = ProblemKind::from_bus_error(&error);
+                    self.retry_later(unit.clone(), kind, format_error_chain(&error));
                     continue;
                 }
             }
@@ -183,18 +199,19 @@ impl UnitDriver {
                 self.retry_later(unit.clone(), ProblemKind::MachineFault, format_error_chain(&error));
                 continue;
             }
-            let done = self.managed.remove(unit).and_then(|disk| disk.completed);
+            let completed = self.managed.remove(unit).and_then(|disk| disk.completed);
             self.managed.insert(
                 unit.clone(),
-                ManagedUnit { hash: hash.into(), generation: None, completed: done, stop_within },
+                ManagedUnit { hash: hash.into(), generation: None, completed, stop_within },
             );
             written.push((unit, generation, stop_within));
         }
-        for (unit, generation, stop_within) in self.link(written).await {
+        for (unit, generation, stop_within) in self.link_units(written).await {
             if to_enable.contains(unit)
                 && let Err(error) = self.context.systemd.enable(&[self.context.files.unit_path(unit)]).await
             {
-                self.retry_later(unit.clone(), ProblemKind::of(&error), format_error_chain(&error));
+                let kind = ProblemKind::from_bus_error(&error);
+                self.retry_later(unit.clone(), kind, format_error_chain(&error));
                 continue;
             }
             let hash = self.managed.get(unit).map_or("", |disk| &disk.hash);
@@ -215,22 +232,29 @@ impl UnitDriver {
         installed
     }
 
-    /// After a unit is enabled, recent systemd reports all units as "changed on disk" until it reloads.
+    /// Runs a daemon-reload if enabling units has made one necessary. After a unit is enabled, recent systemd versions
+    /// report all units as "changed on disk" until they reload.
     async fn reload_after_enable(&mut self, enabled: Vec<UnitName>) {
         let Some(sample) = enabled.get(..1) else { return };
-        if !self.context.systemd.needing_reload(sample).await.is_ok_and(|unread| unread.is_empty()) {
+        if !self
+            .context
+            .systemd
+            .needing_reload(sample)
+            .await
+            .is_ok_and(|needs_reload| needs_reload.is_empty())
+        {
             self.needs_reload.extend(enabled);
-            self.reload().await;
+            self.daemon_reload().await;
         }
     }
 
     /// Links unit files into systemd. Returns the units for which that succeeded.
-    async fn link<'a>(
+    async fn link_units<'a>(
         &mut self,
         written: Vec<(&'a UnitName, u64, Option<u64>)>,
     ) -> Vec<(&'a UnitName, u64, Option<u64>)> {
-        let place = |unit: &UnitName| self.context.files.unit_path(unit);
-        let all: Vec<PathBuf> = written.iter().map(|(unit, ..)| place(unit)).collect();
+        let path_of = |unit: &UnitName| self.context.files.unit_path(unit);
+        let all: Vec<PathBuf> = written.iter().map(|(unit, ..)| path_of(unit)).collect();
         if all.is_empty() || self.context.systemd.link(&all).await.is_ok() {
             return written;
         }
@@ -239,16 +263,18 @@ impl UnitDriver {
         for (unit, generation, stop_within) in written {
             match self.context.systemd.link(&[self.context.files.unit_path(unit)]).await {
                 Ok(()) => linked.push((unit, generation, stop_within)),
-                Err(error) => {
-                    self.retry_later(unit.clone(), ProblemKind::of(&error), format_error_chain(&error))
-                }
+                Err(error) => self.retry_later(
+                    unit.clone(),
+                    ProblemKind::from_bus_error(&error),
+                    format_error_chain(&error),
+                ),
             }
         }
         linked
     }
 
     /// Runs a daemon-reload. A failure is recorded for every unit with changed files.
-    async fn reload(&mut self) {
+    async fn daemon_reload(&mut self) {
         match self.context.systemd.reload().await {
             Ok(()) => {
                 for unit in std::mem::take(&mut self.needs_reload) {
@@ -266,11 +292,12 @@ impl UnitDriver {
         }
     }
 
-    /// Filters out the `OnPartition=stop` units that a trigger has started since their status was read. Any later start
-    /// fails its check, because the assignment is already revoked.
+    /// Returns those of `units` that are still stopped. A timer, path or socket may have started an `OnPartition=stop`
+    /// unit since its status was read, so these units are queried again. A later start cannot succeed, because the
+    /// assignment is already revoked.
     async fn confirm_stopped(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
         let is_guarded =
-            |unit: &UnitName| self.managed.get(unit).is_some_and(|disk| disk.stop_within.is_some());
+            |unit: &UnitName| self.managed.get(unit).is_some_and(|installed| installed.stop_within.is_some());
         let (guarded, mut stopped): (Vec<_>, Vec<_>) = units.into_iter().partition(is_guarded);
         if guarded.is_empty() {
             return stopped;
@@ -285,33 +312,35 @@ impl UnitDriver {
                     }
                 }
             }
-            Err(error) => guarded.into_iter().for_each(|unit| self.defer(unit, format_error_chain(&error))),
+            Err(error) => {
+                guarded.into_iter().for_each(|unit| self.defer_unit(unit, format_error_chain(&error)))
+            }
         }
         stopped
     }
 
     /// Removes the files of stopped units.
-    async fn remove(&mut self, units: Vec<UnitName>) {
+    async fn remove_units(&mut self, units: Vec<UnitName>) {
         let units = self.confirm_stopped(units).await;
         if units.is_empty() {
             return;
         }
-        let units = self.unlink(units).await;
+        let units = self.unlink_units(units).await;
         // systemd keeps failed units loaded until they are reset.
         let statuses = &self.statuses;
         let has_failed = |unit: &UnitName| statuses.get(unit).is_none_or(|status| status.active == "failed");
         let systemd = &self.context.systemd;
-        let forgotten = units.iter().map(|unit| async move {
+        let reset = units.iter().map(|unit| async move {
             if has_failed(unit) { systemd.reset_failed(unit).await } else { Ok(()) }
         });
         let mut removed = Vec::new();
-        for (unit, forgotten) in units.iter().zip(join_all(forgotten).await) {
-            let outcome = match forgotten {
-                Ok(()) => self.context.files.remove(unit).map_err(|error| format_error_chain(&error)),
+        for (unit, reset) in units.iter().zip(join_all(reset).await) {
+            let outcome = match reset {
+                Ok(()) => self.context.files.remove_unit(unit).map_err(|error| format_error_chain(&error)),
                 Err(error) => Err(format_error_chain(&error)),
             };
             if let Err(problem) = outcome {
-                self.defer(unit.clone(), problem);
+                self.defer_unit(unit.clone(), problem);
                 continue;
             }
             tracing::info!(%unit, "removed the unit's files");
@@ -320,12 +349,12 @@ impl UnitDriver {
         }
         // systemd unloads stopped units unless another unit refers to them. Only those still loaded need a slow
         // daemon-reload.
-        let kept = self.context.systemd.needing_reload(&removed).await.unwrap_or_else(|error| {
+        let still_loaded = self.context.systemd.needing_reload(&removed).await.unwrap_or_else(|error| {
             tracing::debug!(error = %format_error_chain(&error), "cannot check whether removed units are still loaded; reloading systemd");
             removed.clone()
         });
         for unit in removed {
-            if kept.contains(&unit) {
+            if still_loaded.contains(&unit) {
                 self.needs_reload.insert(unit);
             } else {
                 self.drop_status(&unit);
@@ -334,20 +363,20 @@ impl UnitDriver {
     }
 
     /// Unlinks unit files from systemd. Returns the units for which that succeeded.
-    async fn unlink(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
+    async fn unlink_units(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
         if self.context.systemd.unlink(&units).await.is_ok() {
             return units;
         }
         // Retry one by one, so that one failure does not block the other units.
-        let mut gone = Vec::new();
+        let mut unlinked = Vec::new();
         for unit in units {
             match self.context.systemd.unlink(std::slice::from_ref(&unit)).await {
-                Err(error) if !error.is_no_such_unit() => self.defer(unit, format_error_chain(&error)),
+                Err(error) if !error.is_no_such_unit() => self.defer_unit(unit, format_error_chain(&error)),
                 // Unlinked now, or already disabled.
-                _ => gone.push(unit),
+                _ => unlinked.push(unit),
             }
         }
-        gone
+        unlinked
     }
 
     /// Drops the cached systemd state of a removed unit.
@@ -357,16 +386,16 @@ impl UnitDriver {
         self.stale_statuses.remove(unit);
     }
 
-    pub(super) fn mark_completed(&mut self, unit: &UnitName, done: CompletedRequest) {
-        if let Err(error) = self.context.files.write_completed(unit, &done) {
+    pub(super) fn mark_completed(&mut self, unit: &UnitName, completed: CompletedRequest) {
+        if let Err(error) = self.context.files.write_completed(unit, &completed) {
             tracing::error!(error = %format_error_chain(&error), %unit, "cannot record a completed request; a restarted agent may repeat it");
         }
-        if let Some(disk) = self.managed.get_mut(unit) {
-            disk.completed = Some(done);
+        if let Some(installed) = self.managed.get_mut(unit) {
+            installed.completed = Some(completed);
         }
     }
 
-    pub(super) fn defer(&mut self, unit: UnitName, problem: String) {
+    pub(super) fn defer_unit(&mut self, unit: UnitName, problem: String) {
         self.retry_later(unit, ProblemKind::Transient, problem);
     }
 

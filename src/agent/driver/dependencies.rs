@@ -11,11 +11,12 @@ use crate::model::unitfile;
 use crate::systemd::UnitStatus;
 
 impl UnitDriver {
-    /// Returns the units whose start systemd rejected for lack of a cluster unit that is loaded by now.
+    /// Returns the units whose start can be retried: systemd rejected it because a dependency was missing, and the agent
+    /// has since installed that dependency.
     pub(super) fn units_with_arrived_dependency(&self) -> Vec<UnitName> {
-        let units = self.managed.iter().filter_map(|(unit, disk)| {
-            let done = disk.completed.as_ref().filter(|done| done.refused)?;
-            let missing = missing_unit(&done.problem).filter(|missing| missing != unit)?;
+        let units = self.managed.iter().filter_map(|(unit, installed)| {
+            let completed = installed.completed.as_ref().filter(|completed| completed.refused)?;
+            let missing = parse_missing_unit(&completed.problem).filter(|missing| missing != unit)?;
             let has_arrived = self.is_installed(&missing) && self.statuses.get(&missing)?.load == "loaded";
             (has_arrived && !self.running_jobs.contains_key(unit)).then(|| unit.clone())
         });
@@ -33,15 +34,16 @@ impl UnitDriver {
         let (Ok(options), Ok(entries)) = (UnitOptions::parse(unit, &text), unitfile::parse(&text)) else {
             return false;
         };
-        let names = |keys: &[&str], other: &UnitName| {
+        let is_listed_in = |keys: &[&str], other: &UnitName| {
             let lists = entries.iter().filter(|it| &*it.section == "Unit" && keys.contains(&it.key.as_str()));
             let mut words = lists.flat_map(|entry| entry.value.split_whitespace());
             words.any(|word| expand(word, unit, &HostValues::new()).is_ok_and(|name| name == other.as_str()))
         };
         let must_wait = |other: &UnitName| {
-            let is_pulled_in = self.is_installed(other) && names(&["Requires", "Wants", "BindsTo"], other);
+            let is_pulled_in =
+                self.is_installed(other) && is_listed_in(&["Requires", "Wants", "BindsTo"], other);
             other != unit
-                && names(&["After"], other)
+                && is_listed_in(&["After"], other)
                 && !is_pulled_in
                 && self.is_start_pending(other, desired)
         };
@@ -49,10 +51,10 @@ impl UnitDriver {
     }
 
     fn is_start_pending(&self, unit: &UnitName, desired: &BTreeMap<UnitName, UnitAssignment>) -> bool {
-        let Some(UnitAssignment::Assigned { ticket, .. }) = desired.get(unit) else { return false };
-        let done = self.managed.get(unit).and_then(|disk| disk.completed.as_ref());
-        ticket.launched
-            && done.is_none_or(|done| done.ticket != *ticket)
+        let Some(UnitAssignment::Assigned { request, .. }) = desired.get(unit) else { return false };
+        let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
+        request.launched
+            && completed.is_none_or(|completed| completed.ticket != *request)
             && !self.deferred.contains_key(unit)
             && !self.is_name_blocked(unit)
             && !self.statuses.get(unit).is_some_and(UnitStatus::is_running)
@@ -60,6 +62,6 @@ impl UnitDriver {
 }
 
 /// Extracts the name from systemd's "Unit NAME not found.", which may be an indirect dependency.
-fn missing_unit(problem: &str) -> Option<UnitName> {
+fn parse_missing_unit(problem: &str) -> Option<UnitName> {
     problem.rsplit_once(" not found")?.0.rsplit(' ').next()?.parse().ok()
 }

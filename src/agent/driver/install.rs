@@ -13,26 +13,27 @@ use crate::model::unitfile;
 use crate::systemd::BusError;
 
 impl UnitDriver {
-    /// Returns whether `unit` must be enabled, or why this machine cannot enable it.
+    /// Validates the `[Install]` section and returns whether `unit` must be enabled. The error explains why this machine
+    /// cannot enable the unit.
     pub(super) async fn check_install(
         &self,
         unit: &UnitName,
         text: &str,
     ) -> Result<bool, (ProblemKind, String)> {
         let entries = unitfile::parse(text).unwrap_or_default();
-        if unit.is_template() || !has_install(&entries) {
+        if unit.is_template() || !has_install_section(&entries) {
             return Ok(false);
         }
         let refusal = |text: String| (ProblemKind::Refusal, text);
         let bus_fault = |error: BusError| (ProblemKind::MachineFault, format_error_chain(&error));
         let (files, systemd, values) = (&self.context.files, &self.context.systemd, host_values(text));
-        let folders = systemd.unit_path().await.map_err(bus_fault)?;
+        let directories = systemd.unit_path().await.map_err(bus_fault)?;
         // Stopping the unit would stop the units that require it.
         for key in ["RequiredBy", "UpheldBy"] {
             let names = install_names(&entries, key, unit, &values).map_err(refusal)?;
             for (name, origin) in names.iter().zip(systemd.origins(&names).await.map_err(bus_fault)?) {
                 let is_managed = origin.id.parse::<UnitName>().is_ok_and(|id| self.managed.contains_key(&id));
-                let host_files = files.host_files(name, &folders);
+                let host_files = files.host_files(name, &directories);
                 if !is_managed
                     && host_units::host_conflict(name, &origin, &host_files, &files.fragment_paths(name))
                         .is_some()
@@ -47,9 +48,9 @@ impl UnitDriver {
         for alias in install_names(&entries, "Alias", unit, &values).map_err(refusal)? {
             // The alias from an earlier enable may reach the unit's file through a second link.
             let is_foreign = |path: &String| own_file.is_none() || canonicalize(path).ok() != own_file;
-            let host_file = files.host_files(&alias, &folders).into_iter().find(is_foreign);
-            if let Some(why) = reserved_reason(&alias).or(host_file) {
-                return Err(refusal(format!("Alias={alias}: that name is this machine's own ({why})")));
+            let host_file = files.host_files(&alias, &directories).into_iter().find(is_foreign);
+            if let Some(reason) = reserved_reason(&alias).or(host_file) {
+                return Err(refusal(format!("Alias={alias}: that name is this machine's own ({reason})")));
             }
         }
         Ok(true)
@@ -58,11 +59,11 @@ impl UnitDriver {
     /// Returns whether `text` replaces a different unit file that has an `[Install]` section.
     pub(super) fn replaces_enabled_file(&self, unit: &UnitName, text: &str) -> bool {
         read_to_string(self.context.files.unit_path(unit))
-            .is_ok_and(|old| old != text && has_install(&unitfile::parse(&old).unwrap_or_default()))
+            .is_ok_and(|old| old != text && has_install_section(&unitfile::parse(&old).unwrap_or_default()))
     }
 }
 
-fn has_install(entries: &[unitfile::UnitFileEntry]) -> bool {
+fn has_install_section(entries: &[unitfile::UnitFileEntry]) -> bool {
     entries.iter().any(|entry| &*entry.section == "Install" && !entry.value.is_empty())
 }
 
@@ -78,30 +79,33 @@ pub(super) fn host_values(text: &str) -> HostValues {
     if let Ok(uname) = nix::sys::utsname::uname() {
         let hostname = uname.nodename().to_string_lossy();
         let short = hostname.split('.').next().unwrap_or_default();
-        let pretty =
-            read_to_string("/etc/machine-info").ok().and_then(|text| field(&text, "PRETTY_HOSTNAME"));
+        let pretty = read_to_string("/etc/machine-info")
+            .ok()
+            .and_then(|text| os_release_value(&text, "PRETTY_HOSTNAME"));
         values.insert('H', hostname.to_string());
         values.insert('l', short.into());
         values.insert('q', pretty.unwrap_or_else(|| short.into()));
         values.insert('v', uname.release().to_string_lossy().into());
-        values.insert('a', architecture(&uname.machine().to_string_lossy()).into());
+        values.insert('a', systemd_architecture(&uname.machine().to_string_lossy()).into());
     }
     if let Ok(release) = read_to_string("/etc/os-release").or_else(|_| read_to_string("/usr/lib/os-release"))
     {
         let keys = ["ID", "VERSION_ID", "VARIANT_ID", "BUILD_ID", "IMAGE_ID", "IMAGE_VERSION"];
-        values.extend("owWBMA".chars().zip(keys.map(|key| field(&release, key).unwrap_or_default())));
+        values.extend(
+            "owWBMA".chars().zip(keys.map(|key| os_release_value(&release, key).unwrap_or_default())),
+        );
     }
     values
 }
 
 /// Returns a value from a file in the format of os-release(5).
-fn field(text: &str, key: &str) -> Option<String> {
+fn os_release_value(text: &str, key: &str) -> Option<String> {
     let value = text.lines().rev().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))?;
     Some(value.trim().trim_matches(['"', '\'']).into())
 }
 
 /// Translates `uname -m` to systemd's name of the architecture.
-fn architecture(machine: &str) -> &str {
+fn systemd_architecture(machine: &str) -> &str {
     match machine {
         "x86_64" => "x86-64",
         "i386" | "i486" | "i586" | "i686" => "x86",

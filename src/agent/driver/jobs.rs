@@ -31,7 +31,7 @@ pub(super) enum DriverTaskResult {
     Job {
         unit: UnitName,
         number: u64,
-        ticket: Option<UnitRequest>,
+        request: Option<UnitRequest>,
         start: bool,
         ended: JobReport,
     },
@@ -43,7 +43,7 @@ pub(super) enum DriverTaskResult {
     },
     RecoveryEnded {
         unit: UnitName,
-        ticket: UnitRequest,
+        request: UnitRequest,
         problem: String,
     },
     /// The unit cannot be started now and is retried later.
@@ -56,10 +56,11 @@ pub(super) enum DriverTaskResult {
 /// The background task in progress for a unit.
 #[derive(Debug)]
 pub(super) struct RunningJob {
-    /// Unique per job, to recognize the result of a superseded job.
+    /// Sequence number of the job, used to recognize the result of a superseded job.
     number: u64,
     pub is_start: bool,
-    /// The unit that this trigger starts, if the machine lacked it when the job began.
+    /// For a timer, path or socket: the unit that it activates, if that unit was missing on this machine when the job
+    /// began.
     pub missing_target: Option<UnitName>,
     /// Aborts the waiting task, but not systemd's job.
     task: AbortHandle,
@@ -74,12 +75,13 @@ pub(super) struct JobReport {
     duration: Duration,
 }
 
-/// Shown with a unit whose background task has panicked.
+/// Error message reported in the state of a unit whose background task has panicked.
 pub(super) const PANICKED: &str = "an agent task panicked; see muster unit logs muster-agent";
 
 impl UnitDriver {
-    /// Runs `job` in the background. If it panics, `on_panic` supplies the outcome that releases the unit.
-    pub(super) fn spawn(
+    /// Runs `job` in the background. If the job panics, `on_panic` supplies its result, so that the unit does not stay
+    /// busy.
+    pub(super) fn spawn_task(
         &mut self,
         unit: UnitName,
         on_panic: impl FnOnce(UnitName) -> DriverTaskResult + Send + 'static,
@@ -93,31 +95,32 @@ impl UnitDriver {
         }))
     }
 
-    pub(super) fn fetch(&mut self, unit: UnitName, hash: String) {
+    pub(super) fn spawn_fetch(&mut self, unit: UnitName, hash: String) {
         let (client, name) = (self.context.client.clone(), unit.clone());
-        let number = self.next_number();
+        let number = self.next_job_number();
         let on_panic = |unit| DriverTaskResult::Deferred { unit, problem: PANICKED.into() };
-        let task = self.spawn(unit.clone(), on_panic, async move {
-            let text = unit_text::fetch(&client, &unit, &hash).await;
+        let task = self.spawn_task(unit.clone(), on_panic, async move {
+            let text = unit_text::fetch_unit_file(&client, &unit, &hash).await;
             DriverTaskResult::Fetched { unit, hash, text }
         });
         self.track_job(name, RunningJob { number, is_start: false, missing_target: None, task });
     }
 
-    pub(super) fn spawn_job(&mut self, unit: UnitName, ticket: Option<UnitRequest>, start: bool) {
-        let verb = ticket.map(|ticket| ticket.verb).filter(|_| start);
-        let doing = match verb {
+    pub(super) fn spawn_job(&mut self, unit: UnitName, request: Option<UnitRequest>, start: bool) {
+        let verb = request.map(|request| request.verb).filter(|_| start);
+        let job_name = match verb {
             None => "stopping",
             Some(UnitJobType::Start) => "starting",
             Some(UnitJobType::Restart) => "restarting",
             Some(UnitJobType::Reload) => "reloading",
         };
-        tracing::info!(%unit, action = doing, "running a systemd job");
-        let (number, name) = (self.next_number(), unit.clone());
-        let is_guarded = start && self.managed.get(&unit).is_some_and(|disk| disk.stop_within.is_some());
+        tracing::info!(%unit, action = job_name, "running a systemd job");
+        let (number, name) = (self.next_job_number(), unit.clone());
+        let is_guarded =
+            start && self.managed.get(&unit).is_some_and(|installed| installed.stop_within.is_some());
         let (systemd, client, me) =
             (self.context.systemd.clone(), self.context.client.clone(), self.context.me.clone());
-        let (goes_by_memory, files) = (self.is_offline_start, self.context.files.clone());
+        let (is_offline, files) = (self.is_offline_start, self.context.files.clone());
         let has_failed = self.statuses.get(&unit).is_some_and(|status| status.active == "failed");
         let has_queued = Arc::new(AtomicBool::new(false));
         let was_queued = has_queued.clone();
@@ -126,14 +129,14 @@ impl UnitDriver {
                 return DriverTaskResult::Deferred { unit, problem: PANICKED.into() };
             }
             // systemd completes a queued job; a retry would run it twice.
-            let result = Err(BusError::ConnectionLost { what: doing.into() });
+            let result = Err(BusError::ConnectionLost { what: job_name.into() });
             let ended = JobReport { result, reload_failed: false, queued: true, duration: Duration::ZERO };
-            DriverTaskResult::Job { unit, number, ticket, start, ended }
+            DriverTaskResult::Job { unit, number, request, start, ended }
         };
-        let task = self.spawn(unit.clone(), on_panic, async move {
+        let task = self.spawn_task(unit.clone(), on_panic, async move {
             // After an outage the mirror may be stale, so confirm the assignment with the store.
-            if let (true, false, Some(ticket)) = (start, goes_by_memory, &ticket)
-                && let Err(problem) = start_permission::confirm_assignment(&client, &me, &unit, ticket.generation).await
+            if let (true, false, Some(request)) = (start, is_offline, &request)
+                && let Err(problem) = start_permission::confirm_assignment(&client, &me, &unit, request.generation).await
             {
                 return DriverTaskResult::Deferred { unit, problem };
             }
@@ -148,28 +151,28 @@ impl UnitDriver {
             let queued = || {
                 has_queued.store(true, Ordering::Relaxed);
                 // Record the request now, so that a restarted agent does not repeat it.
-                let done = ticket.map(|ticket| CompletedRequest {
-                    ticket,
+                let completed = request.map(|request| CompletedRequest {
+                    ticket: request,
                     problem: String::new(),
                     failed: false,
                     refused: false,
                 });
-                if let Some(Err(error)) = done.map(|done| files.write_completed(&unit, &done)) {
+                if let Some(Err(error)) = completed.map(|completed| files.write_completed(&unit, &completed)) {
                     tracing::warn!(error = %format_error_chain(&error), %unit, "cannot record a queued start; a restarted agent may repeat it");
                 }
             };
-            let (result, unread) = match verb {
+            let (result, reload_failed) = match verb {
                 None => (systemd.stop(&unit).await, false),
                 Some(verb) => start_with_reload(&systemd, &unit, verb, &queued).await,
             };
             let ended =
-                JobReport { result, reload_failed: unread, queued: has_queued.load(Ordering::Relaxed), duration: began.elapsed() };
+                JobReport { result, reload_failed, queued: has_queued.load(Ordering::Relaxed), duration: began.elapsed() };
             if is_guarded && failed_exec_condition(&systemd, &unit).await {
                 let problem =
                     format!("its start check or another ExecCondition= failed; see muster unit logs {unit}");
                 return DriverTaskResult::Deferred { unit, problem };
             }
-            DriverTaskResult::Job { unit, number, ticket, start, ended }
+            DriverTaskResult::Job { unit, number, request, start, ended }
         });
         self.track_job(name, RunningJob { number, is_start: start, missing_target: None, task });
     }
@@ -188,22 +191,22 @@ impl UnitDriver {
             self.failure_output.insert(unit.clone(), (since_us, None));
             let (systemd, readers) = (self.context.systemd.clone(), self.readers.clone());
             let on_panic = move |unit| DriverTaskResult::FailureOutput { unit, since_us, lines: Vec::new() };
-            self.spawn(unit.clone(), on_panic, async move {
-                let _place = readers.acquire().await;
+            self.spawn_task(unit.clone(), on_panic, async move {
+                let _permit = readers.acquire().await;
                 let lines = systemd.last_lines(&unit).await;
                 DriverTaskResult::FailureOutput { unit, since_us, lines }
             });
         }
     }
 
-    pub(super) fn next_number(&mut self) -> u64 {
+    pub(super) fn next_job_number(&mut self) -> u64 {
         self.job_counter += 1;
         self.job_counter
     }
 
     /// Records a unit's new job and aborts the task of its previous one.
-    pub(super) fn track_job(&mut self, unit: UnitName, work: RunningJob) {
-        if let Some(before) = self.running_jobs.insert(unit, work) {
+    pub(super) fn track_job(&mut self, unit: UnitName, job: RunningJob) {
+        if let Some(before) = self.running_jobs.insert(unit, job) {
             before.task.abort();
         }
     }
@@ -216,61 +219,62 @@ impl UnitDriver {
                     Ok(text) => {
                         self.texts.insert(hash, text);
                     }
-                    Err(problem) => self.defer(unit, problem),
+                    Err(problem) => self.defer_unit(unit, problem),
                 }
             }
-            Ok(DriverTaskResult::Job { unit, number, ticket, start, ended }) => {
+            Ok(DriverTaskResult::Job { unit, number, request, start, ended }) => {
                 self.stale_statuses.insert(unit.clone());
                 // Ignore the result of a start that a stop has superseded.
-                if self.running_jobs.get(&unit).is_some_and(|work| work.number == number) {
-                    let missing_target = self.running_jobs.remove(&unit).and_then(|work| work.missing_target);
-                    self.job_ended(unit, ticket, start, &ended, missing_target);
+                if self.running_jobs.get(&unit).is_some_and(|job| job.number == number) {
+                    let missing_target = self.running_jobs.remove(&unit).and_then(|job| job.missing_target);
+                    self.handle_job_end(unit, request, start, &ended, missing_target);
                 }
             }
             Ok(DriverTaskResult::FailureOutput { unit, since_us, lines }) => {
                 self.failure_output.insert(unit, (since_us, Some(lines)));
             }
-            Ok(DriverTaskResult::RecoveryEnded { unit, ticket, problem }) => {
+            Ok(DriverTaskResult::RecoveryEnded { unit, request, problem }) => {
                 self.recovering.remove(&unit);
-                let done = self.managed.get(&unit).and_then(|disk| disk.completed.as_ref());
-                if done.is_some_and(|done| done.ticket == ticket) && !problem.is_empty() {
+                let completed = self.managed.get(&unit).and_then(|installed| installed.completed.as_ref());
+                if completed.is_some_and(|completed| completed.ticket == request) && !problem.is_empty() {
                     self.mark_completed(
                         &unit,
-                        CompletedRequest { ticket, problem, failed: false, refused: false },
+                        CompletedRequest { ticket: request, problem, failed: false, refused: false },
                     );
                 }
             }
             Ok(DriverTaskResult::Deferred { unit, problem }) => {
                 self.running_jobs.remove(&unit);
                 self.restore_completed(&unit);
-                self.defer(unit, problem);
+                self.defer_unit(unit, problem);
             }
-            // The job was replaced by another one; `spawn` catches panics.
+            // The job was replaced by another one; `spawn_task` catches panics.
             Err(_) => {}
         }
     }
 
-    /// Restores the previous completion record on disk after a recorded start was refused.
+    /// Reverts the unit's on-disk record of its last completed request. A start is recorded as soon as it is queued, but
+    /// may still be refused afterwards.
     fn restore_completed(&mut self, unit: &UnitName) {
-        let done = self.managed.get(unit).and_then(|disk| disk.completed.as_ref());
-        let noted = match done {
-            Some(done) => self.context.files.write_completed(unit, done),
+        let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
+        let result = match completed {
+            Some(completed) => self.context.files.write_completed(unit, completed),
             None => self.context.files.remove_completed(unit),
         };
-        if let Err(error) = noted {
+        if let Err(error) = result {
             tracing::error!(error = %format_error_chain(&error), %unit, "cannot revert the record of a refused start; a restarted agent may skip the unit");
         }
     }
 
-    pub(super) fn job_ended(
+    pub(super) fn handle_job_end(
         &mut self,
         unit: UnitName,
-        ticket: Option<UnitRequest>,
+        request: Option<UnitRequest>,
         start: bool,
         ended: &JobReport,
         missing_target: Option<UnitName>,
     ) {
-        let verb = match ticket.map(|ticket| ticket.verb) {
+        let verb = match request.map(|request| request.verb) {
             Some(UnitJobType::Reload) if start => "reload",
             Some(UnitJobType::Restart) if start => "restart",
             _ if start => "start",
@@ -300,21 +304,22 @@ impl UnitDriver {
             Err(BusError::ConnectionLost { .. }) => ended.queued,
             Err(error) => error.is_refusal() && !ended.reload_failed,
         };
-        match ticket {
-            Some(ticket) if settled => {
+        match request {
+            Some(request) if settled => {
                 if !problem.is_empty() {
                     tracing::warn!(%unit, job = verb, error = %problem, "unit job failed");
                 }
-                let is_refusal = |error: &BusError| ProblemKind::of(error) == ProblemKind::Refusal;
+                let is_refusal =
+                    |error: &BusError| ProblemKind::from_bus_error(error) == ProblemKind::Refusal;
                 let refused = matches!(verb, "start" | "restart")
                     && ended.result.as_ref().is_err_and(is_refusal)
                     && !self.statuses.get(&unit).is_some_and(|status| status.is_running());
                 let failed = matches!(ended.result, Ok(JobResult::Failed));
-                self.mark_completed(&unit, CompletedRequest { ticket, problem, failed, refused });
+                self.mark_completed(&unit, CompletedRequest { ticket: request, problem, failed, refused });
             }
             None if problem.is_empty() => {}
             _ if ended.reload_failed => self.retry_later(unit, ProblemKind::MachineFault, problem),
-            _ => self.defer(unit, problem),
+            _ => self.defer_unit(unit, problem),
         }
     }
 }
@@ -325,8 +330,8 @@ async fn failed_exec_condition(systemd: &Systemd, unit: &UnitName) -> bool {
     status.is_ok_and(|status| status.iter().any(|status| status.result == "exec-condition"))
 }
 
-/// Starts, restarts or reloads a unit. If systemd does not find it, retries after a daemon-reload, which versions before
-/// 246 need. The flag is true if the daemon-reload failed.
+/// Starts, restarts or reloads a unit. If systemd does not find the unit, runs a daemon-reload and retries; systemd
+/// before 246 needs this. Returns the job's result and whether the daemon-reload failed.
 async fn start_with_reload(
     systemd: &Systemd,
     unit: &UnitName,

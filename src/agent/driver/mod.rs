@@ -63,11 +63,11 @@ pub struct DriverContext {
     pub me: MachineId,
     /// Mirror of this machine's assignment records.
     pub assignments: Mirror,
-    /// Receives the units to save for the next boot.
+    /// Channel on which the driver sends the units to save for the next boot.
     pub saved_units: watch::Sender<SavedUnits>,
-    /// Receives the unit states to publish.
+    /// Channel on which the driver sends the unit states to publish.
     pub states: watch::Sender<UnitStates>,
-    /// Assignments are applied only while this machine holds its id.
+    /// This machine's claim on its machine id. Assignments are applied only while the claim is valid.
     pub id_claim: IdClaim,
     pub lost_heartbeats: watch::Receiver<LostHeartbeats>,
     pub metrics: Arc<AgentMetrics>,
@@ -104,7 +104,7 @@ pub struct UnitDriver {
     recovering: BTreeSet<UnitName>,
     /// Name of the lease guard service.
     guard: UnitName,
-    /// Saved units are being started without confirmation from the store.
+    /// Whether the driver is starting the units saved before the boot, without confirmation from the store.
     is_offline_start: bool,
 }
 
@@ -113,10 +113,10 @@ impl UnitDriver {
     ///
     /// # Errors
     /// The agent's directories cannot be read.
-    pub async fn new(parts: DriverContext) -> Result<Self, AgentFileError> {
-        let managed = parts.files.scan()?;
+    pub async fn new(context: DriverContext) -> Result<Self, AgentFileError> {
+        let managed = context.files.scan_units()?;
         let mut driver = Self {
-            changes: parts.systemd.changes(),
+            changes: context.systemd.changes(),
             stale_statuses: managed.keys().cloned().collect(),
             managed,
             statuses: BTreeMap::new(),
@@ -130,25 +130,25 @@ impl UnitDriver {
             needs_reload: BTreeSet::new(),
             deferred: BTreeMap::new(),
             problems: UnitProblems::default(),
-            handovers: PendingMoves::new(parts.client.clone()),
+            handovers: PendingMoves::new(context.client.clone()),
             failure_output: BTreeMap::new(),
             readers: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
             jobs: JoinSet::new(),
             guard: partition::LEASE_GUARD_SERVICE.parse().expect("the name of a unit"),
             is_offline_start: false,
-            context: parts,
+            context,
         };
         driver.refresh_statuses(None).await;
         // A previous agent may have exited between writing a file and the daemon-reload.
         let units: Vec<UnitName> = driver.managed.keys().cloned().collect();
         match driver.context.systemd.needing_reload(&units).await {
-            Ok(unread) => driver.needs_reload.extend(unread),
+            Ok(changed) => driver.needs_reload.extend(changed),
             Err(error) => {
                 tracing::warn!(error = %format_error_chain(&error), "cannot check which units need a daemon-reload; assuming all");
                 driver.needs_reload.extend(units);
             }
         }
-        driver.publish();
+        driver.publish_states();
         Ok(driver)
     }
 
@@ -165,8 +165,8 @@ impl UnitDriver {
         );
         let _cleanup = AbortOnDropHandle::new(tokio::spawn(cleanup));
         loop {
-            let wake = self.round().await;
-            let rested = Instant::now() + MIN_ROUND_DELAY;
+            let wake = self.reconcile_once().await;
+            let earliest_round = Instant::now() + MIN_ROUND_DELAY;
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.context.assignments.changed() => {}
@@ -177,7 +177,7 @@ impl UnitDriver {
                 Some(outcome) = self.jobs.join_next(), if !self.jobs.is_empty() => self.handle_result(outcome),
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             }
-            sleep_until(rested).await;
+            sleep_until(earliest_round).await;
             loop {
                 match self.changes.try_recv() {
                     Ok(change) => self.handle_unit_change(Ok(change)),
@@ -193,13 +193,13 @@ impl UnitDriver {
         }
     }
 
-    /// Reconciles once. Returns when the next round is due if nothing changes.
-    async fn round(&mut self) -> Option<Instant> {
+    /// Reconciles all units once. Returns the time at which to reconcile again even if nothing changes.
+    async fn reconcile_once(&mut self) -> Option<Instant> {
         let now = Instant::now();
         self.deferred.retain(|_, until| *until > now);
-        let desired = self.desired();
+        let desired = self.current_assignments();
         if !self.statuses.contains_key(&self.guard)
-            && self.managed.values().any(|disk| disk.stop_within.is_some())
+            && self.managed.values().any(|installed| installed.stop_within.is_some())
         {
             self.stale_statuses.insert(self.guard.clone());
         }
@@ -208,29 +208,29 @@ impl UnitDriver {
                 self.stale_statuses.insert(unit.clone());
             }
         }
-        let mut again = self.refresh_statuses(desired.as_ref()).await;
-        let ours = self.context.id_claim.is_valid();
-        self.context.metrics.registered(ours);
-        if !ours {
-            again = again.or(Some(now + RETRY_DELAY));
+        let mut retry_at = self.refresh_statuses(desired.as_ref()).await;
+        let holds_id = self.context.id_claim.is_valid();
+        self.context.metrics.registered(holds_id);
+        if !holds_id {
+            retry_at = retry_at.or(Some(now + RETRY_DELAY));
         }
-        if let Some(desired) = desired.filter(|_| ours) {
+        if let Some(desired) = desired.filter(|_| holds_id) {
             // Stop retrying units that are neither assigned nor installed here.
-            let concerns = |unit: &UnitName| {
+            let is_relevant = |unit: &UnitName| {
                 desired.contains_key(unit)
                     || self.managed.contains_key(unit)
                     || self.needs_reload.contains(unit)
             };
             self.deferred
-                .retain(|unit, _| concerns(unit) && !self.problems.is_outdated(unit, desired.get(unit)));
+                .retain(|unit, _| is_relevant(unit) && !self.problems.is_outdated(unit, desired.get(unit)));
             self.restart_after_guard_failure();
-            self.apply(&desired).await;
+            self.apply_assignments(&desired).await;
             self.problems.update(&desired, |unit| {
                 self.deferred.contains_key(unit) || self.running_jobs.contains_key(unit)
             });
             self.save_running_units();
             let of_interest = |unit: &UnitName| {
-                *unit == self.guard && self.managed.values().any(|disk| disk.stop_within.is_some())
+                *unit == self.guard && self.managed.values().any(|installed| installed.stop_within.is_some())
                     || self.managed.contains_key(unit)
                     || desired.contains_key(unit)
                     || self.needs_reload.contains(unit)
@@ -241,29 +241,29 @@ impl UnitDriver {
             }
         }
         self.read_failure_output();
-        self.publish();
-        again = again.or_else(|| (!self.stale_statuses.is_empty()).then_some(now));
-        self.deferred.values().copied().chain(again).min()
+        self.publish_states();
+        retry_at = retry_at.or_else(|| (!self.stale_statuses.is_empty()).then_some(now));
+        self.deferred.values().copied().chain(retry_at).min()
     }
 
     /// Checks new unit names against the host's units, then applies `desired`.
-    async fn apply(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
-        let (managed, parts) = (|unit: &UnitName| self.managed.contains_key(unit), &self.context);
-        let looked = self.name_checker.check(desired, managed, &parts.systemd, &parts.files).await;
-        if let Err((units, problem)) = looked {
-            units.into_iter().for_each(|unit| self.defer(unit, problem.clone()));
+    async fn apply_assignments(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
+        let (managed, context) = (|unit: &UnitName| self.managed.contains_key(unit), &self.context);
+        let checked = self.name_checker.check_names(desired, managed, &context.systemd, &context.files).await;
+        if let Err((units, problem)) = checked {
+            units.into_iter().for_each(|unit| self.defer_unit(unit, problem.clone()));
         }
         self.apply_steps(desired).await;
     }
 
     /// Returns the current assignments, or `None` until the mirror has loaded.
-    fn desired(&mut self) -> Option<BTreeMap<UnitName, UnitAssignment>> {
+    fn current_assignments(&mut self) -> Option<BTreeMap<UnitName, UnitAssignment>> {
         let assignments = self.context.assignments.read(DirectoryTree::clone)?;
         let managed = self.managed.keys().cloned().collect();
         let mut desired = assignments::parse_assignments(&assignments, &managed);
         // A moved unit keeps running here until it runs on its new machine.
-        let up = |unit: &UnitName| self.statuses.get(unit).is_none_or(UnitStatus::is_running);
-        desired.moved_away.retain(|unit, _| up(unit));
+        let is_running = |unit: &UnitName| self.statuses.get(unit).is_none_or(UnitStatus::is_running);
+        desired.moved_away.retain(|unit, _| is_running(unit));
         for unit in self.handovers.update(&desired.moved_away) {
             desired.units.insert(unit, UnitAssignment::Unchanged);
         }
@@ -279,22 +279,22 @@ impl UnitDriver {
             return None;
         }
         // For units being removed, the active state is enough.
-        let goes = |unit: &UnitName| {
+        let is_being_removed = |unit: &UnitName| {
             self.managed.contains_key(unit) && desired.is_some_and(|desired| !desired.contains_key(unit))
         };
-        let (going, staying): (Vec<UnitName>, Vec<UnitName>) =
-            self.stale_statuses.iter().cloned().partition(goes);
+        let (removing, staying): (Vec<UnitName>, Vec<UnitName>) =
+            self.stale_statuses.iter().cloned().partition(is_being_removed);
         let systemd = &self.context.systemd;
         if self.unit_path.is_empty() {
             // If systemd is unreachable, the status query below reports it.
             self.unit_path = systemd.unit_path().await.unwrap_or_default();
         }
-        let told = tokio::try_join!(systemd.status(&staying), systemd.brief_status(&going));
-        match told {
-            Ok((staying, going)) => {
+        let result = tokio::try_join!(systemd.status(&staying), systemd.brief_status(&removing));
+        match result {
+            Ok((staying, removing)) => {
                 self.stale_statuses.clear();
                 self.update_drift(&staying);
-                let statuses = staying.into_iter().chain(going);
+                let statuses = staying.into_iter().chain(removing);
                 self.statuses.extend(statuses.map(|status| (status.name.clone(), status)));
                 None
             }
@@ -308,9 +308,11 @@ impl UnitDriver {
     fn update_drift(&mut self, statuses: &[UnitStatus]) {
         for status in statuses {
             let unit = &status.name;
-            let (files, folders) = (&self.context.files, &self.unit_path);
-            let found =
-                self.managed.get(unit).map(|disk| detect_drift(files, folders, unit, &disk.hash, status));
+            let (files, directories) = (&self.context.files, &self.unit_path);
+            let found = self
+                .managed
+                .get(unit)
+                .map(|installed| detect_drift(files, directories, unit, &installed.hash, status));
             match found.filter(|found| !found.is_empty()) {
                 Some(found) => drop(self.drifts.insert(unit.clone(), found)),
                 None => drop(self.drifts.remove(unit)),

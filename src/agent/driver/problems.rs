@@ -1,4 +1,4 @@
-//! Problems that persist across retries, so that each is logged and published once.
+//! Tracks unit errors across retries, so that each error is logged and published once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,13 +9,14 @@ use crate::agent::steps::{UnitAssignment, UnitRequest};
 use crate::ids::UnitName;
 use crate::systemd::BusError;
 
-/// Time after which a [`ProblemKind::MachineFault`] counts as a refusal.
+/// Time for which a [`ProblemKind::MachineFault`] may last before this machine refuses the unit, so that the scheduler
+/// tries another machine.
 const FAULT_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
-/// Decides whether the scheduler should try another machine.
+/// Category of a unit error. It determines whether the scheduler should try another machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProblemKind {
-    /// Moving the unit would not help, as with a store error.
+    /// An error that moving the unit would not fix, such as a store outage.
     Transient,
     /// An error of this machine that may pass, such as a full `/run`.
     MachineFault,
@@ -25,7 +26,7 @@ pub(super) enum ProblemKind {
 
 impl ProblemKind {
     /// Classifies an error from linking, enabling or starting a unit.
-    pub fn of(error: &BusError) -> Self {
+    pub fn from_bus_error(error: &BusError) -> Self {
         match error {
             BusError::Refused { name, .. } if name.starts_with("org.freedesktop.systemd1.") => Self::Refusal,
             _ => Self::MachineFault,
@@ -55,7 +56,8 @@ impl UnitProblems {
         is_new
     }
 
-    /// Drops the problems of units that are no longer retried, and attributes new failures to their assignments.
+    /// Forgets the errors of units that are no longer retried. For each new error, records the assignment under which it
+    /// occurred.
     pub fn update(
         &mut self,
         desired: &BTreeMap<UnitName, UnitAssignment>,
@@ -83,16 +85,16 @@ impl UnitProblems {
         self.0.iter().map(|(unit, problem)| (unit, problem.text.as_str()))
     }
 
-    /// Returns the text hash and the request that this machine refuses, if any.
+    /// Returns the unit file's hash and the request if this machine has refused to carry out the unit's assignment.
     pub fn refused_request(&self, unit: &UnitName, now: Instant) -> Option<(&str, UnitRequest)> {
         let problem = self.0.get(unit)?;
-        let Some(UnitAssignment::Assigned { hash, ticket, .. }) = &problem.assignment else { return None };
+        let Some(UnitAssignment::Assigned { hash, request, .. }) = &problem.assignment else { return None };
         let is_refusal = match problem.kind {
             ProblemKind::Transient => false,
             ProblemKind::MachineFault => now >= problem.since + FAULT_GRACE_PERIOD,
             ProblemKind::Refusal => true,
         };
-        is_refusal.then_some((hash.as_str(), *ticket))
+        is_refusal.then_some((hash.as_str(), *request))
     }
 }
 
@@ -106,7 +108,7 @@ mod tests {
 
     fn desired(request: u64) -> BTreeMap<UnitName, UnitAssignment> {
         let ticket = UnitRequest { generation: 7, request, launched: true, verb: Default::default() };
-        [(unit(), UnitAssignment::Assigned { hash: "h".into(), ticket, stop_within: None })].into()
+        [(unit(), UnitAssignment::Assigned { hash: "h".into(), request: ticket, stop_within: None })].into()
     }
 
     #[test]

@@ -17,24 +17,24 @@ const RECOVERY_PROGRAM_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl UnitDriver {
     /// Runs the `OnHeartbeatLost=` program in the background. A failure appears in the unit's state.
-    pub(super) fn run_recovery_program(&mut self, unit: UnitName, ticket: UnitRequest) {
+    pub(super) fn run_recovery_program(&mut self, unit: UnitName, request: UnitRequest) {
         // A later round retries, after the previous program has exited.
         if self.recovering.contains(&unit) {
             return;
         }
         let on_lost = self.context.lost_heartbeats.borrow().get(&unit).map(|loss| loss.on_lost.clone());
-        let words = match on_lost {
-            Some(OnHeartbeatLost::Exec(words)) => words,
+        let argv = match on_lost {
+            Some(OnHeartbeatLost::Exec(argv)) => argv,
             Some(OnHeartbeatLost::Reboot) => reboot_request_command(&unit),
             // The heartbeat has recovered.
             _ => return,
         };
-        tracing::warn!(%unit, command = %words.join(" "), "heartbeat lost; running the recovery program");
+        tracing::warn!(%unit, command = %argv.join(" "), "heartbeat lost; running the recovery program");
         let environment = [("MUSTER_HEARTBEAT_NAME", unit.as_str()), ("MUSTER_HEARTBEAT_EVENT", "lost")]
             .map(|(name, value)| (name.to_string(), value.to_string()));
         let command = TransientCommand {
             purpose: "lost",
-            argv: words,
+            argv,
             environment: environment.into(),
             user: None,
             working_dir: None,
@@ -43,11 +43,12 @@ impl UnitDriver {
         // Record completion first, so that a restarted agent does not run the program again.
         self.mark_completed(
             &unit,
-            CompletedRequest { ticket, problem: String::new(), failed: false, refused: false },
+            CompletedRequest { ticket: request, problem: String::new(), failed: false, refused: false },
         );
         self.recovering.insert(unit.clone());
-        let on_panic = move |unit| DriverTaskResult::RecoveryEnded { unit, ticket, problem: PANICKED.into() };
-        self.spawn(unit.clone(), on_panic, async move {
+        let on_panic =
+            move |unit| DriverTaskResult::RecoveryEnded { unit, request, problem: PANICKED.into() };
+        self.spawn_task(unit.clone(), on_panic, async move {
             let problem = match transient::run(&Bus::system(), &command).await {
                 Ok(Ended::Exited(0)) => String::new(),
                 Ok(ended) => format!("what was to help it {ended}: {}", command.argv.join(" ")),
@@ -56,7 +57,7 @@ impl UnitDriver {
             if !problem.is_empty() {
                 tracing::warn!(%unit, error = %problem, "heartbeat recovery program failed");
             }
-            DriverTaskResult::RecoveryEnded { unit, ticket, problem }
+            DriverTaskResult::RecoveryEnded { unit, request, problem }
         });
     }
 }

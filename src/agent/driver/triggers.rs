@@ -15,16 +15,17 @@ use crate::systemd::UnitStatus;
 
 impl UnitDriver {
     pub(super) fn is_installed(&self, unit: &UnitName) -> bool {
-        self.managed.get(unit).is_some_and(|disk| disk.generation.is_some())
+        self.managed.get(unit).is_some_and(|installed| installed.generation.is_some())
     }
 
     fn target_of(&self, unit: &UnitName) -> Option<UnitName> {
         let text = std::fs::read_to_string(self.context.files.unit_path(unit)).ok()?;
-        trigger::target(unit, &text, &host_values(&text))
+        trigger::triggered_unit(unit, &text, &host_values(&text))
     }
 
-    /// Starts a trigger, unless the text of its target is still being fetched.
-    pub(super) async fn start_trigger(&mut self, unit: UnitName, ticket: UnitRequest) {
+    /// Starts a timer, path or socket unit. Does nothing while the file of the unit that it activates is still being
+    /// fetched.
+    pub(super) async fn start_trigger(&mut self, unit: UnitName, request: UnitRequest) {
         let mut missing = None;
         if let Some(target) = self.target_of(&unit) {
             let is_installed = self.is_installed(&target);
@@ -37,22 +38,26 @@ impl UnitDriver {
                     missing = (!is_installed).then_some(target);
                 }
                 Ok(_) => {}
-                Err(error) => return self.defer(unit, format_error_chain(&error)),
+                Err(error) => return self.defer_unit(unit, format_error_chain(&error)),
             }
         }
-        // The start is tried even so, because a drop-in on the host may name another target.
-        self.spawn_job(unit.clone(), Some(ticket), true);
-        if let Some(work) = self.running_jobs.get_mut(&unit) {
-            work.missing_target = missing;
+        // Try the start even if the target is missing, because a drop-in on the host may name another target.
+        self.spawn_job(unit.clone(), Some(request), true);
+        if let Some(job) = self.running_jobs.get_mut(&unit) {
+            job.missing_target = missing;
         }
     }
 
-    /// Schedules another start of the triggers that failed, if their target has arrived or is among `written`.
+    /// Retries failed timers, paths and sockets whose target unit has since been installed or is among the newly
+    /// `written` units.
     pub(super) fn retry_triggers(&mut self, written: &BTreeSet<UnitName>) {
         let should_retry = |unit: &&UnitName| {
-            let done = self.managed.get(*unit).and_then(|disk| disk.completed.as_ref());
-            let Some(done) = done.filter(|done| done.failed && done.ticket.launched) else { return false };
-            match trigger::missing_target(&done.problem) {
+            let completed = self.managed.get(*unit).and_then(|installed| installed.completed.as_ref());
+            let Some(completed) = completed.filter(|completed| completed.failed && completed.ticket.launched)
+            else {
+                return false;
+            };
+            match trigger::missing_target(&completed.problem) {
                 Some(target) => self.is_installed(&target),
                 None => !written.is_empty() && self.target_of(unit).is_some_and(|it| written.contains(&it)),
             }
@@ -66,24 +71,24 @@ impl UnitDriver {
     pub(super) fn retry_starts(&mut self, units: Vec<UnitName>) {
         for unit in units {
             if let Err(error) = self.context.files.remove_completed(&unit) {
-                self.defer(unit, format_error_chain(&error));
-            } else if let Some(disk) = self.managed.get_mut(&unit) {
-                disk.completed = None;
+                self.defer_unit(unit, format_error_chain(&error));
+            } else if let Some(installed) = self.managed.get_mut(&unit) {
+                installed.completed = None;
                 self.needs_reload.insert(unit.clone());
                 self.stale_statuses.insert(unit);
             }
         }
     }
 
-    /// Returns the services that must not start yet, because their socket is about to.
+    /// Returns the services that must wait until their socket unit has started.
     pub(super) fn services_awaiting_sockets(
         &self,
         desired: &BTreeMap<UnitName, UnitAssignment>,
     ) -> BTreeSet<UnitName> {
         let sockets = desired.iter().filter(|(unit, _)| unit.suffix() == "socket");
-        // Until the text of a socket is fetched, any service may be its Service=.
+        // Until a socket's unit file is fetched, its `Service=` is unknown, so all services must wait.
         let is_unfetched = |(socket, assignment): (&UnitName, &UnitAssignment)| {
-            matches!(assignment, UnitAssignment::Assigned { ticket, .. } if ticket.launched)
+            matches!(assignment, UnitAssignment::Assigned { request, .. } if request.launched)
                 && !self.managed.contains_key(socket)
                 && !self.is_name_blocked(socket)
                 && self.problems.text(socket).is_none()
@@ -92,10 +97,10 @@ impl UnitDriver {
             return desired.keys().filter(|unit| unit.suffix() == "service").cloned().collect();
         }
         let services = sockets.filter_map(|(socket, assignment)| {
-            let UnitAssignment::Assigned { ticket, .. } = assignment else { return None };
-            let done = self.managed.get(socket)?.completed.as_ref();
-            let is_pending = ticket.launched
-                && done.is_none_or(|done| done.ticket != *ticket)
+            let UnitAssignment::Assigned { request, .. } = assignment else { return None };
+            let completed = self.managed.get(socket)?.completed.as_ref();
+            let is_pending = request.launched
+                && completed.is_none_or(|completed| completed.ticket != *request)
                 && !self.deferred.contains_key(socket)
                 && !self.statuses.get(socket).is_some_and(UnitStatus::is_running);
             if is_pending { self.target_of(socket) } else { None }

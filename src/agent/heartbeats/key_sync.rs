@@ -16,7 +16,8 @@ pub struct DesiredHeartbeat {
     /// Seconds without a beat after which the heartbeat is lost.
     pub ttl: u64,
     pub unhealthy_seconds: u64,
-    /// The key always has a TTL and is refreshed in every round.
+    /// Whether the key has its own TTL and must be refreshed in every round. Otherwise it expires with the machine's
+    /// directory.
     pub has_own_ttl: bool,
 }
 
@@ -38,16 +39,16 @@ impl HeartbeatKeys {
     pub fn plan_writes(&self, wanted: &BTreeMap<String, DesiredHeartbeat>) -> Vec<WriteOp> {
         let mut writes = Vec::new();
         for (key, entry) in wanted {
-            let known = self.known.get(key);
+            let stored = self.known.get(key);
             let refresh = |ttl| PutOptions {
                 ttl: Some(ttl),
                 refresh: true,
                 prev_exist: Some(true),
                 ..PutOptions::default()
             };
-            let write = match (entry.health, known) {
-                (UnitHealth::Healthy, Some(known))
-                    if known.value == entry.value && known.ttl.is_some() == entry.has_own_ttl =>
+            let write = match (entry.health, stored) {
+                (UnitHealth::Healthy, Some(stored))
+                    if stored.value == entry.value && stored.ttl.is_some() == entry.has_own_ttl =>
                 {
                     entry.has_own_ttl.then(|| refresh(entry.ttl))
                 }
@@ -56,10 +57,13 @@ impl HeartbeatKeys {
                     ttl: entry.has_own_ttl.then_some(entry.ttl),
                     ..PutOptions::default()
                 }),
-                (UnitHealth::Unhealthy, Some(known)) => {
+                (UnitHealth::Unhealthy, Some(stored)) => {
                     // The TTL counts from when the service was last healthy, not from the last refresh.
-                    let left = entry.ttl.saturating_sub(entry.unhealthy_seconds).max(1);
-                    known.ttl.is_none_or(|ttl| ttl == entry.ttl && left < ttl).then(|| refresh(left))
+                    let remaining_ttl = entry.ttl.saturating_sub(entry.unhealthy_seconds).max(1);
+                    stored
+                        .ttl
+                        .is_none_or(|ttl| ttl == entry.ttl && remaining_ttl < ttl)
+                        .then(|| refresh(remaining_ttl))
                 }
                 (UnitHealth::Unhealthy, None) => None,
                 (UnitHealth::Stopped, _) => continue,
@@ -77,10 +81,10 @@ impl HeartbeatKeys {
         match write {
             WriteOp::Put(key, options) => match &options.value {
                 Some(value) => {
-                    let known = StoredHeartbeat { value: value.clone(), ttl: options.ttl };
-                    self.known.insert(key.clone(), known);
+                    let stored = StoredHeartbeat { value: value.clone(), ttl: options.ttl };
+                    self.known.insert(key.clone(), stored);
                 }
-                None => self.known.get_mut(key).into_iter().for_each(|known| known.ttl = options.ttl),
+                None => self.known.get_mut(key).into_iter().for_each(|stored| stored.ttl = options.ttl),
             },
             WriteOp::Delete(key, _) => drop(self.known.remove(key)),
         }
@@ -92,7 +96,8 @@ impl HeartbeatKeys {
         self.known.remove(key);
     }
 
-    /// Replaces the known state with keys read from the store. Their TTLs are unknown and are treated as absent.
+    /// Replaces the cached keys with those read from the store. Their TTLs are unknown, so they are treated as keys
+    /// without a TTL.
     pub fn load(&mut self, keys: impl IntoIterator<Item = (String, String)>) {
         self.known =
             keys.into_iter().map(|(key, value)| (key, StoredHeartbeat { value, ttl: None })).collect();
@@ -114,11 +119,11 @@ mod tests {
     }
 
     /// Applies the planned writes and describes them.
-    fn round(ledger: &mut HeartbeatKeys, entry: Option<DesiredHeartbeat>) -> String {
+    fn round(keys: &mut HeartbeatKeys, entry: Option<DesiredHeartbeat>) -> String {
         let wanted: BTreeMap<String, DesiredHeartbeat> =
             entry.into_iter().map(|entry| ("k".into(), entry)).collect();
-        let writes = ledger.plan_writes(&wanted);
-        writes.iter().for_each(|write| ledger.record_write(write));
+        let writes = keys.plan_writes(&wanted);
+        writes.iter().for_each(|write| keys.record_write(write));
         let told = writes.iter().map(|write| match write {
             WriteOp::Put(_, options) => {
                 format!("{}{:?}", options.value.as_deref().unwrap_or("refresh "), options.ttl)
@@ -130,8 +135,8 @@ mod tests {
 
     #[test]
     fn a_service_that_is_well_costs_nothing_and_one_that_is_not_is_lost_after_its_time() {
-        let mut ledger = HeartbeatKeys::default();
-        let mut step = |verdict, value| round(&mut ledger, Some(entry(verdict, value, false)));
+        let mut keys = HeartbeatKeys::default();
+        let mut step = |verdict, value| round(&mut keys, Some(entry(verdict, value, false)));
         assert_eq!(step(UnitHealth::Unhealthy, "a"), "");
         assert_eq!(
             (step(UnitHealth::Healthy, "a").as_str(), step(UnitHealth::Healthy, "a").as_str()),
@@ -151,34 +156,34 @@ mod tests {
 
     #[test]
     fn one_with_a_time_of_its_own_is_refreshed_while_it_is_well() {
-        let mut ledger = HeartbeatKeys::default();
-        let mut step = |verdict| round(&mut ledger, Some(entry(verdict, "a", true)));
+        let mut keys = HeartbeatKeys::default();
+        let mut step = |verdict| round(&mut keys, Some(entry(verdict, "a", true)));
         assert_eq!(
             (step(UnitHealth::Healthy).as_str(), step(UnitHealth::Healthy).as_str()),
             ("aSome(10)", "refresh Some(10)")
         );
         assert_eq!(step(UnitHealth::Unhealthy), "");
         let silent = DesiredHeartbeat { unhealthy_seconds: 4, ..entry(UnitHealth::Unhealthy, "a", true) };
-        assert_eq!(round(&mut ledger, Some(silent.clone())), "refresh Some(6)");
+        assert_eq!(round(&mut keys, Some(silent.clone())), "refresh Some(6)");
         assert_eq!(
-            round(&mut ledger, Some(DesiredHeartbeat { unhealthy_seconds: 8, ..silent })),
+            round(&mut keys, Some(DesiredHeartbeat { unhealthy_seconds: 8, ..silent })),
             "",
             "it is running out"
         );
-        assert_eq!(round(&mut ledger, None), "delete", "nobody wants it any longer");
+        assert_eq!(round(&mut keys, None), "delete", "nobody wants it any longer");
     }
 
     #[test]
     fn what_has_expired_is_written_anew() {
-        let mut ledger = HeartbeatKeys::default();
+        let mut keys = HeartbeatKeys::default();
         let wanted = BTreeMap::from([("k".to_string(), entry(UnitHealth::Healthy, "a", true))]);
-        ledger.plan_writes(&wanted).iter().for_each(|write| ledger.record_write(write));
-        let refresh = ledger.plan_writes(&wanted);
-        ledger.record_missing(&refresh[0]);
+        keys.plan_writes(&wanted).iter().for_each(|write| keys.record_write(write));
+        let refresh = keys.plan_writes(&wanted);
+        keys.record_missing(&refresh[0]);
         assert!(
-            matches!(&ledger.plan_writes(&wanted)[..], [WriteOp::Put(_, options)] if options.value.is_some())
+            matches!(&keys.plan_writes(&wanted)[..], [WriteOp::Put(_, options)] if options.value.is_some())
         );
-        ledger.load([]);
-        assert_eq!(ledger.plan_writes(&BTreeMap::new()), []);
+        keys.load([]);
+        assert_eq!(keys.plan_writes(&BTreeMap::new()), []);
     }
 }

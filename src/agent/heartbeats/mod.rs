@@ -68,7 +68,7 @@ pub struct UnitHeartbeatSender {
     systemd: Systemd,
     me: MachineId,
     presence_ttl: Duration,
-    /// Heartbeats are written only while this machine holds its id.
+    /// This machine's claim on its machine id. Heartbeats are written only while the claim is valid.
     id_claim: IdClaim,
     /// The states of the units that the agent runs.
     states: watch::Receiver<UnitStates>,
@@ -77,7 +77,7 @@ pub struct UnitHeartbeatSender {
     host_units: Vec<UnitName>,
     /// Reports lost heartbeats to the driver.
     lost: watch::Sender<LostHeartbeats>,
-    /// Time for which each unit run has been unhealthy.
+    /// Tracks how long the current run of each unit has been unhealthy.
     unhealthy: FirstSeenTracker<(UnitName, UnitRun)>,
     epoch: Instant,
 }
@@ -101,19 +101,21 @@ impl UnitHeartbeat {
     }
 
     /// Returns how long the unit may stay in `state` before its heartbeat is lost, or `None` for no limit.
-    fn loss_timeout(&self, state: &UnitState, presence: Duration) -> Option<Duration> {
-        let ttl = self.options.ttl.map_or(presence, Duration::from_secs);
+    fn loss_timeout(&self, state: &UnitState, presence_ttl: Duration) -> Option<Duration> {
+        let ttl = self.options.ttl.map_or(presence_ttl, Duration::from_secs);
         match state.active.as_str() {
             // Other failure policies already handle a failed unit.
             "failed" => self.gives_up_on_failure.then_some(ttl),
-            "active" | "reloading" if !self.is_healthy() => self.history.loss_timeout(run_of(state), ttl),
+            "active" | "reloading" if !self.is_healthy() => {
+                self.history.loss_timeout(current_run(state), ttl)
+            }
             // systemd's own timeouts cover starting and stopping.
             _ => None,
         }
     }
 }
 
-fn run_of(state: &UnitState) -> UnitRun {
+fn current_run(state: &UnitState) -> UnitRun {
     (state.main_pid, if state.main_pid.is_some() { 0 } else { state.generation })
 }
 
@@ -121,21 +123,21 @@ fn run_of(state: &UnitState) -> UnitRun {
 type UnitHeartbeats = BTreeMap<UnitName, (String, Option<UnitHeartbeat>)>;
 
 impl UnitHeartbeatSender {
-    /// `published` delivers the states of the driver's units.
+    /// Creates the sender. It reads unit states from `published` and reports lost heartbeats on `lost`.
     pub fn new(
-        parts: &DriverContext,
+        context: &DriverContext,
         settings: &AgentSettings,
         published: watch::Receiver<UnitStates>,
         lost: watch::Sender<LostHeartbeats>,
     ) -> Self {
         Self {
-            client: parts.client.clone(),
-            systemd: parts.systemd.clone(),
-            me: parts.me.clone(),
+            client: context.client.clone(),
+            systemd: context.systemd.clone(),
+            me: context.me.clone(),
             presence_ttl: settings.presence_ttl,
-            id_claim: parts.id_claim.clone(),
+            id_claim: context.id_claim.clone(),
             states: published,
-            files: parts.files.clone(),
+            files: context.files.clone(),
             host_units: settings.heartbeat_units.clone(),
             lost,
             unhealthy: FirstSeenTracker::default(),
@@ -143,44 +145,44 @@ impl UnitHeartbeatSender {
         }
     }
 
-    /// Sends heartbeats until `other` completes. The keys are then left for a restarted agent to take over, unless the
-    /// machine is shutting down: then they are deleted.
+    /// Sends heartbeats until the future `other` completes. If the machine is shutting down, the keys are then deleted.
+    /// Otherwise they stay for a restarted agent to take over.
     pub async fn run_until<T>(mut self, other: impl Future<Output = T>) -> T {
-        let mut ledger = HeartbeatKeys::default();
+        let mut keys = HeartbeatKeys::default();
         let ended = tokio::select! {
             ended = other => ended,
-            never = self.run(&mut ledger) => match never {},
+            never = self.run(&mut keys) => match never {},
         };
-        let farewell = async {
+        let cleanup = async {
             if self.id_claim.is_valid() && self.systemd.is_shutting_down().await {
-                self.write(&mut ledger, &BTreeMap::new()).await;
+                self.write_keys(&mut keys, &BTreeMap::new()).await;
             }
         };
         // If the deletion fails, the keys expire.
-        let _ = timeout(FINAL_REQUEST_TIMEOUT, farewell).await;
+        let _ = timeout(FINAL_REQUEST_TIMEOUT, cleanup).await;
         ended
     }
 
-    async fn run(&mut self, ledger: &mut HeartbeatKeys) -> Infallible {
-        let mut beaters = UnitHeartbeats::new();
+    async fn run(&mut self, keys: &mut HeartbeatKeys) -> Infallible {
+        let mut heartbeats = UnitHeartbeats::new();
         let mut changes = self.systemd.changes();
-        let mut others = UnitStates::new();
+        let mut host_units = UnitStates::new();
         // Load the existing keys first: a previous agent may have left some without a TTL.
-        let mut is_known = false;
+        let mut keys_loaded = false;
         loop {
             let states = self.states.borrow_and_update().clone();
-            let is_complete = self.load_unit_options(&states, &mut beaters).await;
-            others = self.host_unit_states(others).await;
-            let known = states.iter().chain(&others);
+            let is_complete = self.load_unit_options(&states, &mut heartbeats).await;
+            host_units = self.host_unit_states(host_units).await;
+            let known = states.iter().chain(&host_units);
             let mut wanted = BTreeMap::new();
             let mut next = if is_complete { MAX_ROUND_INTERVAL } else { self.presence_ttl / 3 };
             for (unit, state) in known {
-                let Some((_, Some(beater))) = beaters.get_mut(unit) else { continue };
+                let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) else { continue };
                 let time = self.epoch.elapsed();
-                if beater.statistics.is_due(time) {
-                    beater.status_text = supervise::status_text(&self.systemd, unit).await;
+                if heartbeat.statistics.is_publish_due(time) {
+                    heartbeat.status_text = supervise::status_text(&self.systemd, unit).await;
                 }
-                let Some((key, entry)) = self.desired_heartbeat(unit, state, beater, time).await else {
+                let Some((key, entry)) = self.desired_heartbeat(unit, state, heartbeat, time).await else {
                     continue;
                 };
                 if entry.has_own_ttl {
@@ -188,16 +190,17 @@ impl UnitHeartbeatSender {
                 }
                 wanted.insert(key, entry);
             }
-            next = next.min(self.detect_losses(&states, &mut beaters));
-            // Fixed before the writes, so that their latency is not added to the interval.
+            next = next.min(self.detect_losses(&states, &mut heartbeats));
+            // Compute the deadline before the writes, so that their latency is not added to the interval.
             let mut next = Instant::now() + next;
             if self.id_claim.is_valid() {
-                is_known = is_known || self.load_keys(ledger).await;
-                if !is_known || !self.write(ledger, &wanted).await {
+                keys_loaded = keys_loaded || self.load_keys(keys).await;
+                if !keys_loaded || !self.write_keys(keys, &wanted).await {
                     next = Instant::now() + RETRY_DELAY;
                 }
             }
-            let health = beaters.values_mut().filter_map(|(_, beater)| beater.as_mut()?.health.as_mut());
+            let health =
+                heartbeats.values_mut().filter_map(|(_, heartbeat)| heartbeat.as_mut()?.health.as_mut());
             let health: Vec<_> = health.map(|health| Box::pin(health.changed())).collect();
             let health = async {
                 match health.is_empty() {
@@ -208,7 +211,7 @@ impl UnitHeartbeatSender {
             tokio::select! {
                 () = sleep_until(next) => {}
                 () = health => {}
-                () = self.id_claim.changed() => is_known = false,
+                () = self.id_claim.changed() => keys_loaded = false,
                 changed = self.states.changed() => if changed.is_err() {
                     // The sender is gone: the agent is shutting down.
                     std::future::pending::<()>().await;
@@ -219,25 +222,25 @@ impl UnitHeartbeatSender {
     }
 
     /// Publishes the units that have been unhealthy past their timeout. Returns the time until the next check.
-    fn detect_losses(&mut self, states: &UnitStates, beaters: &mut UnitHeartbeats) -> Duration {
-        let patience = |(unit, state): (&UnitName, &UnitState)| {
-            let beater = beaters.get(unit)?.1.as_ref().filter(|one| !one.on_lost.is_nothing())?;
-            let patience = beater.loss_timeout(state, self.presence_ttl)?;
-            Some(((unit.clone(), run_of(state)), patience))
+    fn detect_losses(&mut self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> Duration {
+        let timeout = |(unit, state): (&UnitName, &UnitState)| {
+            let heartbeat = heartbeats.get(unit)?.1.as_ref().filter(|one| !one.on_lost.is_nothing())?;
+            let timeout = heartbeat.loss_timeout(state, self.presence_ttl)?;
+            Some(((unit.clone(), current_run(state)), timeout))
         };
-        let patience: BTreeMap<(UnitName, UnitRun), Duration> = states.iter().filter_map(patience).collect();
-        let silent = self.unhealthy.update(patience.keys().cloned().collect(), self.epoch.elapsed());
+        let timeout: BTreeMap<(UnitName, UnitRun), Duration> = states.iter().filter_map(timeout).collect();
+        let unhealthy = self.unhealthy.update(timeout.keys().cloned().collect(), self.epoch.elapsed());
         let (mut losses, mut next) = (LostHeartbeats::new(), MAX_ROUND_INTERVAL);
-        for (who, time) in silent {
+        for (unit_run, time) in unhealthy {
             let left =
-                patience.get(&who).map_or(MAX_ROUND_INTERVAL, |patience| patience.saturating_sub(time));
-            let (unit, _) = who;
-            let Some((_, Some(beater))) = beaters.get_mut(&unit) else { continue };
+                timeout.get(&unit_run).map_or(MAX_ROUND_INTERVAL, |timeout| timeout.saturating_sub(time));
+            let (unit, _) = unit_run;
+            let Some((_, Some(heartbeat))) = heartbeats.get_mut(&unit) else { continue };
             if left.is_zero() {
-                beater.history.mark_lost();
+                heartbeat.history.mark_lost();
                 let began = RecordTime::new(wall_time().checked_sub(time).unwrap_or_else(|_| wall_time()));
                 let since = self.lost.borrow().get(&unit).map_or(began, |loss| loss.since);
-                losses.insert(unit, LostHeartbeat { on_lost: beater.on_lost.clone(), since });
+                losses.insert(unit, LostHeartbeat { on_lost: heartbeat.on_lost.clone(), since });
             } else {
                 next = next.min(left);
             }
@@ -250,7 +253,8 @@ impl UnitHeartbeatSender {
         next
     }
 
-    /// Runs file I/O on a thread for blocking work: this task also renews the scheduler's lease.
+    /// Runs file I/O on tokio's blocking pool. The calling task must not block, because it also renews the scheduler's
+    /// lease.
     async fn with_files<T: Send + 'static>(
         &self,
         unit: &UnitName,
@@ -261,19 +265,19 @@ impl UnitHeartbeatSender {
     }
 
     /// Reads the heartbeat options from new or changed unit files. Returns false if a file could not be read.
-    async fn load_unit_options(&self, states: &UnitStates, beaters: &mut UnitHeartbeats) -> bool {
+    async fn load_unit_options(&self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> bool {
         let mut is_complete = true;
-        let others: BTreeSet<&UnitName> = self.host_units.iter().collect();
-        beaters.retain(|unit, _| states.contains_key(unit) || others.contains(unit));
+        let host_units: BTreeSet<&UnitName> = self.host_units.iter().collect();
+        heartbeats.retain(|unit, _| states.contains_key(unit) || host_units.contains(unit));
         for (unit, state) in states {
-            let is_known = beaters.get(unit).is_some_and(|(hash, _)| *hash == state.hash);
+            let is_known = heartbeats.get(unit).is_some_and(|(hash, _)| *hash == state.hash);
             if is_known || state.hash.is_empty() || state.refused {
                 continue;
             }
             let read = self.with_files(unit, |files, unit| {
                 Ok((std::fs::read_to_string(files.unit_path(unit))?, files.run_history(unit)))
             });
-            let (text, course) = match read.await {
+            let (text, history) = match read.await {
                 Ok(texts) => texts,
                 Err(error) => {
                     // The driver may have removed the unit meanwhile.
@@ -285,42 +289,42 @@ impl UnitHeartbeatSender {
                 }
             };
             // The options were validated when the unit was submitted.
-            let wish = heartbeat_options::parse_options(unit, &text).ok().flatten();
+            let config = heartbeat_options::parse_options(unit, &text).ok().flatten();
             let options = UnitOptions::parse(unit, &text).unwrap_or_default();
-            let beater = wish.map(|wish| UnitHeartbeat {
+            let heartbeat = config.map(|config| UnitHeartbeat {
                 on_lost: options.on_lost,
                 gives_up_on_failure: options.on_failure.is_give_up(),
-                history: serde_json::from_str(&course).unwrap_or_default(),
-                ..self.new_heartbeat(unit, wish)
+                history: serde_json::from_str(&history).unwrap_or_default(),
+                ..self.new_heartbeat(unit, config)
             });
-            beaters.insert(unit.clone(), (state.hash.clone(), beater));
+            heartbeats.insert(unit.clone(), (state.hash.clone(), heartbeat));
         }
-        for unit in others {
-            beaters.entry(unit.clone()).or_insert_with(|| {
+        for unit in host_units {
+            heartbeats.entry(unit.clone()).or_insert_with(|| {
                 (String::new(), Some(self.new_heartbeat(unit, HeartbeatOptions::default())))
             });
         }
         is_complete
     }
 
-    fn new_heartbeat(&self, unit: &UnitName, wish: HeartbeatOptions) -> UnitHeartbeat {
-        let ttl = wish.ttl.map_or(self.presence_ttl, Duration::from_secs);
-        let prober = (!wish.checks.is_empty()).then(|| HealthChecker {
+    fn new_heartbeat(&self, unit: &UnitName, config: HeartbeatOptions) -> UnitHeartbeat {
+        let ttl = config.ttl.map_or(self.presence_ttl, Duration::from_secs);
+        let checker = (!config.checks.is_empty()).then(|| HealthChecker {
             systemd: Some((self.systemd.clone(), unit.clone())),
             bus: Some(Bus::system()),
-            checks: wish.checks.clone(),
+            checks: config.checks.clone(),
             interval: ttl / 3,
             thresholds: HealthThresholds::default(),
         });
-        let (on_lost, is_given_up, course, tally, says) = Default::default();
+        let (on_lost, gives_up_on_failure, history, statistics, status_text) = Default::default();
         UnitHeartbeat {
-            options: wish,
+            options: config,
             on_lost,
-            gives_up_on_failure: is_given_up,
-            history: course,
-            statistics: tally,
-            status_text: says,
-            health: prober.map(HealthMonitor::spawn),
+            gives_up_on_failure,
+            history,
+            statistics,
+            status_text,
+            health: checker.map(HealthMonitor::spawn),
         }
     }
 
@@ -340,7 +344,7 @@ impl UnitHeartbeatSender {
                 tracing::warn!(%error, "cannot read the state of host units; their heartbeats may expire");
                 // An unknown state lets the heartbeat expire instead of deleting it.
                 let unknown = |(unit, state)| (unit, UnitState { active: String::new(), ..state });
-                let all = self.host_units.iter().map(|unit| (unit.clone(), report::unknown("")));
+                let all = self.host_units.iter().map(|unit| (unit.clone(), report::unknown_state("")));
                 all.chain(before.into_iter().map(unknown)).collect()
             }
         }
@@ -352,63 +356,71 @@ impl UnitHeartbeatSender {
         &self,
         unit: &UnitName,
         state: &UnitState,
-        beater: &mut UnitHeartbeat,
+        heartbeat: &mut UnitHeartbeat,
         now: Duration,
     ) -> Option<(String, DesiredHeartbeat)> {
         let name: HeartbeatName = unit.as_str().parse().ok()?;
-        let presence = self.presence_ttl.as_secs();
-        let ttl = beater.options.ttl.unwrap_or(presence);
-        let is_well = beater.is_healthy();
-        let by_systemd = unit_health(&state.active);
-        if by_systemd == UnitHealth::Healthy && beater.history.observe(run_of(state), is_well, now) {
-            self.save_history(unit, beater).await;
+        let presence_ttl = self.presence_ttl.as_secs();
+        let ttl = heartbeat.options.ttl.unwrap_or(presence_ttl);
+        let is_healthy = heartbeat.is_healthy();
+        let systemd_health = unit_health(&state.active);
+        if systemd_health == UnitHealth::Healthy
+            && heartbeat.history.observe(current_run(state), is_healthy, now)
+        {
+            self.save_history(unit, heartbeat).await;
         }
-        let verdict =
-            if by_systemd == UnitHealth::Healthy && !is_well { UnitHealth::Unhealthy } else { by_systemd };
-        beater.statistics.observe(
+        let verdict = if systemd_health == UnitHealth::Healthy && !is_healthy {
+            UnitHealth::Unhealthy
+        } else {
+            systemd_health
+        };
+        heartbeat.statistics.observe(
             verdict == UnitHealth::Healthy,
             state.main_pid,
             Duration::from_secs(ttl),
             now,
         );
-        let (counts, status) = beater.statistics.values_to_publish(beater.status_text.clone(), now);
+        let (counts, status) = heartbeat.statistics.values_to_publish(heartbeat.status_text.clone(), now);
         let beat = HeartbeatRecord {
             since: state.since.parse().map_or_else(|_| RecordTime::new(wall_time()), RecordTime::new),
             ttl,
             source: HeartbeatSource::Agent,
             pid: state.main_pid,
-            place: ServiceInfo { status, ..beater.options.service_info.clone() },
+            place: ServiceInfo { status, ..heartbeat.options.service_info.clone() },
             counts,
         };
         // In the machine's directory, a key with a longer TTL would expire too early.
-        let key = if ttl > presence {
+        let key = if ttl > presence_ttl {
             heartbeat_key(&name, &self.me)
         } else {
             machine_heartbeat_key(&self.me, &name)
         };
-        let silent = match &beater.health {
-            // Only failed checks are backdated; systemd reports a unit's exit promptly.
-            Some(health) if !is_well && by_systemd == UnitHealth::Healthy => health.unhealthy_for().as_secs(),
+        let unhealthy_seconds = match &heartbeat.health {
+            // A failed health check is noticed late, so count from the last successful one. systemd reports a unit's
+            // exit at once.
+            Some(health) if !is_healthy && systemd_health == UnitHealth::Healthy => {
+                health.unhealthy_for().as_secs()
+            }
             _ => 0,
         };
         let entry = DesiredHeartbeat {
-            unhealthy_seconds: silent,
+            unhealthy_seconds,
             health: verdict,
             value: serde_json::to_string(&beat).ok()?,
             ttl,
-            has_own_ttl: ttl != presence,
+            has_own_ttl: ttl != presence_ttl,
         };
         Some((key, entry))
     }
 
     /// Saves the run history for a restarted agent, if the unit has an `OnHeartbeatLost=` action.
-    async fn save_history(&self, unit: &UnitName, beater: &UnitHeartbeat) {
-        if beater.on_lost.is_nothing() {
+    async fn save_history(&self, unit: &UnitName, heartbeat: &UnitHeartbeat) {
+        if heartbeat.on_lost.is_nothing() {
             return;
         }
-        let known = serde_json::to_string(&beater.history).unwrap_or_default();
+        let serialized = serde_json::to_string(&heartbeat.history).unwrap_or_default();
         let write = self.with_files(unit, move |files, unit| {
-            files.write_run_history(unit, &known).map_err(io::Error::other)
+            files.write_run_history(unit, &serialized).map_err(io::Error::other)
         });
         if let Err(error) = write.await {
             tracing::warn!(error = %format_error_chain(&error), %unit, "cannot save the heartbeat history; a restarted agent may miss a loss");
@@ -416,11 +428,11 @@ impl UnitHeartbeatSender {
     }
 
     /// Loads the heartbeat keys in this machine's directory. Returns false if the read fails.
-    async fn load_keys(&self, ledger: &mut HeartbeatKeys) -> bool {
-        match self.client.tree(&model::machine_dir(&self.me)).await {
+    async fn load_keys(&self, keys: &mut HeartbeatKeys) -> bool {
+        match self.client.read_tree(&model::machine_dir(&self.me)).await {
             Ok(tree) => {
                 let own = tree.files.into_iter().filter(|(key, _)| parse_heartbeat_key(key).is_some());
-                ledger.load(own.map(|(key, file)| (key, file.value)));
+                keys.load(own.map(|(key, file)| (key, file.value)));
                 true
             }
             Err(error) => {
@@ -431,26 +443,30 @@ impl UnitHeartbeatSender {
     }
 
     /// Updates the heartbeat keys. Returns whether all writes succeeded.
-    async fn write(&self, ledger: &mut HeartbeatKeys, wanted: &BTreeMap<String, DesiredHeartbeat>) -> bool {
-        let writes = ledger.plan_writes(wanted);
+    async fn write_keys(
+        &self,
+        keys: &mut HeartbeatKeys,
+        wanted: &BTreeMap<String, DesiredHeartbeat>,
+    ) -> bool {
+        let writes = keys.plan_writes(wanted);
         if writes.is_empty() {
             return true;
         }
-        let mut all = true;
+        let mut all_written = true;
         for (write, outcome) in writes.iter().zip(self.client.write_all(&writes).await) {
             match outcome {
-                Ok(_) => ledger.record_write(write),
+                Ok(_) => keys.record_write(write),
                 Err(error) if error.is_not_found() => {
-                    ledger.record_missing(write);
-                    all = false;
+                    keys.record_missing(write);
+                    all_written = false;
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot write a unit heartbeat; retrying");
-                    all = false;
+                    all_written = false;
                 }
             }
         }
-        all
+        all_written
     }
 }
 

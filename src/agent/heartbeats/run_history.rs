@@ -24,14 +24,14 @@ pub struct RunHistory {
 
 impl RunHistory {
     /// Records a run's health at monotonic time `now`. Returns whether the history must be saved.
-    pub fn observe(&mut self, run: UnitRun, is_well: bool, now: Duration) -> bool {
+    pub fn observe(&mut self, run: UnitRun, is_healthy: bool, now: Duration) -> bool {
         let since = match self.present {
             Some((known, since)) if known == run => since,
             _ => now,
         };
         self.present = Some((run, since));
-        self.is_lost &= !is_well;
-        if !is_well || self.began == Some(run) {
+        self.is_lost &= !is_healthy;
+        if !is_healthy || self.began == Some(run) {
             return false;
         }
         self.began = Some(run);
@@ -66,31 +66,31 @@ mod tests {
 
     #[test]
     fn only_what_has_begun_can_be_lost() {
-        let (mut course, run) = (RunHistory::default(), (Some(7), 0));
-        assert!(!course.observe(run, false, seconds(100)));
-        assert_eq!(course.loss_timeout(run, TTL), None);
-        assert!(course.observe(run, true, seconds(130)) && !course.observe(run, true, seconds(131)));
+        let (mut history, run) = (RunHistory::default(), (Some(7), 0));
+        assert!(!history.observe(run, false, seconds(100)));
+        assert_eq!(history.loss_timeout(run, TTL), None);
+        assert!(history.observe(run, true, seconds(130)) && !history.observe(run, true, seconds(131)));
         assert_eq!(
-            (course.loss_timeout(run, TTL), course.loss_timeout((Some(8), 0), TTL)),
+            (history.loss_timeout(run, TTL), history.loss_timeout((Some(8), 0), TTL)),
             (Some(TTL), None)
         );
         // The history survives an agent restart.
-        let written = serde_json::to_string(&course).unwrap();
+        let written = serde_json::to_string(&history).unwrap();
         let read: RunHistory = serde_json::from_str(&written).unwrap();
         assert_eq!(read.loss_timeout(run, TTL), Some(TTL));
     }
 
     #[test]
     fn one_that_was_helped_in_vain_is_helped_again_after_the_time_that_it_takes() {
-        let mut course = RunHistory::default();
-        course.observe((Some(7), 0), false, seconds(100));
-        course.observe((Some(7), 0), true, seconds(130));
-        course.mark_lost();
-        course.observe((Some(8), 0), false, seconds(200));
-        assert_eq!(course.loss_timeout((Some(8), 0), TTL), Some(seconds(70)));
-        course.observe((Some(8), 0), true, seconds(230));
+        let mut history = RunHistory::default();
+        history.observe((Some(7), 0), false, seconds(100));
+        history.observe((Some(7), 0), true, seconds(130));
+        history.mark_lost();
+        history.observe((Some(8), 0), false, seconds(200));
+        assert_eq!(history.loss_timeout((Some(8), 0), TTL), Some(seconds(70)));
+        history.observe((Some(8), 0), true, seconds(230));
         assert_eq!(
-            course.loss_timeout((Some(9), 0), TTL),
+            history.loss_timeout((Some(9), 0), TTL),
             None,
             "it was well, and somebody has started it anew"
         );

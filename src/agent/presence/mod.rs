@@ -45,7 +45,8 @@ pub struct MachinePresence {
     info: MachineInfo,
     ttl: Duration,
     states: watch::Receiver<UnitStates>,
-    /// Announces the current registration, as a channel of its expiry time. `None` while unregistered.
+    /// Tells other tasks whether the machine is registered. While it is, the value is a channel with the registration's
+    /// expiry time.
     registered: watch::Sender<Option<watch::Receiver<Instant>>>,
 }
 
@@ -64,12 +65,12 @@ impl MachinePresence {
         client: Client,
         info: MachineInfo,
         ttl: Duration,
-        contact: Arc<Mutex<StoreReachability>>,
+        reachability: Arc<Mutex<StoreReachability>>,
         epoch: Instant,
         states: watch::Receiver<UnitStates>,
         registered: watch::Sender<Option<watch::Receiver<Instant>>>,
     ) -> Self {
-        Self { link: TrackedClient { client, reachability: contact, epoch }, info, ttl, states, registered }
+        Self { link: TrackedClient { client, reachability, epoch }, info, ttl, states, registered }
     }
 
     /// Keeps the machine registered until `stop`. Then marks the agent as stopped and leaves the registration to expire.
@@ -87,13 +88,13 @@ impl MachinePresence {
                 Err(duplicate) => {
                     let (hostname, addresses) = (self.info.hostname.clone(), self.info.addresses.clone());
                     let (boot_id, since) = (self.info.boot_id.clone(), RecordTime::new(wall_time()));
-                    let note = RefusedMachineRecord { hostname, addresses, boot_id, since };
-                    claim::record_refusal(&self.link.client, &self.info.id, &note).await;
+                    let record = RefusedMachineRecord { hostname, addresses, boot_id, since };
+                    claim::record_refusal(&self.link.client, &self.info.id, &record).await;
                     return Err(duplicate);
                 }
             };
-            let (until, certain) = watch::channel(registration.valid_until);
-            let keeper = PresenceRefresher {
+            let (until, expiry) = watch::channel(registration.valid_until);
+            let refresher = PresenceRefresher {
                 link: self.link.clone(),
                 dir: model::machine_dir(&self.info.id),
                 ttl: self.ttl,
@@ -102,70 +103,75 @@ impl MachinePresence {
             };
             let mut publisher = StatePublisher::new(
                 self.link.client.clone(),
-                certain.clone(),
+                expiry.clone(),
                 registration.states,
                 registration.info_index,
             );
             // A separate task, so that publishing cannot delay a refresh.
-            let mut keeping = AbortOnDropHandle::new(tokio::spawn(keeper.run()));
-            let how = tokio::select! {
+            let mut refresh_task = AbortOnDropHandle::new(tokio::spawn(refresher.run()));
+            let cause = tokio::select! {
                 () = stop.cancelled() => {
                     self.info.agent_stopped = true;
                     // If this write fails, the presence still expires.
                     let _ = timeout(SHUTDOWN_TIMEOUT, publisher.publish_info(&self.info)).await;
                     return Ok(());
                 }
-                over = &mut keeping => over.unwrap_or("kept no longer"),
-                () = self.publish(&mut publisher, certain) => "taken by others",
+                ended = &mut refresh_task => ended.unwrap_or("kept no longer"),
+                () = self.publish_until_id_lost(&mut publisher, expiry) => "taken by others",
             };
             // Suspend all work, because another machine may hold the id now.
             self.registered.send_replace(None);
-            tracing::warn!(reason = how, "lost this machine's registration; registering again");
+            tracing::warn!(reason = cause, "lost this machine's registration; registering again");
             self.link.record_presence_lost();
         }
     }
 
-    /// Publishes the unit states and machine info until the id is lost.
-    async fn publish(&mut self, publisher: &mut StatePublisher, mut certain: watch::Receiver<Instant>) {
+    /// Publishes the unit states and machine info until this machine no longer owns its id in the store.
+    async fn publish_until_id_lost(
+        &mut self,
+        publisher: &mut StatePublisher,
+        mut expiry: watch::Receiver<Instant>,
+    ) {
         let mut states = self.states.clone();
-        let until = certain.clone();
-        // This watch detects a restore, which ends all watches and may revert published keys without events.
-        let description = model::machine_info_key(&self.info.id);
-        let mut own = Some(self.link.client.watch(&description, false, None));
+        let until = expiry.clone();
+        // This watch detects that the store was restored from a backup. A restore ends all watches, and may revert
+        // published keys without sending events.
+        let info_key = model::machine_info_key(&self.info.id);
+        let mut info_watch = Some(self.link.client.watch(&info_key, false, None));
         let mut is_restored = false;
         loop {
             if is_restored && let Ok(seen) = publisher.resync_after_restore(&self.info).await {
                 is_restored = false;
                 // Watch again from the index just read, because another restore may follow.
-                own = Some(self.link.client.watch(&description, false, seen));
+                info_watch = Some(self.link.client.watch(&info_key, false, seen));
             }
-            let now = states.borrow_and_update().clone();
-            let outcome = publisher.publish(&now, &self.info).await;
+            let current = states.borrow_and_update().clone();
+            let outcome = publisher.publish(&current, &self.info).await;
             if matches!(outcome, Err(PublishError::IdTaken)) {
                 return;
             }
             self.registered.send_if_modified(|registered| {
-                let news = registered.is_none();
+                let is_new = registered.is_none();
                 registered.get_or_insert_with(|| until.clone());
-                news
+                is_new
             });
             let retry_at = Instant::now() + RETRY_DELAY;
             let watched = async {
-                match &mut own {
+                match &mut info_watch {
                     Some(watch) => watch.next().await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
-                () = changed(&mut states) => {}
-                () = changed(&mut certain) => {
-                    self.info.addresses = facts::addresses();
-                    own.get_or_insert_with(|| self.link.client.watch(&description, false, None));
+                () = wait_for_change(&mut states) => {}
+                () = wait_for_change(&mut expiry) => {
+                    self.info.addresses = facts::routable_addresses();
+                    info_watch.get_or_insert_with(|| self.link.client.watch(&info_key, false, None));
                 }
-                told = watched => if let Err(error) = told {
+                event = watched => if let Err(error) = event {
                     is_restored |= matches!(error, ClientError::HistoryCleared { .. });
                     // The next refresh starts a new watch.
-                    own = None;
+                    info_watch = None;
                 },
                 () = sleep_until(retry_at), if outcome.is_err() || is_restored => {}
             }
@@ -174,13 +180,13 @@ impl MachinePresence {
 
     /// Claims the machine id by creating its directory, or by taking over one that no other machine owns.
     async fn register(&mut self) -> Result<MachineRegistration, DuplicateMachineId> {
-        let mut told = false;
+        let mut has_warned = false;
         loop {
             match self.try_register().await? {
                 Ok(registration) => return Ok(registration),
                 Err(error) => {
                     tracing::debug!(%error, "cannot register this machine; retrying");
-                    if error.api().is_none() && !std::mem::replace(&mut told, true) {
+                    if error.etcd_error().is_none() && !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(
                             "store unreachable during registration; the agent leaves units running"
                         );
@@ -193,17 +199,19 @@ impl MachinePresence {
 
     async fn try_register(&mut self) -> Result<Result<MachineRegistration, ClientError>, DuplicateMachineId> {
         let dir = model::machine_dir(&self.info.id);
-        let make = PutOptions {
+        let create = PutOptions {
             dir: true,
             ttl: Some(self.ttl.as_secs()),
             prev_exist: Some(false),
             ..Default::default()
         };
         loop {
-            let asked = Instant::now();
-            match self.link.track(self.link.client.put(&dir, &make)).await {
-                Ok(made) => return Ok(self.register_new(made.node.created_index, asked + self.ttl).await),
-                Err(error) if error.is_exists() => {}
+            let sent_at = Instant::now();
+            match self.link.track_request(self.link.client.put(&dir, &create)).await {
+                Ok(created) => {
+                    return Ok(self.register_new(created.node.created_index, sent_at + self.ttl).await);
+                }
+                Err(error) if error.is_already_exists() => {}
                 Err(error) => return Ok(Err(error)),
             }
             let found =
@@ -216,62 +224,58 @@ impl MachinePresence {
 
     /// Writes the machine info into a newly created directory.
     async fn register_new(&self, created: u64, until: Instant) -> Result<MachineRegistration, ClientError> {
-        let described = self.claim_id(None).await?;
-        Ok(MachineRegistration {
-            created,
-            info_index: described,
-            states: BTreeMap::new(),
-            valid_until: until,
-        })
+        let info_index = self.claim_id(None).await?;
+        Ok(MachineRegistration { created, info_index, states: BTreeMap::new(), valid_until: until })
     }
 
     /// Takes over a directory left by an earlier process on this machine.
     async fn take_over(&self, found: FoundPresence) -> Result<MachineRegistration, ClientError> {
-        let described = match (&found.owner, found.info_index) {
+        let info_index = match (&found.owner, found.info_index) {
             (PresenceOwner::ThisBoot, Some(index)) => index,
             (_, index) => self.claim_id(index).await?,
         };
-        let asked = Instant::now();
-        let kept = self
+        let sent_at = Instant::now();
+        let refreshed = self
             .link
-            .track(self.link.client.put(&found.dir.key, &refresh::refresh_options(self.ttl)))
+            .track_request(self.link.client.put(&found.dir.key, &refresh::refresh_options(self.ttl)))
             .await?;
         let mut states = BTreeMap::new();
-        collect(&found.dir, &mut states);
+        collect_values(&found.dir, &mut states);
         states.remove(&model::machine_info_key(&self.info.id));
         Ok(MachineRegistration {
-            created: kept.node.created_index,
-            info_index: described,
+            created: refreshed.node.created_index,
+            info_index,
             states,
-            valid_until: asked + self.ttl,
+            valid_until: sent_at + self.ttl,
         })
     }
 
-    /// Writes the machine info if its index is still `before` (`None`: absent). Returns the new index.
-    async fn claim_id(&self, before: Option<u64>) -> Result<u64, ClientError> {
+    /// Claims the machine id by writing the machine info. The key must still have the index `prev_index`, or must not exist
+    /// if that is `None`. Returns the new index.
+    async fn claim_id(&self, prev_index: Option<u64>) -> Result<u64, ClientError> {
         let claim = MachineInfo { registering: true, ..self.info.clone() };
         let put = PutOptions {
             value: serde_json::to_string(&claim).ok(),
-            prev_index: before,
-            prev_exist: before.is_none().then_some(false),
+            prev_index,
+            prev_exist: prev_index.is_none().then_some(false),
             ..Default::default()
         };
         let key = model::machine_info_key(&self.info.id);
-        Ok(self.link.track(self.link.client.put(&key, &put)).await?.node.modified_index)
+        Ok(self.link.track_request(self.link.client.put(&key, &put)).await?.node.modified_index)
     }
 }
 
 /// Waits for a change. Never resolves once the sender is dropped.
-async fn changed<T>(news: &mut watch::Receiver<T>) {
-    if news.changed().await.is_err() {
+async fn wait_for_change<T>(receiver: &mut watch::Receiver<T>) {
+    if receiver.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
 /// Collects all keys and values under `node`.
-fn collect(node: &KeyNode, into: &mut BTreeMap<String, String>) {
+fn collect_values(node: &KeyNode, into: &mut BTreeMap<String, String>) {
     for child in &node.nodes {
-        collect(child, into);
+        collect_values(child, into);
     }
     if !node.dir {
         into.insert(node.key.clone(), node.value.clone().unwrap_or_default());

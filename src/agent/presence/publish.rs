@@ -19,7 +19,7 @@ pub(super) enum PublishError {
     IdTaken,
 }
 
-/// Publishes for the lifetime of one registration.
+/// Writes this machine's unit states and machine info to the store. Each registration gets a new publisher.
 pub(super) struct StatePublisher {
     client: Client,
     until: watch::Receiver<Instant>,
@@ -32,7 +32,8 @@ pub(super) struct StatePublisher {
 }
 
 impl StatePublisher {
-    /// `confirmed` has the unit states already in the store; `index` is the machine info's modified index.
+    /// Creates a publisher. `confirmed` has the unit states already in the store, and `index` is the modified index of
+    /// the machine info.
     pub fn new(
         client: Client,
         until: watch::Receiver<Instant>,
@@ -42,11 +43,11 @@ impl StatePublisher {
         Self { client, until, confirmed, published_info: None, index }
     }
 
-    /// Rereads the machine's directory after a restore, which produces no events. Returns the read index if the
-    /// directory exists.
+    /// Reads the machine's directory again after the store was restored from a backup, because a restore sends no
+    /// events. Returns the store index if the directory exists.
     pub async fn resync_after_restore(&mut self, info: &MachineInfo) -> Result<Option<u64>, ClientError> {
         let dir = model::machine_dir(&info.id);
-        let found = self.client.tree(&dir).await?;
+        let found = self.client.read_tree(&dir).await?;
         self.confirmed = found.files.into_iter().map(|(key, file)| (key, file.value)).collect();
         self.confirmed.remove(&model::machine_info_key(&info.id));
         self.published_info = None;
@@ -78,7 +79,7 @@ impl StatePublisher {
             None => WriteOp::Delete(key.clone(), DeleteOptions::default()),
         };
         let writes: Vec<WriteOp> = changes.iter().map(write).collect();
-        let mut all = Ok(());
+        let mut result = Ok(());
         for ((key, value), outcome) in changes.into_iter().zip(self.client.write_all(&writes).await) {
             match (outcome, value) {
                 (Ok(_), Some(value)) => drop(self.confirmed.insert(key, value)),
@@ -86,13 +87,14 @@ impl StatePublisher {
                 (Err(error), None) if error.is_not_found() => drop(self.confirmed.remove(&key)),
                 (Err(error), _) => {
                     tracing::debug!(key, %error, "cannot publish a unit state; retrying");
-                    // The write may have been applied. No state is empty, so the key is written or deleted again.
+                    // The write may have been applied. An empty value matches no real state, so the next attempt writes
+                    // or deletes the key again.
                     self.confirmed.insert(key, String::new());
-                    all = Err(PublishError::Retry);
+                    result = Err(PublishError::Retry);
                 }
             }
         }
-        all
+        result
     }
 
     /// Writes the machine info if it has changed.
@@ -108,8 +110,8 @@ impl StatePublisher {
         let put =
             PutOptions { value: Some(value.clone()), prev_index: Some(self.index), ..Default::default() };
         match self.client.put(&key, &put).await {
-            Ok(answer) => {
-                (self.index, self.published_info) = (answer.node.modified_index, Some(value));
+            Ok(response) => {
+                (self.index, self.published_info) = (response.node.modified_index, Some(value));
                 Ok(())
             }
             Err(error) if error.is_compare_failed() || error.is_not_found() => {
@@ -126,13 +128,13 @@ impl StatePublisher {
     /// machine.
     async fn check_conflict(&mut self, info: &MachineInfo) -> Result<(), PublishError> {
         match self.client.get(&model::machine_info_key(&info.id), &GetOptions::linearizable()).await {
-            Ok(answer) => {
+            Ok(response) => {
                 let found =
-                    answer.node.value.and_then(|text| serde_json::from_str::<MachineInfo>(&text).ok());
+                    response.node.value.and_then(|text| serde_json::from_str::<MachineInfo>(&text).ok());
                 if found.is_some_and(|found| found.boot_id != info.boot_id) {
                     return Err(PublishError::IdTaken);
                 }
-                self.index = answer.node.modified_index;
+                self.index = response.node.modified_index;
                 Err(PublishError::Retry)
             }
             Err(error) if error.is_not_found() => Err(PublishError::IdTaken),
@@ -141,7 +143,7 @@ impl StatePublisher {
     }
 }
 
-/// After an outage the registration may have expired, and another machine may hold the id.
+/// Returns whether the registration is certain not to have expired. After it expires, another machine may take the id.
 fn is_registration_valid(until: &watch::Receiver<Instant>) -> bool {
     *until.borrow() > Instant::now()
 }

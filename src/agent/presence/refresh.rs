@@ -41,29 +41,29 @@ impl PresenceRefresher {
         let refresh = refresh_options(self.ttl);
         // Counted from when the last refresh was sent, so that latency is not added to the interval.
         let mut refresh_at = *self.valid_until.borrow() - (self.ttl - self.ttl / 3);
-        let mut retry = MIN_RETRY_DELAY;
-        let mut is_cut_off = false;
+        let mut retry_delay = MIN_RETRY_DELAY;
+        let mut is_unreachable = false;
         loop {
             sleep_until(refresh_at).await;
             let sent = Instant::now();
-            match self.link.track(self.link.client.put(&self.dir, &refresh)).await {
-                Ok(answer) if answer.node.created_index != self.created => return "made anew by others",
+            match self.link.track_request(self.link.client.put(&self.dir, &refresh)).await {
+                Ok(response) if response.node.created_index != self.created => return "made anew by others",
                 Ok(_) => {
-                    if std::mem::take(&mut is_cut_off) {
+                    if std::mem::take(&mut is_unreachable) {
                         tracing::info!("store reachable again; refreshed this machine's presence");
                     }
                     self.valid_until.send_replace(sent + self.ttl);
                     refresh_at = sent + self.ttl / 3;
-                    retry = MIN_RETRY_DELAY;
+                    retry_delay = MIN_RETRY_DELAY;
                 }
                 Err(error) if error.is_not_found() => return "expired",
                 Err(error) => {
                     tracing::debug!(%error, "cannot refresh this machine's presence; retrying");
-                    if error.api().is_none() && !std::mem::replace(&mut is_cut_off, true) {
+                    if error.etcd_error().is_none() && !std::mem::replace(&mut is_unreachable, true) {
                         tracing::warn!("store unreachable; the agent leaves this machine's units running");
                     }
-                    refresh_at = Instant::now() + retry;
-                    retry = (retry * 2).min(MAX_RETRY_DELAY);
+                    refresh_at = Instant::now() + retry_delay;
+                    retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
                 }
             }
         }

@@ -7,27 +7,27 @@ use tokio::time::Instant;
 use crate::client::{Client, ClientError, KeyResponse};
 use crate::schedule::StoreReachability;
 
-/// Clones share the reachability record.
+/// A store client that records whether its requests reach the store. Clones share that record.
 #[derive(Clone)]
 pub(in crate::agent) struct TrackedClient {
     pub client: Client,
     pub reachability: Arc<Mutex<StoreReachability>>,
-    /// Origin of the times in the reachability record.
+    /// The instant from which the times in `reachability` are measured.
     pub epoch: Instant,
 }
 
 impl TrackedClient {
     /// Awaits a request and records whether the store responded.
-    pub async fn track(
+    pub async fn track_request(
         &self,
         request: impl Future<Output = Result<KeyResponse, ClientError>>,
     ) -> Result<KeyResponse, ClientError> {
         let began = self.epoch.elapsed();
         let outcome = request.await;
         let now = self.epoch.elapsed();
-        self.record(|contact| match &outcome {
-            Err(error) if error.api().is_none() => contact.failed(began),
-            _ => contact.succeeded(began, now),
+        self.update_reachability(|reachability| match &outcome {
+            Err(error) if error.etcd_error().is_none() => reachability.record_failure(began),
+            _ => reachability.record_success(began, now),
         });
         outcome
     }
@@ -35,10 +35,10 @@ impl TrackedClient {
     /// Records that this machine lost its registration although it is alive.
     pub fn record_presence_lost(&self) {
         let now = self.epoch.elapsed();
-        self.record(|contact| contact.presence_lost(now));
+        self.update_reachability(|reachability| reachability.record_presence_lost(now));
     }
 
-    fn record(&self, how: impl FnOnce(&mut StoreReachability)) {
-        how(&mut self.reachability.lock().expect("contact lock poisoned"));
+    fn update_reachability(&self, update: impl FnOnce(&mut StoreReachability)) {
+        update(&mut self.reachability.lock().expect("contact lock poisoned"));
     }
 }

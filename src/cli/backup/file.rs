@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::super::Failure;
 
-/// Restricts a backup to its owner, because it contains all of the store's data.
+/// File mode that lets only the owner access a backup, which contains all of the store's data.
 const FILE_MODE: u32 = 0o600;
 
 /// Destination of a backup that is being written.
@@ -15,7 +15,7 @@ pub struct BackupTarget {
     path: PathBuf,
     temp_path: PathBuf,
     force: bool,
-    /// `None` for standard output.
+    /// The open temporary file, or `None` if the backup goes to standard output.
     file: Option<File>,
     written: u64,
 }
@@ -26,9 +26,10 @@ impl BackupTarget {
     /// # Errors
     /// Fails with status 64 if `path` exists and `force` is not set.
     pub fn open(path: &Path, force: bool) -> Result<Self, Failure> {
-        let mut part = path.as_os_str().to_owned();
-        part.push(".part");
-        let mut target = Self { path: path.into(), temp_path: part.into(), force, file: None, written: 0 };
+        let mut temp_path = path.as_os_str().to_owned();
+        temp_path.push(".part");
+        let mut target =
+            Self { path: path.into(), temp_path: temp_path.into(), force, file: None, written: 0 };
         if path != Path::new("-") {
             target.refuse_to_overwrite()?;
             let file = OpenOptions::new()
@@ -37,7 +38,7 @@ impl BackupTarget {
                 .truncate(true)
                 .mode(FILE_MODE)
                 .open(&target.temp_path);
-            target.file = Some(file.map_err(|e| target.failed(&e))?);
+            target.file = Some(file.map_err(|e| target.write_failure(&e))?);
         }
         Ok(target)
     }
@@ -52,7 +53,7 @@ impl BackupTarget {
             Some(file) => file.write_all(bytes),
             None => io::stdout().write_all(bytes),
         };
-        result.map_err(|e| self.failed(&e))
+        result.map_err(|e| self.write_failure(&e))
     }
 
     /// Discards the bytes written so far. Returns `false` if some have already gone to standard output.
@@ -62,7 +63,7 @@ impl BackupTarget {
             None => Ok(self.written == 0),
         };
         self.written = 0;
-        result.map_err(|e| self.failed(&e))
+        result.map_err(|e| self.write_failure(&e))
     }
 
     /// Syncs the temporary file and renames it to the final path.
@@ -71,14 +72,14 @@ impl BackupTarget {
     /// Fails on an I/O error, or if the final path has appeared meanwhile and `force` is not set.
     pub fn finish(self) -> Result<(), Failure> {
         let Some(file) = &self.file else {
-            return io::stdout().flush().map_err(|e| self.failed(&e));
+            return io::stdout().flush().map_err(|e| self.write_failure(&e));
         };
         self.refuse_to_overwrite().inspect_err(|_| self.discard())?;
-        let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
+        let directory = self.path.parent().filter(|directory| !directory.as_os_str().is_empty());
         file.sync_all()
             .and_then(|()| std::fs::rename(&self.temp_path, &self.path))
-            .and_then(|()| File::open(folder.unwrap_or(Path::new(".")))?.sync_all())
-            .map_err(|e| self.failed(&e))
+            .and_then(|()| File::open(directory.unwrap_or(Path::new(".")))?.sync_all())
+            .map_err(|e| self.write_failure(&e))
     }
 
     /// Removes the temporary file.
@@ -97,7 +98,7 @@ impl BackupTarget {
         Err(Failure::usage(format!("{} exists: name another file, or use --force", self.path.display())))
     }
 
-    fn failed(&self, error: &io::Error) -> Failure {
+    fn write_failure(&self, error: &io::Error) -> Failure {
         Failure::new(format!("cannot write {}: {error}", display_name(&self.path)))
     }
 }
@@ -108,10 +109,10 @@ pub fn display_name(path: &Path) -> String {
 }
 
 /// Opens a backup for reading. It must be a regular file.
-pub fn open(path: &Path) -> Result<File, Failure> {
-    let failed = |e: io::Error| Failure::new(format!("cannot read {}: {e}", path.display()));
-    let file = File::open(path).map_err(failed)?;
-    if !file.metadata().map_err(failed)?.is_file() {
+pub fn open_backup(path: &Path) -> Result<File, Failure> {
+    let to_failure = |e: io::Error| Failure::new(format!("cannot read {}: {e}", path.display()));
+    let file = File::open(path).map_err(to_failure)?;
+    if !file.metadata().map_err(to_failure)?.is_file() {
         return Err(Failure::usage(format!("{} is not a file", path.display())));
     }
     Ok(file)
@@ -123,8 +124,8 @@ mod tests {
 
     #[test]
     fn a_file_has_its_name_only_when_it_is_whole() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("b");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("b");
         let mut target = BackupTarget::open(&path, false).unwrap();
         target.write(b"half").unwrap();
         assert!(!path.exists());
@@ -132,13 +133,13 @@ mod tests {
         target.write(b"all").unwrap();
         target.finish().unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"all");
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn a_file_that_exists_is_replaced_only_by_force() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("b");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("b");
         let slow = BackupTarget::open(&path, false).unwrap();
         std::fs::write(&path, "old").unwrap();
         assert_eq!(BackupTarget::open(&path, false).err().unwrap().code, 64);

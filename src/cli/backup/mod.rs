@@ -3,8 +3,8 @@
 mod file;
 mod summary;
 
-pub(super) use file::{display_name, open};
-pub(super) use summary::{format_checksum, render};
+pub(super) use file::{display_name, open_backup};
+pub(super) use summary::{format_checksum, render_summary};
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -44,17 +44,19 @@ pub struct Args {
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if let Some(path) = args.verify {
-        let summary = verify(&path)?;
-        say::formatted(context.output, &render(&path, &summary, context.output)?)?;
+        let summary = verify_backup_file(&path)?;
+        say::print_formatted(context.output, &render_summary(&path, &summary, context.output)?)?;
         return Ok(());
     }
     let path = args.file.ok_or_else(|| Failure::usage("say where to write the backup"))?;
     let mut target = BackupTarget::open(&path, args.force)?;
-    let copied = match &args.data_dir {
-        Some(folder) => read_data_dir(folder, &mut target),
-        None => client(context).and_then(|client| block_on(fetch(&client, &mut target))),
+    let result = match &args.data_dir {
+        Some(directory) => read_data_dir(directory, &mut target),
+        None => {
+            create_client(context).and_then(|client| block_on(download_with_failover(&client, &mut target)))
+        }
     };
-    let summary = match copied {
+    let summary = match result {
         Ok(summary) => summary,
         Err(failure) => {
             target.discard();
@@ -63,18 +65,18 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     };
     let on_stdout = target.is_stdout();
     target.finish()?;
-    let text = render(&path, &summary, context.output)?;
+    let text = render_summary(&path, &summary, context.output)?;
     if on_stdout {
         err!("{text}");
     } else {
-        say::formatted(context.output, &text)?;
+        say::print_formatted(context.output, &text)?;
     }
     Ok(())
 }
 
 /// Reads and validates a whole backup file.
-pub(super) fn verify(path: &Path) -> Result<BackupSummary, Failure> {
-    let mut input = open(path)?;
+pub(super) fn verify_backup_file(path: &Path) -> Result<BackupSummary, Failure> {
+    let mut input = open_backup(path)?;
     let mut progress = ProgressLine::new("checked");
     let mut bytes = 0;
     read_backup::<OfflineBackupError>(&mut input, |chunk| {
@@ -85,32 +87,35 @@ pub(super) fn verify(path: &Path) -> Result<BackupSummary, Failure> {
     .map_err(|error| Failure::new(format!("{}: {error}", display_name(path))))
 }
 
-fn client(context: &Context) -> Result<Client, Failure> {
+fn create_client(context: &Context) -> Result<Client, Failure> {
     Client::new(&context.client_settings()?).map_err(Failure::new)
 }
 
 /// Tries the endpoints in turn until one sends a complete, valid backup.
-async fn fetch(client: &Client, target: &mut BackupTarget) -> Result<BackupSummary, Failure> {
-    let tries = client.endpoints().len();
-    let mut tried = 0;
+async fn download_with_failover(
+    client: &Client,
+    target: &mut BackupTarget,
+) -> Result<BackupSummary, Failure> {
+    let max_attempts = client.endpoints().len();
+    let mut attempts = 0;
     loop {
         let mut download = client.download_backup().await.map_err(Failure::new)?;
-        tried += 1;
-        let failure = match receive(&mut download, target).await? {
+        attempts += 1;
+        let failure = match receive_backup(&mut download, target).await? {
             Ok(summary) => return Ok(summary),
             Err(failure) => failure,
         };
         download.reject();
-        if tried >= tries || !target.truncate()? {
+        if attempts >= max_attempts || !target.truncate()? {
             return Err(failure);
         }
         errln!("muster: {}; trying another endpoint", failure.message);
     }
 }
 
-/// Receives one backup. An inner error means that the download was truncated or invalid and can be retried; an outer
-/// error is fatal.
-async fn receive(
+/// Downloads one backup into `target`. Returns `Ok(Err(_))` if the download was truncated or invalid, so the caller can
+/// retry, and `Err(_)` for a fatal error.
+async fn receive_backup(
     download: &mut BackupDownload,
     target: &mut BackupTarget,
 ) -> Result<Result<BackupSummary, Failure>, Failure> {
@@ -127,21 +132,21 @@ async fn receive(
             Err(error) => return Err(Failure::new(error)),
         }
         if let Err(error) = verify_chunks(&mut reader) {
-            return Ok(Err(invalid_backup(download, &error)));
+            return Ok(Err(invalid_backup_failure(download, &error)));
         }
         let (bytes, counts) = reader.progress();
         progress.show(bytes, Some(counts));
     }
-    Ok(reader.finish().map_err(|error| invalid_backup(download, &error)))
+    Ok(reader.finish().map_err(|error| invalid_backup_failure(download, &error)))
 }
 
 /// Writes a backup from the data directory of a stopped node.
-fn read_data_dir(folder: &Path, target: &mut BackupTarget) -> Result<BackupSummary, Failure> {
+fn read_data_dir(directory: &Path, target: &mut BackupTarget) -> Result<BackupSummary, Failure> {
     let mut reader = BackupReader::default();
-    store::backup_data_dir(folder, |piece| {
-        reader.push(piece);
+    store::backup_data_dir(directory, |chunk| {
+        reader.push(chunk);
         verify_chunks(&mut reader).map_err(Failure::new)?;
-        target.write(piece)
+        target.write(chunk)
     })?;
     reader.finish().map_err(Failure::new)
 }
@@ -151,7 +156,7 @@ fn verify_chunks(reader: &mut BackupReader) -> Result<(), BackupError> {
     Ok(())
 }
 
-fn invalid_backup(download: &BackupDownload, error: &BackupError) -> Failure {
+fn invalid_backup_failure(download: &BackupDownload, error: &BackupError) -> Failure {
     Failure::new(format!("what {} sent is of no use: {error}", download.endpoint()))
 }
 
@@ -163,14 +168,14 @@ pub(super) struct ProgressLine {
 }
 
 impl ProgressLine {
-    pub fn new(what: &'static str) -> Self {
-        Self { label: what, last_drawn: None, visible: std::io::stderr().is_terminal() }
+    pub fn new(label: &'static str) -> Self {
+        Self { label, last_drawn: None, visible: std::io::stderr().is_terminal() }
     }
 
     /// Updates the progress line, at most five times per second.
     pub fn show(&mut self, bytes: u64, counts: Option<KeyCounts>) {
         const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
-        if !self.visible || self.last_drawn.is_some_and(|shown| shown.elapsed() < REDRAW_INTERVAL) {
+        if !self.visible || self.last_drawn.is_some_and(|drawn_at| drawn_at.elapsed() < REDRAW_INTERVAL) {
             return;
         }
         self.last_drawn = Some(Instant::now());

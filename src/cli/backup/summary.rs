@@ -24,35 +24,35 @@ struct BackupDocument<'a> {
 }
 
 /// Formats a checksum in hexadecimal, as `sha256sum` does.
-pub fn format_checksum(sum: &[u8]) -> String {
-    sum.iter().map(|byte| format!("{byte:02x}")).collect()
+pub fn format_checksum(checksum: &[u8]) -> String {
+    checksum.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-pub fn render(path: &Path, summary: &BackupSummary, format: Format) -> Result<String, Failure> {
+pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> Result<String, Failure> {
     let BackupSummary { info, index, counts, bytes, sha256, .. } = summary;
     let taken = Timestamp::from_nanosecond(info.wall.into()).map_or_else(|_| "-".into(), |t| t.to_string());
-    let (sum, file) = (format_checksum(sha256), display_name(path));
+    let (checksum, file) = (format_checksum(sha256), display_name(path));
     let (cluster, member) = (format!("{:x}", info.cluster), format!("{:x}", info.member));
     match format {
         Format::Json => {
             let (index, counts, bytes, version) = (*index, *counts, *bytes, &*info.version);
-            let page = BackupDocument {
+            let document = BackupDocument {
                 file: &file,
                 index,
                 counts,
                 bytes,
-                sha256: sum,
+                sha256: checksum,
                 cluster,
                 member,
                 taken,
                 version,
             };
-            serde_json::to_string(&page).map(|text| text + "\n").map_err(Failure::new)
+            serde_json::to_string(&document).map(|text| text + "\n").map_err(Failure::new)
         }
         Format::Simple | Format::Extended => {
             let KeyCounts { keys, directories, expiring } = counts;
             let mut text =
-                format!("File: {file}\nIndex: {index}\nKeys: {keys}\nBytes: {bytes}\nSHA-256: {sum}\n");
+                format!("File: {file}\nIndex: {index}\nKeys: {keys}\nBytes: {bytes}\nSHA-256: {checksum}\n");
             if format == Format::Extended {
                 text += &format!("Directories: {directories}\nExpiring: {expiring}\n");
                 text += &format!(
@@ -86,17 +86,20 @@ mod tests {
             chunks: 1,
             chunks_checksum: chain,
         };
-        let sum = "07".repeat(32);
-        let json = render(Path::new("b"), &summary, Format::Json).unwrap();
+        let checksum = "07".repeat(32);
+        let json = render_summary(Path::new("b"), &summary, Format::Json).unwrap();
         assert_eq!(
             json,
             format!(
                 "{{\"file\":\"b\",\"index\":4,\"keys\":1,\"directories\":2,\"expiring\":3,\"bytes\":5,\
-                 \"sha256\":\"{sum}\",\"cluster\":\"a\",\"member\":\"b\",\"taken\":\"1970-01-01T00:00:00Z\",\
+                 \"sha256\":\"{checksum}\",\"cluster\":\"a\",\"member\":\"b\",\"taken\":\"1970-01-01T00:00:00Z\",\
                  \"version\":\"1.2\"}}\n"
             )
         );
-        let simple = render(Path::new("-"), &summary, Format::Simple).unwrap();
-        assert_eq!(simple, format!("File: standard output\nIndex: 4\nKeys: 1\nBytes: 5\nSHA-256: {sum}\n"));
+        let simple = render_summary(Path::new("-"), &summary, Format::Simple).unwrap();
+        assert_eq!(
+            simple,
+            format!("File: standard output\nIndex: 4\nKeys: 1\nBytes: 5\nSHA-256: {checksum}\n")
+        );
     }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::terminal::table;
-use crate::cli::terminal::tree::tree;
+use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Failure, Format};
 use crate::client::{Client, PutOptions};
 use crate::clock::wall_time;
@@ -17,20 +17,22 @@ use crate::model::certificate::{
     self, ADMISSION_TTL_SECONDS, ADMISSIONS, AdmissionRecord, REASON_REMOVED, REVOCATIONS, RevocationRecord,
 };
 
-pub(super) async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
+pub(super) async fn list_certificates(client: &Client, format: Format) -> Result<(), Failure> {
     let read = |text: &str| serde_json::from_str::<AdmissionRecord>(text).ok();
-    let admitted = tree(client, ADMISSIONS).await?.files;
-    let barred = tree(client, REVOCATIONS).await?.files;
-    let is_barred =
-        |key: &str| certificate::revocation_key_for(key).is_some_and(|place| barred.contains_key(&place));
-    let all: Vec<_> = admitted
+    let issued = read_tree(client, ADMISSIONS).await?.files;
+    let revoked = read_tree(client, REVOCATIONS).await?.files;
+    let is_revoked = |key: &str| {
+        certificate::revocation_key_for(key)
+            .is_some_and(|revocation_key| revoked.contains_key(&revocation_key))
+    };
+    let all: Vec<_> = issued
         .iter()
         .filter_map(|(key, file)| {
-            Some((certificate::parse_admission_key(key)?, read(&file.value)?, is_barred(key)))
+            Some((certificate::parse_admission_key(key)?, read(&file.value)?, is_revoked(key)))
         })
         .collect();
     if format == Format::Json {
-        let document = |(admission, admitted, barred): &(_, AdmissionRecord, bool)| json!({ "admission": admission, "admitted": admitted, "barred": barred });
+        let document = |(admission, issued, revoked): &(_, AdmissionRecord, bool)| json!({ "admission": admission, "admitted": issued, "barred": revoked });
         let documents: Vec<_> = all.iter().map(document).collect();
         jsonln!(serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
         return Ok(());
@@ -38,19 +40,19 @@ pub(super) async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
     let now = RecordTime::new(wall_time());
     let rows: Vec<Vec<String>> = all
         .iter()
-        .map(|(admission, admitted, barred)| {
-            let left = match now.seconds_until(admitted.until.into()) {
-                _ if *barred => "barred".into(),
+        .map(|(admission, issued, revoked)| {
+            let remaining = match now.seconds_until(issued.until.into()) {
+                _ if *revoked => "barred".into(),
                 0 => "ended".into(),
-                left => table::format_duration(left),
+                remaining => table::format_duration(remaining),
             };
-            let names = admitted.names.join(",");
-            vec![admission.to_string(), admitted.hostname.clone(), names, admitted.since.to_string(), left]
+            let names = issued.names.join(",");
+            vec![admission.to_string(), issued.hostname.clone(), names, issued.since.to_string(), remaining]
         })
         .collect();
     out!("{}", table::render(&["ADMISSION", "MACHINE", "NAMES", "SINCE", "LASTS"], &rows));
-    for remark in ca_warnings(client).await? {
-        outln!("{remark}");
+    for warning in ca_warnings(client).await? {
+        outln!("{warning}");
     }
     Ok(())
 }
@@ -71,7 +73,7 @@ pub(in crate::cli) async fn ca_warnings(client: &Client) -> Result<Vec<String>, 
             bearer.display_name
         ));
     }
-    for name in &scene.removed {
+    for name in &scene.removed_members {
         remarks.push(format!(
             "{name} was removed, and has a copy of the authority's key: muster cert rotate-ca makes it worthless"
         ));
@@ -93,65 +95,69 @@ pub(in crate::cli) async fn revoke_user(client: &Client, name: &str) -> Result<u
     revoke_matching(client, "they were revoked", is_theirs).await
 }
 
-/// Runs `muster cert revoke` for a user name or an admission ID. Never revokes a machine's certificates.
-pub(super) async fn revoke(client: &Client, whose: &str) -> Result<(), Failure> {
+/// Runs `muster cert revoke` for a user name or for an ID from the ADMISSION column of `muster cert ls`. Refuses to
+/// revoke a machine's certificates.
+pub(super) async fn revoke_certificates(client: &Client, user_or_id: &str) -> Result<(), Failure> {
     let mut machines = BTreeSet::new();
-    let admission = whose.parse::<AdmissionId>().ok();
-    let is_meant = |known: &AdmissionId, admitted: &AdmissionRecord| {
-        let is_meant = admission.as_ref() == Some(known) || admitted.names.iter().any(|name| name == whose);
-        let is_machine = admitted.machine.is_some() && (is_meant || admitted.hostname == whose);
+    let admission = user_or_id.parse::<AdmissionId>().ok();
+    let is_selected = |known: &AdmissionId, record: &AdmissionRecord| {
+        let is_selected =
+            admission.as_ref() == Some(known) || record.names.iter().any(|name| name == user_or_id);
+        let is_machine = record.machine.is_some() && (is_selected || record.hostname == user_or_id);
         if is_machine {
-            machines.insert(admitted.hostname.clone());
+            machines.insert(record.hostname.clone());
         }
-        is_meant && !is_machine
+        is_selected && !is_machine
     };
-    let count = revoke_matching(client, "they were revoked", is_meant).await?;
+    let count = revoke_matching(client, "they were revoked", is_selected).await?;
     let machines: Vec<String> = machines.into_iter().collect();
     match (count, machines.as_slice()) {
         (0, [machine]) => Err(Failure::new(format!(
             "these certificates belong to the machine {machine}: muster machine remove {machine} takes it out of the cluster with them"
         ))),
         (0, [_, ..]) => Err(Failure::new(format!(
-            "{whose} has certificates only as part of the machines {}, which need them; one that is to have no access any more is \
+            "{user_or_id} has certificates only as part of the machines {}, which need them; one that is to have no access any more is \
              taken out by muster machine remove",
             machines.join(", ")
         ))),
         (0, []) => Err(Failure::new(format!(
-            "no certificate was given to {whose}, or all are barred: muster cert ls lists them"
+            "no certificate was given to {user_or_id}, or all are barred: muster cert ls lists them"
         ))),
         (count, _) => {
-            outln!("{whose}: {count} barred");
+            outln!("{user_or_id}: {count} barred");
             Ok(())
         }
     }
 }
 
-/// Revokes the admissions that match `is_meant`. Returns the number newly revoked.
+/// Revokes the issued certificates whose [`AdmissionRecord`] satisfies `is_selected`. Returns the number of newly revoked
+/// records.
 async fn revoke_matching(
     client: &Client,
     reason: &str,
-    mut is_meant: impl FnMut(&AdmissionId, &AdmissionRecord) -> bool,
+    mut is_selected: impl FnMut(&AdmissionId, &AdmissionRecord) -> bool,
 ) -> Result<usize, Failure> {
-    let known = tree(client, REVOCATIONS).await?.files;
+    let revocations = read_tree(client, REVOCATIONS).await?.files;
     let mut count = 0;
-    for (key, file) in tree(client, ADMISSIONS).await?.files {
+    for (key, file) in read_tree(client, ADMISSIONS).await?.files {
         let Some(admission) = certificate::parse_admission_key(&key) else { continue };
-        let place = certificate::revocation_key(&admission);
-        let admitted = serde_json::from_str::<AdmissionRecord>(&file.value).ok();
-        let Some(admitted) = admitted.filter(|admitted| is_meant(&admission, admitted)) else { continue };
-        if known.contains_key(&place) {
+        let revocation_key = certificate::revocation_key(&admission);
+        let record = serde_json::from_str::<AdmissionRecord>(&file.value).ok();
+        let Some(record) = record.filter(|record| is_selected(&admission, record)) else { continue };
+        if revocations.contains_key(&revocation_key) {
             continue;
         }
-        let AdmissionRecord { names, hostname, .. } = admitted;
-        let barred =
+        let AdmissionRecord { names, hostname, .. } = record;
+        let revocation =
             RevocationRecord { names, hostname, reason: reason.into(), since: RecordTime::new(wall_time()) };
-        put_certificate_record(client, &place, &barred).await?;
+        put_certificate_record(client, &revocation_key, &revocation).await?;
         count += 1;
     }
     Ok(count)
 }
 
-/// Writes a certificate record with a TTL that covers the time in which its certificates can be accepted.
+/// Stores a record about issued or revoked certificates. The key's TTL lasts as long as a server could still accept
+/// those certificates.
 pub(in crate::cli) async fn put_certificate_record(
     client: &Client,
     key: &str,

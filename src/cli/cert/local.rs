@@ -11,81 +11,89 @@ use crate::enrollment::{
 };
 use crate::model::certificate::HeldAuthorities;
 
-fn installed_certificates(folder: &EnrollmentDir) -> Result<Vec<LocalCertificate>, Failure> {
-    let held = LocalCertificate::all(folder).map_err(Failure::new)?;
-    if held.is_empty() {
+fn installed_certificates(directory: &EnrollmentDir) -> Result<Vec<LocalCertificate>, Failure> {
+    let installed = LocalCertificate::load_all(directory).map_err(Failure::new)?;
+    if installed.is_empty() {
         return Err(Failure::new("this machine has no certificates: muster join gets them"));
     }
-    Ok(held)
+    Ok(installed)
 }
 
-fn print_renewed(folder: &EnrollmentDir, held: &LocalCertificate) -> Result<(), Failure> {
-    let name = held.certificate.common_name.as_deref().unwrap_or_default();
-    outln!("{name}: {} is new", folder.path(held.file).display());
+fn print_renewed(directory: &EnrollmentDir, installed: &LocalCertificate) -> Result<(), Failure> {
+    let name = installed.certificate.common_name.as_deref().unwrap_or_default();
+    outln!("{name}: {} is new", directory.path(installed.file).display());
     Ok(())
 }
 
 /// Renews all certificates through the store at `endpoints`.
 pub(super) fn renew_all(endpoints: &[Url]) -> Result<(), Failure> {
-    let (folder, host) = (EnrollmentDir::system().map_err(Failure::new)?, LocalMachine::detect()?);
-    let held = installed_certificates(&folder)?;
+    let (directory, host) = (EnrollmentDir::system().map_err(Failure::new)?, LocalMachine::detect()?);
+    let installed = installed_certificates(&directory)?;
     block_on(async {
-        for held in &held {
-            let renewed = renew(&folder, held, endpoints, &host.name, &host.addresses, wall_time());
+        for installed in &installed {
+            let renewed = renew(&directory, installed, endpoints, &host.name, &host.addresses, wall_time());
             renewed.await.map_err(Failure::new)?;
-            print_renewed(&folder, held)?;
+            print_renewed(&directory, installed)?;
         }
         Ok(())
     })
 }
 
 /// Signs all of this machine's certificates with the local copy of the CA key.
-pub(super) fn recover() -> Result<(), Failure> {
+pub(super) fn sign_all_locally() -> Result<(), Failure> {
     require_root()?;
-    let (folder, host) = (EnrollmentDir::system().map_err(Failure::new)?, LocalMachine::detect()?);
-    let held = installed_certificates(&folder)?;
-    let authority = folder.authority().map_err(Failure::new)?.ok_or_else(|| {
+    let (directory, host) = (EnrollmentDir::system().map_err(Failure::new)?, LocalMachine::detect()?);
+    let installed = installed_certificates(&directory)?;
+    let authority = directory.load_signing_ca().map_err(Failure::new)?.ok_or_else(|| {
         Failure::new(
             "the authority's key is not here: run this on each member of the store. This machine renews its certificates by \
              itself once they serve, up to 60 days after their end; later: muster leave --force, and muster join",
         )
     })?;
-    for held in &held {
-        let signed = sign_locally(&folder, &authority, held, &host.name, &host.addresses, wall_time());
+    for installed in &installed {
+        let signed =
+            sign_locally(&directory, &authority, installed, &host.name, &host.addresses, wall_time());
         block_on(async { signed.await.map_err(Failure::new) })?;
-        print_renewed(&folder, held)?;
+        print_renewed(&directory, installed)?;
     }
     Ok(())
 }
 
-/// Passes the CA key to the store node before it starts. The node also serves without the key.
+/// Makes the CA key available to the store node before the node starts. Without the key, the node serves but cannot sign
+/// certificates.
 ///
-/// If the node's certificate expired while the machine was off, signs new certificates locally. The agent could not
-/// renew them: it waits for the node, which the other members would reject.
-pub(super) fn unseal() -> Result<(), Failure> {
-    let folder = EnrollmentDir::system().map_err(Failure::new)?;
-    folder.unseal_keys_for_store().map_err(|error| {
+/// Also signs new certificates locally if the node's certificate expired while the machine was off. The agent cannot
+/// renew them, because it waits for the node, and the other members reject the node's expired certificate.
+pub(super) fn unseal_ca_key() -> Result<(), Failure> {
+    let directory = EnrollmentDir::system().map_err(Failure::new)?;
+    directory.unseal_keys_for_store().map_err(|error| {
         Failure::new(format!(
             "{error}. This node serves, and signs no certificates until the agent has got the key from another member"
         ))
     })?;
     let now = wall_time().as_second();
-    let is_over =
-        |held: &LocalCertificate| held.file == EnrollmentFile::Store && held.certificate.is_expired(now);
-    if LocalCertificate::all(&folder).map_err(Failure::new)?.iter().any(is_over) { recover() } else { Ok(()) }
+    let is_expired = |installed: &LocalCertificate| {
+        installed.file == EnrollmentFile::Store && installed.certificate.is_expired(now)
+    };
+    if LocalCertificate::load_all(&directory).map_err(Failure::new)?.iter().any(is_expired) {
+        sign_all_locally()
+    } else {
+        Ok(())
+    }
 }
 
 /// Fetches the CA keys that this store member lacks, and reports the keys it holds to the store.
 pub(super) async fn sync_ca_keys(client: &Client) -> Result<(), Failure> {
     require_root()?;
-    let folder = EnrollmentDir::system().map_err(Failure::new)?;
-    let _alone = folder.lock_keys().map_err(Failure::new)?;
+    let directory = EnrollmentDir::system().map_err(Failure::new)?;
+    let _key_lock = directory.lock_keys().map_err(Failure::new)?;
     let trusted = client.trusted_certificates().await.map_err(Failure::new)?;
     let members = client.members().await.map_err(Failure::new)?;
-    let (here, missing) = fetch_ca_keys(&folder, &trusted, &members).await.map_err(Failure::new)?;
-    let holds = HeldAuthorities { keys: Some(fingerprint_strings(&here)), ..HeldAuthorities::default() };
-    let node = Client::new(&folder.client_settings(client.endpoints(), Some(EnrollmentFile::Store)))
+    let (local_keys, missing) = fetch_ca_keys(&directory, &trusted, &members).await.map_err(Failure::new)?;
+    let report =
+        HeldAuthorities { keys: Some(fingerprint_strings(&local_keys)), ..HeldAuthorities::default() };
+    let node = Client::new(&directory.client_settings(client.endpoints(), Some(EnrollmentFile::Store)))
         .map_err(Failure::new)?;
-    node.report_authorities(&holds).await.map_err(Failure::new)?;
+    node.report_authorities(&report).await.map_err(Failure::new)?;
     missing.map_or(Ok(()), |error| Err(Failure::new(error)))
 }

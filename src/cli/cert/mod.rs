@@ -60,20 +60,20 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match args.command {
         Command::Ls => {
             let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
-            block_on(list::ls(&client, context.output))
+            block_on(list::list_certificates(&client, context.output))
         }
         Command::Revoke { whose } => {
             let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
-            block_on(list::revoke(&client, &whose))
+            block_on(list::revoke_certificates(&client, &whose))
         }
         Command::Renew => local::renew_all(&context.client_settings()?.endpoints),
         Command::Recover => {
-            local::recover()?;
+            local::sign_all_locally()?;
             progress!("do the same on the other members of the store; nothing needs to be started again");
             Ok(())
         }
         Command::RotateCa(args) => args.run(context),
-        Command::Key { unseal: true } => local::unseal(),
+        Command::Key { unseal: true } => local::unseal_ca_key(),
         Command::Key { unseal: false } => {
             let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
             block_on(local::sync_ca_keys(&client))

@@ -44,33 +44,35 @@ impl RotateCa {
     pub fn run(self, context: &Context) -> Result<(), Failure> {
         let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
         if self.status {
-            return block_on(status(&client, context.output));
+            return block_on(print_rotation_status(&client, context.output));
         }
         require_root()?;
-        let folder = EnrollmentDir::system().map_err(Failure::new)?;
-        if folder.read(EnrollmentFile::Store).map_err(Failure::new)?.is_none() {
+        let directory = EnrollmentDir::system().map_err(Failure::new)?;
+        if directory.read(EnrollmentFile::Store).map_err(Failure::new)?.is_none() {
             return Err(Failure::new(
                 "run this on a member of the store: only those have the authority's key",
             ));
         }
-        let rotation = CaRotation::new(client.clone(), folder);
-        let scene = block_on(async {
-            let scene = rotation.status(wall_time()).await.map_err(Failure::new)?;
-            let without = resolve_holders(&scene, &self.without)?;
-            if scene.trusted.change.is_some() {
+        let rotation = CaRotation::new(client.clone(), directory);
+        let rotation_status = block_on(async {
+            let rotation_status = rotation.status(wall_time()).await.map_err(Failure::new)?;
+            let skipped = resolve_holders(&rotation_status, &self.without)?;
+            if rotation_status.trusted.change.is_some() {
                 progress!("going on with a change that was begun before");
             }
-            rotation.begin(&without, wall_time()).await.map_err(Failure::new)?;
+            rotation.begin(&skipped, wall_time()).await.map_err(Failure::new)?;
             complete_rotation(&rotation).await?;
-            let scene = rotation.status(wall_time()).await.map_err(Failure::new)?;
+            let rotation_status = rotation.status(wall_time()).await.map_err(Failure::new)?;
             token::revoke_all(&client).await?;
-            Ok::<_, Failure>(scene)
+            Ok::<_, Failure>(rotation_status)
         })?;
-        let signs = scene.authorities.first().cloned().unwrap_or_default();
+        let fingerprint = rotation_status.authorities.first().cloned().unwrap_or_default();
         match context.output {
-            Format::Json => jsonln!(json!({ "authority": signs, "since": scene.trusted.since })),
+            Format::Json => {
+                jsonln!(json!({ "authority": fingerprint, "since": rotation_status.trusted.since }))
+            }
             Format::Simple | Format::Extended => {
-                outln!("the cluster has a new authority, SHA-256 {signs}");
+                outln!("the cluster has a new authority, SHA-256 {fingerprint}");
                 outln!("join tokens from before let nobody in any more: muster token create makes new ones");
             }
         }
@@ -80,7 +82,7 @@ impl RotateCa {
 
 /// Advances the rotation through its remaining stages and prints the progress.
 async fn complete_rotation(rotation: &CaRotation) -> Result<(), Failure> {
-    let (mut said, mut looks) = (String::new(), 0);
+    let (mut last_line, mut unchanged_polls) = (String::new(), 0);
     loop {
         let (line, change) = match rotation.step(wall_time()).await {
             Ok(None) => return Ok(()),
@@ -90,31 +92,31 @@ async fn complete_rotation(rotation: &CaRotation) -> Result<(), Failure> {
             }
             Err(error) => return Err(Failure::new(error)),
         };
-        looks = if line == said { looks + 1 } else { 0 };
-        if looks == 0 {
+        unchanged_polls = if line == last_line { unchanged_polls + 1 } else { 0 };
+        if unchanged_polls == 0 {
             progress!("{line}");
         }
-        said = line;
+        last_line = line;
         match change {
             Some(change) if change.pending.is_empty() => continue,
-            Some(change) if looks == POLLS_BEFORE_HINT => progress!("{}", stalled_hint(&change)),
+            Some(change) if unchanged_polls == POLLS_BEFORE_HINT => progress!("{}", stalled_hint(&change)),
             _ => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn status(client: &Client, format: Format) -> Result<(), Failure> {
-    let scene = RotationStatus::read(client, wall_time()).await.map_err(Failure::new)?;
-    let scene = scene.ok_or_else(|| Failure::new(EnrollmentError::NoAuthority))?;
-    match (format, RotationProgress::from_status(&scene)) {
+async fn print_rotation_status(client: &Client, format: Format) -> Result<(), Failure> {
+    let rotation_status = RotationStatus::read(client, wall_time()).await.map_err(Failure::new)?;
+    let rotation_status = rotation_status.ok_or_else(|| Failure::new(EnrollmentError::NoAuthority))?;
+    match (format, RotationProgress::from_status(&rotation_status)) {
         (Format::Json, change) => {
             let change = change.map(|change| {
                 let missing: Vec<&String> =
-                    change.pending.iter().map(|bearer| &bearer.display_name).collect();
+                    change.pending.iter().map(|holder| &holder.display_name).collect();
                 json!({ "stage": change.stage, "all": change.total, "missing": missing })
             });
-            jsonln!(json!({ "authorities": scene.authorities, "change": change }));
+            jsonln!(json!({ "authorities": rotation_status.authorities, "change": change }));
         }
         (_, Some(change)) => outln!("{change}"),
         (_, None) => outln!("the authority is not being changed"),
@@ -123,16 +125,16 @@ async fn status(client: &Client, format: Format) -> Result<(), Failure> {
 }
 
 /// Resolves the machine and user names given to `--without` to certificate common names.
-fn resolve_holders(scene: &RotationStatus, texts: &[String]) -> Result<Vec<String>, Failure> {
-    let known = |bearer: &CertificateHolder| {
-        let hostname = bearer.display_name.rsplit_once('/').map(|(hostname, _)| hostname.to_string());
-        Some(KnownMachine { id: bearer.machine.clone()?, hostname })
+fn resolve_holders(rotation_status: &RotationStatus, texts: &[String]) -> Result<Vec<String>, Failure> {
+    let to_machine = |holder: &CertificateHolder| {
+        let hostname = holder.display_name.rsplit_once('/').map(|(hostname, _)| hostname.to_string());
+        Some(KnownMachine { id: holder.machine.clone()?, hostname })
     };
-    let machines: Vec<KnownMachine> = scene.holders.iter().filter_map(known).collect();
+    let machines: Vec<KnownMachine> = rotation_status.holders.iter().filter_map(to_machine).collect();
     let find = |text: &String| {
-        let is_person = |bearer: &&CertificateHolder| bearer.machine.is_none() && bearer.name == *text;
-        match scene.holders.iter().find(is_person) {
-            Some(person) => Ok(person.name.clone()),
+        let is_user = |holder: &&CertificateHolder| holder.machine.is_none() && holder.name == *text;
+        match rotation_status.holders.iter().find(is_user) {
+            Some(user) => Ok(user.name.clone()),
             None => lookup::find(&machines, text).map(builtin_roles::machine_user_name).map_err(Failure::new),
         }
     };
@@ -142,16 +144,16 @@ fn resolve_holders(scene: &RotationStatus, texts: &[String]) -> Result<Vec<Strin
 /// Tells the operator what to do about the certificate holders that block the rotation.
 fn stalled_hint(change: &RotationProgress) -> String {
     let mut lines: Vec<String> = Vec::new();
-    if change.pending.iter().any(|bearer| bearer.machine.is_some()) {
+    if change.pending.iter().any(|holder| holder.machine.is_some()) {
         lines.push(
             "machines that are away must be started; on others journalctl -u muster-agent says what is wrong"
                 .into(),
         );
     }
-    for person in change.pending.iter().filter(|bearer| bearer.machine.is_none()) {
-        lines.push(format!("{0} needs another certificate: muster user cert {0}", person.name));
+    for user in change.pending.iter().filter(|holder| holder.machine.is_none()) {
+        lines.push(format!("{0} needs another certificate: muster user cert {0}", user.name));
     }
-    let names: Vec<&str> = change.pending.iter().map(|bearer| bearer.display_name.as_str()).collect();
+    let names: Vec<&str> = change.pending.iter().map(|holder| holder.display_name.as_str()).collect();
     lines.push(format!(
         "to lock them out instead, break this off and run: muster cert rotate-ca --without {}",
         names.join(",")

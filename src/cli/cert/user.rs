@@ -13,7 +13,8 @@ use crate::trust::authority::{
     CERTIFICATE_LIFETIME, CertificateSubject, PrivateKey, SigningRequest, is_cluster_ca, new_admission_id,
 };
 
-/// Signs a user certificate with the local copy of the CA key. Writes it to `out` with its key and the CA certificate.
+/// Signs a user certificate with the local copy of the CA key. Writes the certificate, its private key and the CA
+/// certificate to the directory `out`.
 pub(in crate::cli) async fn issue_user_certificate(
     client: &Client,
     name: &str,
@@ -21,7 +22,7 @@ pub(in crate::cli) async fn issue_user_certificate(
 ) -> Result<(), Failure> {
     let subject = CertificateSubject::user(name).map_err(Failure::usage)?;
     let folder = EnrollmentDir::system().map_err(Failure::new)?;
-    let authority = folder.authority().map_err(Failure::new)?.ok_or_else(|| {
+    let authority = folder.load_signing_ca().map_err(Failure::new)?.ok_or_else(|| {
         Failure::new("the authority's key is not here: run this on a member of the store, as root")
     })?;
     if out.exists() && !out.is_dir() {
@@ -36,8 +37,10 @@ pub(in crate::cli) async fn issue_user_certificate(
     }
     let (now, admission) = (wall_time(), new_admission_id().map_err(Failure::new)?);
     let key = PrivateKey::generate().map_err(Failure::new)?;
-    let request =
-        key.signing_request(&[]).and_then(|request| SigningRequest::read(&request)).map_err(Failure::new)?;
+    let request = key
+        .signing_request(&[])
+        .and_then(|request| SigningRequest::from_pem(&request))
+        .map_err(Failure::new)?;
     let signed = authority.sign(&request, &subject, &admission, now).map_err(Failure::new)?;
     let admitted = AdmissionRecord {
         names: vec![name.into()],
@@ -54,7 +57,7 @@ pub(in crate::cli) async fn issue_user_certificate(
     put_certificate_record(client, &certificate::admission_record_key(&admission), &admitted).await?;
     client.ensure_user(name, &[]).await.map_err(Failure::new)?;
     let (cert_file, key_file) = (out.join(format!("{name}.crt")), out.join(format!("{name}.key")));
-    EnrollmentDir::export(&key_file, &key.pem(), 0o600).map_err(Failure::new)?;
+    EnrollmentDir::export(&key_file, &key.to_pem(), 0o600).map_err(Failure::new)?;
     EnrollmentDir::export(&cert_file, &signed, 0o644).map_err(Failure::new)?;
     let trusted = folder.read(EnrollmentFile::Authority).map_err(Failure::new)?.unwrap_or_default();
     EnrollmentDir::export(&ca_file, &trusted, 0o644).map_err(Failure::new)?;

@@ -7,7 +7,8 @@ use crate::cli::Failure;
 use crate::ids::MachineId;
 use crate::trust::token::TokenAddress;
 
-/// Documentation addresses (RFC 5737, RFC 3849). A route lookup for them finds the default route.
+/// Addresses that are looked up in the routing table to find the default route. They are reserved for documentation (RFC
+/// 5737, RFC 3849).
 const ROUTE_PROBE_ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
@@ -20,49 +21,53 @@ pub(in crate::cli) struct LocalMachine {
 }
 
 impl LocalMachine {
-    /// Fails if the machine ID cannot be read. A missing host name defaults to the short machine ID.
+    /// Reads this machine's ID, host name and addresses. Uses the short machine ID if there is no host name. Fails if
+    /// the machine ID cannot be read.
     pub fn detect() -> Result<Self, Failure> {
-        let unknown = |error: facts::FactsError| Failure::new(crate::chain::format_error_chain(&error));
-        let id = facts::machine_id().map_err(unknown)?;
+        let to_failure = |error: facts::FactsError| Failure::new(crate::chain::format_error_chain(&error));
+        let id = facts::machine_id().map_err(to_failure)?;
         let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
         Ok(Self {
             name: name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.short().into()),
-            addresses: facts::addresses().iter().filter_map(|address| address.parse().ok()).collect(),
+            addresses: facts::routable_addresses()
+                .iter()
+                .filter_map(|address| address.parse().ok())
+                .collect(),
             id,
         })
     }
 
-    /// Returns the host to advertise in URLs: `given`, or else the source address of the default route, or else the only
+    /// Returns the host to advertise in URLs: `explicit_host`, or else the source address of the default route, or else the only
     /// address.
     ///
     /// # Errors
-    /// Fails if `given` is invalid, or if the machine has no address or an ambiguous choice of them.
-    pub fn advertised_host(&self, given: Option<&str>) -> Result<String, Failure> {
-        let host = match given {
-            Some(given) => given.to_string(),
+    /// Fails if `explicit_host` is invalid, or if the machine has no address or an ambiguous choice of them.
+    pub fn advertised_host(&self, explicit_host: Option<&str>) -> Result<String, Failure> {
+        let host = match explicit_host {
+            Some(explicit_host) => explicit_host.to_string(),
             None => self.default_address()?.to_string(),
         };
         let address =
             TokenAddress::new(&host, 0).map_err(|error| Failure::usage(format!("--listen: {error}")))?;
-        let shown = address.to_string();
-        Ok(shown.strip_suffix(":0").unwrap_or(&shown).into())
+        let formatted = address.to_string();
+        Ok(formatted.strip_suffix(":0").unwrap_or(&formatted).into())
     }
 
     fn default_address(&self) -> Result<IpAddr, Failure> {
-        let usual = ROUTE_PROBE_ADDRESSES
+        let route_source = ROUTE_PROBE_ADDRESSES
             .into_iter()
             .find_map(source_address_for)
             .filter(|address| self.addresses.contains(address));
-        match (usual.as_ref(), self.addresses.as_slice()) {
+        match (route_source.as_ref(), self.addresses.as_slice()) {
             (Some(address), _) | (None, [address]) => Ok(*address),
             (None, []) => {
                 Err(Failure::new("this machine has no address but loopback: connect it to a network first"))
             }
-            (None, several) => {
-                let several: Vec<String> = several.iter().map(IpAddr::to_string).collect();
-                let several = several.join(", ");
+            (None, candidates) => {
+                let candidates: Vec<String> = candidates.iter().map(IpAddr::to_string).collect();
+                let candidates = candidates.join(", ");
                 Err(Failure::usage(format!(
-                    "which address do the others reach? Give one of {several} with --listen"
+                    "which address do the others reach? Give one of {candidates} with --listen"
                 )))
             }
         }
@@ -73,38 +78,40 @@ impl LocalMachine {
 ///
 /// Rejects loopback addresses, which other machines cannot reach: Debian maps the host name to 127.0.1.1 in
 /// `/etc/hosts`.
-pub(super) fn require_local_address(reached: &str) -> Result<(), Failure> {
-    let host = reached.trim_matches(['[', ']']);
-    let unknown = |error| Failure::usage(format!("--listen: nobody knows where {host} is: {error}"));
-    let all: Vec<SocketAddr> = (host, 0).to_socket_addrs().map_err(unknown)?.collect();
+pub(super) fn require_local_address(advertised_host: &str) -> Result<(), Failure> {
+    let host = advertised_host.trim_matches(['[', ']']);
+    let to_failure = |error| Failure::usage(format!("--listen: nobody knows where {host} is: {error}"));
+    let resolved: Vec<SocketAddr> = (host, 0).to_socket_addrs().map_err(to_failure)?.collect();
     // Prefer the IPv4 address, as the store does when it resolves a name.
-    if let Some(first) = all.iter().min_by_key(|address| address.is_ipv6()).filter(|a| a.ip().is_loopback()) {
-        let place = if host.parse::<IpAddr>().is_ok() { "" } else { " (see /etc/hosts)" };
+    if let Some(first) =
+        resolved.iter().min_by_key(|address| address.is_ipv6()).filter(|a| a.ip().is_loopback())
+    {
+        let hint = if host.parse::<IpAddr>().is_ok() { "" } else { " (see /etc/hosts)" };
         return Err(Failure::usage(format!(
-            "--listen: {host} is {} here{place}, where no other machine reaches this one: give another address",
+            "--listen: {host} is {} here{hint}, where no other machine reaches this one: give another address",
             first.ip()
         )));
     }
-    let is_nobodys = |ip: IpAddr| ip.is_unspecified() || ip.is_multicast();
-    if all.iter().any(|address| is_nobodys(address.ip().to_canonical())) {
+    let is_not_unicast = |ip: IpAddr| ip.is_unspecified() || ip.is_multicast();
+    if resolved.iter().any(|address| is_not_unicast(address.ip().to_canonical())) {
         return Err(Failure::usage(format!(
             "--listen: {host} is not the address of one machine: give the one at which the others reach this one"
         )));
     }
-    let mut all = all.into_iter();
+    let mut resolved = resolved.into_iter();
     // Binding succeeds only for a local address.
-    if all.any(|address| TcpListener::bind(address).is_ok()) {
+    if resolved.any(|address| TcpListener::bind(address).is_ok()) {
         return Ok(());
     }
     Err(Failure::usage(format!("--listen: {host} is no address of this machine (ip address shows those)")))
 }
 
-/// Returns the source address that the kernel would use to reach `there`. Sends no packet.
-fn source_address_for(there: IpAddr) -> Option<IpAddr> {
+/// Returns the source address that the kernel would use to reach `destination`. Sends no packet.
+fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
     let any: IpAddr =
-        if there.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
-    socket.connect(SocketAddr::new(there, 9)).ok()?;
+    socket.connect(SocketAddr::new(destination, 9)).ok()?;
     socket.local_addr().ok().map(|address| address.ip())
 }
 
@@ -123,21 +130,21 @@ mod tests {
         assert_eq!(host(&[]).advertised_host(Some("fd00::1")).unwrap(), "[fd00::1]");
         assert_eq!(host(&[]).advertised_host(Some("m1.example")).unwrap(), "m1.example");
         assert!(host(&[]).advertised_host(None).unwrap_err().message.contains("no address"));
-        let several = host(&["203.0.113.7", "203.0.113.8"]).advertised_host(None).unwrap_err();
-        assert!(several.code == 64 && several.message.contains("203.0.113.8"), "{several:?}");
+        let candidates = host(&["203.0.113.7", "203.0.113.8"]).advertised_host(None).unwrap_err();
+        assert!(candidates.code == 64 && candidates.message.contains("203.0.113.8"), "{candidates:?}");
         assert!(host(&[]).advertised_host(Some("a b")).is_err());
     }
 
     #[test]
     fn only_an_address_of_this_machine_can_be_listened_on() {
-        for address in crate::agent::facts::addresses() {
+        for address in crate::agent::facts::routable_addresses() {
             assert!(require_local_address(&address).is_ok(), "{address}");
         }
         for own in ["127.0.0.1", "[::1]", "localhost"] {
             let lonely = require_local_address(own).unwrap_err();
             assert!(lonely.code == 64 && lonely.message.contains("no other machine"), "{lonely:?}");
         }
-        // A documentation address (RFC 5737).
+        // 192.0.2.7 is reserved for documentation (RFC 5737), so it is not a local address.
         let other = require_local_address("192.0.2.7").unwrap_err();
         assert!(other.code == 64 && other.message.contains("no address of this machine"), "{other:?}");
     }

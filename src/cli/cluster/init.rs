@@ -6,7 +6,7 @@ use jiff::Timestamp;
 
 use super::host::require_local_address;
 use super::services::{LocalServices, STORE_UNIT};
-use super::{LocalMachine, client, parse_urls, progress, require_root};
+use super::{LocalMachine, create_client, parse_urls, progress, require_root};
 use crate::cli::token::{self, TokenSpec};
 use crate::cli::{Context, Failure, Format, block_on, cert, install, machine_id};
 use crate::client::{Client, ClientError, PutOptions};
@@ -31,7 +31,8 @@ const STORE_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Number of machines that the first token admits. The resulting cluster of three tolerates one failure.
+/// Number of machines that may join with the token that `muster init` prints. The resulting cluster of three tolerates
+/// one failure.
 const FIRST_TOKEN_MACHINES: u32 = 2;
 
 const FIRST_TOKEN_TTL: Duration = Duration::from_secs(60 * 60);
@@ -54,50 +55,50 @@ impl Init {
     pub fn run(self, context: &Context) -> Result<(), Failure> {
         require_root()?;
         let host = LocalMachine::detect()?;
-        let reached = host.advertised_host(self.listen.as_deref())?;
-        require_local_address(&reached)?;
+        let advertised_host = host.advertised_host(self.listen.as_deref())?;
+        require_local_address(&advertised_host)?;
         install::offer_if_missing()?;
         machine_id::require_unchanged()?;
-        let folder = EnrollmentDir::system().map_err(Failure::new)?;
+        let directory = EnrollmentDir::system().map_err(Failure::new)?;
         if self.listen.is_some() {
-            require_same_address(&folder, &reached)?;
+            require_same_address(&directory, &advertised_host)?;
         }
-        let changed = prepare(&folder, &host, &reached, wall_time())?;
+        let changed = create_missing_files(&directory, &host, &advertised_host, wall_time())?;
         let output = context.output;
         block_on(async {
             let services = LocalServices::connect().await?;
             services.start(STORE_UNIT, changed).await?;
             // The store listens on loopback even before it is opened to other machines.
             let endpoint = parse_urls(&[GeneratedConfig::client_url("127.0.0.1")])?;
-            let client = client(&folder.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
+            let client = create_client(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
             wait_for_store(&client).await?;
             enable_access_control(&client, &host).await?;
-            record_first_certificates(&client, &folder, &host, &reached, wall_time()).await?;
+            record_first_certificates(&client, &directory, &host, &advertised_host, wall_time()).await?;
             // Without --listen, the detected address may differ from the one that the machine was set up with.
-            if require_same_address(&folder, &reached).is_ok() {
-                update_peer_url(&client, &reached).await?;
+            if require_same_address(&directory, &advertised_host).is_ok() {
+                update_peer_url(&client, &advertised_host).await?;
             }
-            if is_store_local_only(&folder).map_err(Failure::new)? {
-                configure(&folder, &host, &reached, false)?;
+            if is_store_local_only(&directory).map_err(Failure::new)? {
+                write_config(&directory, &host, &advertised_host, false)?;
                 services.start(STORE_UNIT, true).await?;
                 wait_for_store(&client).await?;
             }
             services.start_daemons(changed).await?;
-            let wish = TokenSpec {
+            let spec = TokenSpec {
                 role: JoinRole::Auto,
                 machines: Some(FIRST_TOKEN_MACHINES),
                 lifetime: Some(FIRST_TOKEN_TTL),
             };
-            let made = token::create(&client, &folder, &wish).await?;
+            let new_token = token::create_token(&client, &directory, &spec).await?;
             match output {
-                Format::Json => jsonln!(made.to_json()),
+                Format::Json => jsonln!(new_token.to_json()),
                 Format::Simple | Format::Extended => {
-                    let what = match changed {
+                    let summary = match changed {
                         true => "is the first machine of the cluster. On the next two",
                         false => "is in its cluster already. On other machines",
                     };
-                    progress!("\n{} {what}, within an hour:\n", host.name);
-                    outln!("{}", made.join_command());
+                    progress!("\n{} {summary}, within an hour:\n", host.name);
+                    outln!("{}", new_token.join_command());
                 }
             }
             Ok(())
@@ -105,44 +106,44 @@ impl Init {
     }
 }
 
-/// Rejects a new address for a configured machine: certificates, other machines and the member list refer to the old
-/// one.
-fn require_same_address(folder: &EnrollmentDir, reached: &str) -> Result<(), Failure> {
-    let config = folder.read(EnrollmentFile::Config).map_err(Failure::new)?;
-    if config.is_none_or(|text| text.contains(&GeneratedConfig::client_url(reached))) {
+/// Fails if this machine is already configured with an address other than `advertised_host`. Certificates, other machines and
+/// the member list all refer to the configured address.
+fn require_same_address(directory: &EnrollmentDir, advertised_host: &str) -> Result<(), Failure> {
+    let config = directory.read(EnrollmentFile::Config).map_err(Failure::new)?;
+    if config.is_none_or(|text| text.contains(&GeneratedConfig::client_url(advertised_host))) {
         return Ok(());
     }
     Err(Failure::new(format!(
-        "this machine is set up for another address than {reached} ({} names it): muster leave (with --force if it is the only one), \
-         and then muster init --listen {reached}",
-        folder.path(EnrollmentFile::Config).display()
+        "this machine is set up for another address than {advertised_host} ({} names it): muster leave (with --force if it is the only one), \
+         and then muster init --listen {advertised_host}",
+        directory.path(EnrollmentFile::Config).display()
     )))
 }
 
 /// Creates the CA, certificates and configuration if they are missing. Returns whether a certificate or the
 /// configuration was written.
-fn prepare(
-    folder: &EnrollmentDir,
+fn create_missing_files(
+    directory: &EnrollmentDir,
     host: &LocalMachine,
-    reached: &str,
+    advertised_host: &str,
     now: Timestamp,
 ) -> Result<bool, Failure> {
-    let failed = |error: EnrollmentError| Failure::new(error);
-    let has_config = require_generated(folder).map_err(failed)?;
-    if has_config && folder.read(EnrollmentFile::Authority).map_err(failed)?.is_none() {
+    let to_failure = |error: EnrollmentError| Failure::new(error);
+    let has_config = require_generated(directory).map_err(to_failure)?;
+    if has_config && directory.read(EnrollmentFile::Authority).map_err(to_failure)?.is_none() {
         return Err(Failure::new(format!(
             "{} is what is left of another cluster: muster leave --force cleans up",
-            folder.path(EnrollmentFile::Config).display()
+            directory.path(EnrollmentFile::Config).display()
         )));
     }
-    let (authority, is_new) = load_or_create_ca(folder, now)?;
+    let (authority, is_new) = load_or_create_ca(directory, now)?;
     if is_new {
         progress!("made the cluster's authority, SHA-256 {}", authority.fingerprint());
     }
-    let held = LocalCertificate::all(folder).map_err(failed)?;
-    let known = held
-        .iter()
-        .find_map(|held| held.certificate.organizational_unit.as_ref()?.parse::<AdmissionId>().ok());
+    let installed = LocalCertificate::load_all(directory).map_err(to_failure)?;
+    let known = installed.iter().find_map(|installed| {
+        installed.certificate.organizational_unit.as_ref()?.parse::<AdmissionId>().ok()
+    });
     let admission = match known {
         Some(admission) => admission,
         None => new_admission_id().map_err(Failure::new)?,
@@ -158,66 +159,66 @@ fn prepare(
     ];
     let mut changed = false;
     for (file, subject) in subjects {
-        let good = held.iter().find(|held| held.file == file);
-        if good.is_some_and(|held| held.renewal_reason(now, &host.addresses).is_none()) {
+        let existing = installed.iter().find(|installed| installed.file == file);
+        if existing.is_some_and(|installed| installed.renewal_reason(now, &host.addresses).is_none()) {
             continue;
         }
-        let key = folder.load_or_create_key(file.key()).map_err(failed)?;
+        let key = directory.load_or_create_key(file.key_file()).map_err(to_failure)?;
         let request = key
             .signing_request(&[])
-            .and_then(|request| SigningRequest::read(&request))
+            .and_then(|request| SigningRequest::from_pem(&request))
             .map_err(Failure::new)?;
         let signed = authority.sign(&request, &subject, &admission, now).map_err(Failure::new)?;
-        folder.write(file, &signed).map_err(failed)?;
+        directory.write(file, &signed).map_err(to_failure)?;
         changed = true;
     }
     if !has_config {
-        configure(folder, host, reached, true)?;
-        progress!("wrote {}", folder.path(EnrollmentFile::Config).display());
+        write_config(directory, host, advertised_host, true)?;
+        progress!("wrote {}", directory.path(EnrollmentFile::Config).display());
         changed = true;
     }
     Ok(changed)
 }
 
-/// Writes the configuration. With `closed`, only this machine can reach the store.
-fn configure(
-    folder: &EnrollmentDir,
+/// Writes the configuration of the cluster's first machine. If `is_local_only` is set, only this machine can reach the store.
+fn write_config(
+    directory: &EnrollmentDir,
     host: &LocalMachine,
-    reached: &str,
-    closed: bool,
+    advertised_host: &str,
+    is_local_only: bool,
 ) -> Result<(), Failure> {
-    let authority = folder.read(EnrollmentFile::Authority).map_err(Failure::new)?.unwrap_or_default();
-    let token = Fingerprint::first(&authority).map(|known| known.to_string()).unwrap_or_default();
-    let founding =
-        FirstMemberConfig { name: host.name.clone(), host: reached.into(), token, is_local_only: closed };
-    let endpoints = vec![GeneratedConfig::client_url(reached)];
-    GeneratedConfig { role: MachineRole::FirstMember(founding), endpoints }
-        .write(folder)
+    let authority = directory.read(EnrollmentFile::Authority).map_err(Failure::new)?.unwrap_or_default();
+    let token = Fingerprint::first_in_pem(&authority).map(|known| known.to_string()).unwrap_or_default();
+    let first_member =
+        FirstMemberConfig { name: host.name.clone(), host: advertised_host.into(), token, is_local_only };
+    let endpoints = vec![GeneratedConfig::client_url(advertised_host)];
+    GeneratedConfig { role: MachineRole::FirstMember(first_member), endpoints }
+        .write(directory)
         .map(drop)
         .map_err(Failure::new)
 }
 
 /// Returns the CA and whether it was newly created.
 fn load_or_create_ca(
-    folder: &EnrollmentDir,
+    directory: &EnrollmentDir,
     now: Timestamp,
 ) -> Result<(CertificateAuthority, bool), Failure> {
-    let read = |file| folder.read(file).map_err(Failure::new);
+    let read = |file| directory.read(file).map_err(Failure::new);
     // Ignore a CA certificate left by a join attempt that obtained no machine certificate.
-    let is_unused = folder.is_unused().map_err(Failure::new)?;
+    let is_unused = directory.is_unused().map_err(Failure::new)?;
     let certificates = read(EnrollmentFile::Authority)?.filter(|_| !is_unused);
-    match (certificates, folder.authority().map_err(Failure::new)?) {
+    match (certificates, directory.load_signing_ca().map_err(Failure::new)?) {
         (Some(_), Some(known)) => Ok((known, false)),
         (Some(_), None) => Err(Failure::new(format!(
             "this machine belongs to a cluster already ({} is there): muster leave takes it out of that one",
-            folder.path(EnrollmentFile::Authority).display()
+            directory.path(EnrollmentFile::Authority).display()
         ))),
         // A key without its certificate is left over from a crash and can be replaced.
         (None, _) => {
             let new = CertificateAuthority::create(now).map_err(Failure::new)?;
-            let key = PrivateKey::read(&new.key_pem()).map_err(Failure::new)?;
-            folder.save_authority_keys([&key]).map_err(Failure::new)?;
-            folder.write(EnrollmentFile::Authority, new.pem()).map_err(Failure::new)?;
+            let key = PrivateKey::from_pem(&new.key_pem()).map_err(Failure::new)?;
+            directory.save_authority_keys([&key]).map_err(Failure::new)?;
+            directory.write(EnrollmentFile::Authority, new.pem()).map_err(Failure::new)?;
             Ok((new, true))
         }
     }
@@ -225,11 +226,11 @@ fn load_or_create_ca(
 
 /// Waits until the store reports a leader.
 async fn wait_for_store(client: &Client) -> Result<(), Failure> {
-    let until = Instant::now() + STORE_START_TIMEOUT;
+    let deadline = Instant::now() + STORE_START_TIMEOUT;
     loop {
         match client.leader().await {
             Ok(_) => return Ok(()),
-            Err(error) if Instant::now() >= until => {
+            Err(error) if Instant::now() >= deadline => {
                 return Err(Failure::new(format!("the store runs and does not answer: {error}")));
             }
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
@@ -240,7 +241,7 @@ async fn wait_for_store(client: &Client) -> Result<(), Failure> {
 /// Creates Muster's roles and users, then enables access control. Unauthenticated clients have no permissions
 /// afterwards.
 async fn enable_access_control(client: &Client, host: &LocalMachine) -> Result<(), Failure> {
-    let make = async || {
+    let enable = async || {
         client.ensure_shared_roles().await?;
         // Without an existing guest role, enabling access control would give guests full access.
         client.ensure_role(&builtin_roles::guest_role()).await?;
@@ -253,26 +254,26 @@ async fn enable_access_control(client: &Client, host: &LocalMachine) -> Result<(
             other => other,
         }
     };
-    make().await.map_err(|error| Failure::new(format!("access control cannot be turned on: {error}")))?;
+    enable().await.map_err(|error| Failure::new(format!("access control cannot be turned on: {error}")))?;
     progress!("access control is on");
     Ok(())
 }
 
-/// Records this machine's admission, its store membership and the trusted CA in the store.
+/// Writes three records to the store: the certificates issued to this machine, its store membership, and the trusted CA.
 async fn record_first_certificates(
     client: &Client,
-    folder: &EnrollmentDir,
+    directory: &EnrollmentDir,
     host: &LocalMachine,
-    reached: &str,
+    advertised_host: &str,
     now: Timestamp,
 ) -> Result<(), Failure> {
-    let held = LocalCertificate::all(folder).map_err(Failure::new)?;
-    let admission = held
-        .iter()
-        .find_map(|held| held.certificate.organizational_unit.as_ref()?.parse::<AdmissionId>().ok());
+    let installed = LocalCertificate::load_all(directory).map_err(Failure::new)?;
+    let admission = installed.iter().find_map(|installed| {
+        installed.certificate.organizational_unit.as_ref()?.parse::<AdmissionId>().ok()
+    });
     let Some(admission) = admission else { return Ok(()) };
-    let admitted = AdmissionRecord {
-        names: held.iter().filter_map(|held| held.certificate.common_name.clone()).collect(),
+    let record = AdmissionRecord {
+        names: installed.iter().filter_map(|installed| installed.certificate.common_name.clone()).collect(),
         // The agent reports `keys` and `holds` once it runs.
         keys: None,
         machine: Some(host.id.clone()),
@@ -281,25 +282,26 @@ async fn record_first_certificates(
         until: RecordTime::new(now + CERTIFICATE_LIFETIME),
         holds: HeldAuthorities::default(),
     };
-    cert::put_certificate_record(client, &certificate::admission_record_key(&admission), &admitted).await?;
-    let seat = StoreNodeEntry { admission, peer_url: GeneratedConfig::peer_url(reached) };
-    put_if_absent(client, STORE_NODES, &StoreNodes([(host.id.clone(), seat)].into())).await?;
-    let certificates = folder.read(EnrollmentFile::Authority).map_err(Failure::new)?.unwrap_or_default();
+    cert::put_certificate_record(client, &certificate::admission_record_key(&admission), &record).await?;
+    let node_entry = StoreNodeEntry { admission, peer_url: GeneratedConfig::peer_url(advertised_host) };
+    put_if_absent(client, STORE_NODES, &StoreNodes([(host.id.clone(), node_entry)].into())).await?;
+    let certificates = directory.read(EnrollmentFile::Authority).map_err(Failure::new)?.unwrap_or_default();
     let trusted = AuthorityRecord { certificates, since: RecordTime::new(now), change: None };
     // Keep an existing record: it may describe a CA rotation in progress.
     put_if_absent(client, AUTHORITY, &trusted).await
 }
 
-/// Corrects the peer URL of a single-member store that predates `muster init`. Such a store advertises localhost by
-/// default.
-async fn update_peer_url(client: &Client, reached: &str) -> Result<(), Failure> {
-    let (members, url) = (client.members().await.map_err(Failure::new)?, GeneratedConfig::peer_url(reached));
-    let [own] = members.as_slice() else { return Ok(()) };
-    if own.peer_urls == [url.as_str()] {
+/// Updates the peer URL if the store has a single member with a different URL. A store that was started before `muster
+/// init` advertises localhost by default.
+async fn update_peer_url(client: &Client, advertised_host: &str) -> Result<(), Failure> {
+    let (members, url) =
+        (client.members().await.map_err(Failure::new)?, GeneratedConfig::peer_url(advertised_host));
+    let [member] = members.as_slice() else { return Ok(()) };
+    if member.peer_urls == [url.as_str()] {
         return Ok(());
     }
-    client.update_member(&own.id, std::slice::from_ref(&url)).await.map_err(Failure::new)?;
-    progress!("other members reach the store at {url} now, not at {}", own.peer_urls.join(", "));
+    client.update_member(&member.id, std::slice::from_ref(&url)).await.map_err(Failure::new)?;
+    progress!("other members reach the store at {url} now, not at {}", member.peer_urls.join(", "));
     Ok(())
 }
 
@@ -307,7 +309,7 @@ async fn put_if_absent(client: &Client, key: &str, value: &impl serde::Serialize
     let value = Some(serde_json::to_string(value).map_err(Failure::new)?);
     let options = PutOptions { value, prev_exist: Some(false), ..PutOptions::default() };
     match client.put(key, &options).await {
-        Err(error) if !error.is_exists() => Err(Failure::new(error)),
+        Err(error) if !error.is_already_exists() => Err(Failure::new(error)),
         _ => Ok(()),
     }
 }
@@ -324,22 +326,22 @@ mod tests {
     #[test]
     fn whatever_is_there_is_kept_when_it_is_run_again() {
         let place = tempfile::tempdir().unwrap();
-        let (folder, now) = (EnrollmentDir::at(place.path()), "2026-12-17T12:00:00Z".parse().unwrap());
-        assert!(prepare(&folder, &host(), "10.0.0.1", now).unwrap());
-        let all = || EnrollmentFile::ALL.map(|file| folder.read(file).unwrap());
+        let (directory, now) = (EnrollmentDir::at(place.path()), "2026-12-17T12:00:00Z".parse().unwrap());
+        assert!(create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap());
+        let all = || EnrollmentFile::ALL.map(|file| directory.read(file).unwrap());
         let before = all();
         assert_eq!(before.iter().filter(|text| text.is_none()).count(), 1, "only systemd seals a key");
-        assert!(!prepare(&folder, &host(), "10.0.0.1", now).unwrap());
+        assert!(!create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap());
         assert_eq!(all(), before);
         // Simulates a crash between writing any two files.
         for file in [EnrollmentFile::Machine, EnrollmentFile::Root, EnrollmentFile::Config] {
-            folder.remove(file).unwrap();
-            assert!(prepare(&folder, &host(), "10.0.0.1", now).unwrap(), "{file:?}");
+            directory.remove(file).unwrap();
+            assert!(create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap(), "{file:?}");
         }
-        let units: Vec<_> = LocalCertificate::all(&folder)
+        let units: Vec<_> = LocalCertificate::load_all(&directory)
             .unwrap()
             .into_iter()
-            .map(|held| held.certificate.organizational_unit)
+            .map(|installed| installed.certificate.organizational_unit)
             .collect();
         assert!(units.len() == 3 && units.iter().all(|unit| *unit == units[0]), "{units:?}");
     }
@@ -347,32 +349,32 @@ mod tests {
     #[test]
     fn what_an_attempt_to_join_has_left_is_in_nobodys_way_and_what_a_cluster_has_left_is_named() {
         let place = tempfile::tempdir().unwrap();
-        let (folder, now) = (EnrollmentDir::at(place.path()), "2026-12-17T12:00:00Z".parse().unwrap());
-        folder.write(EnrollmentFile::Authority, CertificateAuthority::create(now).unwrap().pem()).unwrap();
-        folder.load_or_create_key(EnrollmentFile::MachineKey).unwrap();
-        assert!(prepare(&folder, &host(), "10.0.0.1", now).unwrap());
+        let (directory, now) = (EnrollmentDir::at(place.path()), "2026-12-17T12:00:00Z".parse().unwrap());
+        directory.write(EnrollmentFile::Authority, CertificateAuthority::create(now).unwrap().pem()).unwrap();
+        directory.load_or_create_key(EnrollmentFile::MachineKey).unwrap();
+        assert!(create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap());
         assert_eq!(
-            folder.authority().unwrap().unwrap().pem(),
-            folder.read(EnrollmentFile::Authority).unwrap().unwrap()
+            directory.load_signing_ca().unwrap().unwrap().pem(),
+            directory.read(EnrollmentFile::Authority).unwrap().unwrap()
         );
-        folder.remove(EnrollmentFile::Authority).unwrap();
-        let failure = prepare(&folder, &host(), "10.0.0.1", now).unwrap_err();
+        directory.remove(EnrollmentFile::Authority).unwrap();
+        let failure = create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap_err();
         assert!(failure.message.contains("muster leave --force"), "{}", failure.message);
     }
 
     #[test]
     fn a_machine_that_has_joined_a_cluster_founds_none() {
         let place = tempfile::tempdir().unwrap();
-        let (folder, now) = (EnrollmentDir::at(place.path()), "2026-12-17T12:00:00Z".parse().unwrap());
-        prepare(&folder, &host(), "10.0.0.1", now).unwrap();
-        folder.remove(EnrollmentFile::AuthorityKey).unwrap();
-        let failure = prepare(&folder, &host(), "10.0.0.1", now).unwrap_err();
+        let (directory, now) = (EnrollmentDir::at(place.path()), "2026-12-17T12:00:00Z".parse().unwrap());
+        create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap();
+        directory.remove(EnrollmentFile::AuthorityKey).unwrap();
+        let failure = create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap_err();
         assert!(failure.message.contains("muster leave"), "{}", failure.message);
         let other = tempfile::tempdir().unwrap();
-        let folder = EnrollmentDir::at(other.path());
-        folder.write(EnrollmentFile::Config, "[store]\n").unwrap();
-        let failure = prepare(&folder, &host(), "10.0.0.1", now).unwrap_err();
+        let directory = EnrollmentDir::at(other.path());
+        directory.write(EnrollmentFile::Config, "[store]\n").unwrap();
+        let failure = create_missing_files(&directory, &host(), "10.0.0.1", now).unwrap_err();
         assert!(failure.message.contains("muster.toml"), "{}", failure.message);
-        assert_eq!(folder.read(EnrollmentFile::Authority).unwrap(), None);
+        assert_eq!(directory.read(EnrollmentFile::Authority).unwrap(), None);
     }
 }

@@ -8,7 +8,7 @@ use url::Url;
 use super::host::require_local_address;
 use super::services::{LocalServices, STORE_UNIT};
 use super::{
-    LocalMachine, REMOVED_MESSAGE, client, is_removed, parse_urls, progress, promotion, require_root,
+    LocalMachine, REMOVED_MESSAGE, create_client, is_removed, parse_urls, progress, promotion, require_root,
 };
 use crate::cli::{Context, Failure, block_on, install, machine_id};
 use crate::client::ClientError;
@@ -26,8 +26,8 @@ use crate::trust::token::{ParsedJoinToken, TokenError};
 /// Argument that makes the command read the token from standard input.
 const STDIN_TOKEN: &str = "-";
 
-/// Time to wait for an unavailable cluster, or for the presence key of this machine's previous boot to expire (up to 10
-/// s).
+/// Time for which joining is retried. The cluster may be unavailable, or the presence key from this machine's previous
+/// boot may need up to 10 seconds to expire.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -56,50 +56,50 @@ impl Join {
         require_root()?;
         let token = read_token(&self.token)?;
         let host = LocalMachine::detect()?;
-        let reached = host.advertised_host(self.listen.as_deref())?;
-        require_local_address(&reached)?;
+        let advertised_host = host.advertised_host(self.listen.as_deref())?;
+        require_local_address(&advertised_host)?;
         install::offer_if_missing()?;
         machine_id::require_unchanged()?;
-        let folder = EnrollmentDir::system().map_err(Failure::new)?;
-        let configured = require_generated(&folder).map_err(Failure::new)?;
+        let directory = EnrollmentDir::system().map_err(Failure::new)?;
+        let configured = require_generated(&directory).map_err(Failure::new)?;
         block_on(async {
             let services = LocalServices::connect().await?;
-            let is_new = obtain_certificates(&folder, &host, &reached, &token).await?;
+            let is_new = obtain_certificates(&directory, &host, &advertised_host, &token).await?;
             if !is_new {
-                refresh_members(&folder, &token).await?;
+                refresh_members(&directory, &token).await?;
             }
-            let has_store = folder.read(EnrollmentFile::Store).map_err(Failure::new)?.is_some();
+            let has_store = directory.read(EnrollmentFile::Store).map_err(Failure::new)?.is_some();
             if is_new || !configured {
-                configure(&folder, &host, &reached, &token, has_store).await?;
+                write_config(&directory, &host, &advertised_host, &token, has_store).await?;
             }
             if has_store {
                 services.start(STORE_UNIT, is_new).await?;
-                let endpoint = parse_urls(&[GeneratedConfig::client_url(&reached)])?;
-                let client = client(&folder.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
+                let endpoint = parse_urls(&[GeneratedConfig::client_url(&advertised_host)])?;
+                let client = create_client(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
                 promotion::promote_replicas(&client, &host.name).await?;
                 let members = client.members().await.map_err(Failure::new)?;
-                update_endpoints(&folder, &members).map_err(Failure::new)?;
+                update_endpoints(&directory, &members).map_err(Failure::new)?;
             }
             services.start_daemons(is_new).await?;
-            let part =
+            let role =
                 if has_store { "a member of the store" } else { "a machine without a node of the store" };
-            let how = if is_new {
+            let outcome = if is_new {
                 "has joined the cluster as"
             } else {
                 "is in the cluster already, and the token was not used: it is"
             };
-            outln!("{} {how} {part}", host.name);
+            outln!("{} {outcome} {role}", host.name);
             Ok(())
         })
     }
 }
 
 /// Parses the token from the argument, or from standard input for `-`.
-fn read_token(given: &str) -> Result<ParsedJoinToken, Failure> {
-    let mut text = given.to_string();
-    if given == STDIN_TOKEN {
+fn read_token(argument: &str) -> Result<ParsedJoinToken, Failure> {
+    let mut text = argument.to_string();
+    if argument == STDIN_TOKEN {
         text.clear();
-        // The limit exceeds the length of any token.
+        // Read at most 64 KiB, which is more than any token needs.
         let mut input = std::io::stdin().lock().take(1 << 16);
         let read = input.read_to_string(&mut text);
         read.map_err(|error| Failure::new(format!("cannot read the token from standard input: {error}")))?;
@@ -110,85 +110,92 @@ fn read_token(given: &str) -> Result<ParsedJoinToken, Failure> {
     word.or_else(|error| text.parse().map_err(|_| error)).map_err(|error: TokenError| Failure::usage(error))
 }
 
-/// Returns `false` if this machine already has its certificates.
+/// Obtains this machine's certificates from the cluster and saves them. Returns `false` if the machine already has them.
 async fn obtain_certificates(
-    folder: &EnrollmentDir,
+    directory: &EnrollmentDir,
     host: &LocalMachine,
-    reached: &str,
+    advertised_host: &str,
     token: &ParsedJoinToken,
 ) -> Result<bool, Failure> {
-    let known = folder.read(EnrollmentFile::Authority).map_err(Failure::new)?;
+    let saved_ca = directory.read(EnrollmentFile::Authority).map_err(Failure::new)?;
     // Ignore a CA certificate left by a join attempt that obtained no machine certificate.
-    let is_unused = folder.is_unused().map_err(Failure::new)?;
-    if let Some(known) = known.filter(|_| !is_unused)
-        && token.authority.find(&known).is_none()
+    let is_unused = directory.is_unused().map_err(Failure::new)?;
+    if let Some(saved_ca) = saved_ca.filter(|_| !is_unused)
+        && token.authority.find_certificate(&saved_ca).is_none()
     {
         return Err(Failure::new(format!(
             "this machine belongs to another cluster already ({} is there): muster leave takes it out of that one",
-            folder.path(EnrollmentFile::Authority).display()
+            directory.path(EnrollmentFile::Authority).display()
         )));
     }
     // The machine certificate is written last, so all other credentials exist if it does.
-    if folder.read(EnrollmentFile::Machine).map_err(Failure::new)?.is_some() {
+    if directory.read(EnrollmentFile::Machine).map_err(Failure::new)?.is_some() {
         progress!("this machine has its certificates already");
         return Ok(false);
     }
-    let endpoints = verify_cluster_ca(folder, token).await?;
-    let answer = request_certificates(folder, host, reached, token, &endpoints).await?;
-    if let Some(store) = &answer.store {
-        folder.write(EnrollmentFile::Root, &store.root).map_err(Failure::new)?;
-        folder.write(EnrollmentFile::Store, &store.store).map_err(Failure::new)?;
-        let key =
-            client(&folder.client_settings(endpoints, Some(EnrollmentFile::Store)))?.authority_key().await;
+    let endpoints = verify_cluster_ca(directory, token).await?;
+    let response = request_certificates(directory, host, advertised_host, token, &endpoints).await?;
+    if let Some(store) = &response.store {
+        directory.write(EnrollmentFile::Root, &store.root).map_err(Failure::new)?;
+        directory.write(EnrollmentFile::Store, &store.store).map_err(Failure::new)?;
+        let key = create_client(&directory.client_settings(endpoints, Some(EnrollmentFile::Store)))?
+            .authority_key()
+            .await;
         let key = key.map_err(|error| Failure::new(format!("no copy of the authority's key: {error}")))?;
-        let keys = PrivateKey::read_all(&key).map_err(Failure::new)?;
-        folder.save_authority_keys(&keys).map_err(Failure::new)?;
+        let keys = PrivateKey::all_from_pem(&key).map_err(Failure::new)?;
+        directory.save_authority_keys(&keys).map_err(Failure::new)?;
     }
-    folder.write(EnrollmentFile::Authority, &answer.authority).map_err(Failure::new)?;
-    folder.write(EnrollmentFile::Machine, &answer.machine).map_err(Failure::new)?;
+    directory.write(EnrollmentFile::Authority, &response.authority).map_err(Failure::new)?;
+    directory.write(EnrollmentFile::Machine, &response.machine).map_err(Failure::new)?;
     progress!("this machine has its certificates");
     Ok(true)
 }
 
 /// Checks that an already joined machine has not been removed, and saves the current member list.
-async fn refresh_members(folder: &EnrollmentDir, token: &ParsedJoinToken) -> Result<(), Failure> {
+async fn refresh_members(directory: &EnrollmentDir, token: &ParsedJoinToken) -> Result<(), Failure> {
     let members =
-        client(&folder.client_settings(endpoints(token)?, Some(EnrollmentFile::Machine)))?.members().await;
+        create_client(&directory.client_settings(token_endpoints(token)?, Some(EnrollmentFile::Machine)))?
+            .members()
+            .await;
     if is_removed(&members) {
         return Err(Failure::new(REMOVED_MESSAGE));
     }
-    update_endpoints(folder, &members.map_err(Failure::new)?).map_err(Failure::new)?;
+    update_endpoints(directory, &members.map_err(Failure::new)?).map_err(Failure::new)?;
     Ok(())
 }
 
-fn endpoints(token: &ParsedJoinToken) -> Result<Vec<Url>, Failure> {
+fn token_endpoints(token: &ParsedJoinToken) -> Result<Vec<Url>, Failure> {
     let texts: Vec<String> = token.addresses().iter().map(|address| format!("https://{address}")).collect();
     parse_urls(&texts)
 }
 
 /// Fetches the CA certificate, checks it against the token's fingerprint and saves it as trusted. Returns the token's
 /// endpoints.
-async fn verify_cluster_ca(folder: &EnrollmentDir, token: &ParsedJoinToken) -> Result<Vec<Url>, Failure> {
-    let all = endpoints(token)?;
-    let until = Instant::now() + JOIN_TIMEOUT;
-    let mut told = String::new();
+async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -> Result<Vec<Url>, Failure> {
+    let all = token_endpoints(token)?;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let mut last_reported = String::new();
     loop {
-        let mut problems = Vec::new();
+        let mut errors = Vec::new();
         for endpoint in &all {
-            let asked = client(&unverified_settings(vec![endpoint.clone()]))?.trusted_certificates().await;
-            match asked {
+            let response =
+                create_client(&unverified_settings(vec![endpoint.clone()]))?.trusted_certificates().await;
+            match response {
                 // The token names a CA that is being replaced. The nodes already use the new CA, or soon will.
                 Ok(certificates)
-                    if Fingerprint::all(&certificates).iter().skip(1).any(|old| *old == token.authority) =>
+                    if Fingerprint::all_in_pem(&certificates)
+                        .iter()
+                        .skip(1)
+                        .any(|old| *old == token.authority) =>
                 {
                     return Err(Failure::new(
                         "the cluster's authority changes, and the token is for the old one: make another token \
                          (muster token create)",
                     ));
                 }
-                Ok(certificates) => match token.authority.find(&certificates) {
+                Ok(certificates) => match token.authority.find_certificate(&certificates) {
                     Some(authority) => {
-                        folder.write(EnrollmentFile::Authority, &authority).map_err(Failure::new)?;
+                        directory.write(EnrollmentFile::Authority, &authority).map_err(Failure::new)?;
                         progress!("the cluster at {endpoint} is the one that the token is for");
                         return Ok(all);
                     }
@@ -200,20 +207,20 @@ async fn verify_cluster_ca(folder: &EnrollmentDir, token: &ParsedJoinToken) -> R
                         )));
                     }
                 },
-                Err(error) => problems.push(error.to_string()),
+                Err(error) => errors.push(error.to_string()),
             }
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return Err(Failure::new(format!(
                 "the cluster does not answer: {}. Does muster-store run there, and is port 2379 open on the way (firewall, \
                  --listen of the machine that made the token)?",
-                problems.join("; ")
+                errors.join("; ")
             )));
         }
-        let problems = problems.join("; ");
-        if told != problems {
-            progress!("waiting for the cluster, which does not answer yet ({problems})");
-            told = problems;
+        let errors = errors.join("; ");
+        if last_reported != errors {
+            progress!("waiting for the cluster, which does not answer yet ({errors})");
+            last_reported = errors;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -221,14 +228,14 @@ async fn verify_cluster_ca(folder: &EnrollmentDir, token: &ParsedJoinToken) -> R
 
 /// Exchanges the token's secret for certificates.
 async fn request_certificates(
-    folder: &EnrollmentDir,
+    directory: &EnrollmentDir,
     host: &LocalMachine,
-    reached: &str,
+    advertised_host: &str,
     token: &ParsedJoinToken,
     endpoints: &[Url],
 ) -> Result<JoinResponse, Failure> {
     let request = |file: EnrollmentFile, addresses| {
-        let key = folder.load_or_create_key(file).map_err(Failure::new)?;
+        let key = directory.load_or_create_key(file).map_err(Failure::new)?;
         key.signing_request(addresses).map_err(Failure::new)
     };
     let requests = CertificateRequests {
@@ -236,27 +243,27 @@ async fn request_certificates(
         store: request(EnrollmentFile::StoreKey, &host.addresses)?,
         root: request(EnrollmentFile::RootKey, &[])?,
     };
-    let store = client(&folder.client_settings(endpoints.to_vec(), None))?;
-    let until = Instant::now() + JOIN_TIMEOUT;
-    let mut told = false;
+    let store = create_client(&directory.client_settings(endpoints.to_vec(), None))?;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let mut has_reported = false;
     loop {
-        let asked = JoinRequest {
+        let join_request = JoinRequest {
             secret: token.secret.reveal(),
             machine: host.id.clone(),
             hostname: host.name.clone(),
             time: RecordTime::new(wall_time()),
-            peer_url: GeneratedConfig::peer_url(reached),
+            peer_url: GeneratedConfig::peer_url(advertised_host),
             requests: requests.clone(),
         };
-        match store.join(&asked).await {
-            Ok(answer) => return Ok(answer),
+        match store.join(&join_request).await {
+            Ok(response) => return Ok(response),
             // The conflict may be the presence key of this machine's previous boot, which expires soon.
-            Err(ClientError::Http { status: 409, message }) if Instant::now() < until => {
-                if !std::mem::replace(&mut told, true) {
+            Err(ClientError::Http { status: 409, message }) if Instant::now() < deadline => {
+                if !std::mem::replace(&mut has_reported, true) {
                     progress!("waiting whether that is over: {message}");
                 }
             }
-            Err(error) if error.is_unavailable() && Instant::now() < until => {
+            Err(error) if error.is_unavailable() && Instant::now() < deadline => {
                 progress!("the cluster does not sign yet ({error})");
             }
             Err(error) => return Err(Failure::new(error)),
@@ -266,28 +273,30 @@ async fn request_certificates(
 }
 
 /// Writes the configuration with the current members as endpoints.
-async fn configure(
-    folder: &EnrollmentDir,
+async fn write_config(
+    directory: &EnrollmentDir,
     host: &LocalMachine,
-    reached: &str,
+    advertised_host: &str,
     token: &ParsedJoinToken,
     has_store: bool,
 ) -> Result<(), Failure> {
-    let shown = if has_store { EnrollmentFile::Root } else { EnrollmentFile::Machine };
-    let listed = client(&folder.client_settings(endpoints(token)?, Some(shown)))?.members().await;
+    let certificate_file = if has_store { EnrollmentFile::Root } else { EnrollmentFile::Machine };
+    let listed = create_client(&directory.client_settings(token_endpoints(token)?, Some(certificate_file)))?
+        .members()
+        .await;
     let listed = listed.map_err(|error| Failure::new(format!("the members are not known: {error}")))?;
     let mut members: Vec<String> = listed.into_iter().flat_map(|member| member.client_urls).collect();
-    let own = GeneratedConfig::client_url(reached);
-    members.retain(|member| *member != own);
+    let own_url = GeneratedConfig::client_url(advertised_host);
+    members.retain(|member| *member != own_url);
     let (role, endpoints) = if has_store {
-        let (name, host) = (host.name.clone(), reached.into());
+        let (name, host) = (host.name.clone(), advertised_host.into());
         let joining = JoiningMemberConfig { name, host, members: members.clone(), is_read_replica: true };
-        (MachineRole::Member(joining), [vec![own], members].concat())
+        (MachineRole::Member(joining), [vec![own_url], members].concat())
     } else {
         (MachineRole::Helper, members)
     };
-    GeneratedConfig { role, endpoints }.write(folder).map_err(Failure::new)?;
-    progress!("wrote {}", folder.path(EnrollmentFile::Config).display());
+    GeneratedConfig { role, endpoints }.write(directory).map_err(Failure::new)?;
+    progress!("wrote {}", directory.path(EnrollmentFile::Config).display());
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use url::Url;
 
 use super::services::{DAEMON_UNITS, LocalServices, STORE_UNIT};
-use super::{LocalMachine, REMOVED_MESSAGE, client, is_removed, parse_urls, progress, require_root};
+use super::{LocalMachine, REMOVED_MESSAGE, create_client, is_removed, parse_urls, progress, require_root};
 use crate::agent::cluster_watchdog;
 use crate::agent::files::AgentFiles;
 use crate::cli::machine_id::MachineIdChange;
@@ -56,40 +56,40 @@ pub struct Leave {
 impl Leave {
     pub fn run(self, context: &Context) -> Result<(), Failure> {
         require_root()?;
-        let folder = EnrollmentDir::system().map_err(Failure::new)?;
-        let is_configured = require_generated(&folder).map_err(Failure::new)?;
-        let has = |file| folder.has(file).map_err(Failure::new);
-        if folder.is_unused().map_err(Failure::new)? {
-            return remove_partial_join(&folder);
+        let directory = EnrollmentDir::system().map_err(Failure::new)?;
+        let is_configured = require_generated(&directory).map_err(Failure::new)?;
+        let has = |file| directory.has_file(file).map_err(Failure::new);
+        if directory.is_unused().map_err(Failure::new)? {
+            return remove_partial_join(&directory);
         }
         let has_key = has(EnrollmentFile::AuthorityKey)? || has(EnrollmentFile::SealedKey)?;
-        if !is_configured && !has_key && !folder.is_admitted().map_err(Failure::new)? {
+        if !is_configured && !has_key && !directory.is_admitted().map_err(Failure::new)? {
             return Err(Failure::new(NOT_IN_CLUSTER));
         }
         let host = LocalMachine::detect()?;
         let fragment = context.section::<StoreFragment>()?;
         let has_store = has(EnrollmentFile::Store)? || is_configured && fragment.listen_client_urls.is_some();
-        let own: StoreSettings = fragment.try_into()?;
+        let store_settings: StoreSettings = fragment.try_into()?;
         let agent: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
         let endpoints = context.client_settings()?.endpoints;
-        let is_other = |url: &Url| !own.listen_client.contains(url);
+        let is_other = |url: &Url| !store_settings.listen_client.contains(url);
         let mut others: Vec<Url> = endpoints.iter().filter(|url| is_other(url)).cloned().collect();
-        let can_ask = !self.skips_cluster() && is_configured && has_credentials(&folder, has_store)?;
-        if !can_ask && !self.force {
+        let can_contact = !self.skips_cluster() && is_configured && has_credentials(&directory, has_store)?;
+        if !can_contact && !self.force {
             return Err(Failure::new(NO_CREDENTIALS));
         }
         block_on(async {
             let services = LocalServices::connect().await?;
-            if !can_ask {
-                self.stop(&services, &agent).await?;
-                return remove_local_state(&services, &folder, &host, has_store).await;
+            if !can_contact {
+                self.stop_services(&services, &agent).await?;
+                return remove_local_state(&services, &directory, &host, has_store).await;
             }
             let machine = |endpoints: &[Url]| {
-                client(&folder.client_settings(endpoints.to_vec(), Some(EnrollmentFile::Machine)))
+                create_client(&directory.client_settings(endpoints.to_vec(), Some(EnrollmentFile::Machine)))
             };
             // The store may have members that the configuration does not list.
-            let asked = machine(if others.is_empty() { &endpoints } else { &others })?;
-            let listed = members(&asked).await;
+            let preferred = machine(if others.is_empty() { &endpoints } else { &others })?;
+            let listed = list_members_with_retry(&preferred).await;
             let removed = is_removed(&listed);
             if removed && !self.force {
                 return Err(Failure::new(REMOVED_MESSAGE));
@@ -101,29 +101,33 @@ impl Leave {
                 }
             }
             // Try other nodes first: the local node exits once it is removed and could not respond.
-            let asked = others.iter().chain(endpoints.iter().filter(|url| !is_other(url))).cloned();
-            let node = match has_store && !removed {
-                true => Some(client(&folder.client_settings(asked.collect(), Some(EnrollmentFile::Root)))?),
-                false => None,
-            };
+            let preferred = others.iter().chain(endpoints.iter().filter(|url| !is_other(url))).cloned();
+            let as_root = directory.client_settings(preferred.collect(), Some(EnrollmentFile::Root));
+            let node = (has_store && !removed).then(|| create_client(&as_root)).transpose()?;
             let member = match &node {
-                Some(store) => self.skip_if_forced(own_member(store, &own.advertise_peer).await)?.flatten(),
+                Some(store) => {
+                    self.skip_if_forced(own_member(store, &store_settings.advertise_peer).await)?.flatten()
+                }
                 None => None,
             };
             let store = machine(&endpoints)?;
             let node = node.as_ref().zip(member);
-            if let Err(failure) = self.withdraw(&store, &host.id, !self.keep_units && !removed, node).await {
+            if let Err(failure) =
+                self.drain_and_remove_member(&store, &host.id, !self.keep_units && !removed, node).await
+            {
                 cancel_leaving(&store, &host.id).await;
                 return Err(failure);
             }
-            self.stop(&services, &agent).await?;
+            self.stop_services(&services, &agent).await?;
             let store = if others.is_empty() { None } else { Some(machine(&others)?) };
-            self.skip_if_forced(deregister(store.as_ref(), &host.id).await)?;
-            remove_local_state(&services, &folder, &host, has_store).await
+            self.skip_if_forced(deregister_machine(store.as_ref(), &host.id).await)?;
+            remove_local_state(&services, &directory, &host, has_store).await
         })
     }
 
-    /// Whether to clean up only locally. A clone has the original's certificates, so contacting the cluster would remove the original.
+    /// Returns whether to leave without contacting the cluster, which is the case with `--force` after the machine ID
+    /// has changed. The machine may be a clone with the original's certificates, so its requests would remove the
+    /// original machine.
     fn skips_cluster(&self) -> bool {
         let may_be_clone = self.force && MachineIdChange::detect().is_some();
         if may_be_clone {
@@ -135,7 +139,7 @@ impl Leave {
     }
 
     /// Stops Muster's daemons, except the store, and the units that the cluster placed here.
-    async fn stop(&self, services: &LocalServices, agent: &AgentSettings) -> Result<(), Failure> {
+    async fn stop_services(&self, services: &LocalServices, agent: &AgentSettings) -> Result<(), Failure> {
         for unit in DAEMON_UNITS.iter().rev() {
             services.stop(unit).await?;
         }
@@ -145,28 +149,28 @@ impl Leave {
         stop_cluster_units(services, agent, self.keep_units).await
     }
 
-    /// Moves this machine's units elsewhere if `drains` is set, then removes its member from the store.
-    async fn withdraw(
+    /// Moves this machine's units elsewhere if `should_drain` is set, then removes its member from the store.
+    async fn drain_and_remove_member(
         &self,
         store: &Client,
         id: &MachineId,
-        drains: bool,
+        should_drain: bool,
         node: Option<(&Client, MemberInfo)>,
     ) -> Result<(), Failure> {
-        let mut ending = ShutdownSignals::listen()?;
-        if drains {
-            let ask = async || set_leaving(store, id, true).await;
+        let mut signals = ShutdownSignals::listen()?;
+        if should_drain {
+            let request_drain = async || set_leaving(store, id, true).await;
             tokio::select! {
-                drained = drain(store, id, self.wait, ask) => drop(self.skip_if_forced(drained)?),
-                signal = ending.recv() => {
-                    let why = format!("{signal}: this machine stays in the cluster; units that have left may come back");
-                    return Err(Failure::with_code(SIGINT_STATUS, why));
+                drained = drain(store, id, self.wait, request_drain) => drop(self.skip_if_forced(drained)?),
+                signal = signals.recv() => {
+                    let reason = format!("{signal}: this machine stays in the cluster; units that have left may come back");
+                    return Err(Failure::with_code(SIGINT_STATUS, reason));
                 }
             }
         }
         // The remaining steps cannot be undone, so a signal now exits immediately.
         tokio::spawn(async move {
-            ending.recv().await;
+            signals.recv().await;
             errln!("muster: broken off: run muster leave again, with --force if it asks for that");
             std::process::exit(SIGINT_STATUS.into());
         });
@@ -176,7 +180,8 @@ impl Leave {
         Ok(())
     }
 
-    /// With `--force`, prints a failure and returns `None`. Otherwise returns the failure with a hint about that flag.
+    /// Handles the result of a step that `--force` may skip. If the step failed and `--force` is set, prints the error
+    /// and returns `None`. Without `--force`, returns the error with a hint about that flag.
     fn skip_if_forced<T>(&self, outcome: Result<T, Failure>) -> Result<Option<T>, Failure> {
         match outcome {
             Err(failure) if self.force => {
@@ -192,24 +197,25 @@ impl Leave {
     }
 }
 
-/// Returns whether the certificates and keys needed to leave exist. Removing a store member also requires root's.
-fn has_credentials(folder: &EnrollmentDir, has_store: bool) -> Result<bool, Failure> {
-    let has = |file| folder.has(file).map_err(Failure::new);
-    let may_ask = !has_store || has(EnrollmentFile::Root)? && has(EnrollmentFile::RootKey)?;
-    Ok(may_ask
+/// Returns whether this machine has the certificates and keys that it needs to leave the cluster. A store member also
+/// needs the `root` user's certificate and key.
+fn has_credentials(directory: &EnrollmentDir, has_store: bool) -> Result<bool, Failure> {
+    let has = |file| directory.has_file(file).map_err(Failure::new);
+    let has_needed_root = !has_store || has(EnrollmentFile::Root)? && has(EnrollmentFile::RootKey)?;
+    Ok(has_needed_root
         && has(EnrollmentFile::Authority)?
         && has(EnrollmentFile::Machine)?
         && has(EnrollmentFile::MachineKey)?)
 }
 
 /// Removes the files left by a join attempt that obtained no certificate.
-fn remove_partial_join(folder: &EnrollmentDir) -> Result<(), Failure> {
-    let mut is_there = false;
+fn remove_partial_join(directory: &EnrollmentDir) -> Result<(), Failure> {
+    let mut found_any = false;
     for file in EnrollmentFile::ALL {
-        is_there |= folder.has(file).map_err(Failure::new)?;
-        folder.remove(file).map_err(Failure::new)?;
+        found_any |= directory.has_file(file).map_err(Failure::new)?;
+        directory.remove(file).map_err(Failure::new)?;
     }
-    if !is_there {
+    if !found_any {
         return Err(Failure::new(NOT_IN_CLUSTER));
     }
     outln!("this machine was in no cluster yet: what muster join or muster init had begun with is removed");
@@ -219,7 +225,7 @@ fn remove_partial_join(folder: &EnrollmentDir) -> Result<(), Failure> {
 /// Stops the store node and deletes its data, then deletes the machine's credentials and configuration.
 async fn remove_local_state(
     services: &LocalServices,
-    folder: &EnrollmentDir,
+    directory: &EnrollmentDir,
     host: &LocalMachine,
     has_store: bool,
 ) -> Result<(), Failure> {
@@ -228,13 +234,13 @@ async fn remove_local_state(
         discard_data()?;
     }
     for file in EnrollmentFile::ALL {
-        folder.remove(file).map_err(Failure::new)?;
+        directory.remove(file).map_err(Failure::new)?;
     }
     outln!("{} has left the cluster", host.name);
     Ok(())
 }
 
-/// Clears the machine's leaving mark, so that it accepts units again.
+/// Clears the `leaving` flag in the machine's record, so that units can be placed on the machine again.
 async fn cancel_leaving(store: &Client, id: &MachineId) {
     if let Err(failure) = set_leaving(store, id, false).await {
         progress!(
@@ -246,7 +252,7 @@ async fn cancel_leaving(store: &Client, id: &MachineId) {
 
 /// Lists the members with retries, because a revoked client may see the connection close before it receives the
 /// rejection.
-async fn members(store: &Client) -> Result<Vec<MemberInfo>, ClientError> {
+async fn list_members_with_retry(store: &Client) -> Result<Vec<MemberInfo>, ClientError> {
     let mut listed = store.members().await;
     for _ in 1..MAX_ATTEMPTS {
         if listed.is_ok() || is_removed(&listed) {
@@ -275,33 +281,34 @@ async fn leave_store(store: &Client, own: &MemberInfo) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Stops and removes the cluster's remaining units after the agent has exited. With `keeps`, affects only units that
-/// must not run twice.
+/// Stops and removes the cluster's units that are still on this machine after the agent has exited. If `keep_units` is set,
+/// removes only the units with `OnPartition=stop`.
 async fn stop_cluster_units(
     services: &LocalServices,
     agent: &AgentSettings,
-    keeps: bool,
+    keep_units: bool,
 ) -> Result<(), Failure> {
     let files = AgentFiles::open(&agent.run_directory, &agent.systemd_directory).map_err(Failure::new)?;
-    let found = files.scan().map_err(Failure::new)?.into_iter();
+    let found = files.scan_units().map_err(Failure::new)?.into_iter();
     let units: Vec<UnitName> =
-        found.filter(|(_, disk)| !keeps || disk.stop_within.is_some()).map(|(unit, _)| unit).collect();
+        found.filter(|(_, disk)| !keep_units || disk.stop_within.is_some()).map(|(unit, _)| unit).collect();
     services.stop_and_unlink(&units).await?;
-    units.iter().try_for_each(|unit| files.remove(unit)).map_err(Failure::new)
+    units.iter().try_for_each(|unit| files.remove_unit(unit)).map_err(Failure::new)
 }
 
 /// Deletes this machine's records from the store and revokes its certificates.
-async fn deregister(store: Option<&Client>, id: &MachineId) -> Result<(), Failure> {
+async fn deregister_machine(store: Option<&Client>, id: &MachineId) -> Result<(), Failure> {
     let store =
         store.ok_or_else(|| Failure::new("no other machine is known that could bar the certificates"))?;
-    for folder in [model::machine_dir(id), model::assignments_dir(id)] {
+    for directory in [model::machine_dir(id), model::assignments_dir(id)] {
         // A machine may only delete these keys one by one. Keys that remain either expire or are harmless.
-        let files = store.tree(&folder).await.unwrap_or_default().files;
+        let files = store.read_tree(&directory).await.unwrap_or_default().files;
         let files: Vec<String> = files.into_keys().collect();
         let options = DeleteOptions::default();
         join_all(files.iter().map(|file| store.delete(file, &options))).await;
     }
-    // Keeps other machines from waiting for this one's reboot. If it fails, an operator must run `muster reboot unlock`.
+    // Delete this machine's reboot records, so that other machines do not wait for it. If the deletion fails, an
+    // operator must run `muster reboot unlock`.
     if let Err(error) = cleanup::remove_machine(store, id).await {
         progress!("its reboots are not forgotten: {error}");
     }
@@ -311,7 +318,8 @@ async fn deregister(store: Option<&Client>, id: &MachineId) -> Result<(), Failur
     revocation_result(store.leave().await)
 }
 
-/// Treats status 403 as success: the certificates are already revoked.
+/// Reports the result of revoking this machine's certificates. Status 403 counts as success, because it means that they
+/// are already revoked.
 fn revocation_result(outcome: Result<(), ClientError>) -> Result<(), Failure> {
     match outcome {
         Ok(()) | Err(ClientError::Http { status: 403, .. }) => {
@@ -325,7 +333,7 @@ fn revocation_result(outcome: Result<(), ClientError>) -> Result<(), Failure> {
 /// Deletes the data directory, which cannot be reused after its member is removed.
 fn discard_data() -> Result<(), Failure> {
     match std::fs::remove_dir_all(STORE_DATA_DIR) {
-        // The directory is a mount point and is now empty.
+        // A mount point cannot be removed; emptying it is enough.
         Err(error) if error.kind() == ErrorKind::ResourceBusy && is_empty(STORE_DATA_DIR) => Ok(()),
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(Failure::new(format!("cannot remove {STORE_DATA_DIR}: {error}")))
@@ -334,6 +342,6 @@ fn discard_data() -> Result<(), Failure> {
     }
 }
 
-fn is_empty(folder: &str) -> bool {
-    std::fs::read_dir(folder).is_ok_and(|mut all| all.next().is_none())
+fn is_empty(directory: &str) -> bool {
+    std::fs::read_dir(directory).is_ok_and(|mut all| all.next().is_none())
 }

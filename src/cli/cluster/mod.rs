@@ -33,18 +33,19 @@ pub(super) fn require_root() -> Result<(), Failure> {
     Err(Failure::usage("only root can do that: it writes /etc/muster and starts units"))
 }
 
-/// Infers from a member list request whether this machine was removed. Every machine in the cluster may list the
-/// members.
+/// Returns whether a request for the member list was denied. Every machine in the cluster may list the members, so a
+/// denial means that this machine was removed.
 pub(super) fn is_removed<T>(members: &Result<T, ClientError>) -> bool {
     members
         .as_ref()
         .is_err_and(|error| error.is_denied() || matches!(error, ClientError::Http { status: 403, .. }))
 }
 
-/// Returns whether any endpoint rejects this machine. The local node may still accept it, unaware that it was removed.
+/// Returns whether any endpoint denies this machine access. Asks all endpoints, because the local store node may not
+/// know that the machine was removed.
 pub(super) async fn is_rejected_by_members(client: &Client) -> bool {
-    let ask = async |url| is_removed(&client.with_endpoint(url).members().await);
-    join_all(client.endpoints().into_iter().map(ask)).await.contains(&true)
+    let is_rejected_by = async |url| is_removed(&client.with_endpoint(url).members().await);
+    join_all(client.endpoints().into_iter().map(is_rejected_by)).await.contains(&true)
 }
 
 pub(super) const REMOVED_MESSAGE: &str = "this machine was removed from its cluster: muster leave --force cleans up what is left here, and \
@@ -54,6 +55,6 @@ fn parse_urls(texts: &[String]) -> Result<Vec<Url>, Failure> {
     texts.iter().map(|text| Url::parse(text).map_err(|e| Failure::new(format!("{text}: {e}")))).collect()
 }
 
-fn client(settings: &ClientSettings) -> Result<Client, Failure> {
+fn create_client(settings: &ClientSettings) -> Result<Client, Failure> {
     Client::new(settings).map_err(Failure::new)
 }

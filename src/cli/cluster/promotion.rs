@@ -14,13 +14,13 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Promotes read replicas to voters once the store has three members and the replicas have caught up.
-pub(super) async fn promote_replicas(client: &Client, me: &str) -> Result<(), Failure> {
-    let until = Instant::now() + CATCH_UP_TIMEOUT;
-    let mut told = false;
+pub(super) async fn promote_replicas(client: &Client, own_name: &str) -> Result<(), Failure> {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let mut has_reported = false;
     loop {
         let statuses = client.member_statuses().await.ok().flatten();
         let members = statuses.map(|statuses| statuses.members).unwrap_or_default();
-        match next_step(&members, me) {
+        match next_step(&members, own_name) {
             PromotionStep::Promote(ids) => {
                 let voters = members.iter().filter(|member| member.role == ReportedMemberRole::Voter).count()
                     + ids.len();
@@ -41,8 +41,8 @@ pub(super) async fn promote_replicas(client: &Client, me: &str) -> Result<(), Fa
                 return Ok(());
             }
             PromotionStep::Done => return Ok(()),
-            PromotionStep::Wait if Instant::now() < until => {
-                if !std::mem::replace(&mut told, true) {
+            PromotionStep::Wait if Instant::now() < deadline => {
+                if !std::mem::replace(&mut has_reported, true) {
                     progress!("waiting until the new members have everything");
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -69,22 +69,23 @@ enum PromotionStep {
     Promote(Vec<String>),
 }
 
-fn next_step(members: &[MemberStatus], me: &str) -> PromotionStep {
+fn next_step(members: &[MemberStatus], own_name: &str) -> PromotionStep {
     let voters = members.iter().filter(|member| member.role != ReportedMemberRole::Replica).count();
-    // With enough voters, promote only this member: other read replicas are intentional.
-    let follows = |member: &&MemberStatus| {
+    // If the store already has enough voters, promote only the joining member. Any other read replica is meant to stay
+    // one.
+    let is_candidate = |member: &&MemberStatus| {
         member.role == ReportedMemberRole::Replica
-            && (voters < AUTO_STORE_MEMBERS || member.member.name == me)
+            && (voters < AUTO_STORE_MEMBERS || member.member.name == own_name)
     };
-    let followers: Vec<&MemberStatus> = members.iter().filter(follows).collect();
-    let ready =
+    let candidates: Vec<&MemberStatus> = members.iter().filter(is_candidate).collect();
+    let has_caught_up =
         |member: &&MemberStatus| member.running == Some(true) && member.lag.is_some_and(|lag| lag < 1000);
-    match followers.as_slice() {
+    match candidates.as_slice() {
         _ if members.is_empty() => PromotionStep::Wait,
         [] => PromotionStep::Done,
         _ if members.len() < AUTO_STORE_MEMBERS => PromotionStep::TooFewMembers,
-        followers if followers.iter().all(ready) => {
-            PromotionStep::Promote(followers.iter().map(|member| member.member.id.clone()).collect())
+        candidates if candidates.iter().all(has_caught_up) => {
+            PromotionStep::Promote(candidates.iter().map(|member| member.member.id.clone()).collect())
         }
         _ => PromotionStep::Wait,
     }
@@ -125,8 +126,8 @@ mod tests {
     #[test]
     fn a_fourth_member_leaves_others_that_only_follow_alone() {
         let voters = ["1", "2", "3"].map(|id| member(id, ReportedMemberRole::Voter, 0));
-        let follows = |id| member(id, ReportedMemberRole::Replica, 0);
-        let members = [&voters[..], &[follows("4"), follows("5")]].concat();
+        let is_candidate = |id| member(id, ReportedMemberRole::Replica, 0);
+        let members = [&voters[..], &[is_candidate("4"), is_candidate("5")]].concat();
         assert_eq!(next_step(&members, "5"), PromotionStep::Promote(vec!["5".into()]));
         assert_eq!(next_step(&members, "1"), PromotionStep::Done);
     }

@@ -32,43 +32,46 @@ pub(super) struct LocalServices {
 impl LocalServices {
     pub async fn connect() -> Result<Self, Failure> {
         let bus = Bus::system();
-        let systemd = retry("connect to systemd", || systemd1::connect(bus.clone())).await?;
+        let systemd = retry_while_busy("connect to systemd", || systemd1::connect(bus.clone())).await?;
         Ok(Self { bus, systemd })
     }
 
-    /// Enables and starts a unit, and waits until it is ready. With `anew`, restarts a running unit to apply a changed
+    /// Enables and starts a unit, and waits until it is ready. With `restart`, restarts a running unit to apply a changed
     /// configuration.
-    pub async fn start(&self, unit: &str, anew: bool) -> Result<(), Failure> {
+    pub async fn start(&self, unit: &str, restart: bool) -> Result<(), Failure> {
         self.enable(&[unit]).await?;
-        self.start_enabled(unit, anew).await
+        self.start_enabled(unit, restart).await
     }
 
     async fn enable(&self, units: &[&str]) -> Result<(), Failure> {
-        let names = units.iter().map(|unit| parse(unit)).collect::<Result<Vec<_>, _>>()?;
-        retry(&format!("enable {}", units.join(" and ")), || install::enable(&self.bus, &names)).await?;
+        let names = units.iter().map(|unit| parse_unit_name(unit)).collect::<Result<Vec<_>, _>>()?;
+        retry_while_busy(&format!("enable {}", units.join(" and ")), || install::enable(&self.bus, &names))
+            .await?;
         self.reload().await
     }
 
     async fn reload(&self) -> Result<(), Failure> {
         const ACTION: &str = "reload systemd";
         match self.systemd.reload().await {
-            // The reload continues after the call times out, and another would take as long. systemd answers again when it is done.
+            // systemd keeps reloading after the call times out, and a second reload would take just as long. Wait until
+            // systemd responds again, which means that the reload has finished.
             Err(error) if is_transient(&error) => {
                 progress!("systemd is busy; waiting for it to finish reloading");
-                retry(ACTION, || systemd1::version(&self.bus)).await.map(drop)
+                retry_while_busy(ACTION, || systemd1::version(&self.bus)).await.map(drop)
             }
-            result => result.map_err(|error| explain(ACTION, &error)),
+            result => result.map_err(|error| bus_failure(ACTION, &error)),
         }
     }
 
     async fn start_enabled(&self, unit: &str, restart: bool) -> Result<(), Failure> {
-        let name = parse(unit)?;
+        let name = parse_unit_name(unit)?;
         if restart {
-            retry(&format!("stop {unit}"), || self.systemd.stop(&name)).await?;
+            retry_while_busy(&format!("stop {unit}"), || self.systemd.stop(&name)).await?;
         }
         let mut starting = std::pin::pin!(async {
             let on_queued = || {};
-            let result = retry(&format!("start {unit}"), || self.systemd.start(&name, &on_queued)).await?;
+            let result =
+                retry_while_busy(&format!("start {unit}"), || self.systemd.start(&name, &on_queued)).await?;
             let has_failed =
                 result == JobResult::Done && unit == STORE_UNIT && !wait_until_store_serves().await;
             Ok::<_, Failure>(if has_failed { JobResult::Failed } else { result })
@@ -82,9 +85,9 @@ impl LocalServices {
             }
         };
         if result != JobResult::Done {
-            let why = last_error_line(unit).await.unwrap_or_else(|| result.as_str().into());
+            let reason = last_error_line(unit).await.unwrap_or_else(|| result.as_str().into());
             return Err(Failure::new(format!(
-                "{unit} did not start: {why}\nWhen that is mended, run the same command again, and it goes on from here \
+                "{unit} did not start: {reason}\nWhen that is mended, run the same command again, and it goes on from here \
                  (journalctl -u {unit} tells more)"
             )));
         }
@@ -92,22 +95,22 @@ impl LocalServices {
         Ok(())
     }
 
-    /// Enables [`DAEMON_UNITS`] and starts them concurrently. With `anew`, restarts those already running.
-    pub async fn start_daemons(&self, anew: bool) -> Result<(), Failure> {
+    /// Enables [`DAEMON_UNITS`] and starts them concurrently. With `restart`, restarts those already running.
+    pub async fn start_daemons(&self, restart: bool) -> Result<(), Failure> {
         let [agent, rebootd] = DAEMON_UNITS;
         self.enable(&DAEMON_UNITS).await?;
-        tokio::try_join!(self.start_enabled(agent, anew), self.start_enabled(rebootd, anew)).map(drop)
+        tokio::try_join!(self.start_enabled(agent, restart), self.start_enabled(rebootd, restart)).map(drop)
     }
 
     /// Disables and stops a unit.
     pub async fn stop(&self, unit: &str) -> Result<(), Failure> {
-        let name = parse(unit)?;
+        let name = parse_unit_name(unit)?;
         let action = format!("stop {unit}");
-        retry(&action, || install::disable(&self.bus, std::slice::from_ref(&name))).await?;
+        retry_while_busy(&action, || install::disable(&self.bus, std::slice::from_ref(&name))).await?;
         self.reload().await?;
-        retry(&action, || self.systemd.stop(&name)).await?;
+        retry_while_busy(&action, || self.systemd.stop(&name)).await?;
         // A removed store node exits with an error, which leaves its unit failed.
-        retry(&action, || self.systemd.reset_failed(&name)).await?;
+        retry_while_busy(&action, || self.systemd.reset_failed(&name)).await?;
         progress!("{unit} is stopped");
         Ok(())
     }
@@ -118,16 +121,16 @@ impl LocalServices {
             return Ok(());
         }
         for unit in units {
-            retry(&format!("stop {unit}"), || self.systemd.stop(unit)).await?;
+            retry_while_busy(&format!("stop {unit}"), || self.systemd.stop(unit)).await?;
             progress!("{unit} is stopped here");
         }
-        retry("remove the cluster's units", || self.systemd.unlink(units)).await?;
+        retry_while_busy("remove the cluster's units", || self.systemd.unlink(units)).await?;
         self.reload().await
     }
 }
 
 /// Repeats an idempotent call while systemd is too busy to answer. `action` completes the sentence "cannot …".
-async fn retry<T, F>(action: &str, mut call: impl FnMut() -> F) -> Result<T, Failure>
+async fn retry_while_busy<T, F>(action: &str, mut call: impl FnMut() -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, BusError>>,
 {
@@ -138,7 +141,7 @@ where
                 progress!("systemd does not answer; still trying to {action}");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            result => return result.map_err(|error| explain(action, &error)),
+            result => return result.map_err(|error| bus_failure(action, &error)),
         }
     }
 }
@@ -147,7 +150,7 @@ fn is_transient(error: &BusError) -> bool {
     matches!(error, BusError::Call { .. } | BusError::ConnectionLost { .. })
 }
 
-fn explain(action: &str, error: &BusError) -> Failure {
+fn bus_failure(action: &str, error: &BusError) -> Failure {
     let advice = match error {
         BusError::Unreachable { .. } => {
             "Muster needs systemd and D-Bus (systemctl status dbus). When both are running"
@@ -163,11 +166,13 @@ fn explain(action: &str, error: &BusError) -> Failure {
     ))
 }
 
-/// Waits until this machine's store node serves; its start job ends earlier, when it listens. Returns false if it exits.
+/// Waits until this machine's store node serves requests. Returns `false` if the node exits first. Waiting for systemd's
+/// start job is not enough, because that job ends as soon as the node listens.
 pub(in crate::cli) async fn wait_until_store_serves() -> bool {
     loop {
         // systemd does not answer while it reloads.
-        if let Some(properties) = systemctl::properties(STORE_UNIT, &["ActiveState", "StatusText"]).await {
+        if let Some(properties) = systemctl::read_properties(STORE_UNIT, &["ActiveState", "StatusText"]).await
+        {
             let is = |name: &str, value: &str| properties.get(name).is_some_and(|found| found == value);
             if !is("ActiveState", "active") {
                 return false;
@@ -189,7 +194,7 @@ pub(in crate::cli) async fn last_error_line(unit: &str) -> Option<String> {
     text.lines().rev().find_map(|line| line.strip_prefix("muster: ")).map(str::to_string)
 }
 
-fn parse(unit: &str) -> Result<UnitName, Failure> {
+fn parse_unit_name(unit: &str) -> Result<UnitName, Failure> {
     unit.parse().map_err(Failure::new)
 }
 
@@ -202,11 +207,11 @@ mod tests {
     #[tokio::test]
     async fn an_unanswered_call_is_retried_and_a_refused_one_is_not() {
         let mut replies = vec![Ok(()), Err(BusError::ConnectionLost { what: "StartUnit".into() })];
-        retry("start a", || ready(replies.pop().unwrap())).await.unwrap();
+        retry_while_busy("start a", || ready(replies.pop().unwrap())).await.unwrap();
         let refusal =
             BusError::Refused { what: "StartUnit".into(), name: "Masked".into(), message: "masked".into() };
         let mut replies = vec![Ok(()), Err(refusal)];
-        let failure = retry("start a", || ready(replies.pop().unwrap())).await.unwrap_err();
+        let failure = retry_while_busy("start a", || ready(replies.pop().unwrap())).await.unwrap_err();
         assert!(failure.message.contains("run the same command again"), "{failure:?}");
     }
 }

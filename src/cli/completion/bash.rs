@@ -8,7 +8,8 @@ use std::path::Path;
 use clap::Command;
 use clap_complete::env::EnvCompleter;
 
-/// Passes unsplit words to the completer, and strips from each candidate the prefix that bash does not replace.
+/// Bash adapter for clap's completion. Its script splits the command line only at white space. It then trims each
+/// candidate to the part after the last typed `@`, `:` or `=`, because bash replaces only that part.
 #[derive(Debug)]
 pub(super) struct Bash;
 
@@ -51,20 +52,20 @@ impl EnvCompleter for Bash {
         _: &str,
         binary: &str,
         completer: &str,
-        into: &mut dyn Write,
+        writer: &mut dyn Write,
     ) -> Result<()> {
         let script =
             SCRIPT.replace("VARIABLE", variable).replace("BINARY", binary).replace("COMPLETER", completer);
-        into.write_all(script.as_bytes())
+        writer.write_all(script.as_bytes())
     }
 
     fn write_complete(
         &self,
         command: &mut Command,
         words: Vec<OsString>,
-        folder: Option<&Path>,
-        into: &mut dyn Write,
+        directory: Option<&Path>,
+        writer: &mut dyn Write,
     ) -> Result<()> {
-        clap_complete::env::Bash.write_complete(command, words, folder, into)
+        clap_complete::env::Bash.write_complete(command, words, directory, writer)
     }
 }

@@ -45,8 +45,8 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
 }
 
 /// Handles a shell's completion request. Returns `None` for a normal invocation.
-pub(super) fn complete() -> Option<ExitCode> {
-    let command = || candidates::attach(manual::with_topics(Cli::command()));
+pub(super) fn handle_completion_request() -> Option<ExitCode> {
+    let command = || candidates::attach_completers(manual::with_topics(Cli::command()));
     let shells = CompleteEnv::with_factory(command).var(COMPLETE_VARIABLE).shells(SHELLS);
     match shells.try_complete(std::env::args_os(), None) {
         Ok(true) => Some(ExitCode::SUCCESS),

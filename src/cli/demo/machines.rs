@@ -15,13 +15,13 @@ use crate::systemd::Systemd;
 use crate::systemd::fake::FakeSystemd;
 
 const MACHINE_COUNT: usize = 3;
-/// Shorter than the default TTL, so that the demo shows a failover quickly.
+/// TTL of a simulated machine's presence key. It is shorter than the default, so that the demo shows a failover quickly.
 const PRESENCE_TTL: Duration = Duration::from_secs(4);
 /// Time from the end of one simulated power outage to the start of the next.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(20);
 const OUTAGE_DURATION: Duration = Duration::from_secs(12);
 
-/// Matches the stack size of a main thread, on which the agent normally runs.
+/// Stack size of a simulated machine's thread. It equals that of a main thread, on which the agent normally runs.
 const STACK_BYTES: usize = 8 << 20;
 
 /// The demo's machines, which lose power in turn.
@@ -36,10 +36,10 @@ pub(super) struct SimulatedMachines {
 }
 
 impl SimulatedMachines {
-    pub fn boot(folder: &Path, endpoints: &[String]) -> Self {
-        let (folder, endpoints) = (folder.to_path_buf(), endpoints.to_vec());
+    pub fn boot(directory: &Path, endpoints: &[String]) -> Self {
+        let (directory, endpoints) = (directory.to_path_buf(), endpoints.to_vec());
         let mut machines = Self {
-            folder,
+            folder: directory,
             endpoints,
             power: Vec::new(),
             boots: 0,
@@ -53,7 +53,7 @@ impl SimulatedMachines {
 
     /// Starts or ends a power outage if one is due. Returns a status line.
     pub fn tick(&mut self) -> String {
-        let name = name(self.next);
+        let name = machine_name(self.next);
         if self.since.elapsed() > if self.is_down { OUTAGE_DURATION } else { OUTAGE_INTERVAL } {
             self.since = Instant::now();
             if self.is_down {
@@ -64,13 +64,17 @@ impl SimulatedMachines {
             }
             self.is_down = !self.is_down;
         }
-        let left = |time: Duration| time.saturating_sub(self.since.elapsed()).as_secs();
+        let seconds_left = |time: Duration| time.saturating_sub(self.since.elapsed()).as_secs();
         match self.is_down {
             true => format!(
                 "{name} has lost its power: what it ran goes elsewhere. It is back in {} s.",
-                left(OUTAGE_DURATION)
+                seconds_left(OUTAGE_DURATION)
             ),
-            false => format!("In {} s {} loses its power.", left(OUTAGE_INTERVAL), self::name(self.next)),
+            false => format!(
+                "In {} s {} loses its power.",
+                seconds_left(OUTAGE_INTERVAL),
+                self::machine_name(self.next)
+            ),
         }
     }
 
@@ -78,28 +82,36 @@ impl SimulatedMachines {
     fn start(&mut self, number: usize) -> CancellationToken {
         self.boots += 1;
         let (power, boot) = (CancellationToken::new(), self.boots);
-        let (folder, endpoints, off) =
+        let (directory, endpoints, power_loss) =
             (self.folder.join(format!("machine-{number}-{boot}")), self.endpoints.clone(), power.clone());
-        let live = move || {
+        let run_machine = move || {
             // Errors are ignored: they are expected after a power loss and at the end of the demo.
-            let _ =
-                block_on(async { Ok(off.run_until_cancelled(run(folder, endpoints, number, boot)).await) });
+            let _ = block_on(async {
+                Ok(power_loss
+                    .run_until_cancelled(run_simulated_agent(directory, endpoints, number, boot))
+                    .await)
+            });
         };
         // If the thread cannot start, the machine simply appears to be off.
-        let _ = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(live);
+        let _ = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(run_machine);
         power
     }
 }
 
-fn name(number: usize) -> String {
+fn machine_name(number: usize) -> String {
     format!("m{}", number + 1)
 }
 
 /// Runs the agent of one simulated machine until the future is dropped.
-async fn run(folder: PathBuf, endpoints: Vec<String>, number: usize, boot: usize) -> Result<(), Failure> {
+async fn run_simulated_agent(
+    folder: PathBuf,
+    endpoints: Vec<String>,
+    number: usize,
+    boot: usize,
+) -> Result<(), Failure> {
     let fragment = AgentFragment {
         presence_ttl: Some(HumanDuration(PRESENCE_TTL)),
-        hostname: Some(name(number)),
+        hostname: Some(machine_name(number)),
         machine_id: Some(format!("{:032x}", 0xa1_u128 + number as u128).chars().rev().collect()),
         run_directory: Some(folder.join("run")),
         state_directory: Some(folder.join("state")),
@@ -111,7 +123,7 @@ async fn run(folder: PathBuf, endpoints: Vec<String>, number: usize, boot: usize
         std::fs::create_dir_all(directory).map_err(Failure::new)?;
     }
     let now = wall_time();
-    let mut info = facts::gather(&settings, format!("{now:.0}")).map_err(Failure::new)?;
+    let mut info = facts::gather_machine_info(&settings, format!("{now:.0}")).map_err(Failure::new)?;
     info.boot_id = format!("{}-{boot}", info.boot_id);
     let fragment = ClientFragment { endpoints: Some(endpoints), ..ClientFragment::default() };
     let client = Client::new(&ClientSettings::try_from(fragment)?).map_err(Failure::new)?;

@@ -57,23 +57,27 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     if args.node {
         return nodes::exec_node(&args.command);
     }
-    let folder = PrivateTempDir::new()?;
+    let directory = PrivateTempDir::new()?;
     block_on(async {
-        let began = Instant::now();
-        let mut ending = ShutdownSignals::with_terminal_signals()?;
-        let nodes = DemoNodes::start(folder.path())?;
+        let started_at = Instant::now();
+        let mut signals = ShutdownSignals::with_terminal_signals()?;
+        let nodes = DemoNodes::start(directory.path())?;
         let endpoints = nodes.endpoints();
-        let shown = async {
+        let demo = async {
             let fragment = ClientFragment { endpoints: Some(endpoints.clone()), ..ClientFragment::default() };
             let client = Client::new(&ClientSettings::try_from(fragment)?).map_err(Failure::new)?;
-            wait_for_leader(&client, &nodes, began).await?;
-            let machines = SimulatedMachines::boot(folder.path(), &endpoints);
+            wait_for_leader(&client, &nodes, started_at).await?;
+            let machines = SimulatedMachines::boot(directory.path(), &endpoints);
             nodes
-                .run_muster(folder.path(), &["unit", "start", "--wait", "1m"], &write_units(folder.path())?)
+                .run_muster(
+                    directory.path(),
+                    &["unit", "start", "--wait", "1m"],
+                    &write_units(directory.path())?,
+                )
                 .await?;
-            let text = wait_until_healthy(&client, began).await?;
+            let text = wait_until_healthy(&client, started_at).await?;
             if let Some((program, arguments)) = args.command.split_first() {
-                let mut command = nodes.command(program, folder.path());
+                let mut command = nodes.command(program, directory.path());
                 let status = command.args(arguments).status().await;
                 return propagate_status(
                     status.map_err(|error| {
@@ -85,11 +89,11 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
                 out!("{text}");
                 return Ok(());
             }
-            watch(&client, machines, &endpoints.join(",")).await
+            show_live_status(&client, machines, &endpoints.join(",")).await
         };
-        let ended = async {
+        let shutdown = async {
             loop {
-                match ending.recv().await {
+                match signals.recv().await {
                     // Leave Ctrl-C to the user's command.
                     "SIGINT" if !args.command.is_empty() => {}
                     "SIGINT" => return Ok(()),
@@ -98,24 +102,24 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
             }
         };
         tokio::select! {
-            outcome = shown => outcome,
-            outcome = ended => outcome,
+            outcome = demo => outcome,
+            outcome = shutdown => outcome,
         }
     })
 }
 
-fn write_units(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+fn write_units(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
     let write = |(name, text): (&str, &str)| {
-        let path = folder.join(name);
+        let path = directory.join(name);
         std::fs::write(&path, text).map(|()| path).map_err(Failure::new)
     };
     UNITS.into_iter().map(write).collect()
 }
 
-async fn wait_for_leader(client: &Client, nodes: &DemoNodes, began: Instant) -> Result<(), Failure> {
+async fn wait_for_leader(client: &Client, nodes: &DemoNodes, started_at: Instant) -> Result<(), Failure> {
     while let Err(error) = client.get("/", &GetOptions::linearizable()).await {
         nodes.require_running()?;
-        if began.elapsed() > STARTUP_TIMEOUT {
+        if started_at.elapsed() > STARTUP_TIMEOUT {
             return Err(Failure::new(format!("the store does not serve: {error}")));
         }
         sleep(REFRESH_INTERVAL / 5).await;
@@ -124,14 +128,14 @@ async fn wait_for_leader(client: &Client, nodes: &DemoNodes, began: Instant) -> 
 }
 
 /// Returns the status screen once the cluster is healthy.
-async fn wait_until_healthy(client: &Client, began: Instant) -> Result<String, Failure> {
+async fn wait_until_healthy(client: &Client, started_at: Instant) -> Result<String, Failure> {
     loop {
-        let (is_well, text) = status::health_and_screen(client).await;
-        if is_well {
-            errln!("demo: a cluster of three is up after {:.1} s", began.elapsed().as_secs_f32());
+        let (is_healthy, text) = status::health_and_screen(client).await;
+        if is_healthy {
+            errln!("demo: a cluster of three is up after {:.1} s", started_at.elapsed().as_secs_f32());
             return Ok(text);
         }
-        if began.elapsed() > STARTUP_TIMEOUT {
+        if started_at.elapsed() > STARTUP_TIMEOUT {
             return Err(Failure::new(format!(
                 "the cluster is not well after {} s:\n{text}",
                 STARTUP_TIMEOUT.as_secs()
@@ -142,13 +146,17 @@ async fn wait_until_healthy(client: &Client, began: Instant) -> Result<String, F
 }
 
 /// Redraws the cluster status and drives the simulated outages until cancelled.
-async fn watch(client: &Client, mut machines: SimulatedMachines, endpoints: &str) -> Result<(), Failure> {
+async fn show_live_status(
+    client: &Client,
+    mut machines: SimulatedMachines,
+    endpoints: &str,
+) -> Result<(), Failure> {
     let mut screen = RefreshingScreen::default();
     loop {
         let (_, text) = status::health_and_screen(client).await;
-        let news = machines.tick();
+        let outage_status = machines.tick();
         screen.show(format!(
-            "{text}\n{news}\nIn another terminal:  export MUSTER_ENDPOINTS={endpoints}\n\
+            "{text}\n{outage_status}\nIn another terminal:  export MUSTER_ENDPOINTS={endpoints}\n\
              and then, for example:  muster unit ls     muster kv set /hello world     muster help\n\
              (muster demo -- bash begins with such a shell.) Ctrl-C ends it, and nothing of it stays.\n"
         ))?;

@@ -25,18 +25,18 @@ pub(super) struct DemoNodes {
 }
 
 impl DemoNodes {
-    /// Spawns the nodes with their data and logs in `folder`. Does not wait until they are ready.
-    pub fn start(folder: &Path) -> Result<Self, Failure> {
-        std::fs::create_dir(folder.join(EMPTY_CONFIG_DIR)).map_err(Failure::new)?;
+    /// Spawns the nodes with their data and logs in `directory`. Does not wait until they are ready.
+    pub fn start(directory: &Path) -> Result<Self, Failure> {
+        std::fs::create_dir(directory.join(EMPTY_CONFIG_DIR)).map_err(Failure::new)?;
         let ports =
             free_ports(2 * NAMES.len()).map_err(|error| Failure::new(format!("no free port: {error}")))?;
         let (clients, peers) = ports.split_at(NAMES.len());
         let cluster: Vec<String> =
-            NAMES.iter().zip(peers).map(|(name, port)| format!("{name}={}", url(*port))).collect();
+            NAMES.iter().zip(peers).map(|(name, port)| format!("{name}={}", loopback_url(*port))).collect();
         let start = |(name, (client, peer)): (&&str, (&u16, &u16))| {
-            let log = File::create(folder.join(format!("{name}.log")))?;
-            let (client, peer) = (url(*client), url(*peer));
-            command(&own_path()?, folder)
+            let log = File::create(directory.join(format!("{name}.log")))?;
+            let (client, peer) = (loopback_url(*client), loopback_url(*peer));
+            isolated_command(&executable_path()?, directory)
                 .args([
                     "demo",
                     "--node",
@@ -60,21 +60,21 @@ impl DemoNodes {
         let running =
             NAMES.iter().zip(clients.iter().zip(peers)).map(start).collect::<Result<_, std::io::Error>>();
         let running = running.map_err(|error| Failure::new(format!("cannot start a node: {error}")))?;
-        Ok(Self { ports: clients.to_vec(), running: RefCell::new(running), folder: folder.into() })
+        Ok(Self { ports: clients.to_vec(), running: RefCell::new(running), folder: directory.into() })
     }
 
     /// Fails if a node has exited, with the last error from its log if there is one.
     pub fn require_running(&self) -> Result<(), Failure> {
         for (name, node) in NAMES.iter().zip(self.running.borrow_mut().iter_mut()) {
             if let Ok(Some(status)) = node.try_wait() {
-                let said =
+                let error_text =
                     std::fs::read_to_string(self.folder.join(format!("{name}.log"))).unwrap_or_default();
-                let last = said.lines().rev().find_map(|line| line.strip_prefix("muster: "));
-                let room =
+                let last = error_text.lines().rev().find_map(|line| line.strip_prefix("muster: "));
+                let fallback =
                     format!("{status}; is there room for some megabytes in {}?", self.folder.display());
                 return Err(Failure::new(format!(
                     "a node of the store has ended: {}",
-                    last.unwrap_or(&room)
+                    last.unwrap_or(&fallback)
                 )));
             }
         }
@@ -83,12 +83,12 @@ impl DemoNodes {
 
     /// Returns the nodes' client URLs.
     pub fn endpoints(&self) -> Vec<String> {
-        self.ports.iter().map(|port| url(*port)).collect()
+        self.ports.iter().map(|port| loopback_url(*port)).collect()
     }
 
     /// Builds a command whose `MUSTER_ENDPOINTS` points to the demo nodes.
-    pub fn command(&self, program: &OsStr, folder: &Path) -> Command {
-        let mut command = command(program, folder);
+    pub fn command(&self, program: &OsStr, directory: &Path) -> Command {
+        let mut command = isolated_command(program, directory);
         // Keep the user's environment, because the command may be an interactive shell.
         command.envs(std::env::vars_os().filter(|(name, _)| !is_config_variable(name)));
         command.env("MUSTER_ENDPOINTS", self.endpoints().join(",")).current_dir(".").kill_on_drop(true);
@@ -96,34 +96,44 @@ impl DemoNodes {
     }
 
     /// Runs a `muster` subcommand against the demo nodes and waits for it.
-    pub async fn run_muster(&self, folder: &Path, words: &[&str], files: &[PathBuf]) -> Result<(), Failure> {
-        let program = own_path().map_err(Failure::new)?;
-        let output =
-            self.command(&program, folder).args(words).args(files).output().await.map_err(Failure::new)?;
+    pub async fn run_muster(
+        &self,
+        directory: &Path,
+        arguments: &[&str],
+        files: &[PathBuf],
+    ) -> Result<(), Failure> {
+        let program = executable_path().map_err(Failure::new)?;
+        let output = self
+            .command(&program, directory)
+            .args(arguments)
+            .args(files)
+            .output()
+            .await
+            .map_err(Failure::new)?;
         match output.status.success() {
             true => Ok(()),
             false => {
-                let said = String::from_utf8_lossy(&output.stderr);
-                Err(Failure::new(said.trim().trim_start_matches("muster: ")))
+                let error_text = String::from_utf8_lossy(&output.stderr);
+                Err(Failure::new(error_text.trim().trim_start_matches("muster: ")))
             }
         }
     }
 }
 
 /// Replaces this process with a store node that is killed when its parent exits.
-pub(super) fn exec_node(words: &[OsString]) -> Result<(), Failure> {
+pub(super) fn exec_node(arguments: &[OsString]) -> Result<(), Failure> {
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(Failure::new)?;
     let failed: Result<Infallible, std::io::Error> =
-        own_path().and_then(|program| Err(std::process::Command::new(program).args(words).exec()));
+        executable_path().and_then(|program| Err(std::process::Command::new(program).args(arguments).exec()));
     match failed {
         Err(error) => Err(Failure::new(error)),
     }
 }
 
 /// Builds a command that is isolated from this computer's environment and configuration.
-fn command(program: &OsStr, folder: &Path) -> Command {
+fn isolated_command(program: &OsStr, directory: &Path) -> Command {
     let mut command = Command::new(program);
-    command.env_clear().env("MUSTER_CONFIG", folder.join(EMPTY_CONFIG_DIR)).current_dir(folder);
+    command.env_clear().env("MUSTER_CONFIG", directory.join(EMPTY_CONFIG_DIR)).current_dir(directory);
     command
 }
 
@@ -133,16 +143,17 @@ fn is_config_variable(name: &OsStr) -> bool {
     name.starts_with("MUSTER_") || name.starts_with("ETCD")
 }
 
-fn own_path() -> std::io::Result<OsString> {
+fn executable_path() -> std::io::Result<OsString> {
     std::env::current_exe().map(PathBuf::into_os_string)
 }
 
-fn url(port: u16) -> String {
+fn loopback_url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
 /// Returns `count` distinct ports that are currently free.
 fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
-    let taken = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
-    taken.iter().map(|socket| Ok(socket.local_addr()?.port())).collect()
+    let listeners =
+        (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
+    listeners.iter().map(|socket| Ok(socket.local_addr()?.port())).collect()
 }

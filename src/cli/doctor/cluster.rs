@@ -20,24 +20,25 @@ const NETWORK: &str = "network";
 /// Time after which a probed host counts as off or firewalled.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_PROBED_AGENTS: usize = 64;
-/// A larger skew affects certificate validity and makes recorded times misleading.
+/// Largest clock difference to a store member that passes the check. A larger one affects certificate validity and makes
+/// recorded times misleading.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 5;
 
-pub(super) async fn check(context: &Context) -> Vec<Finding> {
-    // The configuration check has already reported invalid settings. Use the machine's certificate, which may read
-    // everything needed here; root has a certificate only on store members.
+pub(super) async fn check_cluster(context: &Context) -> Vec<Finding> {
+    // Connect with the machine's certificate, which grants all reads needed here; the `root` user has a certificate only
+    // on store members. Invalid settings were already reported by the configuration check.
     let Ok(settings) = context.machine_settings() else { return Vec::new() };
     let client = match Client::new(&settings) {
         Ok(client) => client,
         Err(error) => {
-            let says = format!("not looked at, nor the network, clocks and versions: {error}");
-            return vec![Finding::unknown("cluster", says)];
+            let message = format!("not looked at, nor the network, clocks and versions: {error}");
+            return vec![Finding::unknown("cluster", message)];
         }
     };
     let listed = client.members().await;
-    let is_alone = listed.is_ok() && client.leader().await.is_err();
+    let has_no_leader = listed.is_ok() && client.leader().await.is_err();
     let members = match listed {
-        refused if is_removed(&refused) || is_alone && is_rejected_by_members(&client).await => {
+        refused if is_removed(&refused) || has_no_leader && is_rejected_by_members(&client).await => {
             return vec![Finding::failed(
                 "cluster",
                 "does not let this machine in any more: it was removed",
@@ -47,29 +48,29 @@ pub(super) async fn check(context: &Context) -> Vec<Finding> {
         Ok(members) => members,
         Err(error) => {
             let failure = context.with_hint(crate::cli::Failure::new(error));
-            let says = failure.message.lines().next().unwrap_or_default().to_string();
+            let message = failure.message.lines().next().unwrap_or_default().to_string();
             return vec![Finding::failed(
                 "store",
-                says,
+                message,
                 "systemctl status muster-store on its members; muster init or muster join if this machine is in no cluster",
             )];
         }
     };
-    let mut found = check_member_ports(&members).await;
-    found.extend(check_clocks(&client, &members).await);
+    let mut findings = check_member_ports(&members).await;
+    findings.extend(check_clocks(&client, &members).await);
     if let Ok(view) = ClusterView::load_units(&client).await {
-        found.extend(check_agent_ports(&view).await);
-        found.extend(view.machines.values().filter_map(stopped_agent));
-        found.push(check_versions(&view));
+        findings.extend(check_agent_ports(&view).await);
+        findings.extend(view.machines.values().filter_map(check_agent_stopped));
+        findings.push(check_versions(&view));
     }
-    found.extend(records::check(&client).await);
-    found.extend(super::reboots::check(&client).await);
-    let person = context.client_settings().ok().and_then(|settings| Client::new(&settings).ok());
-    let problems = match &person {
-        Some(person) => status::problems(person).await,
+    findings.extend(records::check_records(&client).await);
+    findings.extend(super::reboots::check_required_reboots(&client).await);
+    let user_client = context.client_settings().ok().and_then(|settings| Client::new(&settings).ok());
+    let problems = match &user_client {
+        Some(user_client) => status::fetch_problems(user_client).await,
         None => None,
     };
-    found.extend(match problems {
+    findings.extend(match problems {
         None => vec![Finding::unknown(
             "cluster",
             "units and reboots are not looked at: root may read all of it on members of the store",
@@ -80,11 +81,11 @@ pub(super) async fn check(context: &Context) -> Vec<Finding> {
             .map(|problem| Finding::failed("cluster", problem, "muster status shows more"))
             .collect(),
     });
-    found
+    findings
 }
 
 /// Opens a TCP connection to `url`. The error distinguishes a closed port from dropped packets.
-async fn probe(url: &Url) -> Result<(), String> {
+async fn probe_port(url: &Url) -> Result<(), String> {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_string();
     let port = url.port_or_known_default().unwrap_or_default();
     match timeout(PROBE_TIMEOUT, TcpStream::connect((host, port))).await {
@@ -98,10 +99,12 @@ async fn probe(url: &Url) -> Result<(), String> {
 }
 
 /// Probes the URLs concurrently and reports the unreachable ones.
-async fn probe_all(places: Vec<(String, Url)>, mend: &str) -> Vec<Finding> {
-    let called = join_all(places.iter().map(async |(name, url)| (name, url, probe(url).await))).await;
-    let failed = called.into_iter().filter_map(|(name, url, outcome)| Some((name, url, outcome.err()?)));
-    failed.map(|(name, url, why)| Finding::failed(NETWORK, format!("{name} at {url} {why}"), mend)).collect()
+async fn probe_ports(targets: Vec<(String, Url)>, fix: &str) -> Vec<Finding> {
+    let results = join_all(targets.iter().map(async |(name, url)| (name, url, probe_port(url).await))).await;
+    let failed = results.into_iter().filter_map(|(name, url, outcome)| Some((name, url, outcome.err()?)));
+    failed
+        .map(|(name, url, reason)| Finding::failed(NETWORK, format!("{name} at {url} {reason}"), fix))
+        .collect()
 }
 
 /// Probes the client and peer URLs of all store members.
@@ -111,30 +114,31 @@ async fn check_member_ports(members: &[MemberInfo]) -> Vec<Finding> {
         let name = if member.name.is_empty() { member.id.clone() } else { member.name.clone() };
         all.filter_map(|url| Url::parse(url).ok()).map(move |url| (name.clone(), url)).collect::<Vec<_>>()
     };
-    let places: Vec<_> = members.iter().flat_map(urls).collect();
-    let count = places.len();
-    let silent = probe_all(
-        places,
+    let targets: Vec<_> = members.iter().flat_map(urls).collect();
+    let count = targets.len();
+    let unreachable = probe_ports(
+        targets,
         "there: systemctl status muster-store, and let the port through (nft list ruleset)",
     )
     .await;
-    match silent.is_empty() {
+    match unreachable.is_empty() {
         true => vec![Finding::ok(NETWORK, format!("all {count} addresses of the store's members answer"))],
-        false => silent,
+        false => unreachable,
     }
 }
 
 /// Probes the agents that serve logs and unit states to other machines.
 async fn check_agent_ports(view: &ClusterView) -> Vec<Finding> {
-    let place = |info: &crate::model::machine::MachineInfo| {
+    let probe_target = |info: &crate::model::machine::MachineInfo| {
         Some((info.hostname.clone(), Url::parse(info.api.as_deref()?).ok()?))
     };
-    let places = view.machines.values().filter_map(place).take(MAX_PROBED_AGENTS).collect();
-    probe_all(places, "there: systemctl status muster-agent, and let the port through; until then its logs are read there alone").await
+    let targets = view.machines.values().filter_map(probe_target).take(MAX_PROBED_AGENTS).collect();
+    probe_ports(targets, "there: systemctl status muster-agent, and let the port through; until then its logs are read there alone").await
 }
 
-/// Advises a restart rather than a start: a second agent of version 0.1 leaves the mark behind while the service still runs.
-fn stopped_agent(info: &crate::model::machine::MachineInfo) -> Option<Finding> {
+/// Reports a machine whose agent is marked as stopped. The suggested fix is `restart`, not `start`, because the service
+/// may still be running: in version 0.1, a second agent process on the machine leaves the mark set.
+fn check_agent_stopped(info: &crate::model::machine::MachineInfo) -> Option<Finding> {
     let name = &info.hostname;
     info.agent_stopped.then(|| {
         Finding::failed(
@@ -147,42 +151,42 @@ fn stopped_agent(info: &crate::model::machine::MachineInfo) -> Option<Finding> {
 
 /// Reports members whose clocks differ from this machine's.
 async fn check_clocks(client: &Client, members: &[MemberInfo]) -> Vec<Finding> {
-    let ask = async |member: &MemberInfo| {
+    let measure_skew = async |member: &MemberInfo| {
         let url = member.client_urls.iter().find_map(|url| Url::parse(url).ok())?;
-        let there = timeout(PROBE_TIMEOUT, client.clock(&url)).await.ok()??;
-        Some((member.name.clone(), there.as_second() - wall_time().as_second()))
+        let remote_time = timeout(PROBE_TIMEOUT, client.server_time(&url)).await.ok()??;
+        Some((member.name.clone(), remote_time.as_second() - wall_time().as_second()))
     };
-    let told: Vec<_> = join_all(members.iter().map(ask)).await.into_iter().flatten().collect();
-    let apart: Vec<Finding> = told
+    let skews: Vec<_> = join_all(members.iter().map(measure_skew)).await.into_iter().flatten().collect();
+    let findings: Vec<Finding> = skews
         .iter()
         .filter(|(_, seconds)| seconds.abs() > MAX_CLOCK_SKEW_SECONDS)
         .map(|(name, seconds)| {
-            let word = if *seconds > 0 { "ahead of" } else { "behind" };
-            let says = format!("that of {name} is {} s {word} this machine's", seconds.abs());
-            Finding::failed("clock", says, "timedatectl set-ntp true on both")
+            let direction = if *seconds > 0 { "ahead of" } else { "behind" };
+            let message = format!("that of {name} is {} s {direction} this machine's", seconds.abs());
+            Finding::failed("clock", message, "timedatectl set-ntp true on both")
         })
         .collect();
-    match (told.is_empty(), apart.is_empty()) {
+    match (skews.is_empty(), findings.is_empty()) {
         (true, _) => Vec::new(),
         (false, true) => vec![Finding::ok("clock", "agrees with those of the store's members")],
-        (false, false) => apart,
+        (false, false) => findings,
     }
 }
 
 /// Reports machines that run a different version than this binary.
 fn check_versions(view: &ClusterView) -> Finding {
-    let own = env!("CARGO_PKG_VERSION");
+    let own_version = env!("CARGO_PKG_VERSION");
     let mut others: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for info in view.machines.values().filter(|info| info.version != own) {
+    for info in view.machines.values().filter(|info| info.version != own_version) {
         others.entry(&info.version).or_default().push(&info.hostname);
     }
-    let said: Vec<String> =
+    let descriptions: Vec<String> =
         others.iter().map(|(version, names)| format!("{} on {}", version, names.join(", "))).collect();
-    match said.is_empty() {
-        true => Finding::ok("version", format!("{own} on all machines")),
+    match descriptions.is_empty() {
+        true => Finding::ok("version", format!("{own_version} on all machines")),
         false => Finding::failed(
             "version",
-            format!("{own} here, {}", said.join("; ")),
+            format!("{own_version} here, {}", descriptions.join("; ")),
             "upgrade those that are behind (muster help upgrade)",
         ),
     }

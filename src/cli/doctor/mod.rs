@@ -10,7 +10,7 @@ mod setup;
 
 use serde::Serialize;
 
-use super::journal::printable;
+use super::journal::strip_controls;
 use super::terminal::screen::{Colour, ColourMode};
 use super::{Context, Failure, Format, block_on};
 use crate::clock::wall_time;
@@ -51,39 +51,39 @@ struct Finding {
 }
 
 impl Finding {
-    fn ok(check: &'static str, says: impl Into<String>) -> Self {
-        Self { check, state: FindingStatus::Ok, says: says.into(), mend: None }
+    fn ok(check: &'static str, message: impl Into<String>) -> Self {
+        Self { check, state: FindingStatus::Ok, says: message.into(), mend: None }
     }
 
-    fn failed(check: &'static str, says: impl Into<String>, mend: impl Into<String>) -> Self {
-        Self { check, state: FindingStatus::Wrong, says: says.into(), mend: Some(mend.into()) }
+    fn failed(check: &'static str, message: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { check, state: FindingStatus::Wrong, says: message.into(), mend: Some(fix.into()) }
     }
 
-    fn unknown(check: &'static str, says: impl Into<String>) -> Self {
-        Self { check, state: FindingStatus::Unknown, says: says.into(), mend: None }
+    fn unknown(check: &'static str, message: impl Into<String>) -> Self {
+        Self { check, state: FindingStatus::Unknown, says: message.into(), mend: None }
     }
 }
 
 pub(super) fn run(_: Args, context: &Context) -> Result<(), Failure> {
     let findings = block_on(async {
         let mut all = check_configuration(context);
-        let setup_fault = setup::check(context).await;
+        let setup_fault = setup::check_setup(context).await;
         all.extend(setup_fault.clone());
-        all.extend(services::check().await);
-        all.extend(files::check(wall_time()));
-        all.extend(disk::check(context));
+        all.extend(services::check_services().await);
+        all.extend(files::check_certificates_and_keys(wall_time()));
+        all.extend(disk::check_data_disk(context));
         match setup_fault {
             Some(fault) => all
                 .push(Finding::unknown("cluster", format!("not checked until the {} is fixed", fault.check))),
-            None => all.extend(cluster::check(context).await),
+            None => all.extend(cluster::check_cluster(context).await),
         }
         Ok(all)
     })?;
     match context.output {
         Format::Json => jsonln!(serde_json::to_string_pretty(&findings).map_err(Failure::new)?),
         Format::Simple | Format::Extended => {
-            let paint = ColourMode::for_output();
-            paint.print(context.output, &render(&findings, paint))?;
+            let colours = ColourMode::for_output();
+            colours.print(context.output, &render_findings(&findings, colours))?;
         }
     }
     match findings.iter().any(|finding| finding.state == FindingStatus::Wrong) {
@@ -93,28 +93,28 @@ pub(super) fn run(_: Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// Renders one line per finding, followed by the number of failed checks.
-fn render(findings: &[Finding], paint: ColourMode) -> String {
+fn render_findings(findings: &[Finding], colours: ColourMode) -> String {
     let line = |finding: &Finding| {
-        let (word, colour) = match finding.state {
+        let (label, colour) = match finding.state {
             FindingStatus::Ok => ("ok", Colour::Green),
             FindingStatus::Wrong => ("WRONG", Colour::Red),
             FindingStatus::Unknown => ("?", Colour::Yellow),
         };
-        let mend = finding.mend.as_ref().map(|mend| format!(": {}", printable(mend))).unwrap_or_default();
+        let fix = finding.mend.as_ref().map(|fix| format!(": {}", strip_controls(fix))).unwrap_or_default();
         format!(
-            "{}  {:<15}{}{mend}\n",
-            paint.paint(&format!("{word:<5}"), colour),
+            "{}  {:<15}{}{fix}\n",
+            colours.paint(&format!("{label:<5}"), colour),
             finding.check,
-            printable(&finding.says)
+            strip_controls(&finding.says)
         )
     };
-    let wrong = findings.iter().filter(|finding| finding.state == FindingStatus::Wrong).count();
-    let sum = match wrong {
+    let failures = findings.iter().filter(|finding| finding.state == FindingStatus::Wrong).count();
+    let summary = match failures {
         0 => "Nothing is wrong.\n".into(),
         1 => "1 thing is wrong.\n".into(),
         several => format!("{several} things are wrong.\n"),
     };
-    findings.iter().map(line).collect::<String>() + &sum
+    findings.iter().map(line).collect::<String>() + &summary
 }
 
 /// Validates every section of the configuration.
@@ -134,7 +134,7 @@ fn check_configuration(context: &Context) -> Vec<Finding> {
         section_error::<HeartbeatFragment, HeartbeatSettings>(context),
         section_error::<DnsFragment, DnsSettings>(context),
     ];
-    let wrong: Vec<Finding> = faults
+    let failures: Vec<Finding> = faults
         .into_iter()
         .flatten()
         .map(|fault| {
@@ -145,11 +145,11 @@ fn check_configuration(context: &Context) -> Vec<Finding> {
             )
         })
         .collect();
-    match wrong.is_empty() {
+    match failures.is_empty() {
         true => {
             vec![Finding::ok("configuration", format!("every key is understood{}", endpoints_note(context)))]
         }
-        false => wrong,
+        false => failures,
     }
 }
 
@@ -170,7 +170,7 @@ mod tests {
             Finding::unknown("disk", "only root may measure it"),
         ];
         assert_eq!(
-            render(&findings, ColourMode::fixed(false)),
+            render_findings(&findings, ColourMode::fixed(false)),
             "ok     systemd        version 252\n\
              WRONG  muster-agent   has failed: systemctl restart muster-agent\n\
              ?      disk           only root may measure it\n\

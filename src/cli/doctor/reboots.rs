@@ -1,4 +1,5 @@
-//! Finds machines, in any group, that need a reboot which only an operator can start.
+//! Finds machines that need a reboot but have no reboot request, so an operator must request one. Covers all reboot
+//! groups.
 
 use super::Finding;
 use crate::cli::reboot::request_command;
@@ -6,8 +7,8 @@ use crate::client::Client;
 use crate::model::REBOOT;
 use crate::model::reboot::{RebootdInfo, group_of, parse_rebootd_info_key};
 
-pub(super) async fn check(client: &Client) -> Vec<Finding> {
-    let records = match client.tree(REBOOT).await {
+pub(super) async fn check_required_reboots(client: &Client) -> Vec<Finding> {
+    let records = match client.read_tree(REBOOT).await {
         Ok(tree) => tree.files,
         Err(error) => return vec![Finding::unknown("reboot", format!("not checked: {error}"))],
     };

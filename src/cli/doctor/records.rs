@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 
 use super::Finding;
-use crate::cli::journal::printable;
-use crate::cli::terminal::tree::tree;
+use crate::cli::journal::strip_controls;
+use crate::cli::terminal::tree::read_tree;
 use crate::client::Client;
 use crate::model::budget::{BUDGETS, Budget, parse_budget_key};
 use crate::model::machine::MachineSettings;
@@ -21,52 +21,53 @@ const CHECK: &str = "records";
 
 const MAX_REPORTED_KEYS: usize = 8;
 
-pub(super) async fn check(client: &Client) -> Vec<Finding> {
-    let mut strange = BTreeMap::new();
-    for folder in [UNITS, SCHEDULE, MACHINE_SETTINGS, BUDGETS, BALANCE, LEASE_GUARDS] {
-        let files = match tree(client, folder).await {
+pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
+    let mut invalid = BTreeMap::new();
+    for directory in [UNITS, SCHEDULE, MACHINE_SETTINGS, BUDGETS, BALANCE, LEASE_GUARDS] {
+        let files = match read_tree(client, directory).await {
             Ok(tree) => tree.files,
             Err(failure) => return vec![Finding::unknown(CHECK, failure.message)],
         };
         for (key, file) in &files {
-            if let Err(why) = validate(key, &file.value) {
-                strange.insert(top_level_key(folder, key), why);
+            if let Err(reason) = validate_record(key, &file.value) {
+                invalid.insert(top_level_key(directory, key), reason);
             }
         }
     }
-    if strange.is_empty() {
+    if invalid.is_empty() {
         return vec![Finding::ok(CHECK, "every one is understood")];
     }
-    let more = strange.len().saturating_sub(MAX_REPORTED_KEYS);
-    let told = strange.into_iter().take(MAX_REPORTED_KEYS).map(|(key, why)| {
+    let omitted = invalid.len().saturating_sub(MAX_REPORTED_KEYS);
+    let findings = invalid.into_iter().take(MAX_REPORTED_KEYS).map(|(key, reason)| {
         // Removal is safe: a record that is needed gets written again.
-        Finding::failed(CHECK, format!("{key} {why}"), format!("as root: {}", removal_command(&key)))
+        Finding::failed(CHECK, format!("{key} {reason}"), format!("as root: {}", removal_command(&key)))
     });
-    let rest =
-        (more > 0).then(|| Finding::failed(CHECK, format!("{more} more like these"), "muster doctor, again"));
-    told.chain(rest).collect()
+    let rest = (omitted > 0)
+        .then(|| Finding::failed(CHECK, format!("{omitted} more like these"), "muster doctor, again"));
+    findings.chain(rest).collect()
 }
 
 /// Returns a shell command that removes `key`. Key names are untrusted and therefore quoted.
 fn removal_command(key: &str) -> String {
-    if printable(key) != key {
-        let folder = key.rsplit_once('/').map_or("", |(folder, _)| folder);
-        return format!("muster -o json kv ls {folder} shows its name, which has control characters");
+    if strip_controls(key) != key {
+        let directory = key.rsplit_once('/').map_or("", |(directory, _)| directory);
+        return format!("muster -o json kv ls {directory} shows its name, which has control characters");
     }
-    let is_plain = key.chars().all(|one| one.is_ascii_alphanumeric() || "/-_.@:".contains(one));
+    let is_plain =
+        key.chars().all(|character| character.is_ascii_alphanumeric() || "/-_.@:".contains(character));
     let word = if is_plain { key.to_string() } else { format!("'{}'", key.replace('\'', r"'\''")) };
     format!("muster kv rm --recursive {word}")
 }
 
 /// Checks that `value` parses as the record type that belongs at `key`.
-fn validate(key: &str, value: &str) -> Result<(), String> {
+fn validate_record(key: &str, value: &str) -> Result<(), String> {
     fn read<T: DeserializeOwned>(value: &str) -> Result<(), String> {
         serde_json::from_str::<T>(value).map(drop).map_err(|error| format!("cannot be read: {error}"))
     }
-    let is = |folder: &str| key.starts_with(folder);
-    if is(UNITS) && parse_unit_key(key).is_some() {
+    let is_under = |directory: &str| key.starts_with(directory);
+    if is_under(UNITS) && parse_unit_key(key).is_some() {
         read::<UnitRecord>(value)
-    } else if is(SCHEDULE) && parse_unit_key(key).is_some() {
+    } else if is_under(SCHEDULE) && parse_unit_key(key).is_some() {
         read::<ScheduleRecord>(value)
     } else if parse_machine_settings_key(key).is_some() {
         read::<MachineSettings>(value)
@@ -79,10 +80,10 @@ fn validate(key: &str, value: &str) -> Result<(), String> {
     }
 }
 
-/// Returns the direct child of `folder` that equals or contains `key`.
-fn top_level_key(folder: &str, key: &str) -> String {
-    let rest = key.strip_prefix(folder).unwrap_or(key).trim_start_matches('/');
-    format!("{folder}/{}", rest.split('/').next().unwrap_or_default())
+/// Returns the direct child of `directory` that equals or contains `key`.
+fn top_level_key(directory: &str, key: &str) -> String {
+    let rest = key.strip_prefix(directory).unwrap_or(key).trim_start_matches('/');
+    format!("{directory}/{}", rest.split('/').next().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -104,16 +105,16 @@ mod tests {
 
     #[test]
     fn what_lies_there_and_is_no_record_is_named_with_all_that_is_in_it() {
-        assert_eq!(validate("/muster/balance/request", "{}"), Ok(()));
-        assert_eq!(validate("/muster/guards/m1", ""), Ok(()));
+        assert_eq!(validate_record("/muster/balance/request", "{}"), Ok(()));
+        assert_eq!(validate_record("/muster/guards/m1", ""), Ok(()));
         for key in
             ["/muster/budgets/nm/00000000000000000253", "/muster/balance/request/1", "/muster/guards/m1/x"]
         {
-            assert!(validate(key, "{}").is_err(), "{key}");
+            assert!(validate_record(key, "{}").is_err(), "{key}");
         }
         assert!(
-            validate("/muster/schedule/web@2.service", "{\"x")
-                .is_err_and(|why| why.contains("cannot be read"))
+            validate_record("/muster/schedule/web@2.service", "{\"x")
+                .is_err_and(|reason| reason.contains("cannot be read"))
         );
         assert_eq!(top_level_key(BUDGETS, "/muster/budgets/nm/00000000000000000253"), "/muster/budgets/nm");
         assert_eq!(top_level_key(SCHEDULE, "/muster/schedule/a.service"), "/muster/schedule/a.service");

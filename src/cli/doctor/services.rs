@@ -6,18 +6,20 @@ use std::path::Path;
 use super::Finding;
 use crate::cli::cluster::last_error_line;
 use crate::store::StoreNodePhase;
-use crate::systemd::systemctl::{properties, version};
+use crate::systemd::systemctl::{read_properties, version};
 
 const MIN_SYSTEMD_VERSION: u32 = 252;
 
-/// Check name, unit name and expected unit file of each service.
+/// Services to check. Each entry holds the name shown in the report, the unit name and the expected text of the unit
+/// file.
 const UNITS: [(&str, &str, &str); 3] = [
     ("muster-store", "muster-store.service", include_str!("../../../units/muster-store.service")),
     ("muster-agent", "muster-agent.service", include_str!("../../../units/muster-agent.service")),
     ("muster-rebootd", "muster-rebootd.service", include_str!("../../../units/muster-rebootd.service")),
 ];
 
-/// Key under which a service's last error message is added to its systemd properties.
+/// Name of an extra entry in a service's map of systemd properties. It holds the service's last error message from the
+/// journal.
 const REASON_PROPERTY: &str = "reason";
 
 const PROPERTIES: [&str; 10] = [
@@ -33,8 +35,8 @@ const PROPERTIES: [&str; 10] = [
     "StatusText",
 ];
 
-pub(super) async fn check() -> Vec<Finding> {
-    let mut found = Vec::new();
+pub(super) async fn check_services() -> Vec<Finding> {
+    let mut findings = Vec::new();
     match version().await {
         // The directory exists if systemd booted the machine (sd_booted(3)).
         None if Path::new("/run/systemd/system").exists() => {
@@ -51,37 +53,39 @@ pub(super) async fn check() -> Vec<Finding> {
                 "boot it with systemd",
             )];
         }
-        Some(number) if number < MIN_SYSTEMD_VERSION => found.push(Finding::failed(
+        Some(number) if number < MIN_SYSTEMD_VERSION => findings.push(Finding::failed(
             "systemd",
             format!("version {number}, and Muster needs {MIN_SYSTEMD_VERSION} or later"),
             "upgrade the distribution",
         )),
-        Some(number) => found.push(Finding::ok("systemd", format!("version {number}"))),
+        Some(number) => findings.push(Finding::ok("systemd", format!("version {number}"))),
     }
     for (check, unit, text) in UNITS {
-        found.extend(match properties(unit, &PROPERTIES).await {
-            Some(mut said) => {
-                if (is_starting(&said) || said.get("ActiveState").is_some_and(|state| state == "failed"))
+        findings.extend(match read_properties(unit, &PROPERTIES).await {
+            Some(mut unit_properties) => {
+                if (is_starting(&unit_properties)
+                    || unit_properties.get("ActiveState").is_some_and(|state| state == "failed"))
                     && let Some(reason) = last_error_line(unit).await
                 {
-                    said.insert(REASON_PROPERTY.into(), reason);
+                    unit_properties.insert(REASON_PROPERTY.into(), reason);
                 }
-                check_unit(check, &said, text)
+                check_unit(check, &unit_properties, text)
             }
             None => vec![Finding::unknown(check, "systemd does not answer")],
         });
     }
-    found
+    findings
 }
 
 /// Whether a unit is activating, or is a store node that has not joined its cluster yet.
 fn is_starting(properties: &BTreeMap<String, String>) -> bool {
-    let is = |name: &str, value: &str| properties.get(name).is_some_and(|found| found == value);
-    is("ActiveState", "activating")
-        || is("ActiveState", "active") && is("StatusText", StoreNodePhase::Joining.status())
+    let has_property = |name: &str, value: &str| properties.get(name).is_some_and(|actual| actual == value);
+    has_property("ActiveState", "activating")
+        || has_property("ActiveState", "active")
+            && has_property("StatusText", StoreNodePhase::Joining.status())
 }
 
-fn load_fault(service: &'static str, load_state: &str) -> Option<Finding> {
+fn check_load_state(service: &'static str, load_state: &str) -> Option<Finding> {
     let (fault, fix) = match load_state {
         "not-found" => ("is not installed", "muster install".into()),
         "masked" => ("is masked, so nothing can start it", format!("systemctl unmask {service}")),
@@ -97,70 +101,74 @@ fn load_fault(service: &'static str, load_state: &str) -> Option<Finding> {
 }
 
 /// Returns a unit's problems, or a single `ok` finding.
-fn check_unit(check: &'static str, said: &BTreeMap<String, String>, text: &str) -> Vec<Finding> {
-    let of = |name: &str| said.get(name).map_or("", String::as_str);
-    let wrong = |says: &str, mend: String| Finding::failed(check, says, mend);
-    if let Some(fault) = load_fault(check, of("LoadState")) {
+fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, text: &str) -> Vec<Finding> {
+    let property = |name: &str| unit_properties.get(name).map_or("", String::as_str);
+    let failed = |message: &str, fix: String| Finding::failed(check, message, fix);
+    if let Some(fault) = check_load_state(check, property("LoadState")) {
         return vec![fault];
     }
-    let mut found = Vec::new();
-    let (is_enabled, active) = (of("UnitFileState").starts_with("enabled"), of("ActiveState"));
+    let mut findings = Vec::new();
+    let (is_enabled, active) = (property("UnitFileState").starts_with("enabled"), property("ActiveState"));
     match active {
         // `muster leave` can leave a unit disabled and failed.
         "failed" if !is_enabled => return vec![Finding::ok(check, "is not meant to run here")],
-        "failed" if !of(REASON_PROPERTY).is_empty() => {
-            let mend =
+        "failed" if !property(REASON_PROPERTY).is_empty() => {
+            let fix =
                 format!("do what it says, then systemctl restart {check} (journalctl -u {check} says more)");
-            found.push(wrong(&format!("has failed: {}", of(REASON_PROPERTY)), mend));
+            findings.push(failed(&format!("has failed: {}", property(REASON_PROPERTY)), fix));
         }
-        "failed" => found.push(wrong(
-            &format!("has failed ({})", of("Result")),
+        "failed" => findings.push(failed(
+            &format!("has failed ({})", property("Result")),
             format!("journalctl -u {check} says why, systemctl restart {check} tries again"),
         )),
         // The service is in a restart loop.
-        _ if is_starting(said) && !matches!(of("NRestarts"), "" | "0") && !of(REASON_PROPERTY).is_empty() => {
-            found.push(wrong(
-                &format!("does not come up: {}", of(REASON_PROPERTY)),
+        _ if is_starting(unit_properties)
+            && !matches!(property("NRestarts"), "" | "0")
+            && !property(REASON_PROPERTY).is_empty() =>
+        {
+            findings.push(failed(
+                &format!("does not come up: {}", property(REASON_PROPERTY)),
                 format!("do what it says (journalctl -u {check} says more)"),
             ));
         }
-        "inactive" if is_enabled => found.push(wrong("does not run", format!("systemctl start {check}"))),
+        "inactive" if is_enabled => findings.push(failed("does not run", format!("systemctl start {check}"))),
         "active" if !is_enabled => {
-            found.push(wrong("runs, and will not after the next boot", format!("systemctl enable {check}")));
+            findings
+                .push(failed("runs, and will not after the next boot", format!("systemctl enable {check}")));
         }
         _ => {}
     }
-    if of("NeedDaemonReload") == "yes" {
-        found.push(wrong("has another file than systemd knows", "systemctl daemon-reload".into()));
+    if property("NeedDaemonReload") == "yes" {
+        findings.push(failed("has another file than systemd knows", "systemctl daemon-reload".into()));
     }
-    let file = of("FragmentPath");
+    let file = property("FragmentPath");
     if file.starts_with("/etc/") || file.starts_with("/run/") {
-        found.push(wrong(&format!("is replaced by {file}"), format!("systemctl revert {check}")));
+        findings.push(failed(&format!("is replaced by {file}"), format!("systemctl revert {check}")));
     } else if std::fs::read_to_string(file).is_ok_and(|installed| installed != text) {
-        found.push(wrong(
+        findings.push(failed(
             &format!("has another text than this version's, in {file}"),
             "install the package of this version again, or run muster install".into(),
         ));
     }
-    if runs_replaced_binary(of("MainPID")) {
+    if runs_replaced_binary(property("MainPID")) {
         // Store nodes must restart one at a time.
-        let mend = match check {
+        let fix = match check {
             "muster-store" => {
                 "muster member restart, or wait: muster-store-restart.service does that in its turn".into()
             }
             _ => format!("systemctl restart {check}"),
         };
-        found.push(wrong("runs a program that was replaced since", mend));
+        findings.push(failed("runs a program that was replaced since", fix));
     }
-    if found.is_empty() {
+    if findings.is_empty() {
         let state = if active == "inactive" { "is not meant to run here" } else { active };
-        let changed = match of("DropInPaths") {
+        let changed = match property("DropInPaths") {
             "" => String::new(),
             files => format!(", with {files}"),
         };
-        found.push(Finding::ok(check, format!("{state}{changed}")));
+        findings.push(Finding::ok(check, format!("{state}{changed}")));
     }
-    found
+    findings
 }
 
 /// Returns whether the process's executable was deleted or replaced (proc(5)).
@@ -180,9 +188,9 @@ mod tests {
             ("UnitFileState", "enabled"),
             ("NeedDaemonReload", "no"),
         ];
-        let said =
+        let unit_properties =
             usual.iter().chain(changes).map(|(name, value)| (name.to_string(), value.to_string())).collect();
-        check_unit("muster-agent", &said, "text").into_iter().map(|finding| finding.says).collect()
+        check_unit("muster-agent", &unit_properties, "text").into_iter().map(|finding| finding.says).collect()
     }
 
     #[test]

@@ -1,23 +1,24 @@
-//! Faults of this machine's enrollment. They make the cluster checks fail too, with misleading causes.
+//! Detects a changed machine ID or an unfinished `muster init` or `muster join`. Either would also make the cluster
+//! checks fail, with misleading errors.
 
 use super::Finding;
 use crate::cli::Context;
 use crate::cli::machine_id::MachineIdChange;
 use crate::config::AgentFragment;
 use crate::enrollment::{EnrollmentDir, EnrollmentFile};
-use crate::systemd::systemctl::properties;
+use crate::systemd::systemctl::read_properties;
 
-pub(super) async fn check(context: &Context) -> Option<Finding> {
+pub(super) async fn check_setup(context: &Context) -> Option<Finding> {
     let overrides_id = context.section::<AgentFragment>().is_ok_and(|agent| agent.machine_id.is_some());
     if let Some(change) = MachineIdChange::detect().filter(|_| !overrides_id) {
         return Some(Finding::failed("machine-id", change.description(), MachineIdChange::RECOVERY));
     }
-    if !EnrollmentDir::system().ok()?.has(EnrollmentFile::Machine).ok()? {
+    if !EnrollmentDir::system().ok()?.has_file(EnrollmentFile::Machine).ok()? {
         return None;
     }
-    // Enabling these two is the last step of `muster init` and `muster join`.
+    // Enabling these two services is the last step of `muster init` and `muster join`.
     for unit in ["muster-agent.service", "muster-rebootd.service"] {
-        let state = properties(unit, &["UnitFileState", "ActiveState"]).await?;
+        let state = read_properties(unit, &["UnitFileState", "ActiveState"]).await?;
         if state.get("UnitFileState")? != "disabled" || state.get("ActiveState")? != "inactive" {
             return None;
         }

@@ -10,7 +10,7 @@ use crate::config::parse_bool;
 pub(super) enum EtcdInvocation {
     Help,
     Version,
-    /// Runs the store. Holds the last occurrence of each flag.
+    /// Run the store with these flags. For a repeated flag, only the last value is kept.
     Serve(Vec<FlagSetting>),
 }
 
@@ -43,26 +43,28 @@ impl fmt::Display for FlagSource {
 ///
 /// # Errors
 /// Fails with status 2 on a syntax error, and with status 1 on a positional argument.
-pub(super) fn parse(words: &[String]) -> Result<EtcdInvocation, EtcdStartError> {
-    if let Some(command @ ("gateway" | "grpc-proxy")) = words.first().map(String::as_str) {
-        return Err(EtcdStartError::prefixed(format!("there is no {command}: only the server is here")));
+pub(super) fn parse(arguments: &[String]) -> Result<EtcdInvocation, EtcdStartError> {
+    if let Some(command @ ("gateway" | "grpc-proxy")) = arguments.first().map(String::as_str) {
+        return Err(EtcdStartError::with_etcd_prefix(format!(
+            "there is no {command}: only the server is here"
+        )));
     }
-    let mut given: Vec<FlagSetting> = Vec::new();
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
-        let Some(name) = word.strip_prefix('-').filter(|name| !name.is_empty()) else {
-            return Err(not_a_flag(word));
+    let mut settings: Vec<FlagSetting> = Vec::new();
+    let mut arguments = arguments.iter();
+    while let Some(argument) = arguments.next() {
+        let Some(name) = argument.strip_prefix('-').filter(|name| !name.is_empty()) else {
+            return Err(positional_argument_error(argument));
         };
         let name = name.strip_prefix('-').unwrap_or(name);
         if name.is_empty() {
             // `--` ends the flags, and etcd accepts no positional arguments.
-            match words.next() {
-                Some(rest) => return Err(not_a_flag(rest)),
+            match arguments.next() {
+                Some(rest) => return Err(positional_argument_error(rest)),
                 None => break,
             }
         }
         if name.starts_with(['-', '=']) {
-            return Err(EtcdStartError::usage(format!("bad flag syntax: {word}")));
+            return Err(EtcdStartError::usage(format!("bad flag syntax: {argument}")));
         }
         let (name, value) = match name.split_once('=') {
             Some((name, value)) => (name, Some(value.to_string())),
@@ -78,26 +80,27 @@ pub(super) fn parse(words: &[String]) -> Result<EtcdInvocation, EtcdStartError> 
             Some(value) => value,
             None if flag.is_switch() => "true".into(),
             None => {
-                let next = words.next();
+                let next = arguments.next();
                 next.cloned()
                     .ok_or_else(|| EtcdStartError::usage(format!("flag needs an argument: -{name}")))?
             }
         };
-        let text = parse_value(flag, &text).map_err(|why| {
+        let text = parse_value(flag, &text).map_err(|reason| {
             // Go uses a different message for boolean flags.
-            let (kind, of) = if flag.is_switch() { ("boolean value", "") } else { ("value", "flag ") };
-            EtcdStartError::usage(format!("invalid {kind} \"{text}\" for {of}-{name}: {why}"))
+            let (kind, flag_prefix) =
+                if flag.is_switch() { ("boolean value", "") } else { ("value", "flag ") };
+            EtcdStartError::usage(format!("invalid {kind} \"{text}\" for {flag_prefix}-{name}: {reason}"))
         })?;
-        given.retain(|earlier| earlier.flag.name != flag.name);
-        given.push(FlagSetting { flag, text, source: FlagSource::CommandLine(flag.name) });
+        settings.retain(|earlier| earlier.flag.name != flag.name);
+        settings.push(FlagSetting { flag, text, source: FlagSource::CommandLine(flag.name) });
     }
-    let version = given.iter().any(|given| given.flag.name == "version" && given.text == "true");
-    Ok(if version { EtcdInvocation::Version } else { EtcdInvocation::Serve(given) })
+    let version = settings.iter().any(|settings| settings.flag.name == "version" && settings.text == "true");
+    Ok(if version { EtcdInvocation::Version } else { EtcdInvocation::Serve(settings) })
 }
 
-fn not_a_flag(word: &str) -> EtcdStartError {
+fn positional_argument_error(argument: &str) -> EtcdStartError {
     EtcdStartError::invalid_flags(format!(
-        "error verifying flags, '{word}' is not a valid flag. See 'etcd --help'."
+        "error verifying flags, '{argument}' is not a valid flag. See 'etcd --help'."
     ))
 }
 
@@ -107,28 +110,28 @@ fn not_a_flag(word: &str) -> EtcdStartError {
 /// Fails with status 1 on an invalid value, as etcd does.
 pub(super) fn from_environment(
     environment: &[(String, String)],
-    line: &[FlagSetting],
+    command_line: &[FlagSetting],
 ) -> Result<(Vec<FlagSetting>, Vec<String>), EtcdStartError> {
-    let (mut given, mut notes) = (Vec::new(), Vec::new());
+    let (mut settings, mut warnings) = (Vec::new(), Vec::new());
     for (name, text) in environment {
         let Some(flag_name) = name.strip_prefix("ETCD_") else { continue };
         if text.is_empty() || name == "ETCD_UNSUPPORTED_ARCH" {
             continue;
         }
         let Some(flag) = flags::find(&flag_name.to_lowercase().replace('_', "-")) else {
-            notes.push(format!("unrecognized environment variable {name}={text}"));
+            warnings.push(format!("unrecognized environment variable {name}={text}"));
             continue;
         };
-        if line.iter().any(|other| other.flag.name == flag.name) {
-            notes.push(format!("environment variable {name} is shadowed by --{}", flag.name));
+        if command_line.iter().any(|other| other.flag.name == flag.name) {
+            warnings.push(format!("environment variable {name} is shadowed by --{}", flag.name));
             continue;
         }
-        let text = parse_value(flag, text).map_err(|why| {
-            EtcdStartError::invalid_flags(format!("invalid value \"{text}\" for {name}: {why}"))
+        let text = parse_value(flag, text).map_err(|reason| {
+            EtcdStartError::invalid_flags(format!("invalid value \"{text}\" for {name}: {reason}"))
         })?;
-        given.push(FlagSetting { flag, text, source: FlagSource::Variable(name.clone()) });
+        settings.push(FlagSetting { flag, text, source: FlagSource::Variable(name.clone()) });
     }
-    Ok((given, notes))
+    Ok((settings, warnings))
 }
 
 /// Validates `text` against the flag's type and normalizes booleans.
@@ -159,11 +162,11 @@ fn parse_value(flag: &EtcdFlag, text: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    fn read(line: &str) -> Result<Vec<(String, String)>, EtcdStartError> {
-        let words: Vec<String> = line.split_whitespace().map(str::to_string).collect();
-        match parse(&words)? {
-            EtcdInvocation::Serve(given) => {
-                Ok(given.into_iter().map(|g| (g.flag.name.to_string(), g.text)).collect())
+    fn read(command_line: &str) -> Result<Vec<(String, String)>, EtcdStartError> {
+        let arguments: Vec<String> = command_line.split_whitespace().map(str::to_string).collect();
+        match parse(&arguments)? {
+            EtcdInvocation::Serve(settings) => {
+                Ok(settings.into_iter().map(|g| (g.flag.name.to_string(), g.text)).collect())
             }
             other => panic!("{other:?}"),
         }
@@ -175,8 +178,8 @@ mod tests {
 
     #[test]
     fn one_dash_or_two_with_a_space_or_an_equals_sign() {
-        for line in ["--name a", "-name a", "--name=a", "-name=a", "--name x --name a"] {
-            assert_eq!(read(line).unwrap(), [pair("name", "a")], "{line}");
+        for command_line in ["--name a", "-name a", "--name=a", "-name=a", "--name x --name a"] {
+            assert_eq!(read(command_line).unwrap(), [pair("name", "a")], "{command_line}");
         }
         assert_eq!(read("--name=").unwrap(), [pair("name", "")]);
         assert_eq!(read("--enable-v2 --name a").unwrap()[0], pair("enable-v2", "true"));
@@ -193,11 +196,11 @@ mod tests {
                 EtcdFlagType::Choice(values, _) => (values[0], *values.last().unwrap()),
                 EtcdFlagType::Text(_) => ("a=http://h:1,b=http://h:2", "c=http://h:3"),
             };
-            let line = format!("-{0}={first} --name n --{0}={last}", flag.name);
-            let read = read(&line).unwrap();
-            let of: Vec<&str> =
+            let command_line = format!("-{0}={first} --name n --{0}={last}", flag.name);
+            let read = read(&command_line).unwrap();
+            let flag_prefix: Vec<&str> =
                 read.iter().filter(|(name, _)| name == flag.name).map(|(_, t)| t.as_str()).collect();
-            assert_eq!(of, [last], "{line}");
+            assert_eq!(flag_prefix, [last], "{command_line}");
         }
         assert_eq!(read("--pre-vote=false --pre-vote").unwrap(), [pair("pre-vote", "true")]);
         assert_eq!(read("--version --version=false").unwrap(), [pair("version", "false")]);
@@ -205,7 +208,7 @@ mod tests {
 
     #[test]
     fn lines_that_cannot_be_read_end_with_gos_words_and_status() {
-        for (line, code, words) in [
+        for (command_line, code, arguments) in [
             ("--nosuch", 2, "flag provided but not defined: -nosuch"),
             ("--name", 2, "flag needs an argument: -name"),
             ("---name a", 2, "bad flag syntax: ---name"),
@@ -217,19 +220,22 @@ mod tests {
             ("--enable-v2 true", 1, "'true' is not a valid flag"),
             ("gateway start", 1, "gateway"),
         ] {
-            let refusal = read(line).unwrap_err();
-            assert!(refusal.code == code && refusal.message.contains(words), "{line}: {refusal:?}");
+            let refusal = read(command_line).unwrap_err();
+            assert!(
+                refusal.code == code && refusal.message.contains(arguments),
+                "{command_line}: {refusal:?}"
+            );
         }
     }
 
     #[test]
     fn help_and_version_are_answered() {
-        let words = |word: &str| [word.to_string()];
-        for word in ["-h", "--help", "-help"] {
-            assert!(matches!(parse(&words(word)), Ok(EtcdInvocation::Help)), "{word}");
+        let arguments = |argument: &str| [argument.to_string()];
+        for argument in ["-h", "--help", "-help"] {
+            assert!(matches!(parse(&arguments(argument)), Ok(EtcdInvocation::Help)), "{argument}");
         }
-        for word in ["-version", "--version"] {
-            assert!(matches!(parse(&words(word)), Ok(EtcdInvocation::Version)), "{word}");
+        for argument in ["-version", "--version"] {
+            assert!(matches!(parse(&arguments(argument)), Ok(EtcdInvocation::Version)), "{argument}");
         }
     }
 }

@@ -10,7 +10,7 @@ pub(super) struct EtcdFlag {
     pub kind: EtcdFlagType,
     pub handling: FlagHandling,
     /// One-line help text.
-    pub about: &'static str,
+    pub help: &'static str,
 }
 
 /// Type of a flag's value. The string in each variant is the default shown in the help.
@@ -33,7 +33,7 @@ pub(super) enum FlagHandling {
     Sets(&'static str),
     /// Sets the given key in both `[store.tls]` and `[store.peer_tls]`.
     SetsBoth(&'static str),
-    /// Ignored, because a v2 client could not notice the difference. Holds the reason to log.
+    /// The flag is ignored because it makes no difference to a v2 client. The string is the explanation that is logged.
     Ignored(&'static str),
     /// Accepts only the listed values or an empty one. Any other value fails with the given reason.
     Restricted(&'static [&'static str], &'static str),
@@ -58,9 +58,9 @@ const fn flag(
     name: &'static str,
     kind: EtcdFlagType,
     handling: FlagHandling,
-    about: &'static str,
+    help: &'static str,
 ) -> EtcdFlag {
-    EtcdFlag { name, kind, handling, about }
+    EtcdFlag { name, kind, handling, help }
 }
 
 const V3_ONLY: &str = "it is about the v3 API, and only v2 is served";

@@ -17,7 +17,7 @@ Usage:
 ";
 
 /// Returns the help text, grouped as in etcd.
-pub(super) fn text() -> String {
+pub(super) fn help_text() -> String {
     let mut out = format!(
         "{USAGE}\nThis etcd is Muster's store, which speaks etcd's v2 API: the same as \"muster store\". Each flag can be\n\
          given as ETCD_ and its name in capitals, too.\n"
@@ -37,20 +37,21 @@ pub(super) fn text() -> String {
                 | FlagHandling::SetsBoth(_)
                 | FlagHandling::Logging
                 | FlagHandling::PrintsText => String::new(),
-                FlagHandling::Ignored(why) => format!(" Of no consequence: {why}."),
-                FlagHandling::Restricted(_, why) => format!(" Cannot be had: {why}."),
+                FlagHandling::Ignored(reason) => format!(" Of no consequence: {reason}."),
+                FlagHandling::Restricted(_, reason) => format!(" Cannot be had: {reason}."),
             };
-            out += &format!("  --{} '{default}'\n    {}.{remark}\n", flag.name, flag.about);
+            out += &format!("  --{} '{default}'\n    {}.{remark}\n", flag.name, flag.help);
         }
     }
     out
 }
 
 /// Formats the emulated etcd version, which clients and scripts check, together with Muster's version.
-pub(super) fn version(etcd: &str) -> String {
-    let (own, os, arch) = (env!("CARGO_PKG_VERSION"), std::env::consts::OS, std::env::consts::ARCH);
+pub(super) fn version_text(etcd_version: &str) -> String {
+    let (muster_version, os, arch) =
+        (env!("CARGO_PKG_VERSION"), std::env::consts::OS, std::env::consts::ARCH);
     let arch = arch.replace("x86_64", "amd64").replace("aarch64", "arm64");
-    format!("etcd Version: {etcd}\nMuster Version: {own}\nGo OS/Arch: {os}/{arch}\n")
+    format!("etcd Version: {etcd_version}\nMuster Version: {muster_version}\nGo OS/Arch: {os}/{arch}\n")
 }
 
 #[cfg(test)]
@@ -59,10 +60,10 @@ mod tests {
 
     #[test]
     fn every_flag_is_in_the_help() {
-        let text = text();
+        let text = help_text();
         for flag in GROUPS.iter().flat_map(|(_, flags)| *flags) {
             assert!(text.contains(&format!("--{} ", flag.name)), "{} is missing", flag.name);
         }
-        assert!(version("3.4.23").starts_with("etcd Version: 3.4.23\nMuster Version: "));
+        assert!(version_text("3.4.23").starts_with("etcd Version: 3.4.23\nMuster Version: "));
     }
 }

@@ -36,7 +36,7 @@ impl EtcdStartError {
     }
 
     /// Creates an error with status 1 and the prefix `etcd:`, for messages that etcd itself does not have.
-    fn prefixed(message: impl std::fmt::Display) -> Self {
+    fn with_etcd_prefix(message: impl std::fmt::Display) -> Self {
         Self::invalid_flags(format!("etcd: {message}"))
     }
 
@@ -52,37 +52,38 @@ pub(super) fn main() -> ExitCode {
         std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
     match run(&arguments) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(refusal) => {
-            errln!("{}", refusal.message);
-            if refusal.code == USAGE_STATUS {
+        Err(error) => {
+            errln!("{}", error.message);
+            if error.code == USAGE_STATUS {
                 errln!("{}", help::USAGE);
             }
-            ExitCode::from(refusal.code)
+            ExitCode::from(error.code)
         }
     }
 }
 
 fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
-    let given = match args::parse(arguments)? {
+    let flag_settings = match args::parse(arguments)? {
         args::EtcdInvocation::Help => {
             // Ignore write errors: a reader such as `head` may close the pipe early.
-            let _ = crate::cli::terminal::say::text(format_args!("{}", help::text()));
+            let _ = crate::cli::terminal::say::print_text(format_args!("{}", help::help_text()));
             return Ok(());
         }
         args::EtcdInvocation::Version => {
-            let _ = crate::cli::terminal::say::text(format_args!("{}", help::version(ETCD_VERSION)));
+            let _ =
+                crate::cli::terminal::say::print_text(format_args!("{}", help::version_text(ETCD_VERSION)));
             return Ok(());
         }
-        args::EtcdInvocation::Serve(given) => given,
+        args::EtcdInvocation::Serve(flag_settings) => flag_settings,
     };
     let environment: Vec<(String, String)> = std::env::vars().collect();
-    let plan = EtcdStartOptions::resolve(given, &environment)?;
-    let failed = |failure: Failure| EtcdStartError::prefixed(failure.message);
-    logging::init_with(plan.level, plan.output).map_err(failed)?;
-    for note in &plan.notes {
-        tracing::warn!("{note}");
+    let options = EtcdStartOptions::resolve(flag_settings, &environment)?;
+    let to_start_error = |failure: Failure| EtcdStartError::with_etcd_prefix(failure.message);
+    logging::init_with(options.level, options.output).map_err(to_start_error)?;
+    for warning in &options.warnings {
+        tracing::warn!("{warning}");
     }
-    store::serve(plan.settings).map_err(failed)
+    store::run_node(options.settings).map_err(to_start_error)
 }
 
 /// Store and log settings derived from etcd's flags and variables.
@@ -92,54 +93,56 @@ struct EtcdStartOptions {
     level: LevelFilter,
     output: LogOutput,
     /// Warnings about flags, logged once logging has started.
-    notes: Vec<String>,
+    warnings: Vec<String>,
 }
 
 impl EtcdStartOptions {
     /// Merges flags and variables into validated settings. Flags take precedence.
     fn resolve(
-        mut given: Vec<FlagSetting>,
+        mut flag_settings: Vec<FlagSetting>,
         environment: &[(String, String)],
     ) -> Result<Self, EtcdStartError> {
-        let (from_environment, mut notes) = args::from_environment(environment, &given)?;
-        given.extend(from_environment);
-        let mut texts = muster_variables(environment);
+        let (from_environment, mut warnings) = args::from_environment(environment, &flag_settings)?;
+        flag_settings.extend(from_environment);
+        let mut assignments = muster_variables(environment);
         let (mut level, mut output) = (LevelFilter::INFO, LogOutput::Journal);
-        for FlagSetting { flag, text, source } in &given {
+        for FlagSetting { flag, text, source } in &flag_settings {
             match flag.handling {
                 // As in etcd, an empty value counts as unset.
                 FlagHandling::Sets(_) | FlagHandling::SetsBoth(_) if text.is_empty() => {}
-                FlagHandling::Sets(key) => texts.push((source.to_string(), key.to_string(), text.clone())),
-                FlagHandling::SetsBoth(key) => texts.extend(
+                FlagHandling::Sets(key) => {
+                    assignments.push((source.to_string(), key.to_string(), text.clone()))
+                }
+                FlagHandling::SetsBoth(key) => assignments.extend(
                     ["tls", "peer_tls"]
                         .map(|table| (source.to_string(), format!("{table}.{key}"), text.clone())),
                 ),
-                FlagHandling::Ignored(why) => {
-                    notes.push(format!("{source} is of no consequence here: {why}"))
+                FlagHandling::Ignored(reason) => {
+                    warnings.push(format!("{source} is of no consequence here: {reason}"))
                 }
-                FlagHandling::Restricted(values, why) => {
-                    require_supported_value(values, flag, text, source, why)?
+                FlagHandling::Restricted(values, reason) => {
+                    require_supported_value(values, flag, text, source, reason)?
                 }
                 FlagHandling::Logging => {
-                    apply_log_flag(flag, text, source, &mut level, &mut output, &mut notes)?
+                    apply_log_flag(flag, text, source, &mut level, &mut output, &mut warnings)?
                 }
                 // `--version` was handled earlier.
                 FlagHandling::PrintsText => {}
             }
         }
-        let settings = settings(&texts, &given)?;
-        Ok(Self { settings, level, output, notes })
+        let settings = build_store_settings(&assignments, &flag_settings)?;
+        Ok(Self { settings, level, output, warnings })
     }
 }
 
-/// Returns source, key and value of each `MUSTER_STORE_*` variable. These allow settings that etcd lacks; etcd's flags
-/// and variables override them.
+/// Returns the source, setting key and value of each `MUSTER_STORE_*` variable. These variables configure settings for
+/// which etcd has no flag. etcd's flags and variables take precedence over them.
 fn muster_variables(environment: &[(String, String)]) -> Vec<(String, String, String)> {
-    let own = |(name, text): &(String, String)| {
+    let to_assignment = |(name, text): &(String, String)| {
         let key = key_of_variable::<StoreFragment>(name)?;
         Some((format!("environment variable {name}"), key, text.clone()))
     };
-    environment.iter().filter_map(own).collect()
+    environment.iter().filter_map(to_assignment).collect()
 }
 
 fn require_supported_value(
@@ -147,13 +150,13 @@ fn require_supported_value(
     flag: &EtcdFlag,
     text: &str,
     source: &FlagSource,
-    why: &str,
+    reason: &str,
 ) -> Result<(), EtcdStartError> {
     if text.is_empty() || values.contains(&text) {
         return Ok(());
     }
-    let shown = if flag.is_switch() { String::new() } else { format!(" \"{text}\"") };
-    Err(EtcdStartError::prefixed(format!("{source}{shown} cannot be had: {why}")))
+    let quoted_value = if flag.is_switch() { String::new() } else { format!(" \"{text}\"") };
+    Err(EtcdStartError::with_etcd_prefix(format!("{source}{quoted_value} cannot be had: {reason}")))
 }
 
 fn apply_log_flag(
@@ -162,7 +165,7 @@ fn apply_log_flag(
     source: &FlagSource,
     level: &mut LevelFilter,
     output: &mut LogOutput,
-    notes: &mut Vec<String>,
+    warnings: &mut Vec<String>,
 ) -> Result<(), EtcdStartError> {
     match (flag.name, text) {
         ("debug", "true") | ("log-level", "debug") => *level = LevelFilter::DEBUG,
@@ -172,13 +175,13 @@ fn apply_log_flag(
         ("log-level", other) => {
             let message =
                 format!("{source}: \"{other}\" is not one of debug, info, warn, error, panic, fatal");
-            return Err(EtcdStartError::prefixed(message));
+            return Err(EtcdStartError::with_etcd_prefix(message));
         }
         (_, "" | "default") => {}
         (_, "stderr") => *output = LogOutput::Stderr,
         (_, "stdout") => *output = LogOutput::Stdout,
         (_, other) => {
-            notes.push(format!("{source}: the log goes to standard error, not to \"{other}\""));
+            warnings.push(format!("{source}: the log goes to standard error, not to \"{other}\""));
             *output = LogOutput::Stderr;
         }
     }
@@ -186,20 +189,29 @@ fn apply_log_flag(
 }
 
 /// Builds the store settings with etcd's defaults and validation rules.
-fn settings(
-    texts: &[(String, String, String)],
-    given: &[FlagSetting],
+fn build_store_settings(
+    assignments: &[(String, String, String)],
+    flag_settings: &[FlagSetting],
 ) -> Result<StoreSettings, EtcdStartError> {
-    let mut fragment: StoreFragment = section_from_strings(texts).map_err(EtcdStartError::prefixed)?;
-    let has = |name: &str| given.iter().any(|given| given.flag.name == name && !given.text.is_empty());
-    let old = fragment.addr.is_some() || fragment.peer_addr.is_some();
-    if fragment.name.is_none() && !old {
+    let mut fragment: StoreFragment =
+        section_from_strings(assignments).map_err(EtcdStartError::with_etcd_prefix)?;
+    let has_flag = |name: &str| {
+        flag_settings
+            .iter()
+            .any(|flag_settings| flag_settings.flag.name == name && !flag_settings.text.is_empty())
+    };
+    let uses_legacy_flags = fragment.addr.is_some() || fragment.peer_addr.is_some();
+    if fragment.name.is_none() && !uses_legacy_flags {
         fragment.name = Some("default".into());
     }
     // etcd does not require advertised client URLs from a node that may become a proxy.
     let may_replicate =
         fragment.discovery.is_some() && fragment.discovery_fallback.as_deref() != Some("exit");
-    if has("listen-client-urls") && fragment.advertise_client_urls.is_none() && !old && !may_replicate {
+    if has_flag("listen-client-urls")
+        && fragment.advertise_client_urls.is_none()
+        && !uses_legacy_flags
+        && !may_replicate
+    {
         return Err(EtcdStartError::invalid_flags(
             "error verifying flags, --advertise-client-urls is required when --listen-client-urls is set explicitly. \
              See 'etcd --help'.",
@@ -224,7 +236,9 @@ mod tests {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_string).collect();
         let environment: Vec<_> = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
         match args::parse(&arguments)? {
-            args::EtcdInvocation::Serve(given) => EtcdStartOptions::resolve(given, &environment),
+            args::EtcdInvocation::Serve(flag_settings) => {
+                EtcdStartOptions::resolve(flag_settings, &environment)
+            }
             other => panic!("{line}: {other:?}"),
         }
     }
@@ -244,7 +258,7 @@ mod tests {
         assert_eq!((s.name.as_str(), s.listen_client.len(), s.snapshot_count), ("m1", 2, 7));
         assert_eq!(s.election_timeout.as_millis(), 500);
         assert_eq!(plan.output, LogOutput::Stderr);
-        assert!(plan.notes.iter().any(|note| note.contains("--logger")), "{:?}", plan.notes);
+        assert!(plan.warnings.iter().any(|warning| warning.contains("--logger")), "{:?}", plan.warnings);
     }
 
     #[test]
@@ -252,7 +266,7 @@ mod tests {
         let plan = plan("", &[]).unwrap();
         assert_eq!(plan.settings.data_dir, PathBuf::from("default.etcd"));
         assert_eq!(plan.settings.name, "default");
-        assert_eq!(plan.notes, [] as [String; 0]);
+        assert_eq!(plan.warnings, [] as [String; 0]);
     }
 
     #[test]
@@ -261,7 +275,7 @@ mod tests {
             [("ETCD_NAME", "e"), ("ETCD_SNAPSHOT_COUNT", "9"), ("ETCD_NAEM", "x"), ("ETCD_CERT_FILE", "")];
         let plan = plan("--name f", &environment).unwrap();
         assert_eq!((plan.settings.name.as_str(), plan.settings.snapshot_count), ("f", 9));
-        assert!(plan.notes.iter().any(|note| note.contains("ETCD_NAEM")), "{:?}", plan.notes);
+        assert!(plan.warnings.iter().any(|warning| warning.contains("ETCD_NAEM")), "{:?}", plan.warnings);
     }
 
     #[test]
@@ -283,14 +297,14 @@ mod tests {
             ("--election-timeout 200", "election_timeout"),
             ("--listen-client-urls http://127.0.0.1:1", "--advertise-client-urls"),
         ] {
-            let refusal = plan(line, &[]).unwrap_err();
-            assert!(refusal.code == 1 && refusal.message.contains(words), "{line}: {refusal:?}");
+            let error = plan(line, &[]).unwrap_err();
+            assert!(error.code == 1 && error.message.contains(words), "{line}: {error:?}");
             let says_who =
-                ["etcd: ", "error verifying flags, "].iter().any(|who| refusal.message.starts_with(who));
-            assert!(says_who, "{line}: {refusal:?}");
+                ["etcd: ", "error verifying flags, "].iter().any(|who| error.message.starts_with(who));
+            assert!(says_who, "{line}: {error:?}");
         }
-        let refusal = plan("", &[("ETCD_CERT_FILE", "/x")]).unwrap_err();
-        assert!(refusal.message.contains("tls.key_file"), "{refusal:?}");
+        let error = plan("", &[("ETCD_CERT_FILE", "/x")]).unwrap_err();
+        assert!(error.message.contains("tls.key_file"), "{error:?}");
         assert!(plan("--proxy off --cors * --cert-file= --client-cert-auth=false", &[]).is_ok());
     }
 

@@ -8,33 +8,33 @@ use crate::cli::kv::{member, role, user};
 use crate::client::PermissionKind;
 
 /// Runs a `member`, `user`, `role` or `auth` command. Returns `None` for other commands.
-pub(in crate::cli::etcdctl) async fn execute(
+pub(in crate::cli::etcdctl) async fn run_admin_command(
     command: &str,
     given: &EtcdctlArgs,
     global: &EtcdctlArgs,
 ) -> Option<Result<(), Failure>> {
     Some(match command.split_once(' ')? {
-        ("member", verb) => members(verb, given, global).await,
-        ("user", verb) => users(verb, given, global).await,
-        ("role", verb) => roles(verb, given, global).await,
-        ("auth", verb) => auth(verb == "enable", given, global).await,
+        ("member", verb) => run_member_command(verb, given, global).await,
+        ("user", verb) => run_user_command(verb, given, global).await,
+        ("role", verb) => run_role_command(verb, given, global).await,
+        ("auth", verb) => run_auth_command(verb == "enable", given, global).await,
         _ => return None,
     })
 }
 
-fn usage_error(problem: &str) -> Failure {
-    errln!("{problem}");
+fn usage_error(message: &str) -> Failure {
+    errln!("{message}");
     Failure::with_code(1, "")
 }
 
-fn require_no_arguments(given: &EtcdctlArgs) -> Result<(), Failure> {
-    if given.words.is_empty() { Ok(()) } else { Err(usage_error("No arguments accepted")) }
+fn require_no_arguments(args: &EtcdctlArgs) -> Result<(), Failure> {
+    if args.words.is_empty() { Ok(()) } else { Err(usage_error("No arguments accepted")) }
 }
 
-async fn members(verb: &str, given: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
-    match (verb, &given.words[..]) {
+async fn run_member_command(verb: &str, args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
+    match (verb, &args.words[..]) {
         ("list", _) => {
-            require_no_arguments(given)?;
+            require_no_arguments(args)?;
             let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
             member::list(&client, &output).await
         }
@@ -58,17 +58,17 @@ async fn members(verb: &str, given: &EtcdctlArgs, global: &EtcdctlArgs) -> Resul
     }
 }
 
-async fn users(verb: &str, given: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
+async fn run_user_command(verb: &str, args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
     if verb == "list" {
-        require_no_arguments(given)?;
+        require_no_arguments(args)?;
         let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
         return user::list(&client, &output).await;
     }
-    let roles = given.list("roles");
+    let roles = args.list("roles");
     if matches!(verb, "grant" | "revoke") && roles.is_empty() {
         return Err(usage_error("No roles specified; please use `--roles`"));
     }
-    let [name] = &given.words[..] else { return Err(usage_error("Please provide a username")) };
+    let [name] = &args.words[..] else { return Err(usage_error("Please provide a username")) };
     let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
     match verb {
         "add" => user::add(name, &client, &output).await,
@@ -80,26 +80,30 @@ async fn users(verb: &str, given: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<
     }
 }
 
-async fn roles(verb: &str, given: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
+async fn run_role_command(verb: &str, args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
     if verb == "list" {
-        require_no_arguments(given)?;
+        require_no_arguments(args)?;
         let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
         return role::list(&client, &output).await;
     }
-    let right = if matches!(verb, "grant" | "revoke") { Some(parse_permission(given)?) } else { None };
-    let [name] = &given.words[..] else { return Err(usage_error("Please provide a role name")) };
+    let permission = if matches!(verb, "grant" | "revoke") { Some(parse_permission(args)?) } else { None };
+    let [name] = &args.words[..] else { return Err(usage_error("Please provide a role name")) };
     let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
-    match (verb, right) {
-        ("grant", Some(right)) => role::grant(name, given.text("path"), right, &client, &output).await,
-        ("revoke", Some(right)) => role::revoke(name, given.text("path"), right, &client, &output).await,
+    match (verb, permission) {
+        ("grant", Some(permission)) => {
+            role::grant(name, args.text("path"), permission, &client, &output).await
+        }
+        ("revoke", Some(permission)) => {
+            role::revoke(name, args.text("path"), permission, &client, &output).await
+        }
         ("add", _) => role::add(name, &client, &output).await,
         ("get", _) => role::get(name, &client, &output).await,
         _ => role::remove(name, &client, &output).await,
     }
 }
 
-fn parse_permission(given: &EtcdctlArgs) -> Result<PermissionKind, Failure> {
-    let path = given.text("path");
+fn parse_permission(args: &EtcdctlArgs) -> Result<PermissionKind, Failure> {
+    let path = args.text("path");
     if path.is_empty() {
         return Err(usage_error("No path specified; please use `--path`"));
     }
@@ -107,7 +111,7 @@ fn parse_permission(given: &EtcdctlArgs) -> Result<PermissionKind, Failure> {
     if canonical != path {
         return Err(usage_error(&format!("Not canonical path; please use `--path={canonical}`")));
     }
-    match (given.is_true("read"), given.is_true("write"), given.is_true("readwrite")) {
+    match (args.is_true("read"), args.is_true("write"), args.is_true("readwrite")) {
         (true, false, false) => Ok(PermissionKind::Read),
         (false, true, false) => Ok(PermissionKind::Write),
         (false, false, true) => Ok(PermissionKind::ReadWrite),
@@ -115,8 +119,8 @@ fn parse_permission(given: &EtcdctlArgs) -> Result<PermissionKind, Failure> {
     }
 }
 
-async fn auth(on: bool, given: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
-    require_no_arguments(given)?;
+async fn run_auth_command(enable: bool, args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
+    require_no_arguments(args)?;
     let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
-    role::set_auth_enabled(on, &client, &output).await
+    role::set_auth_enabled(enable, &client, &output).await
 }

@@ -253,6 +253,9 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
     ),
 ];
 
-pub(super) fn find(commands: &'static [EtcdctlCommand], name: &str) -> Option<&'static EtcdctlCommand> {
+pub(super) fn find_command(
+    commands: &'static [EtcdctlCommand],
+    name: &str,
+) -> Option<&'static EtcdctlCommand> {
     commands.iter().find(|command| command.name == name)
 }

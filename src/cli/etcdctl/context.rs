@@ -20,7 +20,7 @@ use crate::client::srv;
 use crate::client::{CURL_LOG_TARGET, Client, ClientError};
 use crate::config::{ClientSettings, ClientTls, Credentials, KeyPairFiles};
 
-/// Exit status if no endpoint accepts a connection during the endpoint sync.
+/// Exit status if no endpoint accepts a connection while the member list is being fetched.
 const NO_CONNECTION_STATUS: u8 = 2;
 const USAGE_STATUS: u8 = 1;
 
@@ -38,12 +38,12 @@ pub(super) struct EtcdctlContext {
 impl EtcdctlContext {
     /// Creates a context that uses the endpoints as given. Fails with status 1 on an invalid flag or variable.
     pub async fn unsynced(global: &EtcdctlArgs) -> Result<Self, Failure> {
-        let settings = settings(global).await?;
+        let settings = build_client_settings(global).await?;
         if global.is_true("debug") {
             log_requests();
             errln!("Cluster-Endpoints: {}", join_urls(&settings.endpoints, ", "));
         }
-        Ok(Self { client: client(settings, global)?, output: output(global) })
+        Ok(Self { client: create_client(settings, global)?, output: output_from_flags(global) })
     }
 
     /// Creates a context whose endpoints are the members' client URLs, unless `--no-sync` is set.
@@ -52,7 +52,7 @@ impl EtcdctlContext {
     /// Fails with status 1 on an invalid flag or variable, 2 if no endpoint is reachable, and 4 if no member has a
     /// client URL.
     pub async fn synced(global: &EtcdctlArgs) -> Result<Self, Failure> {
-        let mut settings = settings(global).await?;
+        let mut settings = build_client_settings(global).await?;
         if global.is_true("debug") {
             log_requests();
         }
@@ -60,7 +60,7 @@ impl EtcdctlContext {
             if global.is_true("debug") {
                 errln!("start to sync cluster using endpoints({})", join_urls(&settings.endpoints, ","));
             }
-            settings.endpoints = sync(settings.clone(), global).await?;
+            settings.endpoints = fetch_member_endpoints(settings.clone(), global).await?;
             if global.is_true("debug") {
                 errln!("got endpoints({}) after sync", join_urls(&settings.endpoints, ","));
             }
@@ -68,46 +68,47 @@ impl EtcdctlContext {
         if global.is_true("debug") {
             errln!("Cluster-Endpoints: {}", join_urls(&settings.endpoints, ", "));
         }
-        Ok(Self { client: client(settings, global)?, output: output(global) })
+        Ok(Self { client: create_client(settings, global)?, output: output_from_flags(global) })
     }
 }
 
-/// Returns the members' client URLs. Falls back to the given endpoints on any request error except a connection failure.
-async fn sync(settings: ClientSettings, global: &EtcdctlArgs) -> Result<Vec<Url>, Failure> {
-    let known = settings.endpoints.clone();
-    if timeouts(global).1.is_none() {
+/// Fetches the members' client URLs. Fails if no endpoint accepts a connection. After any other request error, returns
+/// the configured endpoints.
+async fn fetch_member_endpoints(settings: ClientSettings, global: &EtcdctlArgs) -> Result<Vec<Url>, Failure> {
+    let configured = settings.endpoints.clone();
+    if timeouts_from_flags(global).1.is_none() {
         errln!("Error:  context deadline exceeded");
         return Err(Failure::with_code(NO_CONNECTION_STATUS, ""));
     }
-    match client(settings, global)?.members().await {
+    match create_client(settings, global)?.members().await {
         Ok(members) => {
             let texts: Vec<String> = members.into_iter().flat_map(|member| member.client_urls).collect();
             if texts.is_empty() {
                 errln!("etcd cluster has no published client endpoints.");
-                let known = join_urls(&known, ",");
+                let configured = join_urls(&configured, ",");
                 errln!(
-                    "Try '--no-sync' if you want to access non-published client endpoints({known}).\n\
+                    "Try '--no-sync' if you want to access non-published client endpoints({configured}).\n\
                      Error:  client: no endpoints available"
                 );
                 return Err(Failure::with_code(STORE_ERROR_STATUS, ""));
             }
             let urls: Result<Vec<Url>, _> = texts.iter().map(|text| Url::parse(text)).collect();
-            Ok(urls.map_or(known, shuffled))
+            Ok(urls.map_or(configured, shuffle_urls))
         }
         Err(ClientError::Unavailable { attempts }) if attempts.iter().all(|attempt| attempt.disconnected) => {
             let error = ClientError::Unavailable { attempts };
-            errln!("Error:  {}", output(global).error_text(&error));
+            errln!("Error:  {}", output_from_flags(global).error_text(&error));
             Err(Failure::with_code(NO_CONNECTION_STATUS, ""))
         }
-        Err(_) => Ok(known),
+        Err(_) => Ok(configured),
     }
 }
 
 /// Shuffles the URLs, so that clients spread across the members.
-fn shuffled(mut urls: Vec<Url>) -> Vec<Url> {
+fn shuffle_urls(mut urls: Vec<Url>) -> Vec<Url> {
     // `RandomState` provides randomness without another crate.
-    let chance = RandomState::new();
-    urls.sort_by_cached_key(|url| chance.hash_one(url.as_str()));
+    let hasher = RandomState::new();
+    urls.sort_by_cached_key(|url| hasher.hash_one(url.as_str()));
     urls
 }
 
@@ -136,17 +137,17 @@ fn is_insecure(global: &EtcdctlArgs) -> bool {
         || std::env::var("ETCDCTL_INSECURE_DISCOVERY").is_ok_and(|value| !value.is_empty())
 }
 
-async fn settings(global: &EtcdctlArgs) -> Result<ClientSettings, Failure> {
-    let bad = |problem: String| {
-        errln!("{problem}");
+async fn build_client_settings(global: &EtcdctlArgs) -> Result<ClientSettings, Failure> {
+    let usage_failure = |message: String| {
+        errln!("{message}");
         Failure::with_code(USAGE_STATUS, "")
     };
-    let mut endpoints = discover_endpoints(global).await.map_err(bad)?;
+    let mut endpoints = discover_endpoints(global).await.map_err(usage_failure)?;
     if endpoints.is_empty() {
-        let given = endpoints::configured(global, |name| std::env::var(name).ok());
-        endpoints = endpoints::parse(&given).map_err(bad)?;
+        let value = endpoints::configured_endpoints(global, |name| std::env::var(name).ok());
+        endpoints = endpoints::parse_endpoints(&value).map_err(usage_failure)?;
     }
-    let tls = tls(global).map_err(bad)?;
+    let tls = build_tls_settings(global).map_err(usage_failure)?;
     let user = flag_or_variable(global, "username", "ETCDCTL_USERNAME");
     let credentials = match user.split_once(':') {
         _ if user.is_empty() => None,
@@ -159,12 +160,12 @@ async fn settings(global: &EtcdctlArgs) -> Result<ClientSettings, Failure> {
         }
     };
     // A zero or negative total timeout makes every request fail immediately.
-    let request_timeout = timeouts(global).1.unwrap_or(Duration::from_nanos(1));
+    let request_timeout = timeouts_from_flags(global).1.unwrap_or(Duration::from_nanos(1));
     Ok(ClientSettings { endpoints, request_timeout, credentials, on_behalf_of: None, tls })
 }
 
 /// Builds the TLS settings. Like etcdctl, checks that the files are readable even if no endpoint uses TLS.
-fn tls(global: &EtcdctlArgs) -> Result<ClientTls, String> {
+fn build_tls_settings(global: &EtcdctlArgs) -> Result<ClientTls, String> {
     let [ca, cert, key] = [
         flag_or_variable(global, "ca-file", "ETCDCTL_CA_FILE"),
         flag_or_variable(global, "cert-file", "ETCDCTL_CERT_FILE"),
@@ -184,21 +185,22 @@ fn tls(global: &EtcdctlArgs) -> Result<ClientTls, String> {
     Ok(ClientTls { trusted_ca_file, identity, server_name, ..ClientTls::default() })
 }
 
-/// Returns the per-endpoint timeout and the total timeout. The total is `None` if it is zero or negative, and so has
-/// already expired.
-fn timeouts(global: &EtcdctlArgs) -> (Duration, Option<Duration>) {
-    let (one, all) = DEFAULT_TIMEOUTS;
-    let one = global.time("timeout").map_or(one, |time| time.positive().unwrap_or(NO_TIMEOUT));
-    let all = global.time("total-timeout").map_or(Some(all), GoDuration::positive);
-    (one, all)
+/// Returns the per-endpoint timeout and the total timeout. The total timeout is `None` if `--total-timeout` is zero or
+/// negative, which counts as already expired.
+fn timeouts_from_flags(global: &EtcdctlArgs) -> (Duration, Option<Duration>) {
+    let (per_endpoint, total) = DEFAULT_TIMEOUTS;
+    let per_endpoint =
+        global.time("timeout").map_or(per_endpoint, |time| time.to_positive_duration().unwrap_or(NO_TIMEOUT));
+    let total = global.time("total-timeout").map_or(Some(total), GoDuration::to_positive_duration);
+    (per_endpoint, total)
 }
 
-fn client(settings: ClientSettings, global: &EtcdctlArgs) -> Result<Client, Failure> {
+fn create_client(settings: ClientSettings, global: &EtcdctlArgs) -> Result<Client, Failure> {
     let client = Client::new(&settings).map_err(|error| Failure::with_code(USAGE_STATUS, error))?;
-    Ok(client.with_attempt_timeout(timeouts(global).0))
+    Ok(client.with_attempt_timeout(timeouts_from_flags(global).0))
 }
 
-fn output(global: &EtcdctlArgs) -> KvOutput {
+fn output_from_flags(global: &EtcdctlArgs) -> KvOutput {
     let form = match global.text("output") {
         "" if global.has("output") => KvOutputFormat::Unknown(String::new()),
         "" | "simple" => KvOutputFormat::Known(Format::Simple),
@@ -206,14 +208,14 @@ fn output(global: &EtcdctlArgs) -> KvOutput {
         "json" => KvOutputFormat::Known(Format::Json),
         other => KvOutputFormat::Unknown(other.into()),
     };
-    KvOutput { form, style: MessageStyle::Etcdctl, unreachable_hint: None }
+    KvOutput { format: form, style: MessageStyle::Etcdctl, unreachable_hint: None }
 }
 
 /// Returns the flag's value, or the environment variable's if the flag is empty.
 fn flag_or_variable(global: &EtcdctlArgs, flag: &str, variable: &str) -> String {
     match global.text(flag) {
         "" => std::env::var(variable).unwrap_or_default(),
-        given => given.into(),
+        value => value.into(),
     }
 }
 
@@ -230,7 +232,7 @@ fn log_requests() {
         .with_level(false)
         .with_target(false)
         .with_ansi(false);
-    let shown = tracing_subscriber::registry().with(requests).with(lines).try_init();
-    // This process installs no other subscriber. If it did, that subscriber would log the requests.
-    debug_assert!(shown.is_ok(), "{shown:?}");
+    let result = tracing_subscriber::registry().with(requests).with(lines).try_init();
+    // `try_init` fails only if a subscriber is already installed, and this process installs no other.
+    debug_assert!(result.is_ok(), "{result:?}");
 }

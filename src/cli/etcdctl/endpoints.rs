@@ -10,7 +10,10 @@ const SOURCES: [(&str, &str); 3] =
     [("endpoints", "ETCDCTL_ENDPOINTS"), ("endpoint", "ETCDCTL_ENDPOINT"), ("peers", "ETCDCTL_PEERS")];
 
 /// Returns the unparsed endpoint list from flags, variables or the default.
-pub(super) fn configured(global: &EtcdctlArgs, variable: impl Fn(&str) -> Option<String>) -> String {
+pub(super) fn configured_endpoints(
+    global: &EtcdctlArgs,
+    variable: impl Fn(&str) -> Option<String>,
+) -> String {
     SOURCES
         .iter()
         .flat_map(|(flag, name)| [Some(global.text(flag).to_string()), variable(name)])
@@ -20,21 +23,21 @@ pub(super) fn configured(global: &EtcdctlArgs, variable: impl Fn(&str) -> Option
 }
 
 /// Parses comma-separated endpoints. Error messages imitate Go's.
-pub(super) fn parse(text: &str) -> Result<Vec<Url>, String> {
+pub(super) fn parse_endpoints(text: &str) -> Result<Vec<Url>, String> {
     text.split(',').map(parse_endpoint).collect()
 }
 
 fn parse_endpoint(text: &str) -> Result<Url, String> {
-    let bad = |problem: &str| format!("parse {text:?}: {problem}");
-    if let Some(advice) = crate::config::missing_brackets(text) {
-        return Err(bad(&advice));
+    let parse_error = |reason: &str| format!("parse {text:?}: {reason}");
+    if let Some(advice) = crate::config::ipv6_syntax_hint(text) {
+        return Err(parse_error(&advice));
     }
     let full = match has_scheme(text) {
         Ok(true) => text.to_string(),
         Ok(false) => {
             let first = text.split('/').next().unwrap_or_default();
             if first.contains(':') {
-                return Err(bad("first path segment in URL cannot contain colon"));
+                return Err(parse_error("first path segment in URL cannot contain colon"));
             }
             let rest = text.trim_start_matches('/');
             let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -42,18 +45,18 @@ fn parse_endpoint(text: &str) -> Result<Url, String> {
             let port = if host.contains(':') { "" } else { ":2379" };
             format!("http://{host}{port}/{path}")
         }
-        Err(problem) => return Err(bad(problem)),
+        Err(reason) => return Err(parse_error(reason)),
     };
-    Url::parse(&full).map_err(|error| bad(&error.to_string()))
+    Url::parse(&full).map_err(|error| parse_error(&error.to_string()))
 }
 
 /// Returns whether Go's URL parser would find a scheme in `text`. It finds one in `localhost:2379`.
 fn has_scheme(text: &str) -> Result<bool, &'static str> {
-    for (at, c) in text.char_indices() {
+    for (index, c) in text.char_indices() {
         match c {
             'a'..='z' | 'A'..='Z' => {}
-            '0'..='9' | '+' | '-' | '.' if at > 0 => {}
-            ':' if at == 0 => return Err("missing protocol scheme"),
+            '0'..='9' | '+' | '-' | '.' if index > 0 => {}
+            ':' if index == 0 => return Err("missing protocol scheme"),
             ':' => return Ok(true),
             _ => return Ok(false),
         }
@@ -69,8 +72,8 @@ mod tests {
 
     fn from(line: &str, variables: &[(&str, &str)]) -> String {
         let words: Vec<String> = line.split_whitespace().map(str::to_string).collect();
-        let global = flags::parse(&[GLOBAL], &words).expect("flags");
-        configured(&global, |name| {
+        let global = flags::parse_flags(&[GLOBAL], &words).expect("flags");
+        configured_endpoints(&global, |name| {
             variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.to_string())
         })
     }
@@ -86,15 +89,15 @@ mod tests {
 
     #[test]
     fn an_endpoint_needs_a_scheme_when_it_has_a_port() {
-        assert_eq!(parse("http://a:1,http://b:2").expect("two").len(), 2);
+        assert_eq!(parse_endpoints("http://a:1,http://b:2").expect("two").len(), 2);
         assert_eq!(
-            parse("127.0.0.1:2379").expect_err("refused"),
+            parse_endpoints("127.0.0.1:2379").expect_err("refused"),
             "parse \"127.0.0.1:2379\": first path segment in URL cannot contain colon"
         );
-        assert_eq!(parse(":1").expect_err("refused"), "parse \":1\": missing protocol scheme");
+        assert_eq!(parse_endpoints(":1").expect_err("refused"), "parse \":1\": missing protocol scheme");
         // As in Go, the host is parsed as a scheme, which makes the URL unusable.
-        assert_eq!(parse("localhost:2379").expect("a URL")[0].scheme(), "localhost");
-        assert_eq!(parse("localhost").expect("a URL")[0].as_str(), "http://localhost:2379/");
-        assert_eq!(parse("//a:1").expect("a URL")[0].as_str(), "http://a:1/");
+        assert_eq!(parse_endpoints("localhost:2379").expect("a URL")[0].scheme(), "localhost");
+        assert_eq!(parse_endpoints("localhost").expect("a URL")[0].as_str(), "http://localhost:2379/");
+        assert_eq!(parse_endpoints("//a:1").expect("a URL")[0].as_str(), "http://a:1/");
     }
 }

@@ -49,8 +49,8 @@ pub(super) struct GoDuration {
 }
 
 impl GoDuration {
-    /// Returns `None` for a zero or negative duration.
-    pub fn positive(self) -> Option<Duration> {
+    /// Converts to a [`Duration`]. Returns `None` if the value is zero or negative.
+    pub fn to_positive_duration(self) -> Option<Duration> {
         u64::try_from(self.nanoseconds).ok().filter(|n| *n > 0).map(Duration::from_nanos)
     }
 }
@@ -105,10 +105,10 @@ impl EtcdctlArgs {
 
 /// Moves a command's flags before its positional arguments, as urfave/cli 1.22 does. `--` stops the reordering and is
 /// placed after the flags. Also returns the number of positional arguments that preceded `--`.
-fn reorder(flags: &[&[EtcdctlFlag]], words: &[String]) -> (Vec<String>, Option<usize>) {
+fn move_flags_to_front(flags: &[&[EtcdctlFlag]], words: &[String]) -> (Vec<String>, Option<usize>) {
     let (mut front, mut rest) = (Vec::new(), Vec::new());
     let mut may_be_value = false;
-    for (at, word) in words.iter().enumerate() {
+    for (index, word) in words.iter().enumerate() {
         let is_flag = is_known_flag(flags, word);
         if is_flag {
             may_be_value = !word.contains('=');
@@ -120,7 +120,7 @@ fn reorder(flags: &[&[EtcdctlFlag]], words: &[String]) -> (Vec<String>, Option<u
             let before = rest.len();
             front.push(word.clone());
             front.append(&mut rest);
-            front.extend_from_slice(&words[at + 1..]);
+            front.extend_from_slice(&words[index + 1..]);
             return (front, Some(before));
         } else {
             rest.push(word.clone());
@@ -130,13 +130,13 @@ fn reorder(flags: &[&[EtcdctlFlag]], words: &[String]) -> (Vec<String>, Option<u
     (front, None)
 }
 
-/// Parses a command's arguments after [`reorder`] has moved the flags to the front.
+/// Parses a command's arguments after [`move_flags_to_front`] has moved the flags to the front.
 pub(super) fn parse_reordered(
     flags: &[&[EtcdctlFlag]],
     words: &[String],
 ) -> Result<EtcdctlArgs, ParseFlagsError> {
-    let (words, before_dashes) = reorder(flags, words);
-    parse(flags, &words).map(|parsed| EtcdctlArgs { before_dashes, ..parsed })
+    let (words, before_dashes) = move_flags_to_front(flags, words);
+    parse_flags(flags, &words).map(|parsed| EtcdctlArgs { before_dashes, ..parsed })
 }
 
 fn is_known_flag(flags: &[&[EtcdctlFlag]], word: &str) -> bool {
@@ -145,25 +145,28 @@ fn is_known_flag(flags: &[&[EtcdctlFlag]], word: &str) -> bool {
     }
     let name = word.strip_prefix("--").unwrap_or(word);
     let name = name.strip_prefix('-').unwrap_or(name);
-    find(flags, name.split('=').next().unwrap_or_default()).is_some()
+    find_flag(flags, name.split('=').next().unwrap_or_default()).is_some()
 }
 
-fn find(flags: &[&[EtcdctlFlag]], name: &str) -> Option<(&'static str, &'static str, EtcdctlFlagType)> {
+fn find_flag(flags: &[&[EtcdctlFlag]], name: &str) -> Option<(&'static str, &'static str, EtcdctlFlagType)> {
     let all = flags.iter().flat_map(|group| group.iter());
-    all.flat_map(|flag| flag.names.iter().map(move |form| (flag.names[0], *form, flag.kind)))
-        .find(|(_, form, _)| *form == name)
+    all.flat_map(|flag| flag.names.iter().map(move |spelling| (flag.names[0], *spelling, flag.kind)))
+        .find(|(_, spelling, _)| *spelling == name)
 }
 
 /// Parses flags up to the first positional argument, as Go's `flag` package does.
-pub(super) fn parse(flags: &[&[EtcdctlFlag]], words: &[String]) -> Result<EtcdctlArgs, ParseFlagsError> {
+pub(super) fn parse_flags(
+    flags: &[&[EtcdctlFlag]],
+    words: &[String],
+) -> Result<EtcdctlArgs, ParseFlagsError> {
     let mut parsed = EtcdctlArgs::default();
-    let mut forms: Vec<(&str, &str)> = Vec::new();
-    let mut at = 0;
-    while let Some(word) = words.get(at) {
+    let mut spellings: Vec<(&str, &str)> = Vec::new();
+    let mut index = 0;
+    while let Some(word) = words.get(index) {
         if word.len() < 2 || !word.starts_with('-') {
             break;
         }
-        at += 1;
+        index += 1;
         if word == "--" {
             break;
         }
@@ -171,55 +174,55 @@ pub(super) fn parse(flags: &[&[EtcdctlFlag]], words: &[String]) -> Result<Etcdct
         if body.is_empty() || body.starts_with(['-', '=']) {
             return Err(ParseFlagsError::Syntax(format!("bad flag syntax: {word}")));
         }
-        let (name, given) = match body.split_once('=') {
+        let (name, raw_value) = match body.split_once('=') {
             Some((name, value)) => (name, Some(value.to_string())),
             None => (body, None),
         };
-        let Some((primary, form, kind)) = find(flags, name) else {
+        let Some((primary, spelling, kind)) = find_flag(flags, name) else {
             return Err(ParseFlagsError::Syntax(format!("flag provided but not defined: -{name}")));
         };
-        let given = match (given, kind) {
+        let raw_value = match (raw_value, kind) {
             (Some(text), _) => text,
             (None, EtcdctlFlagType::Bool) => "true".into(),
             (None, _) => {
-                let next = words.get(at).cloned();
-                at += 1;
+                let next = words.get(index).cloned();
+                index += 1;
                 next.ok_or_else(|| ParseFlagsError::Syntax(format!("flag needs an argument: -{name}")))?
             }
         };
-        parsed.put(primary, form, kind, given)?;
-        if !forms.contains(&(primary, form)) {
-            forms.push((primary, form));
+        parsed.set_flag(primary, spelling, kind, raw_value)?;
+        if !spellings.contains(&(primary, spelling)) {
+            spellings.push((primary, spelling));
         }
     }
-    parsed.words = words.get(at..).unwrap_or_default().to_vec();
-    reject_duplicate_aliases(flags, &forms)?;
+    parsed.words = words.get(index..).unwrap_or_default().to_vec();
+    reject_duplicate_aliases(flags, &spellings)?;
     Ok(parsed)
 }
 
 impl EtcdctlArgs {
-    fn put(
+    fn set_flag(
         &mut self,
         primary: &'static str,
-        form: &str,
+        spelling: &str,
         kind: EtcdctlFlagType,
         text: String,
     ) -> Result<(), ParseFlagsError> {
-        let bad = |reason: &str| {
-            ParseFlagsError::Syntax(format!("invalid value {text:?} for flag -{form}: {reason}"))
+        let invalid_value = |reason: &str| {
+            ParseFlagsError::Syntax(format!("invalid value {text:?} for flag -{spelling}: {reason}"))
         };
         let value = match kind {
             EtcdctlFlagType::Bool => match text.as_str() {
                 "1" | "t" | "T" | "TRUE" | "true" | "True" => FlagValue::Bool(true),
                 "0" | "f" | "F" | "FALSE" | "false" | "False" => FlagValue::Bool(false),
                 _ => {
-                    let problem = format!("invalid boolean value {text:?} for -{form}: parse error");
-                    return Err(ParseFlagsError::Syntax(problem));
+                    let message = format!("invalid boolean value {text:?} for -{spelling}: parse error");
+                    return Err(ParseFlagsError::Syntax(message));
                 }
             },
-            EtcdctlFlagType::Int => FlagValue::Int(parse_int(&text).map_err(bad)?),
+            EtcdctlFlagType::Int => FlagValue::Int(parse_int(&text).map_err(invalid_value)?),
             EtcdctlFlagType::Time => {
-                FlagValue::Time(parse_duration(&text).ok_or_else(|| bad("parse error"))?)
+                FlagValue::Time(parse_duration(&text).ok_or_else(|| invalid_value("parse error"))?)
             }
             EtcdctlFlagType::Text => FlagValue::Text(text),
             EtcdctlFlagType::List => {
@@ -235,11 +238,11 @@ impl EtcdctlArgs {
 
 fn reject_duplicate_aliases(flags: &[&[EtcdctlFlag]], used: &[(&str, &str)]) -> Result<(), ParseFlagsError> {
     for flag in flags.iter().flat_map(|group| group.iter()) {
-        let forms: Vec<&str> =
-            flag.names.iter().copied().filter(|form| used.contains(&(flag.names[0], form))).collect();
-        if let [first, second, ..] = forms[..] {
-            let problem = format!("Cannot use two forms of the same flag: {second} {first}");
-            return Err(ParseFlagsError::DuplicateAlias(problem));
+        let spellings: Vec<&str> =
+            flag.names.iter().copied().filter(|spelling| used.contains(&(flag.names[0], spelling))).collect();
+        if let [first, second, ..] = spellings[..] {
+            let message = format!("Cannot use two forms of the same flag: {second} {first}");
+            return Err(ParseFlagsError::DuplicateAlias(message));
         }
     }
     Ok(())
@@ -361,7 +364,8 @@ mod tests {
         let parsed = command("/k --ttl 5 -- -1").expect("read");
         assert_eq!((parsed.int("ttl"), parsed.words, parsed.before_dashes), (5, words("/k -1"), Some(1)));
         assert_eq!(command("-- /k -1").expect("read").words, words("/k -1"));
-        // `--` stays among the arguments if a boolean flag has pulled the key forward.
+        // Reordering moves the key to the front together with the boolean flag. Flag parsing then stops at the key, so
+        // `--` remains a positional argument.
         let parsed = command("-r /k -- echo").expect("read");
         assert_eq!((parsed.words, parsed.before_dashes), (words("/k -- echo"), Some(0)));
         assert_eq!(command("/k --with-value -- x").expect("read").text("with-value"), "--");

@@ -7,28 +7,28 @@ use super::flags::{EtcdctlFlag, EtcdctlFlagType};
 pub(super) const VERSION_TEXT: &str = "etcdctl version: 3.4.23\nAPI version: 2\n";
 
 /// Renders the top-level help page.
-pub(super) fn program() -> String {
+pub(super) fn render_main_page() -> String {
     let mut text = String::from(
         "NAME:\n   etcdctl - reads and writes a store that speaks the etcd v2 API (a part of muster).\n\n\
          USAGE:\n   etcdctl [global options] command [command options] [arguments...]\n\n\
          VERSION:\n   3.4.23\n\nCOMMANDS:\n",
     );
-    let mut rows = rows(COMMANDS);
+    let mut rows = command_rows(COMMANDS);
     rows.push(("help, h".into(), "list the commands or show the help of one".into()));
-    text.push_str(&columns(&rows));
+    text.push_str(&align_columns(&rows));
     text.push_str("\nGLOBAL OPTIONS:\n");
-    text.push_str(&options(&[GLOBAL, HELP, VERSION]));
+    text.push_str(&render_options(&[GLOBAL, HELP, VERSION]));
     text
 }
 
 /// Renders the help page of a command or group. `path` is its full name, such as `etcdctl member`.
-pub(super) fn page(path: &str, command: &EtcdctlCommand) -> String {
+pub(super) fn render_command_page(path: &str, command: &EtcdctlCommand) -> String {
     let mut text = format!("NAME:\n   {path} - {}\n\nUSAGE:\n   {path}", command.help);
     if !command.commands.is_empty() {
         text.push_str(" command [command options] [arguments...]\n\nCOMMANDS:\n");
-        text.push_str(&columns(&rows(command.commands)));
+        text.push_str(&align_columns(&command_rows(command.commands)));
         text.push_str("\nOPTIONS:\n");
-        text.push_str(&options(&[HELP]));
+        text.push_str(&render_options(&[HELP]));
         text.push_str("   \n");
         return text;
     }
@@ -41,25 +41,25 @@ pub(super) fn page(path: &str, command: &EtcdctlCommand) -> String {
     }
     if !command.flags.is_empty() {
         text.push_str("\nOPTIONS:\n");
-        text.push_str(&options(&[command.flags]));
+        text.push_str(&render_options(&[command.flags]));
         text.push_str("   \n");
     }
     text
 }
 
 /// Renders the page for `help COMMAND`. Unlike `--help`, it omits a group's subcommands.
-pub(super) fn topic(path: &str, command: &EtcdctlCommand) -> String {
+pub(super) fn render_topic_page(path: &str, command: &EtcdctlCommand) -> String {
     if command.commands.is_empty() {
-        return page(path, command);
+        return render_command_page(path, command);
     }
     format!("NAME:\n   {path} - {}\n\nUSAGE:\n   {path} {}\n", command.help, command.arguments)
 }
 
-fn rows(commands: &[EtcdctlCommand]) -> Vec<(String, String)> {
+fn command_rows(commands: &[EtcdctlCommand]) -> Vec<(String, String)> {
     commands.iter().map(|command| (command.name.to_string(), command.help.to_string())).collect()
 }
 
-fn options(groups: &[&[EtcdctlFlag]]) -> String {
+fn render_options(groups: &[&[EtcdctlFlag]]) -> String {
     let rows: Vec<_> = groups
         .iter()
         .flat_map(|group| group.iter())
@@ -71,10 +71,10 @@ fn options(groups: &[&[EtcdctlFlag]]) -> String {
             (forms.join(", "), flag.help.to_string())
         })
         .collect();
-    columns(&rows)
+    align_columns(&rows)
 }
 
-fn columns(rows: &[(String, String)]) -> String {
+fn align_columns(rows: &[(String, String)]) -> String {
     let width = rows.iter().map(|(left, _)| left.len()).max().unwrap_or(0);
     rows.iter().map(|(left, right)| format!("   {left:width$}  {right}\n")).collect()
 }
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn the_page_of_all_commands_names_each_with_its_flags() {
-        let text = program();
+        let text = render_main_page();
         for part in
             ["COMMANDS:\n   backup  ", "\n   help, h  ", "--output value, -o value  ", "--version, -v  "]
         {
@@ -96,10 +96,10 @@ mod tests {
     #[test]
     fn a_commands_page_has_its_usage_and_options() {
         let ls = COMMANDS.iter().find(|command| command.name == "ls").expect("ls");
-        let text = page("etcdctl ls", ls);
+        let text = render_command_page("etcdctl ls", ls);
         assert!(text.contains("USAGE:\n   etcdctl ls [command options] [key]\n"), "{text}");
         assert!(text.contains("   -p               put a slash"), "{text}");
         let member = COMMANDS.iter().find(|command| command.name == "member").expect("member");
-        assert!(page("etcdctl member", member).contains("COMMANDS:\n   list  "));
+        assert!(render_command_page("etcdctl member", member).contains("COMMANDS:\n   list  "));
     }
 }

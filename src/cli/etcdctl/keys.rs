@@ -21,54 +21,56 @@ use crate::client::{DeleteOptions, GetOptions, KeyWatch, PutOptions};
 const SIGTERM_STATUS: u8 = 143;
 const DEFAULT_IMPORT_CLIENTS: i64 = 10;
 
-pub(super) async fn execute(
+pub(super) async fn run_key_command(
     command: &str,
-    given: &EtcdctlArgs,
-    session: &EtcdctlContext,
+    args: &EtcdctlArgs,
+    context: &EtcdctlContext,
 ) -> Result<(), Failure> {
-    let EtcdctlContext { client, output } = session;
+    let EtcdctlContext { client, output } = context;
     if command == "exec-watch" {
-        return exec_watch(given, session).await;
+        return exec_watch(args, context).await;
     }
-    let key = match given.words.first() {
+    let key = match args.words.first() {
         Some(key) => key,
         None if command == "ls" => "/",
         None => return Err(bad_argument("key required")),
     };
-    let words = || value_or_stdin(given.words.get(1).cloned());
-    let text = |flag| Some(given.text(flag).to_string()).filter(|text| !text.is_empty());
+    let read_value = || value_or_stdin(args.words.get(1).cloned());
+    let text = |flag| Some(args.text(flag).to_string()).filter(|text| !text.is_empty());
     match command {
-        "get" => read::get(key, &get_options(given), client, output).await,
-        "ls" => read::ls(key, &get_options(given), given.is_true("p"), client, output).await,
+        "get" => read::get(key, &get_options(args), client, output).await,
+        "ls" => read::ls(key, &get_options(args), args.is_true("p"), client, output).await,
         "set" => {
             let options = PutOptions {
-                value: Some(words()?),
-                ttl: ttl(given),
+                value: Some(read_value()?),
+                ttl: ttl_flag(args),
                 prev_value: text("swap-with-value"),
-                prev_index: index(given, "swap-with-index"),
+                prev_index: index_flag(args, "swap-with-index"),
                 ..PutOptions::default()
             };
             write::put(key, &options, client, output).await
         }
-        "mk" if given.is_true("in-order") => write::post(key, &words()?, ttl(given), client, output).await,
+        "mk" if args.is_true("in-order") => {
+            write::post(key, &read_value()?, ttl_flag(args), client, output).await
+        }
         "mk" | "update" => {
             let options = PutOptions {
-                value: Some(words()?),
-                ttl: ttl(given),
+                value: Some(read_value()?),
+                ttl: ttl_flag(args),
                 prev_exist: Some(command == "update"),
                 ..PutOptions::default()
             };
             write::put(key, &options, client, output).await
         }
-        "mkdir" => put_directory(key, ttl(given), Some(false), client, output).await,
-        "setdir" => put_directory(key, ttl(given), None, client, output).await,
-        "updatedir" => put_directory(key, ttl(given), Some(true), client, output).await,
+        "mkdir" => put_directory(key, ttl_flag(args), Some(false), client, output).await,
+        "setdir" => put_directory(key, ttl_flag(args), None, client, output).await,
+        "updatedir" => put_directory(key, ttl_flag(args), Some(true), client, output).await,
         "rm" => {
             let options = DeleteOptions {
-                recursive: given.is_true("recursive"),
-                dir: given.is_true("dir"),
+                recursive: args.is_true("recursive"),
+                dir: args.is_true("dir"),
                 prev_value: text("with-value"),
-                prev_index: index(given, "with-index"),
+                prev_index: index_flag(args, "with-index"),
             };
             remove::remove(key, &options, client, output).await
         }
@@ -76,47 +78,46 @@ pub(super) async fn execute(
             let options = DeleteOptions { dir: true, ..DeleteOptions::default() };
             remove::remove(key, &options, client, output).await
         }
-        "watch" => watch(key, given, session).await,
+        "watch" => run_watch(key, args, context).await,
         other => Err(Failure::new(format!("{other} is listed and does nothing"))),
     }
 }
 
-/// Sets all three options explicitly, as etcdctl does.
-fn get_options(given: &EtcdctlArgs) -> GetOptions {
+/// Builds the options of a read from the flags. Like etcdctl, always sets `recursive`, `sorted` and `quorum` explicitly.
+fn get_options(args: &EtcdctlArgs) -> GetOptions {
     GetOptions {
-        recursive: given.is_true("recursive"),
-        sorted: given.is_true("sort"),
-        quorum: Some(given.is_true("quorum")),
+        recursive: args.is_true("recursive"),
+        sorted: args.is_true("sort"),
+        quorum: Some(args.is_true("quorum")),
     }
 }
 
 /// Returns `--ttl` in seconds if it is positive. Reproduces the overflow of etcdctl's conversion to 64-bit nanoseconds.
-fn ttl(given: &EtcdctlArgs) -> Option<u64> {
+fn ttl_flag(args: &EtcdctlArgs) -> Option<u64> {
     const SECOND: i64 = 1_000_000_000;
-    u64::try_from(given.int("ttl").wrapping_mul(SECOND) / SECOND).ok().filter(|ttl| *ttl > 0)
+    u64::try_from(args.int("ttl").wrapping_mul(SECOND) / SECOND).ok().filter(|ttl| *ttl > 0)
 }
 
 /// Returns an index flag's value, or `None` for 0. Negative values wrap around, as in etcdctl.
-fn index(given: &EtcdctlArgs, flag: &str) -> Option<u64> {
-    Some(given.int(flag).cast_unsigned()).filter(|index| *index != 0)
+fn index_flag(args: &EtcdctlArgs, flag: &str) -> Option<u64> {
+    Some(args.int(flag).cast_unsigned()).filter(|index| *index != 0)
 }
 
-/// Starts a watch after `--after-index`. The values 0 and -1 (which wraps around in etcdctl) watch from the current
-/// index.
-async fn start_watch(key: &str, given: &EtcdctlArgs, session: &EtcdctlContext) -> Result<KeyWatch, Failure> {
-    let after = index(given, "after-index").filter(|index| *index != u64::MAX);
-    let mut watch = session.client.watch(key, given.is_true("recursive"), after);
-    watch.start().await.map_err(|error| session.output.store_failure(error))?;
+/// Starts a watch for changes after `--after-index`. As in etcdctl, the values 0 and -1 start at the current index.
+async fn start_watch(key: &str, args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<KeyWatch, Failure> {
+    let after = index_flag(args, "after-index").filter(|index| *index != u64::MAX);
+    let mut watch = context.client.watch(key, args.is_true("recursive"), after);
+    watch.start().await.map_err(|error| context.output.store_failure(error))?;
     Ok(watch)
 }
 
-async fn watch(key: &str, given: &EtcdctlArgs, session: &EtcdctlContext) -> Result<(), Failure> {
+async fn run_watch(key: &str, args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), Failure> {
     let printed = async {
-        let mut watch = start_watch(key, given, session).await?;
-        let (recursive, forever) = (given.is_true("recursive"), given.is_true("forever"));
-        print_changes(&mut watch, recursive, forever, &session.output).await.map_err(
+        let mut watch = start_watch(key, args, context).await?;
+        let (recursive, forever) = (args.is_true("recursive"), args.is_true("forever"));
+        print_changes(&mut watch, recursive, forever, &context.output).await.map_err(
             |stopped| match stopped {
-                PrintChangesError::Store(error) => session.output.store_failure(error),
+                PrintChangesError::Store(error) => context.output.store_failure(error),
                 PrintChangesError::Stdout(failure) => failure,
             },
         )
@@ -127,8 +128,8 @@ async fn watch(key: &str, given: &EtcdctlArgs, session: &EtcdctlContext) -> Resu
     }
 }
 
-async fn exec_watch(given: &EtcdctlArgs, session: &EtcdctlContext) -> Result<(), Failure> {
-    let words = &given.words;
+async fn exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), Failure> {
+    let words = &args.words;
     if words.len() < 2 {
         return Err(bad_argument("key and command to exec required"));
     }
@@ -136,7 +137,7 @@ async fn exec_watch(given: &EtcdctlArgs, session: &EtcdctlContext) -> Result<(),
     // argument is the key.
     let (key, command) = if words.iter().skip(1).any(|word| word == "--") {
         (&words[0], words.get(2..).unwrap_or_default())
-    } else if given.before_dashes == Some(1) {
+    } else if args.before_dashes == Some(1) {
         (&words[0], &words[1..])
     } else {
         (&words[words.len() - 1], &words[..words.len() - 1])
@@ -144,8 +145,8 @@ async fn exec_watch(given: &EtcdctlArgs, session: &EtcdctlContext) -> Result<(),
     let command: Vec<_> = command.iter().map(Into::into).collect();
     let mut signals = TerminationSignals::new()?;
     let ended_by = tokio::select! {
-        watch = start_watch(key, given, session) => {
-            run_on_changes(&mut watch?, &command, &mut signals, &session.output).await?
+        watch = start_watch(key, args, context) => {
+            run_on_changes(&mut watch?, &command, &mut signals, &context.output).await?
         }
         signal = signals.next() => signal,
     };
@@ -165,15 +166,15 @@ fn raise_sigterm() -> Failure {
 }
 
 /// Imports the keys of an etcd 0.4 snapshot.
-pub(super) async fn import(given: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
-    let path = given.text("snap");
+pub(super) async fn run_import(args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
+    let path = args.text("snap");
     if path.is_empty() {
         outln!("no snapshot file provided (use --snap)");
         return Err(Failure::with_code(1, ""));
     }
-    let clients = if given.has("c") { given.int("c") } else { DEFAULT_IMPORT_CLIENTS };
+    let clients = if args.has("c") { args.int("c") } else { DEFAULT_IMPORT_CLIENTS };
     let clients = usize::try_from(clients).ok().and_then(NonZeroUsize::new);
     let clients = clients.ok_or_else(|| bad_argument("-c must be at least 1"))?;
     let EtcdctlContext { client, output } = EtcdctlContext::synced(global).await?;
-    import::import(Path::new(path), given.list("hidden"), clients, &client, &output).await
+    import::import(Path::new(path), args.list("hidden"), clients, &client, &output).await
 }

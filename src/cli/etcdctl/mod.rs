@@ -36,12 +36,12 @@ fn run(words: impl Iterator<Item = OsString>) -> Result<(), Failure> {
             word.into_string().map_err(|_| Failure::with_code(USAGE_STATUS, "an argument is not UTF-8"))
         })
         .collect::<Result<Vec<_>, _>>()?;
-    let global = match flags::parse(&[GLOBAL, HELP, VERSION], &words) {
+    let global = match flags::parse_flags(&[GLOBAL, HELP, VERSION], &words) {
         Ok(global) => global,
-        Err(wrong) => return Err(incorrect_usage(wrong, ".", &help::program())),
+        Err(error) => return Err(report_usage_error(error, ".", &help::render_main_page())),
     };
     if global.is_true("help") {
-        out!("{}", help::program());
+        out!("{}", help::render_main_page());
         return Ok(());
     }
     if global.is_true("version") {
@@ -49,54 +49,54 @@ fn run(words: impl Iterator<Item = OsString>) -> Result<(), Failure> {
         return Ok(());
     }
     let Some((name, rest)) = global.words.split_first() else {
-        out!("{}", help::program());
+        out!("{}", help::render_main_page());
         return Ok(());
     };
-    match commands::find(COMMANDS, name) {
+    match commands::find_command(COMMANDS, name) {
         Some(group) if !group.commands.is_empty() => run_group(group, rest, &global),
         Some(command) => run_command(command, &format!("etcdctl {name}"), rest, &global),
         None if name == "help" || name == "h" => {
-            print_help(COMMANDS, "etcdctl", rest.first(), &help::program())
+            print_help(COMMANDS, "etcdctl", rest.first(), &help::render_main_page())
         }
-        None => print_help(COMMANDS, "etcdctl", Some(name), &help::program()),
+        None => print_help(COMMANDS, "etcdctl", Some(name), &help::render_main_page()),
     }
 }
 
 /// Runs a subcommand of a group, such as `member list`.
 fn run_group(group: &'static EtcdctlCommand, words: &[String], global: &EtcdctlArgs) -> Result<(), Failure> {
     let path = format!("etcdctl {}", group.name);
-    let page = help::page(&path, group);
-    let parsed = match flags::parse(&[HELP], words) {
+    let page = help::render_command_page(&path, group);
+    let parsed = match flags::parse_flags(&[HELP], words) {
         Ok(parsed) => parsed,
-        Err(wrong) => return Err(incorrect_usage(wrong, ".", &page)),
+        Err(error) => return Err(report_usage_error(error, ".", &page)),
     };
     let Some((name, rest)) = parsed.words.split_first().filter(|_| !parsed.is_true("help")) else {
         out!("{page}");
         return Ok(());
     };
-    match commands::find(group.commands, name) {
+    match commands::find_command(group.commands, name) {
         Some(command) => run_command(command, &format!("{path} {name}"), rest, global),
         // Without a command name, this prints the top-level help, as etcdctl does.
         None if name == "help" || name == "h" => {
-            print_help(group.commands, &path, rest.first(), &help::program())
+            print_help(group.commands, &path, rest.first(), &help::render_main_page())
         }
         None => print_help(group.commands, &path, Some(name), &page),
     }
 }
 
-/// Prints the help of the command `name`, or the page `all` if `name` is `None`.
+/// Prints the help of the command `name`, or the page `default_page` if `name` is `None`.
 fn print_help(
     commands: &'static [EtcdctlCommand],
-    above: &str,
+    parent_path: &str,
     name: Option<&String>,
-    all: &str,
+    default_page: &str,
 ) -> Result<(), Failure> {
     let Some(name) = name else {
-        out!("{all}");
+        out!("{default_page}");
         return Ok(());
     };
-    match commands::find(commands, name) {
-        Some(command) => out!("{}", help::topic(&format!("{above} {name}"), command)),
+    match commands::find_command(commands, name) {
+        Some(command) => out!("{}", help::render_topic_page(&format!("{parent_path} {name}"), command)),
         None => {
             errln!("No help topic for '{name}'");
             return Err(Failure::with_code(UNKNOWN_COMMAND_STATUS, ""));
@@ -112,12 +112,12 @@ fn run_command(
     global: &EtcdctlArgs,
 ) -> Result<(), Failure> {
     let known: [&[EtcdctlFlag]; 2] = [command.flags, HELP];
-    let page = help::page(path, command);
+    let page = help::render_command_page(path, command);
     let parsed = match flags::parse_reordered(&known, words) {
         Ok(parsed) => parsed,
-        // After the command name, a duplicate alias is reported like any other syntax error.
+        // After the command name, using both names of one flag is reported as an ordinary syntax error.
         Err(ParseFlagsError::Syntax(text) | ParseFlagsError::DuplicateAlias(text)) => {
-            return Err(incorrect_usage(ParseFlagsError::Syntax(text), ":", &page));
+            return Err(report_usage_error(ParseFlagsError::Syntax(text), ":", &page));
         }
     };
     if parsed.is_true("help") {
@@ -125,52 +125,52 @@ fn run_command(
         return Ok(());
     }
     let path = path.strip_prefix("etcdctl ").unwrap_or(path);
-    block_on(execute(path, &parsed, global))
+    block_on(dispatch_command(path, &parsed, global))
 }
 
 /// Prints the error to standard error, and again with the help page to standard output.
-fn incorrect_usage(wrong: ParseFlagsError, stop: &str, page: &str) -> Failure {
-    let said = match &wrong {
-        ParseFlagsError::Syntax(text) => {
-            crate::cli::terminal::say::text(format_args!("Incorrect Usage{stop} {text}\n\n{page}"))
-        }
+fn report_usage_error(error: ParseFlagsError, punctuation: &str, page: &str) -> Failure {
+    let printed = match &error {
+        ParseFlagsError::Syntax(text) => crate::cli::terminal::say::print_text(format_args!(
+            "Incorrect Usage{punctuation} {text}\n\n{page}"
+        )),
         ParseFlagsError::DuplicateAlias(text) => {
-            crate::cli::terminal::say::text(format_args!("{text}\n{page}"))
+            crate::cli::terminal::say::print_text(format_args!("{text}\n{page}"))
         }
     };
-    let (ParseFlagsError::Syntax(text) | ParseFlagsError::DuplicateAlias(text)) = wrong;
+    let (ParseFlagsError::Syntax(text) | ParseFlagsError::DuplicateAlias(text)) = error;
     errln!("{text}");
-    said.err().unwrap_or_else(|| Failure::with_code(USAGE_STATUS, ""))
+    printed.err().unwrap_or_else(|| Failure::with_code(USAGE_STATUS, ""))
 }
 
-async fn execute(command: &str, given: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
-    if let Some(outcome) = admin::execute(command, given, global).await {
+async fn dispatch_command(command: &str, args: &EtcdctlArgs, global: &EtcdctlArgs) -> Result<(), Failure> {
+    if let Some(outcome) = admin::run_admin_command(command, args, global).await {
         return outcome;
     }
     match command {
         "cluster-health" => {
             let session = EtcdctlContext::unsynced(global).await?;
-            health::check(given.is_true("forever"), &session.client, &session.output).await
+            health::print_cluster_health(args.is_true("forever"), &session.client, &session.output).await
         }
-        "backup" => backup(given).await,
-        "import" => keys::import(given, global).await,
-        _ => keys::execute(command, given, &EtcdctlContext::synced(global).await?).await,
+        "backup" => run_backup(args).await,
+        "import" => keys::run_import(args, global).await,
+        _ => keys::run_key_command(command, args, &EtcdctlContext::synced(global).await?).await,
     }
 }
 
 /// Runs `etcdctl backup`. Rejects the WAL flags and ignores `--with-v3`, because Muster has no separate WAL directory
 /// and no v3 data.
-async fn backup(given: &EtcdctlArgs) -> Result<(), Failure> {
-    let refused = |problem: &str| {
-        errln!("{problem}");
+async fn run_backup(args: &EtcdctlArgs) -> Result<(), Failure> {
+    let usage_failure = |message: &str| {
+        errln!("{message}");
         Failure::with_code(USAGE_STATUS, "")
     };
-    let (from, to) = (given.text("data-dir"), given.text("backup-dir"));
+    let (from, to) = (args.text("data-dir"), args.text("backup-dir"));
     if from.is_empty() || to.is_empty() {
-        return Err(refused("--data-dir and --backup-dir are needed"));
+        return Err(usage_failure("--data-dir and --backup-dir are needed"));
     }
-    if !given.text("wal-dir").is_empty() || !given.text("backup-wal-dir").is_empty() {
-        return Err(refused(
+    if !args.text("wal-dir").is_empty() || !args.text("backup-wal-dir").is_empty() {
+        return Err(usage_failure(
             "Muster's data has no folder for the log alone: leave --wal-dir and --backup-wal-dir out",
         ));
     }

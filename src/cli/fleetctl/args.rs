@@ -71,18 +71,18 @@ pub(super) struct FleetctlArgs {
 impl FleetctlArgs {
     /// Parses a command line. Everything after the target of `ssh` is the remote command.
     pub(super) fn parse(words: &[String]) -> Result<Self, Failure> {
-        let mut line = Self::default();
+        let mut args = Self::default();
         let mut rest = words.iter();
         while let Some(word) = rest.next() {
-            let is_remote = line.positional.first().is_some_and(|command| command == "ssh")
-                && line.positional.len()
-                    > usize::from(line.flag("machine").is_none() && line.flag("unit").is_none());
+            let is_remote = args.positional.first().is_some_and(|command| command == "ssh")
+                && args.positional.len()
+                    > usize::from(args.flag("machine").is_none() && args.flag("unit").is_none());
             if is_remote || word == "--" || word == "-" || !word.starts_with('-') {
                 if word != "--" || is_remote {
-                    line.positional.push(word.clone());
+                    args.positional.push(word.clone());
                 }
                 if is_remote || word == "--" {
-                    line.positional.extend(rest.cloned());
+                    args.positional.extend(rest.cloned());
                     break;
                 }
                 continue;
@@ -103,9 +103,9 @@ impl FleetctlArgs {
                 _ => return Err(unknown()),
             };
             let name = SHORT_FLAGS.iter().find(|(short, _)| *short == name).map_or(name, |(_, long)| long);
-            line.flags.insert(name.into(), value);
+            args.flags.insert(name.into(), value);
         }
-        Ok(line)
+        Ok(args)
     }
 
     /// Returns a flag's value, falling back to its `FLEETCTL_…` environment variable.
@@ -120,10 +120,10 @@ impl FleetctlArgs {
             .is_some_and(|value| !matches!(value.as_str(), "0" | "f" | "F" | "false" | "FALSE" | "False"))
     }
 
-    /// Parses a numeric flag; `usual` is the default.
-    pub(super) fn number(&self, name: &str, usual: u32) -> Result<u32, Failure> {
+    /// Parses a numeric flag; `default_value` is the default.
+    pub(super) fn number_flag(&self, name: &str, default_value: u32) -> Result<u32, Failure> {
         match self.flag(name) {
-            None => Ok(usual),
+            None => Ok(default_value),
             Some(text) => {
                 text.parse().map_err(|_| Failure::new(format!("invalid argument \"{text}\" for --{name}")))
             }
@@ -141,13 +141,16 @@ mod tests {
 
     #[test]
     fn flags_stand_anywhere_with_one_dash_or_two() {
-        let line = parsed("--endpoint http://h list-units -fields=unit,hash --no-legend -l").unwrap();
-        assert_eq!(line.positional, ["list-units"]);
-        assert_eq!(line.flag("endpoint").as_deref(), Some("http://h"));
-        assert_eq!(line.flag("fields").as_deref(), Some("unit,hash"));
-        assert!(line.is_on("no-legend") && line.is_on("full") && !line.is_on("debug"));
+        let args = parsed("--endpoint http://h list-units -fields=unit,hash --no-legend -l").unwrap();
+        assert_eq!(args.positional, ["list-units"]);
+        assert_eq!(args.flag("endpoint").as_deref(), Some("http://h"));
+        assert_eq!(args.flag("fields").as_deref(), Some("unit,hash"));
+        assert!(args.is_on("no-legend") && args.is_on("full") && !args.is_on("debug"));
         assert!(!parsed("x --full=false").unwrap().is_on("full"));
-        assert_eq!(parsed("start --block-attempts 3 a b").unwrap().number("block-attempts", 0).unwrap(), 3);
+        assert_eq!(
+            parsed("start --block-attempts 3 a b").unwrap().number_flag("block-attempts", 0).unwrap(),
+            3
+        );
     }
 
     #[test]
@@ -155,7 +158,7 @@ mod tests {
         for bad in ["--nope", "start --fields", "start -x=1"] {
             assert!(parsed(bad).is_err(), "{bad}");
         }
-        assert!(parsed("start --block-attempts=x").unwrap().number("block-attempts", 0).is_err());
+        assert!(parsed("start --block-attempts=x").unwrap().number_flag("block-attempts", 0).is_err());
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::agent::api::AgentApi;
 use crate::agent::api::fleet::entity::FleetApiUnit;
 use crate::cli::Failure;
 use crate::cli::terminal::this_machine;
-use crate::client::{AgentClient, Client, GetOptions, exchange};
+use crate::client::{AgentClient, Client, GetOptions, send_json_request};
 use crate::config::{ClientFragment, ClientSettings, ClientTls, ClientTlsFragment, Config};
 use crate::ids::{MachineId, UnitName};
 use crate::model::machine::MachineInfo;
@@ -23,7 +23,8 @@ use crate::model::unit::ScheduleRecord;
 use crate::model::{self, MACHINES, MachineKey};
 use crate::serve::HttpPeer;
 
-/// Sockets of fleetd and Muster's agent. Requests for these are served in-process.
+/// Paths of the API sockets of fleetd and Muster's agent. If `--endpoint` names one of them, requests are handled in
+/// this process instead.
 const LOCAL_SOCKETS: [&str; 3] = ["/var/run/fleet.sock", "/run/fleet.sock", "/run/muster/fleet.sock"];
 
 pub(super) enum FleetClient {
@@ -72,15 +73,15 @@ pub(super) struct ListedMachine {
 
 impl FleetClient {
     /// Selects the local or a remote API from `--endpoint` and `--driver`.
-    pub(super) fn open(line: &FleetctlArgs) -> Result<Self, Failure> {
-        if let Some(host) = line.flag("tunnel") {
+    pub(super) fn open(args: &FleetctlArgs) -> Result<Self, Failure> {
+        if let Some(host) = args.flag("tunnel") {
             return Err(Failure::new(format!(
                 "--tunnel is not there: run it on that machine: ssh {host} fleetctl …"
             )));
         }
-        let endpoint = line.flag("endpoint");
-        let by_store = line.flag("driver").is_some_and(|driver| driver.eq_ignore_ascii_case("etcd"));
-        if let Some(endpoint) = endpoint.as_deref().filter(|_| !by_store) {
+        let endpoint = args.flag("endpoint");
+        let uses_etcd_driver = args.flag("driver").is_some_and(|driver| driver.eq_ignore_ascii_case("etcd"));
+        if let Some(endpoint) = endpoint.as_deref().filter(|_| !uses_etcd_driver) {
             let path =
                 endpoint.strip_prefix("unix://").or_else(|| endpoint.starts_with('/').then_some(endpoint));
             if let Some(path) = path.filter(|path| !LOCAL_SOCKETS.contains(path)) {
@@ -89,15 +90,15 @@ impl FleetClient {
                 return Ok(Self::Remote(Box::new(RemoteFleetApi { url, socket, tls })));
             }
             if path.is_none() {
-                let whole =
+                let full_url =
                     if endpoint.contains("://") { endpoint.into() } else { format!("http://{endpoint}") };
-                let url = crate::config::parse_url(&whole)
+                let url = crate::config::parse_url(&full_url)
                     .map_err(|error| Failure::new(format!("{endpoint}: {error}")))?;
-                let tls = tls(line).unwrap_or_default().try_into()?;
+                let tls = tls_from_flags(args).unwrap_or_default().try_into()?;
                 return Ok(Self::Remote(Box::new(RemoteFleetApi { url, socket: None, tls })));
             }
         }
-        let settings = settings(line, endpoint.filter(|_| by_store))?;
+        let settings = build_client_settings(args, endpoint.filter(|_| uses_etcd_driver))?;
         let client = Client::new(&settings).map_err(Failure::new)?;
         let api = AgentApi::new(client.clone(), settings.clone(), None).map_err(Failure::new)?;
         Ok(Self::Local(Box::new(LocalFleetApi { api, client, settings })))
@@ -114,17 +115,17 @@ impl FleetClient {
         let path = format!("/fleet/v1/{path}").replace('\\', "%5C");
         let text = body.map(Value::to_string).unwrap_or_default();
         let (status, text) = match self {
-            Self::Local(here) => {
+            Self::Local(local) => {
                 let request =
                     Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
                 let mut request = request.body(Bytes::from(text)).map_err(Failure::new)?;
                 request.extensions_mut().insert(HttpPeer::Socket);
-                let answer = here.api.handle(&request).await;
-                (answer.status().as_u16(), answer.into_body())
+                let response = local.api.handle(&request).await;
+                (response.status().as_u16(), response.into_body())
             }
             Self::Remote(server) => {
                 let url = server.url.join(&path).map_err(Failure::new)?;
-                exchange(method, &url, server.socket.as_deref(), &server.tls, text)
+                send_json_request(method, &url, server.socket.as_deref(), &server.tls, text)
                     .await
                     .map_err(Failure::new)?
             }
@@ -147,10 +148,10 @@ impl FleetClient {
         let (mut all, mut path) = (Vec::new(), list.to_string());
         loop {
             let mut page = self.request(Method::GET, &path, None).await?.unwrap_or_default();
-            let things = if list == "state" { "states" } else { list };
-            if let Value::Array(things) = page[things].take() {
-                for thing in things {
-                    all.push(serde_json::from_value(thing).map_err(Failure::new)?);
+            let items = if list == "state" { "states" } else { list };
+            if let Value::Array(items) = page[items].take() {
+                for item in items {
+                    all.push(serde_json::from_value(item).map_err(Failure::new)?);
                 }
             }
             match page["nextPageToken"].as_str() {
@@ -182,11 +183,11 @@ impl FleetClient {
 
     async fn get_one<T: for<'a> Deserialize<'a>>(&self, path: &str) -> Result<Option<T>, Failure> {
         let found = self.request(Method::GET, path, None).await?;
-        found.map(|thing| serde_json::from_value(thing).map_err(Failure::new)).transpose()
+        found.map(|item| serde_json::from_value(item).map_err(Failure::new)).transpose()
     }
 
-    pub(super) async fn put(&self, name: &UnitName, wish: &Value) -> Result<(), Failure> {
-        match self.request(Method::PUT, &format!("units/{name}"), Some(wish)).await? {
+    pub(super) async fn put_unit(&self, name: &UnitName, body: &Value) -> Result<(), Failure> {
+        match self.request(Method::PUT, &format!("units/{name}"), Some(body)).await? {
             Some(_) => Ok(()),
             None => Err(Failure::new(format!("{name} has gone"))),
         }
@@ -194,18 +195,19 @@ impl FleetClient {
 
     /// Returns why a unit is not placed. Always `None` for a remote server: fleet's API has no such field.
     pub(super) async fn unplaced_reason(&self, name: &UnitName) -> Option<String> {
-        let Self::Local(here) = self else { return None };
-        let answer = here.client.get(&model::placement_key(name), &GetOptions::linearizable()).await.ok()?;
-        let record: ScheduleRecord = serde_json::from_str(&answer.node.value?).ok()?;
+        let Self::Local(local) = self else { return None };
+        let response =
+            local.client.get(&model::placement_key(name), &GetOptions::linearizable()).await.ok()?;
+        let record: ScheduleRecord = serde_json::from_str(&response.node.value?).ok()?;
         record.machine.is_none().then_some(record.reason)
     }
 }
 
 impl FleetClient {
     /// Returns a client for the agents; `None` without direct access to the store.
-    pub(super) async fn agents(&self) -> Option<AgentClient> {
-        let Self::Local(here) = self else { return None };
-        let machines = here.client.tree(MACHINES).await.ok()?;
+    pub(super) async fn agent_client(&self) -> Option<AgentClient> {
+        let Self::Local(local) = self else { return None };
+        let machines = local.client.read_tree(MACHINES).await.ok()?;
         let infos = machines.files.iter().filter_map(|(key, file)| match model::parse_machine_key(key) {
             Some((id, MachineKey::Info)) => {
                 Some((id, serde_json::from_str::<MachineInfo>(&file.value).ok()?))
@@ -213,23 +215,24 @@ impl FleetClient {
             _ => None,
         });
         let infos: BTreeMap<MachineId, MachineInfo> = infos.collect();
-        AgentClient::new(&here.settings, &infos, this_machine::or_local_id(None).ok()).ok()
+        AgentClient::new(&local.settings, &infos, this_machine::or_local_id(None).ok()).ok()
     }
 }
 
 /// Returns the machine's client settings, overridden by the flags.
-fn settings(line: &FleetctlArgs, endpoint: Option<String>) -> Result<ClientSettings, Failure> {
+fn build_client_settings(args: &FleetctlArgs, endpoint: Option<String>) -> Result<ClientSettings, Failure> {
     let mut fragment: ClientFragment = Config::load_default()?.section()?;
     if let Some(endpoint) = endpoint {
         fragment.endpoints = Some(endpoint.split(',').map(str::to_string).collect());
     }
-    fragment.tls = tls(line).or(fragment.tls);
+    fragment.tls = tls_from_flags(args).or(fragment.tls);
     Ok(fragment.try_into()?)
 }
 
 /// Returns the TLS settings from the flags, if any.
-fn tls(line: &FleetctlArgs) -> Option<ClientTlsFragment> {
-    let file = |name: &str, old: &str| line.flag(name).or_else(|| line.flag(old)).map(PathBuf::from);
+fn tls_from_flags(args: &FleetctlArgs) -> Option<ClientTlsFragment> {
+    let file =
+        |name: &str, legacy_name: &str| args.flag(name).or_else(|| args.flag(legacy_name)).map(PathBuf::from);
     let (authority, cert, key) = (
         file("ca-file", "etcd-cafile"),
         file("cert-file", "etcd-certfile"),

@@ -10,7 +10,7 @@ use crate::cli::terminal::say;
 use crate::cli::unit::unit_name;
 use crate::model::unitfile;
 
-/// Lengths of abbreviated machine ids and hashes.
+/// Length of an abbreviated machine ID.
 const SHORT_ID_LEN: usize = 8;
 const SHORT_HASH_LEN: usize = 7;
 
@@ -38,57 +38,59 @@ fn format_hash(hash: &str, full: bool) -> String {
     hash.chars().take(if full { usize::MAX } else { SHORT_HASH_LEN }).collect()
 }
 
-/// Prints the columns selected by `--fields`. `usual` is the default selection.
+/// Prints the columns selected by `--fields`. `default_fields` is the default selection.
 fn print_table(
-    line: &FleetctlArgs,
-    usual: &str,
-    known: &[&str],
+    args: &FleetctlArgs,
+    default_fields: &str,
+    valid_fields: &[&str],
     rows: &[BTreeMap<&str, String>],
 ) -> Result<(), Failure> {
-    let fields = line.flag("fields").unwrap_or_else(|| usual.into());
+    let fields = args.flag("fields").unwrap_or_else(|| default_fields.into());
     let fields: Vec<&str> = fields.split(',').collect();
-    if let Some(unknown) = fields.iter().find(|field| !known.contains(field)) {
+    if let Some(unknown) = fields.iter().find(|field| !valid_fields.contains(field)) {
         return Err(Failure::new(format!("Invalid key in output format: {unknown}")));
     }
     let mut lines = Vec::new();
-    if !line.is_on("no-legend") {
+    if !args.is_on("no-legend") {
         lines.push(fields.iter().map(|field| field.to_uppercase()).collect::<Vec<_>>());
     }
     let cell = |row: &BTreeMap<&str, String>, field: &&str| {
         row.get(field).filter(|text| !text.is_empty()).cloned().unwrap_or_else(|| "-".into())
     };
     lines.extend(rows.iter().map(|row| fields.iter().map(|field| cell(row, field)).collect()));
-    out!("{}", tabulated(&lines));
+    out!("{}", align_with_tabs(&lines));
     Ok(())
 }
 
 /// Aligns columns with tabs, like Go's text/tabwriter.
-fn tabulated(lines: &[Vec<String>]) -> String {
+fn align_with_tabs(lines: &[Vec<String>]) -> String {
     let count = lines.first().map_or(0, Vec::len);
     let length = |cell: &String| cell.chars().count();
     let widths: Vec<usize> = (0..count)
         .map(|column| {
-            lines.iter().map(|line| length(&line[column])).max().unwrap_or_default() / TAB_WIDTH * TAB_WIDTH
+            lines.iter().map(|row| length(&row[column])).max().unwrap_or_default() / TAB_WIDTH * TAB_WIDTH
                 + TAB_WIDTH
         })
         .collect();
     let mut text = String::new();
-    for line in lines {
-        for (cell, width) in line.iter().zip(&widths).take(count.saturating_sub(1)) {
+    for row in lines {
+        for (cell, width) in row.iter().zip(&widths).take(count.saturating_sub(1)) {
             text.push_str(cell);
             text.push_str(&"\t".repeat((width - length(cell)).div_ceil(TAB_WIDTH)));
         }
-        text.push_str(line.last().map(String::as_str).unwrap_or_default());
+        text.push_str(row.last().map(String::as_str).unwrap_or_default());
         text.push('\n');
     }
     text
 }
 
 /// `list-units`: the unit states that machines report.
-pub(super) async fn units(fleet: &FleetClient, line: &FleetctlArgs) -> Result<(), Failure> {
-    let told = |error: Failure| Failure::new(format!("Error retrieving list of units: {}", error.message));
-    let full = line.is_on("full");
-    let (states, machines) = (fleet.states().await.map_err(told)?, fleet.machines().await.map_err(told)?);
+pub(super) async fn list_units(fleet: &FleetClient, args: &FleetctlArgs) -> Result<(), Failure> {
+    let add_context =
+        |error: Failure| Failure::new(format!("Error retrieving list of units: {}", error.message));
+    let full = args.is_on("full");
+    let (states, machines) =
+        (fleet.states().await.map_err(add_context)?, fleet.machines().await.map_err(add_context)?);
     let row = |state: &super::fleet::ListedUnitState| {
         BTreeMap::from([
             ("unit", state.name.clone()),
@@ -99,17 +101,18 @@ pub(super) async fn units(fleet: &FleetClient, line: &FleetctlArgs) -> Result<()
             ("hash", format_hash(&state.hash, full)),
         ])
     };
-    let known = ["unit", "machine", "load", "active", "sub", "hash"];
-    print_table(line, "unit,machine,active,sub", &known, &states.iter().map(row).collect::<Vec<_>>())
+    let valid_fields = ["unit", "machine", "load", "active", "sub", "hash"];
+    print_table(args, "unit,machine,active,sub", &valid_fields, &states.iter().map(row).collect::<Vec<_>>())
 }
 
 /// `list-unit-files`: desired states and placements.
-pub(super) async fn files(fleet: &FleetClient, line: &FleetctlArgs) -> Result<(), Failure> {
-    let told = |error: Failure| {
+pub(super) async fn list_unit_files(fleet: &FleetClient, args: &FleetctlArgs) -> Result<(), Failure> {
+    let add_context = |error: Failure| {
         Failure::new(format!("Error retrieving list of repository units: {}", error.message))
     };
-    let full = line.is_on("full");
-    let (units, machines) = (fleet.units().await.map_err(told)?, fleet.machines().await.map_err(told)?);
+    let full = args.is_on("full");
+    let (units, machines) =
+        (fleet.units().await.map_err(add_context)?, fleet.machines().await.map_err(add_context)?);
     let row = |unit: &FleetApiUnit| {
         let options = unit.options.clone().unwrap_or_default();
         let global = is_global(unit);
@@ -132,8 +135,13 @@ pub(super) async fn files(fleet: &FleetClient, line: &FleetctlArgs) -> Result<()
             ("desc", description.map(|option| option.value.clone()).unwrap_or_default()),
         ])
     };
-    let known = ["unit", "hash", "dstate", "state", "target", "tmachine", "global", "desc"];
-    print_table(line, "unit,hash,dstate,state,target", &known, &units.iter().map(row).collect::<Vec<_>>())
+    let valid_fields = ["unit", "hash", "dstate", "state", "target", "tmachine", "global", "desc"];
+    print_table(
+        args,
+        "unit,hash,dstate,state,target",
+        &valid_fields,
+        &units.iter().map(row).collect::<Vec<_>>(),
+    )
 }
 
 /// Whether a unit is global. fleet's API reports no current state for global units.
@@ -141,20 +149,20 @@ pub(super) fn is_global(unit: &FleetApiUnit) -> bool {
     unit.current_state.is_none()
 }
 
-pub(super) async fn machines(fleet: &FleetClient, line: &FleetctlArgs) -> Result<(), Failure> {
-    let told =
+pub(super) async fn list_machines(fleet: &FleetClient, args: &FleetctlArgs) -> Result<(), Failure> {
+    let add_context =
         |error: Failure| Failure::new(format!("Error retrieving list of active machines: {}", error.message));
-    let machines = fleet.machines().await.map_err(told)?;
+    let machines = fleet.machines().await.map_err(add_context)?;
     let row = |machine: &ListedMachine| {
         let metadata = machine.metadata.iter().map(|(key, value)| format!("{key}={value}"));
         BTreeMap::from([
-            ("machine", format_id(&machine.id, line.is_on("full"))),
+            ("machine", format_id(&machine.id, args.is_on("full"))),
             ("ip", machine.address.clone()),
             ("metadata", metadata.collect::<Vec<_>>().join(",")),
         ])
     };
     print_table(
-        line,
+        args,
         "machine,ip,metadata",
         &["machine", "ip", "metadata"],
         &machines.iter().map(row).collect::<Vec<_>>(),
@@ -177,9 +185,9 @@ mod tests {
     #[test]
     fn columns_end_at_the_stops_of_a_tabulator() {
         let lines = [["UNIT", "MACHINE", "SUB"], ["hello.service", "11111111.../10.9.9.1", "running"]];
-        let lines = lines.map(|line| line.map(str::to_string).to_vec());
+        let lines = lines.map(|args| args.map(str::to_string).to_vec());
         assert_eq!(
-            tabulated(&lines),
+            align_with_tabs(&lines),
             "UNIT\t\tMACHINE\t\t\tSUB\nhello.service\t11111111.../10.9.9.1\trunning\n"
         );
     }

@@ -73,10 +73,10 @@ pub(super) fn main() -> ExitCode {
 }
 
 fn run(words: &[String]) -> Result<(), Failure> {
-    let line = FleetctlArgs::parse(words)?;
-    let (command, names) = match line.positional.split_first() {
-        _ if line.is_on("version") => ("version", &[][..]),
-        Some((command, names)) if !line.is_on("help") => (command.as_str(), names),
+    let args = FleetctlArgs::parse(words)?;
+    let (command, names) = match args.positional.split_first() {
+        _ if args.is_on("version") => ("version", &[][..]),
+        Some((command, names)) if !args.is_on("help") => (command.as_str(), names),
         _ => ("help", &[][..]),
     };
     match command {
@@ -86,18 +86,18 @@ fn run(words: &[String]) -> Result<(), Failure> {
             return Err(Failure::with_code(2, "DEPRECATED - No longer functional: units are not signed."));
         }
         _ => {
-            if line.is_on("sign") {
-                let why = "WARNING: The signed/verified units feature is DEPRECATED and cannot be used.";
-                return Err(Failure::with_code(2, why));
+            if args.is_on("sign") {
+                let reason = "WARNING: The signed/verified units feature is DEPRECATED and cannot be used.";
+                return Err(Failure::with_code(2, reason));
             }
-            return block_on(dispatch(command, names, &line));
+            return block_on(dispatch(command, names, &args));
         }
     }
     Ok(())
 }
 
-async fn dispatch(command: &str, names: &[String], line: &FleetctlArgs) -> Result<(), Failure> {
-    let open = || FleetClient::open(line);
+async fn dispatch(command: &str, names: &[String], args: &FleetctlArgs) -> Result<(), Failure> {
+    let open = || FleetClient::open(args);
     let needs_units =
         matches!(command, "submit" | "load" | "start" | "stop" | "unload" | "destroy" | "restart");
     if needs_units && names.is_empty() {
@@ -106,20 +106,20 @@ async fn dispatch(command: &str, names: &[String], line: &FleetctlArgs) -> Resul
         return Ok(());
     }
     match command {
-        "submit" => units::submit(&open()?, names, line).await,
-        "load" => units::load(&open()?, names, line).await,
-        "start" => units::start(&open()?, names, line).await,
-        "stop" => units::stop(&open()?, names, line).await,
-        "unload" => units::unload(&open()?, names, line).await,
-        "restart" => units::restart(&open()?, names, line).await,
+        "submit" => units::submit(&open()?, names, args).await,
+        "load" => units::load(&open()?, names, args).await,
+        "start" => units::start(&open()?, names, args).await,
+        "stop" => units::stop(&open()?, names, args).await,
+        "unload" => units::unload(&open()?, names, args).await,
+        "restart" => units::restart(&open()?, names, args).await,
         "destroy" => units::destroy(&open()?, names).await,
         "cat" => lists::cat(&open()?, names).await,
-        "list-units" => lists::units(&open()?, line).await,
-        "list-unit-files" => lists::files(&open()?, line).await,
-        "list-machines" => lists::machines(&open()?, line).await,
-        "status" => remote::status(&open()?, names, line).await,
-        "journal" => remote::journal(&open()?, names, line).await,
-        "ssh" => remote::shell(&open()?, names, line).await,
+        "list-units" => lists::list_units(&open()?, args).await,
+        "list-unit-files" => lists::list_unit_files(&open()?, args).await,
+        "list-machines" => lists::list_machines(&open()?, args).await,
+        "status" => remote::print_unit_status(&open()?, names, args).await,
+        "journal" => remote::print_journal(&open()?, names, args).await,
+        "ssh" => remote::run_ssh(&open()?, names, args).await,
         _ => Err(Failure::new(format!(
             "Error: unknown command \"{command}\" for \"fleetctl\"\nRun 'fleetctl help' for usage."
         ))),

@@ -11,7 +11,7 @@ use super::fleet::{FleetClient, ListedMachine};
 use crate::cli::Failure;
 use crate::cli::failure::propagate_status;
 use crate::cli::ssh::is_host;
-use crate::cli::terminal::say::printable;
+use crate::cli::terminal::say::strip_controls;
 use crate::cli::terminal::this_machine;
 use crate::cli::unit::unit_name;
 use crate::client::ResponseLines;
@@ -33,17 +33,17 @@ async fn machine_of_unit(fleet: &FleetClient, name: &UnitName) -> Result<ListedM
 async fn query_agent(
     fleet: &FleetClient,
     machine: &ListedMachine,
-    page: &str,
+    route: &str,
     parameters: &[(&str, String)],
 ) -> Option<ResponseLines> {
-    let (agents, id) = (fleet.agents().await?, machine.id.parse().ok()?);
+    let (agents, id) = (fleet.agent_client().await?, machine.id.parse().ok()?);
     if !agents.has_address(&id) {
         return None;
     }
-    match agents.get(&id, page, parameters).await {
+    match agents.get(&id, route, parameters).await {
         Ok(lines) => Some(lines),
-        Err(why) => {
-            errln!("{}'s agent: {why}", machine.id);
+        Err(reason) => {
+            errln!("{}'s agent: {reason}", machine.id);
             None
         }
     }
@@ -57,14 +57,18 @@ struct AgentStatusResponse {
 }
 
 /// Runs a command on a machine and propagates its exit status.
-async fn run(machine: &ListedMachine, words: &[String], line: &FleetctlArgs) -> Result<(), Failure> {
+async fn run_on_machine(
+    machine: &ListedMachine,
+    words: &[String],
+    args: &FleetctlArgs,
+) -> Result<(), Failure> {
     let mut command = match is_local(machine) && !words.is_empty() {
         true => {
             let mut command = Command::new(&words[0]);
             command.args(&words[1..]);
             command
         }
-        false => ssh(machine, words, line)?,
+        false => ssh_command(machine, words, args)?,
     };
     let status = command.stdin(Stdio::inherit()).status().await;
     propagate_status(
@@ -78,40 +82,40 @@ fn is_local(machine: &ListedMachine) -> bool {
     this_machine::or_local_id(None).is_ok_and(|id| id.as_str() == machine.id)
 }
 
-fn ssh(machine: &ListedMachine, words: &[String], line: &FleetctlArgs) -> Result<Command, Failure> {
+fn ssh_command(machine: &ListedMachine, words: &[String], args: &FleetctlArgs) -> Result<Command, Failure> {
     if !is_host(&machine.address) {
         return Err(Failure::new(format!("machine {} has no address", machine.id)));
     }
-    let user = line.flag("ssh-username").unwrap_or_else(|| "core".into());
+    let user = args.flag("ssh-username").unwrap_or_else(|| "core".into());
     let mut command = Command::new("ssh");
-    command.arg("-p").arg(line.number("ssh-port", 22)?.to_string());
-    command.arg("-o").arg(format!("ConnectTimeout={}", line.number("ssh-timeout", 10)?));
-    if line.is_on("forward-agent") {
+    command.arg("-p").arg(args.number_flag("ssh-port", 22)?.to_string());
+    command.arg("-o").arg(format!("ConnectTimeout={}", args.number_flag("ssh-timeout", 10)?));
+    if args.is_on("forward-agent") {
         command.arg("-A");
     }
-    if line.flag("strict-host-key-checking").is_some_and(|value| value == "false") {
+    if args.flag("strict-host-key-checking").is_some_and(|value| value == "false") {
         command.args(["-o", "StrictHostKeyChecking=no"]);
     }
     command.arg(format!("{user}@{}", machine.address)).arg("--").args(words);
     Ok(command)
 }
 
-pub(super) async fn status(
+pub(super) async fn print_unit_status(
     fleet: &FleetClient,
     names: &[String],
     line: &FleetctlArgs,
 ) -> Result<(), Failure> {
-    for (place, name) in names.iter().enumerate() {
-        if place > 0 {
+    for (index, name) in names.iter().enumerate() {
+        if index > 0 {
             outln!();
         }
         let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
         let machine = machine_of_unit(fleet, &name).await?;
-        if let Some(answer) = query_agent(fleet, &machine, "status", &[("unit", name.to_string())]).await {
-            let answer = answer.read_to_end().await.map_err(Failure::new)?;
-            let AgentStatusResponse { code, text } = serde_json::from_str(&answer).map_err(Failure::new)?;
+        if let Some(response) = query_agent(fleet, &machine, "status", &[("unit", name.to_string())]).await {
+            let response = response.read_to_end().await.map_err(Failure::new)?;
+            let AgentStatusResponse { code, text } = serde_json::from_str(&response).map_err(Failure::new)?;
             for line in text.lines() {
-                outln!("{}", printable(line));
+                outln!("{}", strip_controls(line));
             }
             if code != 0 {
                 return Err(Failure::with_code(code, ""));
@@ -119,50 +123,55 @@ pub(super) async fn status(
             continue;
         }
         let words = ["systemctl", "status", "--no-pager", "-l", name.as_str()].map(str::to_string);
-        run(&machine, &words, line).await?;
+        run_on_machine(&machine, &words, line).await?;
     }
     Ok(())
 }
 
-pub(super) async fn journal(
+pub(super) async fn print_journal(
     fleet: &FleetClient,
     names: &[String],
-    line: &FleetctlArgs,
+    args: &FleetctlArgs,
 ) -> Result<(), Failure> {
     let [name] = names else { return Err(Failure::new("One unit file must be provided.")) };
     let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
     let machine = machine_of_unit(fleet, &name).await?;
-    let (lines, form) = (line.number("lines", 10)?, line.flag("output").unwrap_or_else(|| "short".into()));
+    let (lines, output_format) =
+        (args.number_flag("lines", 10)?, args.flag("output").unwrap_or_else(|| "short".into()));
     let parameters = [
         ("unit", name.to_string()),
         ("lines", lines.to_string()),
-        ("output", form.clone()),
-        ("follow", line.is_on("follow").to_string()),
+        ("output", output_format.clone()),
+        ("follow", args.is_on("follow").to_string()),
     ];
-    if let Some(mut answer) = query_agent(fleet, &machine, "journal", &parameters).await {
-        while let Some(text) = answer.next().await.map_err(Failure::new)? {
+    if let Some(mut response) = query_agent(fleet, &machine, "journal", &parameters).await {
+        while let Some(text) = response.next().await.map_err(Failure::new)? {
             // Empty lines are keepalives.
             if !text.is_empty() {
-                outln!("{}", printable(&String::from_utf8_lossy(&text)));
+                outln!("{}", strip_controls(&String::from_utf8_lossy(&text)));
             }
         }
         return Ok(());
     }
     let mut words = Vec::new();
-    if line.is_on("sudo") {
+    if args.is_on("sudo") {
         words.push("sudo".to_string());
     }
     words.extend(["journalctl", "--no-pager", "--unit", name.as_str()].map(str::to_string));
-    words.extend([format!("--lines={lines}"), format!("--output={form}")]);
-    if line.is_on("follow") {
+    words.extend([format!("--lines={lines}"), format!("--output={output_format}")]);
+    if args.is_on("follow") {
         words.push("--follow".into());
     }
-    run(&machine, &words, line).await
+    run_on_machine(&machine, &words, args).await
 }
 
 /// `ssh`: runs a shell or command on the named machine, or on the named unit's machine.
-pub(super) async fn shell(fleet: &FleetClient, words: &[String], line: &FleetctlArgs) -> Result<(), Failure> {
-    let (target, command) = match (line.flag("machine"), line.flag("unit")) {
+pub(super) async fn run_ssh(
+    fleet: &FleetClient,
+    words: &[String],
+    args: &FleetctlArgs,
+) -> Result<(), Failure> {
+    let (target, command) = match (args.flag("machine"), args.flag("unit")) {
         (Some(_), Some(_)) => {
             return Err(Failure::new("Both machine and unit flags provided, please specify only one."));
         }
@@ -177,13 +186,13 @@ pub(super) async fn shell(fleet: &FleetClient, words: &[String], line: &Fleetctl
     let machines = fleet.machines().await?;
     let found: Vec<&ListedMachine> =
         machines.iter().filter(|machine| machine.id.starts_with(&target)).collect();
-    let by_unit = line.flag("unit").is_some();
+    let by_unit = args.flag("unit").is_some();
     let machine = match found.as_slice() {
         [machine] if !by_unit => (*machine).clone(),
         [_, _, ..] if !by_unit => {
             return Err(Failure::new(format!("Found more than one machine whose id begins with {target}")));
         }
-        _ if line.flag("machine").is_some() => {
+        _ if args.flag("machine").is_some() => {
             return Err(Failure::new(format!("Machine {target} does not exist")));
         }
         _ => {
@@ -193,7 +202,7 @@ pub(super) async fn shell(fleet: &FleetClient, words: &[String], line: &Fleetctl
     };
     // Run a local command through a shell too, as ssh(1) would.
     if is_local(&machine) && !command.is_empty() {
-        return run(&machine, &["sh".into(), "-c".into(), command.join(" ")], line).await;
+        return run_on_machine(&machine, &["sh".into(), "-c".into(), command.join(" ")], args).await;
     }
-    run(&machine, command, line).await
+    run_on_machine(&machine, command, args).await
 }

@@ -10,17 +10,17 @@ use super::lists::is_global;
 use super::wait::{StateWaiter, wait_active};
 use crate::agent::api::fleet::entity::{self, FleetApiUnit, UnitOption};
 use crate::cli::Failure;
-use crate::cli::unit::{expand, unit_name, verify};
+use crate::cli::unit::{expand_all_braces, unit_name, verify_unit_texts};
 use crate::ids::UnitName;
 use crate::model::unitfile;
 
 /// Expands braces and pairs each argument with its unit name.
-fn parse_names(words: &[String]) -> Result<Vec<(String, UnitName)>, Failure> {
-    let named = |word: String| {
-        let unit = unit_name(&word).map_err(|error| Failure::new(error.message))?;
-        Ok((word, unit))
+fn parse_names(arguments: &[String]) -> Result<Vec<(String, UnitName)>, Failure> {
+    let named = |argument: String| {
+        let unit = unit_name(&argument).map_err(|error| Failure::new(error.message))?;
+        Ok((argument, unit))
     };
-    expand(words)?.into_iter().map(named).collect()
+    expand_all_braces(arguments)?.into_iter().map(named).collect()
 }
 
 /// Reads a unit file as fleet options; `None` if `path` is not a file.
@@ -36,24 +36,26 @@ fn read_options(path: &Path) -> Result<Option<Vec<UnitOption>>, Failure> {
 }
 
 /// Creates the missing units, each from its file or from a stored or local template.
-async fn create(
+async fn create_missing_units(
     fleet: &FleetClient,
-    words: &[String],
-    line: &FleetctlArgs,
+    arguments: &[String],
+    args: &FleetctlArgs,
 ) -> Result<Vec<UnitName>, Failure> {
-    let told = |error: Failure| Failure::new(format!("Error creating units: {}", error.message));
-    let (words, units): (Vec<String>, Vec<UnitName>) = parse_names(words).map_err(told)?.into_iter().unzip();
-    for (index, (word, name)) in words.iter().zip(&units).enumerate() {
-        create_one(fleet, word, name, line.is_on("replace"))
+    let add_context = |error: Failure| Failure::new(format!("Error creating units: {}", error.message));
+    let (arguments, units): (Vec<String>, Vec<UnitName>) =
+        parse_names(arguments).map_err(add_context)?.into_iter().unzip();
+    for (index, (argument, name)) in arguments.iter().zip(&units).enumerate() {
+        create_or_replace_unit(fleet, argument, name, args.is_on("replace"))
             .await
-            .map_err(stopped_at(&units, index))
-            .map_err(told)?;
+            .map_err(with_unprocessed_units(&units, index))
+            .map_err(add_context)?;
     }
     Ok(units)
 }
 
-/// Returns a function that adds the units from `index` on to the error of a command for several units.
-fn stopped_at(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
+/// Returns an error mapper that appends the names of the unprocessed units, `units[index..]`, to the message. It adds
+/// nothing if the command has only one unit.
+fn with_unprocessed_units(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
     move |failure| {
         if units.len() < 2 {
             return failure;
@@ -63,16 +65,22 @@ fn stopped_at(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
     }
 }
 
-async fn create_one(fleet: &FleetClient, word: &str, name: &UnitName, replace: bool) -> Result<(), Failure> {
-    let on_disk = read_options(Path::new(word))?;
-    if let Some(known) = fleet.unit(name).await? {
-        match on_disk.filter(|options| known.options.as_ref() != Some(options)) {
+async fn create_or_replace_unit(
+    fleet: &FleetClient,
+    argument: &str,
+    name: &UnitName,
+    replace: bool,
+) -> Result<(), Failure> {
+    let on_disk = read_options(Path::new(argument))?;
+    if let Some(existing) = fleet.unit(name).await? {
+        match on_disk.filter(|options| existing.options.as_ref() != Some(options)) {
             Some(options) if replace => {
-                verify(&[(name.clone(), entity::format_options(&options).map_err(Failure::new)?)]).await?;
-                fleet.put(name, &json!({ "name": name, "options": options })).await?;
+                verify_unit_texts(&[(name.clone(), entity::format_options(&options).map_err(Failure::new)?)])
+                    .await?;
+                fleet.put_unit(name, &json!({ "name": name, "options": options })).await?;
             }
             Some(_) => errln!(
-                "WARNING: Unit {name} in registry differs from local unit file {word}. Add --replace to override."
+                "WARNING: Unit {name} in registry differs from local unit file {argument}. Add --replace to override."
             ),
             None => {}
         }
@@ -82,11 +90,11 @@ async fn create_one(fleet: &FleetClient, word: &str, name: &UnitName, replace: b
     let options = match (on_disk, name.template()) {
         (Some(options), _) => Some(options),
         (None, Some(template)) => match fleet.unit(&template).await? {
-            Some(known) => {
+            Some(existing) => {
                 is_stored = true;
-                known.options
+                existing.options
             }
-            None => read_options(&Path::new(word).with_file_name(template.as_str()))?,
+            None => read_options(&Path::new(argument).with_file_name(template.as_str()))?,
         },
         (None, None) => None,
     };
@@ -94,32 +102,32 @@ async fn create_one(fleet: &FleetClient, word: &str, name: &UnitName, replace: b
         return Err(Failure::new(format!("unable to find Unit({name}) in Registry or on filesystem")));
     };
     if !is_stored {
-        verify(&[(name.clone(), entity::format_options(&options).map_err(Failure::new)?)]).await?;
+        verify_unit_texts(&[(name.clone(), entity::format_options(&options).map_err(Failure::new)?)]).await?;
     }
-    let wish = json!({ "name": name, "desiredState": "inactive", "options": options });
-    fleet.put(name, &wish).await?;
+    let body = json!({ "name": name, "desiredState": "inactive", "options": options });
+    fleet.put_unit(name, &body).await?;
     // A global unit has no state, and fleetctl prints none.
-    let made = fleet.unit(name).await?.and_then(|unit| unit.current_state).unwrap_or_default();
-    outln!("Unit {name} {made}");
+    let state = fleet.unit(name).await?.and_then(|unit| unit.current_state).unwrap_or_default();
+    outln!("Unit {name} {state}");
     Ok(())
 }
 
 /// Fetches the named units, skipping those that do not exist.
 async fn existing_units(
     fleet: &FleetClient,
-    words: &[String],
+    arguments: &[String],
 ) -> Result<Vec<(UnitName, FleetApiUnit)>, Failure> {
-    let mut known = Vec::new();
-    for (_, name) in parse_names(words)? {
+    let mut existing = Vec::new();
+    for (_, name) in parse_names(arguments)? {
         if let Some(unit) = fleet.unit(&name).await? {
-            known.push((name, unit));
+            existing.push((name, unit));
         }
     }
-    if known.is_empty() {
+    if existing.is_empty() {
         // fleetctl exits with 0 here.
         errln!("Units not found in registry");
     }
-    Ok(known)
+    Ok(existing)
 }
 
 /// Sets the desired state of existing units. Returns the units to wait for.
@@ -129,9 +137,9 @@ async fn set_desired_state(
     desired: &str,
     verb: &str,
 ) -> Result<Vec<UnitName>, Failure> {
-    let mut waited = Vec::new();
+    let mut pending = Vec::new();
     for (index, name) in units.iter().enumerate() {
-        let Some(unit) = fleet.unit(name).await.map_err(stopped_at(units, index))? else {
+        let Some(unit) = fleet.unit(name).await.map_err(with_unprocessed_units(units, index))? else {
             return Err(Failure::new(format!("{name} has gone")));
         };
         // `load` must not stop a launched unit.
@@ -140,110 +148,122 @@ async fn set_desired_state(
         }
         if unit.desired_state.as_deref() != Some(desired) {
             fleet
-                .put(name, &json!({ "name": name, "desiredState": desired }))
+                .put_unit(name, &json!({ "name": name, "desiredState": desired }))
                 .await
-                .map_err(stopped_at(units, index))?;
+                .map_err(with_unprocessed_units(units, index))?;
         } else if unit.current_state.as_deref() == Some(desired) {
             continue;
         }
         if is_global(&unit) {
             outln!("Triggered global unit {name} {verb}");
         } else {
-            waited.push(name.clone());
+            pending.push(name.clone());
         }
     }
-    Ok(waited)
+    Ok(pending)
 }
 
 pub(super) async fn submit(
     fleet: &FleetClient,
-    words: &[String],
-    line: &FleetctlArgs,
+    arguments: &[String],
+    args: &FleetctlArgs,
 ) -> Result<(), Failure> {
-    create(fleet, words, line).await.map(drop)
+    create_missing_units(fleet, arguments, args).await.map(drop)
 }
 
-pub(super) async fn load(fleet: &FleetClient, words: &[String], line: &FleetctlArgs) -> Result<(), Failure> {
-    let told = |error: Failure| Failure::new(format!("Error loading units: {}", error.message));
-    let units = create(fleet, words, line).await?;
-    let waited = set_desired_state(fleet, &units, "loaded", "load").await.map_err(told)?;
-    StateWaiter::new(fleet, line, "load").await?.wait(&waited, "loaded").await
+pub(super) async fn load(
+    fleet: &FleetClient,
+    arguments: &[String],
+    args: &FleetctlArgs,
+) -> Result<(), Failure> {
+    let add_context = |error: Failure| Failure::new(format!("Error loading units: {}", error.message));
+    let units = create_missing_units(fleet, arguments, args).await?;
+    let pending = set_desired_state(fleet, &units, "loaded", "load").await.map_err(add_context)?;
+    StateWaiter::new(fleet, args, "load").await?.wait(&pending, "loaded").await
 }
 
-pub(super) async fn start(fleet: &FleetClient, words: &[String], line: &FleetctlArgs) -> Result<(), Failure> {
-    let told = |error: Failure| Failure::new(format!("Error starting units: {}", error.message));
-    let units = create(fleet, words, line).await?;
-    let waited = set_desired_state(fleet, &units, "launched", "start").await.map_err(told)?;
-    StateWaiter::new(fleet, line, "start").await?.wait(&waited, "launched").await?;
-    if line.is_on("no-block") { Ok(()) } else { wait_active(fleet, &waited).await }
+pub(super) async fn start(
+    fleet: &FleetClient,
+    arguments: &[String],
+    args: &FleetctlArgs,
+) -> Result<(), Failure> {
+    let add_context = |error: Failure| Failure::new(format!("Error starting units: {}", error.message));
+    let units = create_missing_units(fleet, arguments, args).await?;
+    let pending = set_desired_state(fleet, &units, "launched", "start").await.map_err(add_context)?;
+    StateWaiter::new(fleet, args, "start").await?.wait(&pending, "launched").await?;
+    if args.is_on("no-block") { Ok(()) } else { wait_active(fleet, &pending).await }
 }
 
-pub(super) async fn stop(fleet: &FleetClient, words: &[String], line: &FleetctlArgs) -> Result<(), Failure> {
-    let known = existing_units(fleet, words).await?;
-    for (name, unit) in &known {
+pub(super) async fn stop(
+    fleet: &FleetClient,
+    arguments: &[String],
+    args: &FleetctlArgs,
+) -> Result<(), Failure> {
+    let existing = existing_units(fleet, arguments).await?;
+    for (name, unit) in &existing {
         if unit.current_state.as_deref() == Some("inactive") {
             return Err(Failure::new(format!("Unable to stop unit {name} in state inactive")));
         }
     }
-    lower_desired_state(fleet, &known, "loaded", ("stop", "stopped"), line).await
+    lower_desired_state(fleet, &existing, "loaded", ("stop", "stopped"), args).await
 }
 
 pub(super) async fn unload(
     fleet: &FleetClient,
-    words: &[String],
-    line: &FleetctlArgs,
+    arguments: &[String],
+    args: &FleetctlArgs,
 ) -> Result<(), Failure> {
-    let known = existing_units(fleet, words).await?;
-    lower_desired_state(fleet, &known, "inactive", ("unload", "unloaded"), line).await
+    let existing = existing_units(fleet, arguments).await?;
+    lower_desired_state(fleet, &existing, "inactive", ("unload", "unloaded"), args).await
 }
 
-/// Lowers the desired state to `desired` and waits until the units reach it.
+/// Implements `stop` and `unload`: sets the units' desired state to `desired` and waits until they reach it.
 async fn lower_desired_state(
     fleet: &FleetClient,
-    known: &[(UnitName, FleetApiUnit)],
+    existing: &[(UnitName, FleetApiUnit)],
     desired: &str,
-    (verb, done): (&str, &str),
-    line: &FleetctlArgs,
+    (verb, past_tense): (&str, &str),
+    args: &FleetctlArgs,
 ) -> Result<(), Failure> {
-    if known.is_empty() {
+    if existing.is_empty() {
         return Ok(());
     }
-    let units: Vec<UnitName> = known.iter().map(|(name, _)| name.clone()).collect();
-    let waited = set_desired_state(fleet, &units, desired, verb).await?;
-    StateWaiter::new(fleet, line, verb).await?.wait(&waited, desired).await?;
-    if !line.is_on("no-block") {
-        let names: Vec<&str> = waited.iter().map(UnitName::as_str).collect();
-        errln!("Successfully {done} units [{}].", names.join(" "));
+    let units: Vec<UnitName> = existing.iter().map(|(name, _)| name.clone()).collect();
+    let pending = set_desired_state(fleet, &units, desired, verb).await?;
+    StateWaiter::new(fleet, args, verb).await?.wait(&pending, desired).await?;
+    if !args.is_on("no-block") {
+        let names: Vec<&str> = pending.iter().map(UnitName::as_str).collect();
+        errln!("Successfully {past_tense} units [{}].", names.join(" "));
     }
     Ok(())
 }
 
 pub(super) async fn restart(
     fleet: &FleetClient,
-    words: &[String],
-    line: &FleetctlArgs,
+    arguments: &[String],
+    args: &FleetctlArgs,
 ) -> Result<(), Failure> {
-    let units = create(fleet, words, line).await?;
+    let units = create_missing_units(fleet, arguments, args).await?;
     for name in units {
         let one = std::slice::from_ref(&name);
-        let waited = set_desired_state(fleet, one, "loaded", "stop").await?;
-        StateWaiter::new(fleet, line, "restart").await?.wait(&waited, "loaded").await?;
-        let waited = set_desired_state(fleet, one, "launched", "start").await?;
-        StateWaiter::new(fleet, line, "restart").await?.wait(&waited, "launched").await?;
-        wait_active(fleet, &waited).await?;
+        let pending = set_desired_state(fleet, one, "loaded", "stop").await?;
+        StateWaiter::new(fleet, args, "restart").await?.wait(&pending, "loaded").await?;
+        let pending = set_desired_state(fleet, one, "launched", "start").await?;
+        StateWaiter::new(fleet, args, "restart").await?.wait(&pending, "launched").await?;
+        wait_active(fleet, &pending).await?;
     }
     Ok(())
 }
 
-pub(super) async fn destroy(fleet: &FleetClient, words: &[String]) -> Result<(), Failure> {
+pub(super) async fn destroy(fleet: &FleetClient, arguments: &[String]) -> Result<(), Failure> {
     let units: Vec<UnitName> =
-        existing_units(fleet, words).await?.into_iter().map(|(name, _)| name).collect();
+        existing_units(fleet, arguments).await?.into_iter().map(|(name, _)| name).collect();
     for (index, name) in units.iter().enumerate() {
         let path = format!("units/{name}").replace('\\', "%5C");
         fleet
             .request(hyper::Method::DELETE, &path, None)
             .await
-            .map_err(stopped_at(&units, index))
+            .map_err(with_unprocessed_units(&units, index))
             .map_err(|error| Failure::new(format!("Error destroying units: {}", error.message)))?;
         outln!("Destroyed {name}");
     }

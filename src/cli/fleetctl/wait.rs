@@ -10,7 +10,8 @@ use super::lists::machine_label;
 use crate::cli::Failure;
 use crate::ids::UnitName;
 
-/// Interval between state checks. `--block-attempts` counts in units of `ATTEMPT_DURATION` instead.
+/// Interval between checks of a unit's state. It does not affect `--block-attempts`, for which one attempt lasts
+/// `ATTEMPT_DURATION`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const ATTEMPT_DURATION: Duration = Duration::from_secs(2);
 
@@ -29,13 +30,13 @@ pub(super) struct StateWaiter<'a> {
 impl<'a> StateWaiter<'a> {
     pub(super) async fn new(
         fleet: &'a FleetClient,
-        line: &FleetctlArgs,
+        args: &FleetctlArgs,
         verb: &'a str,
     ) -> Result<Self, Failure> {
-        let attempts = line.number("block-attempts", 0)?;
-        let patience = (attempts > 0).then(|| ATTEMPT_DURATION * attempts);
+        let attempts = args.number_flag("block-attempts", 0)?;
+        let timeout = (attempts > 0).then(|| ATTEMPT_DURATION * attempts);
         let machines = fleet.machines().await?;
-        Ok(Self { fleet, machines, verb, timeout: patience, no_block: line.is_on("no-block") })
+        Ok(Self { fleet, machines, verb, timeout, no_block: args.is_on("no-block") })
     }
 
     /// Waits until `units` report the state `desired`, and prints a line for each.
@@ -44,14 +45,14 @@ impl<'a> StateWaiter<'a> {
             if self.no_block {
                 outln!("Triggered unit {name} {}", self.verb);
             } else {
-                self.wait_one(name, desired).await?;
+                self.wait_for_unit(name, desired).await?;
             }
         }
         Ok(())
     }
 
-    async fn wait_one(&self, name: &UnitName, desired: &str) -> Result<(), Failure> {
-        let (began, mut said) = (Instant::now(), None);
+    async fn wait_for_unit(&self, name: &UnitName, desired: &str) -> Result<(), Failure> {
+        let (started_at, mut last_reason) = (Instant::now(), None);
         loop {
             let unit = self.fleet.unit(name).await?;
             let unit = unit.ok_or_else(|| Failure::new(format!("Unit {name} has been destroyed")))?;
@@ -67,17 +68,17 @@ impl<'a> StateWaiter<'a> {
                 }
                 return Ok(());
             }
-            if self.timeout.is_some_and(|patience| began.elapsed() >= patience) {
-                let why = format!("timed out waiting for unit {name} to report state {desired}");
-                return Err(Failure::new(why));
+            if self.timeout.is_some_and(|timeout| started_at.elapsed() >= timeout) {
+                let message = format!("timed out waiting for unit {name} to report state {desired}");
+                return Err(Failure::new(message));
             }
             // Unlike fleetctl, explain why the unit is waiting.
-            if began.elapsed() >= ATTEMPT_DURATION / 2
+            if started_at.elapsed() >= ATTEMPT_DURATION / 2
                 && let Some(reason) = self.fleet.unplaced_reason(name).await
-                && said.as_ref() != Some(&reason)
+                && last_reason.as_ref() != Some(&reason)
             {
                 errln!("Unit {name} waits: {reason}");
-                said = Some(reason);
+                last_reason = Some(reason);
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -85,29 +86,29 @@ impl<'a> StateWaiter<'a> {
 }
 
 /// Returns the state of a unit, or of all instances of a template.
-async fn states(fleet: &FleetClient, name: &UnitName) -> Result<Vec<ListedUnitState>, Failure> {
+async fn fetch_unit_states(fleet: &FleetClient, name: &UnitName) -> Result<Vec<ListedUnitState>, Failure> {
     if !name.is_template() {
         return Ok(fleet.state(name).await?.into_iter().collect());
     }
-    let is_one = |state: &ListedUnitState| {
+    let is_instance = |state: &ListedUnitState| {
         state.name.parse::<UnitName>().ok().and_then(|unit| unit.template()).as_ref() == Some(name)
     };
-    Ok(fleet.states().await?.into_iter().filter(is_one).collect())
+    Ok(fleet.states().await?.into_iter().filter(is_instance).collect())
 }
 
 /// Waits until systemd reports the units as active.
 pub(super) async fn wait_active(fleet: &FleetClient, units: &[UnitName]) -> Result<(), Failure> {
     for name in units {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let states = states(fleet, name).await?;
+            let states = fetch_unit_states(fleet, name).await?;
             if !states.is_empty() && states.iter().all(|state| state.active == "active") {
                 break;
             }
             let is_starting = states.iter().any(|state| state.active == "activating");
-            let patience = if is_starting { START_TIMEOUT } else { ATTEMPT_DURATION };
-            if began.elapsed() >= patience {
-                let seconds = patience.as_secs();
+            let timeout = if is_starting { START_TIMEOUT } else { ATTEMPT_DURATION };
+            if started_at.elapsed() >= timeout {
+                let seconds = timeout.as_secs();
                 return Err(Failure::new(format!("Failed to find an active unit {name} within {seconds}s")));
             }
             sleep(POLL_INTERVAL).await;

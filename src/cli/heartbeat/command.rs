@@ -18,7 +18,7 @@ use crate::cli::failure::propagate_status;
 use crate::cli::{Failure, block_on};
 use crate::heartbeat::probe::HealthMonitor;
 use crate::heartbeat::sender::HeartbeatSender;
-use crate::heartbeat::supervise::{FINAL_REQUEST_TIMEOUT, HeartbeatReporter, changed, unhealthy_for};
+use crate::heartbeat::supervise::{FINAL_REQUEST_TIMEOUT, HeartbeatReporter, health_changed, unhealthy_for};
 use crate::model::heartbeat_record::HeartbeatName;
 
 const FORWARDED_SIGNALS: [Signal; 6] =
@@ -33,28 +33,28 @@ pub(super) fn default_name(program: &OsStr) -> Result<HeartbeatName, Failure> {
 /// Runs the command, sends heartbeats while it runs, and propagates its exit status.
 pub(super) fn run(
     command: &[OsString],
-    pulse: HeartbeatSender,
-    checking: HealthCheckArgs,
+    sender: HeartbeatSender,
+    check_args: HealthCheckArgs,
 ) -> Result<(), Failure> {
     let status = block_on(async {
-        let mut signals = listen()?;
-        let _learning = pulse.keep_learning();
+        let mut signals = listen_for_signals()?;
+        let _endpoint_refresh = sender.spawn_endpoint_refresh();
         let mut child = Command::new(&command[0])
             .args(&command[1..])
             .spawn()
             .map_err(|e| Failure::with_code(127, format!("cannot run {}: {e}", command[0].display())))?;
-        let mut health = checking.start(None, pulse.interval());
-        let mut beater = HeartbeatReporter::new(pulse.with_pid(child.id()));
-        let (status, asked) = tokio::select! {
+        let mut health = check_args.spawn_monitor(None, sender.interval());
+        let mut reporter = HeartbeatReporter::new(sender.with_pid(child.id()));
+        let (status, stop_requested) = tokio::select! {
             ended = wait_forwarding_signals(&mut child, &mut signals) => ended?,
-            never = send_heartbeats(&mut beater, &mut health) => match never {},
+            never = send_heartbeats(&mut reporter, &mut health) => match never {},
         };
         // Delete the key only after an intended exit. After a failure it expires, so watchers see `lost`.
-        if status.success() || asked {
-            let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, beater.stop()).await;
-        } else if health.is_none() && !beater.has_started() {
+        if status.success() || stop_requested {
+            let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, reporter.stop()).await;
+        } else if health.is_none() && !reporter.has_started() {
             // The command failed before its first heartbeat. Create the key so that it can expire.
-            let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, beater.beat()).await;
+            let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, reporter.beat()).await;
         }
         Ok(status)
     })?;
@@ -66,16 +66,16 @@ async fn wait_forwarding_signals(
     child: &mut Child,
     signals: &mut mpsc::UnboundedReceiver<Signal>,
 ) -> Result<(ExitStatus, bool), Failure> {
-    let mut asked = false;
+    let mut stop_requested = false;
     loop {
         tokio::select! {
             status = child.wait() => {
                 let status = status.map_err(|e| Failure::new(format!("cannot wait for the command: {e}")))?;
                 // SIGHUP often means reload, so it counts only if it killed the command.
-                return Ok((status, asked || status.signal() == Some(Signal::SIGHUP as i32)));
+                return Ok((status, stop_requested || status.signal() == Some(Signal::SIGHUP as i32)));
             }
             Some(signal) = signals.recv() => {
-                asked |= matches!(signal, Signal::SIGTERM | Signal::SIGINT | Signal::SIGQUIT);
+                stop_requested |= matches!(signal, Signal::SIGTERM | Signal::SIGINT | Signal::SIGQUIT);
                 let by_terminal = matches!(signal, Signal::SIGINT | Signal::SIGQUIT) && std::io::stdin().is_terminal();
                 // The terminal has sent it to the command already.
                 if by_terminal {
@@ -91,25 +91,25 @@ async fn wait_forwarding_signals(
 }
 
 async fn send_heartbeats(
-    beater: &mut HeartbeatReporter,
+    reporter: &mut HeartbeatReporter,
     health: &mut Option<HealthMonitor>,
 ) -> std::convert::Infallible {
-    let mut ticks = tokio::time::interval(beater.interval());
+    let mut ticks = tokio::time::interval(reporter.interval());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            () = changed(health) => {}
+            () = health_changed(health) => {}
         }
         match health.as_ref().is_none_or(HealthMonitor::is_healthy) {
-            true => beater.beat().await,
-            false => beater.shorten_ttl(unhealthy_for(health)).await,
+            true => reporter.beat().await,
+            false => reporter.shorten_ttl(unhealthy_for(health)).await,
         }
     }
 }
 
 /// Installs handlers for [`FORWARDED_SIGNALS`] and returns a channel of received signals.
-fn listen() -> Result<mpsc::UnboundedReceiver<Signal>, Failure> {
+fn listen_for_signals() -> Result<mpsc::UnboundedReceiver<Signal>, Failure> {
     let (sender, receiver) = mpsc::unbounded_channel();
     for number in FORWARDED_SIGNALS {
         let mut arrivals = signal(SignalKind::from_raw(number as i32))

@@ -9,7 +9,7 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::config::{DnsFragment, DnsSettings};
 use crate::heartbeat::export;
-use crate::heartbeat::list::{HeartbeatStatus, list};
+use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 
 /// List current heartbeats.
 #[derive(clap::Args, Debug)]
@@ -26,16 +26,16 @@ pub(super) struct Args {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
     let name = args.name.or(args.service);
-    let listing = block_on(async { list(&client, name.as_deref()).await.map_err(Failure::new) })?;
-    let lines = listing.heartbeats;
-    if let Some(form) = context.service_format {
+    let listing = block_on(async { list_heartbeats(&client, name.as_deref()).await.map_err(Failure::new) })?;
+    let heartbeats = listing.heartbeats;
+    if let Some(list_format) = context.service_format {
         let domain = DnsSettings::try_from(context.section::<DnsFragment>()?)?.domain;
-        say::data(&export::render(&lines, form, domain.trim_end_matches('.')))?;
+        say::data(&export::render_services(&heartbeats, list_format, domain.trim_end_matches('.')))?;
         return Ok(());
     }
     match context.output {
-        Format::Json => jsonln!(serde_json::to_string(&lines).map_err(Failure::new)?),
-        Format::Simple | Format::Extended => out!("{}", table(&lines, wall_time())),
+        Format::Json => jsonln!(serde_json::to_string(&heartbeats).map_err(Failure::new)?),
+        Format::Simple | Format::Extended => out!("{}", render_table(&heartbeats, wall_time())),
     }
     Ok(())
 }
@@ -43,12 +43,12 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 pub(in crate::cli) const COLUMNS: [&str; 8] =
     ["NAME", "MACHINE", "ADDRESS", "STATE", "LEFT", "FOR", "SOURCE", "PID"];
 
-fn table(lines: &[HeartbeatStatus], now: Timestamp) -> String {
-    table::render(&COLUMNS, &lines.iter().map(|line| cells(line, now)).collect::<Vec<_>>())
+fn render_table(heartbeats: &[HeartbeatStatus], now: Timestamp) -> String {
+    table::render(&COLUMNS, &heartbeats.iter().map(|heartbeat| table_row(heartbeat, now)).collect::<Vec<_>>())
 }
 
 /// Formats a heartbeat as a row of [`COLUMNS`].
-pub(in crate::cli) fn cells(line: &HeartbeatStatus, now: Timestamp) -> Vec<String> {
+pub(in crate::cli) fn table_row(line: &HeartbeatStatus, now: Timestamp) -> Vec<String> {
     let beat = line.beat.as_ref();
     let left = line.left.map(table::format_duration).unwrap_or_default();
     let port = line.port().map(|port| format!(":{port}")).unwrap_or_default();
@@ -88,7 +88,7 @@ mod tests {
             place: ServiceInfo { port: Some(80), ..ServiceInfo::default() },
             counts: HeartbeatCounters::default(),
         };
-        let line = HeartbeatStatus {
+        let heartbeat = HeartbeatStatus {
             name: "web".parse().unwrap(),
             machine: "m1".parse().unwrap(),
             hostname: Some("one".into()),
@@ -98,7 +98,7 @@ mod tests {
             beat: Some(beat),
         };
         assert_eq!(
-            table(&[line], "2026-01-31T12:01:00Z".parse().unwrap()),
+            render_table(&[heartbeat], "2026-01-31T12:01:00Z".parse().unwrap()),
             "NAME  MACHINE  ADDRESS      STATE  LEFT      FOR  SOURCE  PID\n\
              web   one/m1   10.0.0.1:80  alive  4s of 5s  1m   unit    -\n"
         );

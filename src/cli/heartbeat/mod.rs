@@ -5,7 +5,7 @@ mod ls;
 mod render;
 mod watch;
 
-pub(super) use ls::{COLUMNS, cells};
+pub(super) use ls::{COLUMNS, table_row};
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -116,10 +116,14 @@ struct HealthCheckArgs {
 }
 
 impl HealthCheckArgs {
-    fn start(self, systemd: Option<(Systemd, UnitName)>, every: Duration) -> Option<HealthMonitor> {
+    fn spawn_monitor(
+        self,
+        systemd: Option<(Systemd, UnitName)>,
+        interval: Duration,
+    ) -> Option<HealthMonitor> {
         let thresholds = HealthThresholds { rise: self.rise, fall: self.fall };
-        let prober = HealthChecker { systemd, bus: None, checks: self.checks, interval: every, thresholds };
-        (!prober.checks.is_empty()).then(|| HealthMonitor::spawn(prober))
+        let checker = HealthChecker { systemd, bus: None, checks: self.checks, interval, thresholds };
+        (!checker.checks.is_empty()).then(|| HealthMonitor::spawn(checker))
     }
 }
 
@@ -141,8 +145,9 @@ impl HeartbeatArgs {
         }
         let client = Client::new(&store).map_err(Failure::new)?;
         let address = self.address.map(|address| address.to_string());
-        let place = ServiceInfo { address, port: self.port, tags: self.tags, ..ServiceInfo::default() };
-        Ok(HeartbeatSender::new(client, name, &machine, ttl, source).with_service_info(place))
+        let service_info =
+            ServiceInfo { address, port: self.port, tags: self.tags, ..ServiceInfo::default() };
+        Ok(HeartbeatSender::new(client, name, &machine, ttl, source).with_service_info(service_info))
     }
 }
 
@@ -157,10 +162,10 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         (Some(Command::Beat { name, beat }), _) => {
             // The parent process is the service or its loop.
             let caller = std::os::unix::process::parent_id();
-            let pulse = beat.into_sender(&name, HeartbeatSource::Beat, context)?.with_pid(Some(caller));
+            let sender = beat.into_sender(&name, HeartbeatSource::Beat, context)?.with_pid(Some(caller));
             block_on(async {
-                let beaten = pulse.beat().await.map_err(Failure::new)?;
-                if beaten == HeartbeatOutcome::Created && !pulse.has_address().await {
+                let outcome = sender.beat().await.map_err(Failure::new)?;
+                if outcome == HeartbeatOutcome::Created && !sender.has_address().await {
                     errln!(
                         "muster: {name} beats, but nobody is told where it is, as no agent runs on its machine; give --address"
                     );
@@ -175,11 +180,11 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let unit = unit_name(&unit)?;
             let name: HeartbeatName = unit.as_str().parse().map_err(Failure::usage)?;
             let machine = this_machine::or_local_id(args.beat.machine.clone())?;
-            let pulse = args.beat.into_sender(&name, HeartbeatSource::Unit, context)?;
+            let sender = args.beat.into_sender(&name, HeartbeatSource::Unit, context)?;
             logging::init()?;
             let service = format!("muster-heartbeat@{unit}");
             instance::lock_identity(&service, &machine, &context.machine_settings()?)?;
-            block_on(supervise_unit(unit, pulse, args.checking))
+            block_on(supervise_unit(unit, sender, args.checking))
         }
         (None, None) => {
             if args.command.is_empty() {
@@ -191,9 +196,9 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 Some(name) => name,
                 None => command::default_name(&args.command[0])?,
             };
-            let pulse = args.beat.into_sender(&name, HeartbeatSource::Command, context)?;
+            let sender = args.beat.into_sender(&name, HeartbeatSource::Command, context)?;
             logging::init()?;
-            command::run(&args.command, pulse, args.checking)
+            command::run(&args.command, sender, args.checking)
         }
     }
 }
@@ -201,26 +206,26 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 /// Sends heartbeats for `unit` until a termination signal arrives.
 async fn supervise_unit(
     unit: UnitName,
-    pulse: HeartbeatSender,
-    checking: HealthCheckArgs,
+    sender: HeartbeatSender,
+    check_args: HealthCheckArgs,
 ) -> Result<(), Failure> {
-    let mut ending = ShutdownSignals::listen()?;
+    let mut shutdown = ShutdownSignals::listen()?;
     let systemd = systemd1::connect(Bus::system()).await.map_err(Failure::new)?;
-    let told = systemd.status(std::slice::from_ref(&unit)).await.map_err(Failure::new)?;
-    if told.iter().any(|status| status.load == "not-found") {
+    let statuses = systemd.status(std::slice::from_ref(&unit)).await.map_err(Failure::new)?;
+    if statuses.iter().any(|status| status.load == "not-found") {
         return Err(Failure::usage(format!("there is no unit {unit} on this machine")));
     }
-    let _learning = pulse.keep_learning();
-    let health = checking.start(Some((systemd.clone(), unit.clone())), pulse.interval());
-    let mut beater = HeartbeatReporter::new(pulse);
+    let _endpoint_refresh = sender.spawn_endpoint_refresh();
+    let health = check_args.spawn_monitor(Some((systemd.clone(), unit.clone())), sender.interval());
+    let mut reporter = HeartbeatReporter::new(sender);
     let signal = tokio::select! {
-        () = supervise::supervise_unit(&mut beater, &systemd, &unit, health) => unreachable!("it has no end of its own"),
-        signal = ending.recv() => signal,
+        () = supervise::supervise_unit(&mut reporter, &systemd, &unit, health) => unreachable!("it has no end of its own"),
+        signal = shutdown.recv() => signal,
     };
     tracing::info!(%signal, "stopping the heartbeat sender");
     if systemd.is_shutting_down().await {
         // A system shutdown is an intended stop, so delete the key.
-        let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, beater.stop()).await;
+        let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, reporter.stop()).await;
     }
     Ok(())
 }

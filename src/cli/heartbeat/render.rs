@@ -14,7 +14,7 @@ use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::{Context, Failure, block_on, logging};
 use crate::client::Client;
 use crate::heartbeat::mirror::HeartbeatMirror;
-use crate::heartbeat::render::{check, render};
+use crate::heartbeat::render::{check_template, render_template};
 
 /// How long `--once` waits for the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,45 +56,50 @@ pub(super) struct Args {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let target = match &args.to {
         Some(path) => path.clone(),
-        None => without_suffix(&args.template)?,
+        None => default_output_path(&args.template)?,
     };
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
     // Report template errors before waiting for the store.
-    check(&read(&args.template)?)
-        .map_err(|why| Failure::usage(format!("{}: {why}", args.template.display())))?;
+    check_template(&read_template(&args.template)?)
+        .map_err(|reason| Failure::usage(format!("{}: {reason}", args.template.display())))?;
     logging::init()?;
     block_on(async {
-        let mut ending = ShutdownSignals::listen()?;
-        let mut copy = HeartbeatMirror::open(&client);
+        let mut shutdown = ShutdownSignals::listen()?;
+        let mut mirror = HeartbeatMirror::open(&client);
         if args.once {
-            let known = async {
-                while copy.statuses().is_none() {
-                    copy.changed().await;
+            let loaded = async {
+                while mirror.statuses().is_none() {
+                    mirror.changed().await;
                 }
             };
             tokio::select! {
-                known = timeout(STORE_TIMEOUT, known) => {
-                    known.map_err(|_| Failure::new("the store does not answer"))?;
+                loaded = timeout(STORE_TIMEOUT, loaded) => {
+                    loaded.map_err(|_| Failure::new("the store does not answer"))?;
                 }
-                name = ending.recv() => return Err(Failure::new(format!("ended by {name}"))),
+                name = shutdown.recv() => return Err(Failure::new(format!("ended by {name}"))),
             }
-            return args.update_file(&copy, &target, false).await.map(drop);
+            return args.update_file(&mirror, &target, false).await.map(drop);
         }
-        args.follow(&mut copy, &target, &mut ending).await;
+        args.keep_file_updated(&mut mirror, &target, &mut shutdown).await;
         Ok(())
     })
 }
 
 impl Args {
     /// Keeps the file updated until a termination signal arrives. A running `--exec` command finishes first.
-    async fn follow(&self, copy: &mut HeartbeatMirror, target: &Path, ending: &mut ShutdownSignals) {
+    async fn keep_file_updated(
+        &self,
+        mirror: &mut HeartbeatMirror,
+        target: &Path,
+        shutdown: &mut ShutdownSignals,
+    ) {
         // Always run the command once: a previous process may have written the file and died before running it.
         let mut is_first = true;
         loop {
-            let is_known = copy.statuses().is_some();
-            let pause = match self.update_file(copy, target, is_first).await {
+            let is_loaded = mirror.statuses().is_some();
+            let delay = match self.update_file(mirror, target, is_first).await {
                 Ok(changed) => {
-                    is_first &= !is_known;
+                    is_first &= !is_loaded;
                     if changed {
                         tracing::info!(file = %target.display(), "rendered file was written");
                     }
@@ -107,43 +112,43 @@ impl Args {
             };
             // Wait for a change or the retry delay, then debounce.
             let quiet = async {
-                let _ = timeout(pause, copy.changed()).await;
+                let _ = timeout(delay, mirror.changed()).await;
                 let until = Instant::now() + self.quiet * MAX_QUIET_PERIODS;
-                while Instant::now() < until && timeout(self.quiet, copy.changed()).await.is_ok() {}
+                while Instant::now() < until && timeout(self.quiet, mirror.changed()).await.is_ok() {}
             };
             tokio::select! {
                 () = quiet => {}
-                _ = ending.recv() => return,
+                _ = shutdown.recv() => return,
             }
         }
     }
 
-    /// Writes the file and runs `--exec` if the content changed. `in_any_case` runs the command regardless. Returns
+    /// Writes the file and runs `--exec` if the content changed. `force_command` runs the command regardless. Returns
     /// whether the file was written.
     async fn update_file(
         &self,
-        copy: &HeartbeatMirror,
+        mirror: &HeartbeatMirror,
         target: &Path,
-        in_any_case: bool,
+        force_command: bool,
     ) -> Result<bool, Failure> {
-        let Some(lines) = copy.statuses() else { return Ok(false) };
-        let text = render(&read(&self.template)?, &lines);
-        let text = text.map_err(|why| Failure::new(format!("{}: {why}", self.template.display())))?;
+        let Some(heartbeats) = mirror.statuses() else { return Ok(false) };
+        let text = render_template(&read_template(&self.template)?, &heartbeats);
+        let text = text.map_err(|reason| Failure::new(format!("{}: {reason}", self.template.display())))?;
         if target == Path::new("-") {
             say::data(&text)?;
             return self.run_command().await.map(|()| true);
         }
         let before = fs::read(target).ok();
         if before.as_deref() == Some(text.as_bytes()) {
-            if in_any_case {
+            if force_command {
                 self.run_command().await?;
             }
             return Ok(false);
         }
-        replace(target, text.as_bytes())?;
+        replace_file(target, text.as_bytes())?;
         if let Err(failure) = self.run_command().await {
             match &before {
-                Some(before) => replace(target, before)?,
+                Some(before) => replace_file(target, before)?,
                 None => fs::remove_file(target).map_err(|error| write_error(target, &error))?,
             }
             return Err(failure);
@@ -162,7 +167,7 @@ impl Args {
     }
 }
 
-fn without_suffix(template: &Path) -> Result<PathBuf, Failure> {
+fn default_output_path(template: &Path) -> Result<PathBuf, Failure> {
     let text = template.to_string_lossy();
     let stem = TEMPLATE_SUFFIXES
         .iter()
@@ -172,7 +177,7 @@ fn without_suffix(template: &Path) -> Result<PathBuf, Failure> {
         .ok_or_else(|| Failure::usage("where is it to go? Give --to FILE, or - for standard output"))
 }
 
-fn read(path: &Path) -> Result<String, Failure> {
+fn read_template(path: &Path) -> Result<String, Failure> {
     fs::read_to_string(path)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))
 }
@@ -182,24 +187,24 @@ fn write_error(path: &Path, error: &std::io::Error) -> Failure {
 }
 
 /// Replaces a file atomically, keeping its owner and mode.
-fn replace(path: &Path, text: &[u8]) -> Result<(), Failure> {
+fn replace_file(path: &Path, text: &[u8]) -> Result<(), Failure> {
     // Replace a symlink's target, not the link.
-    let whole = fs::canonicalize(path).unwrap_or_else(|_| path.into());
-    let path = whole.as_path();
-    let half =
+    let resolved = fs::canonicalize(path).unwrap_or_else(|_| path.into());
+    let path = resolved.as_path();
+    let temp_path =
         path.with_file_name(format!(".{}.muster", path.file_name().unwrap_or_default().to_string_lossy()));
     let write = || {
-        let mut file = fs::File::create(&half)?;
-        if let Ok(known) = fs::metadata(path) {
-            file.set_permissions(known.permissions())?;
-            fchown(&file, Some(known.uid()), Some(known.gid()))?;
+        let mut file = fs::File::create(&temp_path)?;
+        if let Ok(metadata) = fs::metadata(path) {
+            file.set_permissions(metadata.permissions())?;
+            fchown(&file, Some(metadata.uid()), Some(metadata.gid()))?;
         }
         file.write_all(text)?;
         file.sync_all()?;
-        fs::rename(&half, path)
+        fs::rename(&temp_path, path)
     };
     write().map_err(|error| {
-        let _ = fs::remove_file(&half);
+        let _ = fs::remove_file(&temp_path);
         write_error(path, &error)
     })
 }
@@ -210,27 +215,30 @@ mod tests {
 
     #[test]
     fn a_template_is_named_after_its_file() {
-        assert_eq!(without_suffix(Path::new("/etc/haproxy.cfg.j2")).unwrap(), Path::new("/etc/haproxy.cfg"));
+        assert_eq!(
+            default_output_path(Path::new("/etc/haproxy.cfg.j2")).unwrap(),
+            Path::new("/etc/haproxy.cfg")
+        );
         for bare in ["/etc/haproxy.cfg", "/etc/.j2"] {
-            assert!(without_suffix(Path::new(bare)).is_err(), "{bare}");
+            assert!(default_output_path(Path::new(bare)).is_err(), "{bare}");
         }
     }
 
     #[test]
     fn a_file_is_replaced_as_a_whole_and_keeps_who_may_read_it() {
         use std::os::unix::fs::PermissionsExt;
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.cfg");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.cfg");
         fs::write(&path, "old").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        replace(&path, b"new").unwrap();
+        replace_file(&path, b"new").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        let link = folder.path().join("link");
+        let link = directory.path().join("link");
         std::os::unix::fs::symlink("a.cfg", &link).unwrap();
-        replace(&link, b"newer").unwrap();
+        replace_file(&link, b"newer").unwrap();
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
         assert_eq!(fs::read(&path).unwrap(), b"newer");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2);
     }
 }

@@ -28,15 +28,15 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let output = context.output;
     block_on(async {
         let command = args.exec.as_deref();
-        let tell = |change: HeartbeatChange| async move {
-            say::formatted(output, &(format_change(&change, output) + "\n"))?;
+        let on_change = |change: HeartbeatChange| async move {
+            say::print_formatted(output, &(format_change(&change, output) + "\n"))?;
             if let Some(command) = command {
                 run_hook(command, &change).await;
             }
             Ok::<_, Failure>(())
         };
         let trouble = |trouble| errln!("muster: {trouble}; watching on");
-        match watch(&client, args.name.as_deref(), tell, trouble).await? {}
+        match watch(&client, args.name.as_deref(), on_change, trouble).await? {}
     })
 }
 

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::Failure;
 
-/// Install path of the binary. It is fixed because units and drop-ins refer to it, and their sandboxes hide home
-/// directories.
+/// Path of the installed binary, relative to the root directory. It is not configurable, because unit files and drop-ins
+/// refer to it, and the services' sandboxes hide home directories.
 pub(super) const BINARY: &str = "usr/bin/muster";
 const MANIFEST: &str = "usr/lib/muster/installed-files";
 
@@ -37,18 +37,18 @@ const EMBEDDED: [(&str, &str); 13] = [
 ];
 
 /// Returns the paths that earlier runs have installed below `root`.
-pub(super) fn installed(root: &Path) -> Result<BTreeSet<String>, Failure> {
+pub(super) fn read_manifest(root: &Path) -> Result<BTreeSet<String>, Failure> {
     let path = root.join(MANIFEST);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(text.lines().map(Into::into).collect()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
-        Err(error) => Err(failure("read", &path, &error)),
+        Err(error) => Err(io_failure("read", &path, &error)),
     }
 }
 
 /// Installs `binary` and the embedded files below `root`. Returns whether any of them changed.
 pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
-    let mut manifest = installed(root)?;
+    let mut manifest = read_manifest(root)?;
     let embedded = EMBEDDED.map(|(name, text)| (name, text.as_bytes(), 0o644));
     let mut outdated = Vec::new();
     for (name, content, mode) in [(BINARY, binary, 0o755)].into_iter().chain(embedded) {
@@ -71,9 +71,9 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
     }
     // The manifest goes first, so that an interrupted installation can be repeated or removed.
     let manifest: String = manifest.iter().map(|name| format!("{name}\n")).collect();
-    replace(&root.join(MANIFEST), manifest.as_bytes(), 0o644)?;
+    replace_file(&root.join(MANIFEST), manifest.as_bytes(), 0o644)?;
     for (path, content, mode) in &outdated {
-        replace(path, content, *mode)?;
+        replace_file(path, content, *mode)?;
     }
     Ok(!outdated.is_empty())
 }
@@ -98,12 +98,12 @@ fn enablement_links(root: &Path, installed: &BTreeSet<String>) -> Vec<PathBuf> {
 /// Removes the files that the manifest lists and the links that enable them, then the manifest.
 pub(super) fn remove(root: &Path) -> Result<(), Failure> {
     let manifest = root.join(MANIFEST);
-    let names = installed(root)?;
+    let names = read_manifest(root)?;
     let files = names.iter().map(|name| root.join(name));
     for path in enablement_links(root, &names).into_iter().chain(files).chain([manifest.clone()]) {
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(failure("remove", &path, &error));
+                return Err(io_failure("remove", &path, &error));
             }
             _ => {}
         }
@@ -114,7 +114,7 @@ pub(super) fn remove(root: &Path) -> Result<(), Failure> {
 }
 
 /// Replaces a file by renaming, because a running binary cannot be overwritten.
-fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), Failure> {
+fn replace_file(path: &Path, content: &[u8], mode: u32) -> Result<(), Failure> {
     let temporary = path.with_added_extension("muster-new");
     let write = || {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -127,11 +127,11 @@ fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), Failure> {
     };
     write().map_err(|error| {
         let _ = fs::remove_file(&temporary);
-        failure("write", path, &error)
+        io_failure("write", path, &error)
     })
 }
 
-fn failure(verb: &str, path: &Path, error: &io::Error) -> Failure {
+fn io_failure(verb: &str, path: &Path, error: &io::Error) -> Failure {
     let hint = match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
             "; a read-only /usr needs the system extension (muster help install)"
@@ -176,7 +176,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         let foreign = root.join(EMBEDDED[5].0);
-        replace(&foreign, b"foreign", 0o644).unwrap();
+        replace_file(&foreign, b"foreign", 0o644).unwrap();
         assert!(install(root, b"binary").unwrap_err().message.contains(EMBEDDED[5].0));
         assert!(!root.join(BINARY).exists());
         remove(root).unwrap();

@@ -14,7 +14,7 @@ const POSTINST: &str = include_str!("../../../packaging/control/postinst");
 const PRERM: &str = include_str!("../../../packaging/control/prerm");
 const POSTRM: &str = include_str!("../../../packaging/control/postrm");
 
-/// Commands that succeed if a package owns the path that follows.
+/// Package managers, each with the flag that queries the owner of a path. The query succeeds if a package owns the path.
 const OWNER_QUERIES: [(&str, &str); 3] = [("dpkg", "-S"), ("rpm", "-qf"), ("pacman", "-Qo")];
 
 /// Install this binary and its systemd units without a package
@@ -34,7 +34,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         return Err(Failure::usage(format!("run this command as root: sudo {}{flag}", install_command())));
     }
     if args.remove {
-        return remove();
+        return uninstall();
     }
     install()?;
     if !Path::new("/etc/muster/muster.toml").exists() {
@@ -43,7 +43,8 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Ensures that the units are installed: asks at a terminal, and otherwise fails with the command to run.
+/// Checks that Muster's units are installed. If they are missing, offers to install them when on a terminal, and
+/// otherwise fails with the command to run.
 pub(super) fn offer_if_missing() -> Result<(), Failure> {
     let has_units = |prefix| Path::new(prefix).join("systemd/system/muster-agent.service").exists();
     if ["/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib"].into_iter().any(has_units) {
@@ -65,7 +66,8 @@ pub(super) fn offer_if_missing() -> Result<(), Failure> {
     )))
 }
 
-/// Uses the full path, because sudo's `PATH` lacks cargo's directory.
+/// Returns the `muster install` command line to suggest in messages. It has the binary's full path, because sudo's
+/// `PATH` lacks cargo's directory.
 fn install_command() -> String {
     format!("{} install", std::env::current_exe().unwrap_or_else(|_| "muster".into()).display())
 }
@@ -93,10 +95,10 @@ fn install() -> Result<(), Failure> {
     Ok(())
 }
 
-fn remove() -> Result<(), Failure> {
+fn uninstall() -> Result<(), Failure> {
     require_no_package()?;
     let root = Path::new("/");
-    if files::installed(root)?.is_empty() {
+    if files::read_manifest(root)?.is_empty() {
         return Err(Failure::new("nothing to remove: muster install has installed no files on this machine"));
     }
     run_script(PRERM, &["remove"])?;
@@ -106,8 +108,8 @@ fn remove() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Fails if a package owns the binary. The manifest cannot tell, because a package may have overwritten the files it
-/// lists.
+/// Fails if a distribution package owns the installed binary. Asks the package managers, because a package may have
+/// overwritten the files that `muster install` recorded as its own.
 fn require_no_package() -> Result<(), Failure> {
     let binary = format!("/{}", files::BINARY);
     for (manager, flag) in OWNER_QUERIES {

@@ -5,7 +5,7 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::cli::terminal::say::printable;
+use crate::cli::terminal::say::strip_controls;
 use crate::ids::MachineId;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -38,7 +38,7 @@ pub(in crate::cli) enum TimestampStyle {
 /// One line of an agent's journal response.
 pub(super) enum JournalItem {
     Entry(JournalEntry),
-    /// End of the entries, with the cursor to resume from.
+    /// Marks the end of the existing entries. Holds the cursor to resume from.
     Position(Option<String>),
     /// The agent failed to run the query.
     Error(String),
@@ -85,30 +85,32 @@ pub(super) fn parse_line(machine: &MachineId, line: &[u8]) -> Option<JournalItem
         RawJournalItem::Position { position } => return Some(JournalItem::Position(position)),
     };
     // systemd's own messages name the unit in `UNIT`, not in `_SYSTEMD_UNIT`.
-    let unit =
-        [&fields.about, &fields.concerned, &fields.from].into_iter().map(text).find(|unit| !unit.is_empty());
+    let unit = [&fields.about, &fields.concerned, &fields.from]
+        .into_iter()
+        .map(field_text)
+        .find(|unit| !unit.is_empty());
     Some(JournalItem::Entry(JournalEntry {
         time: fields.time.parse().ok()?,
         machine: machine.clone(),
         unit: unit.unwrap_or_default(),
-        identifier: text(&fields.identifier),
-        pid: text(&fields.pid),
-        priority: text(&fields.priority),
-        message: text(&fields.message),
+        identifier: field_text(&fields.identifier),
+        pid: field_text(&fields.pid),
+        priority: field_text(&fields.priority),
+        message: field_text(&fields.message),
         cursor: fields.cursor,
     }))
 }
 
-/// Decodes a field: a string, a byte array, or a list of those, of which the first is used (systemd's "Journal JSON
-/// Format").
-fn text(value: &Value) -> String {
+/// Converts a journal field to text. In systemd's "Journal JSON Format", a field is a string, a byte array or a list of
+/// such values. For a list, the first value is used.
+fn field_text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Array(all) if all.iter().all(Value::is_number) => {
             let bytes = all.iter().filter_map(|byte| byte.as_u64()?.try_into().ok()).collect::<Vec<u8>>();
             String::from_utf8_lossy(&bytes).into_owned()
         }
-        Value::Array(all) => all.first().map(text).unwrap_or_default(),
+        Value::Array(all) => all.first().map(field_text).unwrap_or_default(),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => String::new(),
     }
 }
@@ -123,19 +125,19 @@ impl JournalEntry {
         };
         // Prefer the unit name: the identifier is often just a shell.
         let is_systemd = self.identifier == "systemd" && self.pid == "1";
-        let writer = if is_systemd {
+        let source = if is_systemd {
             &self.identifier
         } else {
             self.unit.strip_suffix(".service").unwrap_or(&self.unit)
         };
-        let writer = if writer.is_empty() { &self.identifier } else { writer };
+        let source = if source.is_empty() { &self.identifier } else { source };
         let pid = if self.pid.is_empty() { String::new() } else { format!("[{}]", self.pid) };
-        let head = printable(&format!("{name} {time} {writer}{pid}: "));
-        let mut lines = self.message.lines().map(printable).peekable();
+        let prefix = strip_controls(&format!("{name} {time} {source}{pid}: "));
+        let mut lines = self.message.lines().map(strip_controls).peekable();
         if lines.peek().is_none() {
-            return format!("{head}\n");
+            return format!("{prefix}\n");
         }
-        lines.map(|line| format!("{head}{line}\n")).collect()
+        lines.map(|line| format!("{prefix}{line}\n")).collect()
     }
 }
 
@@ -192,7 +194,7 @@ mod tests {
             message: "\u{1b}[1;31mred\u{1b}[0m\tone\u{7}\ntwo".into(),
             cursor: String::new(),
         };
-        assert_eq!(printable("a\u{1b}]0;title\u{7}b\u{1b}]8;;x\u{1b}\\c"), "abc");
+        assert_eq!(strip_controls("a\u{1b}]0;title\u{7}b\u{1b}]8;;x\u{1b}\\c"), "abc");
         let shown = entry.format("m1", TimestampStyle::Short);
         let lines: Vec<&str> = shown.lines().collect();
         assert!(lines[0].starts_with("m1 ") && lines[0].ends_with(" web@1[7]: red\tone"), "{shown}");

@@ -15,7 +15,8 @@ use crate::ids::MachineId;
 /// Entries buffered for printing. A slow reader applies backpressure to the agents.
 const CHANNEL_CAPACITY: usize = 256;
 
-/// Time to keep following a deselected machine. A unit's last lines can arrive after it has left.
+/// Time for which a machine's journal is still followed after the machine is no longer selected. A unit's last lines can
+/// arrive after the unit has moved away.
 const UNFOLLOW_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Bounds of the reconnect backoff.
@@ -40,7 +41,7 @@ pub(in crate::cli) enum FollowEvent {
 }
 
 struct FollowTask {
-    /// End of the grace period, once the machine is deselected.
+    /// Time at which to stop following the machine. It is set when the machine is no longer selected.
     until: Option<Instant>,
     _task: AbortOnDropHandle<()>,
 }
@@ -49,7 +50,7 @@ struct FollowState {
     agents: Mutex<AgentClient>,
     /// Last cursor received from each machine.
     positions: Mutex<BTreeMap<MachineId, Option<String>>>,
-    /// Limits machines without an entry in `positions` to their current boot.
+    /// Whether machines without a cursor in `positions` are read only from the start of their current boot.
     this_boot: bool,
 }
 
@@ -58,16 +59,16 @@ impl JournalFollowers {
     /// journal, or of their current boot if `this_boot` is set.
     pub fn new(
         agents: AgentClient,
-        question: LogQuery,
+        query: LogQuery,
         positions: BTreeMap<MachineId, Option<String>>,
         this_boot: bool,
     ) -> Self {
-        let (heard, hear) = mpsc::channel(CHANNEL_CAPACITY);
+        let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         // These limits apply only to the history, which is read separately.
-        let question = LogQuery { lines: None, since: None, until: None, ..question };
+        let query = LogQuery { lines: None, since: None, until: None, ..query };
         let shared =
             Arc::new(FollowState { agents: Mutex::new(agents), positions: Mutex::new(positions), this_boot });
-        Self { query: question, shared, following: BTreeMap::new(), sender: heard, receiver: hear }
+        Self { query, shared, following: BTreeMap::new(), sender, receiver }
     }
 
     /// Replaces the client used for future connections.
@@ -88,7 +89,8 @@ impl JournalFollowers {
         for machine in
             machines.iter().filter(|machine| !self.following.contains_key(*machine)).collect::<Vec<_>>()
         {
-            let task = follow(self.shared.clone(), machine.clone(), self.query.clone(), self.sender.clone());
+            let task =
+                follow_machine(self.shared.clone(), machine.clone(), self.query.clone(), self.sender.clone());
             let task = AbortOnDropHandle::new(tokio::spawn(task));
             self.following.insert(machine.clone(), FollowTask { until: None, _task: task });
         }
@@ -98,22 +100,23 @@ impl JournalFollowers {
     pub async fn stop_and_drain(&mut self, machine: &MachineId) -> Vec<FollowEvent> {
         self.following.remove(machine);
         let mut rest = Vec::new();
-        while let Ok(heard) = self.receiver.try_recv() {
-            rest.push(heard);
+        while let Ok(event) = self.receiver.try_recv() {
+            rest.push(event);
         }
         let agents = self.shared.agents.lock().expect("nobody panics with it").clone();
         let position = self.shared.positions.lock().expect("nobody panics with it").remove(machine).flatten();
         let mut parameters = self.query.parameters();
         parameters.extend(position.map(|position| ("after", position)));
-        let mut told = async || -> Result<(), JournalReadError> {
-            let mut answer = JournalResponse::open(&agents, machine.clone(), &parameters).await?;
-            while let Some(entry) = answer.next().await? {
+        let mut drain = async || -> Result<(), JournalReadError> {
+            let mut response = JournalResponse::open(&agents, machine.clone(), &parameters).await?;
+            while let Some(entry) = response.next().await? {
                 rest.push(FollowEvent::Entry(entry));
             }
             Ok(())
         };
-        if let Err(JournalReadError::Refused(why) | JournalReadError::Unreachable(why)) = told().await {
-            rest.push(FollowEvent::Disconnected(machine.clone(), why));
+        if let Err(JournalReadError::Refused(reason) | JournalReadError::Unreachable(reason)) = drain().await
+        {
+            rest.push(FollowEvent::Disconnected(machine.clone(), reason));
         }
         rest
     }
@@ -126,7 +129,7 @@ impl JournalFollowers {
             let until = self.following.values().filter_map(|follower| follower.until).min();
             tokio::select! {
                 // The channel never closes, because `self` holds a sender.
-                Some(heard) = self.receiver.recv() => return heard,
+                Some(event) = self.receiver.recv() => return event,
                 () = tokio::time::sleep_until(until.unwrap_or(now)), if until.is_some() => {}
             }
         }
@@ -134,60 +137,60 @@ impl JournalFollowers {
 }
 
 /// Follows one machine, reconnecting until the receiver is dropped or the agent rejects the query.
-async fn follow(
+async fn follow_machine(
     shared: Arc<FollowState>,
     machine: MachineId,
-    question: LogQuery,
-    heard: mpsc::Sender<FollowEvent>,
+    query: LogQuery,
+    sender: mpsc::Sender<FollowEvent>,
 ) {
-    let (mut pause, mut said) = (MIN_RETRY_DELAY, String::new());
+    let (mut delay, mut last_error) = (MIN_RETRY_DELAY, String::new());
     loop {
-        let mut has_told = false;
-        let told = match stream_entries(&shared, &machine, &question, &heard, &mut has_told).await {
+        let mut has_entries = false;
+        let result = match stream_entries(&shared, &machine, &query, &sender, &mut has_entries).await {
             // The agent closed the stream, or the receiver was dropped.
             Ok(()) => Ok(()),
-            Err(JournalReadError::Refused(why)) => {
-                let _ = heard.send(FollowEvent::Refused(why)).await;
+            Err(JournalReadError::Refused(reason)) => {
+                let _ = sender.send(FollowEvent::Refused(reason)).await;
                 return;
             }
-            Err(JournalReadError::Unreachable(why)) if why == said && !has_told => Ok(()),
-            Err(JournalReadError::Unreachable(why)) => {
-                said.clone_from(&why);
-                heard.send(FollowEvent::Disconnected(machine.clone(), why)).await
+            Err(JournalReadError::Unreachable(reason)) if reason == last_error && !has_entries => Ok(()),
+            Err(JournalReadError::Unreachable(reason)) => {
+                last_error.clone_from(&reason);
+                sender.send(FollowEvent::Disconnected(machine.clone(), reason)).await
             }
         };
-        if told.is_err() || heard.is_closed() {
+        if result.is_err() || sender.is_closed() {
             return;
         }
-        pause = if has_told { MIN_RETRY_DELAY } else { (pause * 2).min(MAX_RETRY_DELAY) };
-        sleep(pause).await;
+        delay = if has_entries { MIN_RETRY_DELAY } else { (delay * 2).min(MAX_RETRY_DELAY) };
+        sleep(delay).await;
     }
 }
 
-/// Streams entries over one connection. Sets `has_told` once an entry arrives.
+/// Streams entries over one connection. Sets `has_entries` once an entry arrives.
 async fn stream_entries(
     shared: &FollowState,
     machine: &MachineId,
-    question: &LogQuery,
-    heard: &mpsc::Sender<FollowEvent>,
-    has_told: &mut bool,
+    query: &LogQuery,
+    sender: &mpsc::Sender<FollowEvent>,
+    has_entries: &mut bool,
 ) -> Result<(), JournalReadError> {
     let agents = shared.agents.lock().expect("nobody panics with it").clone();
     let known = shared.positions.lock().expect("nobody panics with it").get(machine).cloned();
-    let mut parameters = question.parameters();
+    let mut parameters = query.parameters();
     parameters.push(("follow", "true".into()));
     match known {
         Some(position) => parameters.extend(position.map(|position| ("after", position))),
         None if shared.this_boot => parameters.push(("boot", "true".into())),
         None => {}
     }
-    let mut answer = JournalResponse::open(&agents, machine.clone(), &parameters).await?;
-    while let Some(entry) = answer.next().await? {
-        *has_told = true;
-        if heard.send(FollowEvent::Entry(entry)).await.is_err() {
+    let mut response = JournalResponse::open(&agents, machine.clone(), &parameters).await?;
+    while let Some(entry) = response.next().await? {
+        *has_entries = true;
+        if sender.send(FollowEvent::Entry(entry)).await.is_err() {
             break;
         }
-        let position = answer.position.clone();
+        let position = response.position.clone();
         shared.positions.lock().expect("nobody panics with it").insert(machine.clone(), position);
     }
     Ok(())

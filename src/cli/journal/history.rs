@@ -47,7 +47,7 @@ pub(in crate::cli) async fn read_history(
             (machine, told)
         });
     }
-    merge(sources, take).await?;
+    merge_sorted(sources, take).await?;
     let mut past = JournalHistory::default();
     while let Some(Ok((machine, told))) = asking.join_next().await {
         match told {
@@ -64,35 +64,35 @@ pub(in crate::cli) async fn read_history(
 async fn read_machine(
     agents: &AgentClient,
     machine: MachineId,
-    question: &LogQuery,
-    calls: &Semaphore,
+    query: &LogQuery,
+    permits: &Semaphore,
     entries: &mpsc::Sender<JournalEntry>,
 ) -> Result<Option<String>, JournalReadError> {
     // Release the permit once the response starts. The merge needs an entry from every machine, so holding it could
     // deadlock.
-    let call = calls.acquire().await;
-    let mut answer = JournalResponse::open(agents, machine, &question.parameters()).await?;
-    drop(call);
-    while let Some(entry) = answer.next().await? {
+    let permit = permits.acquire().await;
+    let mut response = JournalResponse::open(agents, machine, &query.parameters()).await?;
+    drop(permit);
+    while let Some(entry) = response.next().await? {
         if entries.send(entry).await.is_err() {
             break;
         }
     }
-    Ok(answer.position)
+    Ok(response.position)
 }
 
-/// Merges sorted sources and passes the items to `take` in order.
-async fn merge<T: Ord>(
+/// Merges sorted sources and passes the items to `on_entry` in order.
+async fn merge_sorted<T: Ord>(
     mut sources: Vec<mpsc::Receiver<T>>,
-    mut take: impl FnMut(T) -> Result<(), Failure>,
+    mut on_entry: impl FnMut(T) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut heads = BinaryHeap::new();
-    for (place, source) in sources.iter_mut().enumerate() {
-        heads.extend(source.recv().await.map(|head| Reverse((head, place))));
+    for (index, source) in sources.iter_mut().enumerate() {
+        heads.extend(source.recv().await.map(|head| Reverse((head, index))));
     }
-    while let Some(Reverse((first, place))) = heads.pop() {
-        take(first)?;
-        heads.extend(sources[place].recv().await.map(|head| Reverse((head, place))));
+    while let Some(Reverse((first, index))) = heads.pop() {
+        on_entry(first)?;
+        heads.extend(sources[index].recv().await.map(|head| Reverse((head, index))));
     }
     Ok(())
 }
@@ -113,7 +113,7 @@ mod tests {
             receiver
         });
         let mut merged = Vec::new();
-        merge(sources.into(), |one| {
+        merge_sorted(sources.into(), |one| {
             merged.push(one);
             Ok(())
         })

@@ -5,7 +5,7 @@ mod follow;
 mod history;
 mod time;
 
-pub(super) use super::terminal::say::printable;
+pub(super) use super::terminal::say::strip_controls;
 pub(super) use entry::{JournalEntry, TimestampStyle};
 pub(super) use follow::{FollowEvent, JournalFollowers};
 pub(super) use history::read_history;

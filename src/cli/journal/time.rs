@@ -17,7 +17,7 @@ pub(in crate::cli) fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) ->
     };
     let ago = text.strip_suffix("ago").unwrap_or(text).trim_start_matches('-').trim();
     if let Ok(time) = humantime::parse_duration(ago) {
-        return before(now, time).ok_or_else(bad);
+        return time_before(now, time).ok_or_else(bad);
     }
     let today = now.to_zoned(zone.clone()).date();
     let at = |date: DateTime| date.to_zoned(zone.clone()).map(|zoned| zoned.timestamp()).map_err(|_| bad());
@@ -36,7 +36,7 @@ pub(in crate::cli) fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) ->
     text.parse::<Time>().map_err(|_| bad()).and_then(|time| at(today.to_datetime(time)))
 }
 
-fn before(now: Timestamp, time: Duration) -> Option<Timestamp> {
+fn time_before(now: Timestamp, time: Duration) -> Option<Timestamp> {
     now.checked_sub(time).ok()
 }
 
@@ -61,13 +61,13 @@ mod tests {
             ("2026-12-01T10:00:00Z", "2026-12-01T10:00:00Z"),
         ] {
             assert_eq!(
-                super::parse_time(text, now, &zone).map(|at| at.to_string()),
+                super::parse_time(text, now, &zone).map(|to_timestamp| to_timestamp.to_string()),
                 Ok(moment.into()),
                 "{text}"
             );
         }
-        for bad in ["", "soon", "25:00", "2026-13-01"] {
-            assert!(super::parse_time(bad, now, &zone).is_err(), "{bad}");
+        for invalid_time in ["", "soon", "25:00", "2026-13-01"] {
+            assert!(super::parse_time(invalid_time, now, &zone).is_err(), "{invalid_time}");
         }
     }
 }

@@ -54,48 +54,51 @@ impl CopyKeys {
             tls: has_tls.then_some(tls),
             ..ClientFragment::default()
         };
-        let other =
+        let source =
             Client::new(&ClientSettings::try_from(fragment)?).map_err(|error| output.store_failure(error))?;
         let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
-        let read = other.get(&self.key, &options).await.map_err(|error| output.store_failure(error))?;
-        let mut steps = Vec::new();
-        collect(read.node, &mut steps);
-        let (directories, keys): (Vec<KeyNode>, Vec<KeyNode>) = steps.into_iter().partition(|node| node.dir);
+        let response = source.get(&self.key, &options).await.map_err(|error| output.store_failure(error))?;
+        let mut nodes = Vec::new();
+        flatten_tree(response.node, &mut nodes);
+        let (directories, keys): (Vec<KeyNode>, Vec<KeyNode>) = nodes.into_iter().partition(|node| node.dir);
         // Create directories first, with their TTLs, because their keys expire with them.
         for directory in &directories {
-            write(client, directory).await?;
+            write_node(client, directory).await?;
         }
         stream::iter(&keys)
             .map(Ok)
-            .try_for_each_concurrent(MAX_CONCURRENT_WRITES, |key| write(client, key))
+            .try_for_each_concurrent(MAX_CONCURRENT_WRITES, |key| write_node(client, key))
             .await?;
-        let count = |number: usize, one: &str, several: &str| {
-            format!("{number} {}", if number == 1 { one } else { several })
+        let count = |number: usize, singular: &str, plural: &str| {
+            format!("{number} {}", if number == 1 { singular } else { plural })
         };
         let (keys, directories) =
             (count(keys.len(), "key", "keys"), count(directories.len(), "directory", "directories"));
-        outln!("copied {keys} and {directories}, as they were at index {} of the other store", read.index);
+        outln!(
+            "copied {keys} and {directories}, as they were at index {} of the other store",
+            response.index
+        );
         Ok(())
     }
 }
 
 /// Flattens a tree, parents first. Skips the root, which always exists.
-fn collect(mut node: KeyNode, into: &mut Vec<KeyNode>) {
-    let below = std::mem::take(&mut node.nodes);
+fn flatten_tree(mut node: KeyNode, nodes: &mut Vec<KeyNode>) {
+    let children = std::mem::take(&mut node.nodes);
     if !node.key.trim_matches('/').is_empty() {
-        into.push(node);
+        nodes.push(node);
     }
-    below.into_iter().for_each(|node| collect(node, into));
+    children.into_iter().for_each(|node| flatten_tree(node, nodes));
 }
 
-async fn write(client: &Client, node: &KeyNode) -> Result<(), Failure> {
+async fn write_node(client: &Client, node: &KeyNode) -> Result<(), Failure> {
     // A key with no TTL left gets the minimum of one second.
     let ttl = node.ttl.map(|ttl| ttl.max(1).unsigned_abs());
     let options = PutOptions { value: node.value.clone(), dir: node.dir, ttl, ..PutOptions::default() };
     match client.put(&node.key, &options).await {
         Ok(_) => Ok(()),
         // The directory already exists.
-        Err(error) if node.dir && error.api().is_some_and(|api| api.code == NOT_A_FILE) => Ok(()),
+        Err(error) if node.dir && error.etcd_error().is_some_and(|api| api.code == NOT_A_FILE) => Ok(()),
         Err(error) => Err(Failure::new(format!("{} cannot be written: {error}", node.key))),
     }
 }
@@ -112,7 +115,7 @@ mod tests {
         let node = |key: &str, nodes| KeyNode { key: key.into(), dir: true, nodes, ..KeyNode::default() };
         let tree = node("/", vec![node("/a", vec![node("/a/b", vec![])]), node("/c", vec![])]);
         let mut steps = Vec::new();
-        collect(tree, &mut steps);
+        flatten_tree(tree, &mut steps);
         let keys: Vec<String> = steps.into_iter().map(|node| node.key).collect();
         assert_eq!(keys, ["/a", "/a/b", "/c"]);
     }

@@ -1,6 +1,6 @@
 //! `muster kv mkdir`, `setdir` and `updatedir`.
 
-use super::input::{nonzero_ttl, ttl};
+use super::input::{nonzero_ttl, parse_ttl};
 use super::output::KvOutput;
 use crate::cli::Failure;
 use crate::client::{Client, PutOptions};
@@ -12,7 +12,7 @@ struct DirectoryArgs {
     key: String,
 
     /// Time to live of the directory and its contents: seconds, or a duration such as 5s or 1m30s
-    #[arg(long, value_parser = ttl, value_name = "TIME")]
+    #[arg(long, value_parser = parse_ttl, value_name = "TIME")]
     ttl: Option<u64>,
 }
 

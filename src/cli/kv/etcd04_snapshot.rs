@@ -40,7 +40,7 @@ struct Etcd04Node {
     expire_time: Option<String>,
     #[serde(default)]
     value: Option<String>,
-    /// `null` for files.
+    /// Entries of a directory, by name. The field is `null` if the node is a file.
     #[serde(default)]
     children: Option<BTreeMap<String, Etcd04Node>>,
 }
@@ -67,17 +67,18 @@ struct SnapshotEnvelope {
 impl Etcd04Snapshot {
     /// Parses a snapshot file or the response of `/v2/migration/snapshot`.
     pub fn parse(bytes: &[u8]) -> Result<Self, Etcd04SnapshotError> {
-        let foreign =
+        let format_error =
             |problem: &dyn std::fmt::Display| Etcd04SnapshotError::NotASnapshot(problem.to_string());
-        let Some((sum, rest)) = split_checksum(bytes) else {
-            return serde_json::from_slice(bytes).map_err(|error| foreign(&error));
+        let Some((checksum, rest)) = split_checksum(bytes) else {
+            return serde_json::from_slice(bytes).map_err(|error| format_error(&error));
         };
-        if crc32fast::hash(rest) != sum {
+        if crc32fast::hash(rest) != checksum {
             return Err(Etcd04SnapshotError::ChecksumMismatch);
         }
-        let wrapping: SnapshotEnvelope = serde_json::from_slice(rest).map_err(|error| foreign(&error))?;
-        let state = STANDARD.decode(wrapping.state).map_err(|error| foreign(&error))?;
-        serde_json::from_slice(&state).map_err(|error| foreign(&error))
+        let envelope: SnapshotEnvelope =
+            serde_json::from_slice(rest).map_err(|error| format_error(&error))?;
+        let state = STANDARD.decode(envelope.state).map_err(|error| format_error(&error))?;
+        serde_json::from_slice(&state).map_err(|error| format_error(&error))
     }
 
     /// Returns the store index at which the snapshot was taken.
@@ -87,13 +88,13 @@ impl Etcd04Snapshot {
 
     /// Returns the steps that import the tree at `path`, in key order and without hidden descendants. Returns `None` if
     /// `path` does not exist.
-    pub fn steps(&self, path: &str, now: Timestamp) -> Option<Vec<ImportStep>> {
+    pub fn import_steps(&self, path: &str, now: Timestamp) -> Option<Vec<ImportStep>> {
         let mut node = &self.root;
         for name in path.split('/').filter(|name| !name.is_empty()) {
             node = node.children.as_ref()?.get(name)?;
         }
         let mut steps = Vec::new();
-        collect(node, now, &mut steps);
+        collect_import_steps(node, now, &mut steps);
         Some(steps)
     }
 }
@@ -101,18 +102,18 @@ impl Etcd04Snapshot {
 fn split_checksum(bytes: &[u8]) -> Option<(u32, &[u8])> {
     let (first, rest) = bytes.split_at_checked(CHECKSUM_DIGITS)?;
     let rest = rest.strip_prefix(b"\n")?;
-    let sum = u32::from_str_radix(std::str::from_utf8(first).ok()?, 16).ok()?;
-    Some((sum, rest))
+    let checksum = u32::from_str_radix(std::str::from_utf8(first).ok()?, 16).ok()?;
+    Some((checksum, rest))
 }
 
-fn collect(node: &Etcd04Node, now: Timestamp, steps: &mut Vec<ImportStep>) {
+fn collect_import_steps(node: &Etcd04Node, now: Timestamp, steps: &mut Vec<ImportStep>) {
     let Some(children) = &node.children else {
         let (key, value) = (node.path.clone(), node.value.clone().unwrap_or_default());
         return steps.push(ImportStep::Write { key, value, ttl: node.ttl(now) });
     };
     steps.push(ImportStep::EnterDirectory(node.path.clone()));
-    let shown = children.iter().filter(|(name, _)| !name.starts_with('_'));
-    shown.for_each(|(_, child)| collect(child, now, steps));
+    let visible = children.iter().filter(|(name, _)| !name.starts_with('_'));
+    visible.for_each(|(_, child)| collect_import_steps(child, now, steps));
 }
 
 impl Etcd04Node {
@@ -120,8 +121,12 @@ impl Etcd04Node {
     fn ttl(&self, now: Timestamp) -> Option<i64> {
         let text = self.expire_time.as_deref().filter(|text| !text.starts_with("0001-"))?;
         let expires: Timestamp = text.parse().ok()?;
-        let left = expires.as_nanosecond() - now.as_nanosecond();
-        i64::try_from(left.div_euclid(1_000_000_000) + i128::from(left.rem_euclid(1_000_000_000) > 0)).ok()
+        let remaining_nanos = expires.as_nanosecond() - now.as_nanosecond();
+        i64::try_from(
+            remaining_nanos.div_euclid(1_000_000_000)
+                + i128::from(remaining_nanos.rem_euclid(1_000_000_000) > 0),
+        )
+        .ok()
     }
 }
 
@@ -149,7 +154,7 @@ mod tests {
     fn keys_come_in_order_without_hidden_ones_and_with_the_seconds_they_have_left() {
         let snapshot = Etcd04Snapshot::parse(STORE.as_bytes()).expect("a snapshot");
         assert_eq!(
-            snapshot.steps("/", now()).expect("the root"),
+            snapshot.import_steps("/", now()).expect("the root"),
             [
                 ImportStep::EnterDirectory("/".into()),
                 ImportStep::EnterDirectory("/a".into()),
@@ -163,9 +168,9 @@ mod tests {
     #[test]
     fn hidden_trees_are_found_by_name() {
         let snapshot = Etcd04Snapshot::parse(STORE.as_bytes()).expect("a snapshot");
-        let steps = snapshot.steps("/_h", now()).expect("it is there");
+        let steps = snapshot.import_steps("/_h", now()).expect("it is there");
         assert_eq!(steps, [ImportStep::EnterDirectory("/_h".into()), write("/_h/y", "3", None)]);
-        assert!(snapshot.steps("/_none", now()).is_none());
+        assert!(snapshot.import_steps("/_none", now()).is_none());
     }
 
     #[test]

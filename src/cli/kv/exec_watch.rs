@@ -64,7 +64,7 @@ pub(in crate::cli) async fn run_on_changes(
             errln!("Ignored dir {} change", event.node.key);
             continue;
         }
-        if let Some(signal) = wait(start(command, &event)?, signals).await? {
+        if let Some(signal) = wait_forwarding_signals(spawn_command(command, &event)?, signals).await? {
             return Ok(signal);
         }
     }
@@ -72,7 +72,7 @@ pub(in crate::cli) async fn run_on_changes(
 
 /// Starts the command in its own process group, so that forwarded signals reach its children and terminal signals do not
 /// arrive twice.
-fn start(command: &[OsString], event: &WatchEvent) -> Result<Child, Failure> {
+fn spawn_command(command: &[OsString], event: &WatchEvent) -> Result<Child, Failure> {
     let Some((program, arguments)) = command.split_first() else {
         return Err(bad_argument("key and command to exec required"));
     };
@@ -89,7 +89,10 @@ fn start(command: &[OsString], event: &WatchEvent) -> Result<Child, Failure> {
 }
 
 /// Waits for the command while forwarding signals to it. Returns the first signal received.
-async fn wait(mut child: Child, signals: &mut TerminationSignals) -> Result<Option<Signal>, Failure> {
+async fn wait_forwarding_signals(
+    mut child: Child,
+    signals: &mut TerminationSignals,
+) -> Result<Option<Signal>, Failure> {
     let mut first = None;
     loop {
         let signal = tokio::select! {

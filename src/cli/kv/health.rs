@@ -27,12 +27,16 @@ pub(super) struct ClusterHealth {
 
 impl ClusterHealth {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
-        check(self.forever, client, output).await
+        print_cluster_health(self.forever, client, output).await
     }
 }
 
 /// Prints the members' health. With `forever`, repeats until interrupted.
-pub(in crate::cli) async fn check(forever: bool, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(in crate::cli) async fn print_cluster_health(
+    forever: bool,
+    client: &Client,
+    output: &KvOutput,
+) -> Result<(), Failure> {
     let members = match client.members().await {
         Ok(members) => members,
         Err(error) => {
@@ -59,14 +63,18 @@ async fn run_checks(
             reports.push(check_member(member, client).await);
         }
         let healthy = reports.iter().filter(|report| report.state == MemberHealthState::Healthy).count();
-        let whole = cluster_state(healthy, members.len());
-        let text: String = reports.iter().map(MemberHealthReport::text).collect();
+        let overall_state = cluster_state(healthy, members.len());
+        let text: String = reports.iter().map(MemberHealthReport::to_text).collect();
         output.print_text_or_json(
-            &format!("{text}cluster is {whole}\n"),
-            &ClusterHealthReport { cluster: whole, members: &reports },
+            &format!("{text}cluster is {overall_state}\n"),
+            &ClusterHealthReport { cluster: overall_state, members: &reports },
         )?;
         if !forever {
-            return if whole == "healthy" { Ok(()) } else { Err(Failure::with_code(UNHEALTHY_STATUS, "")) };
+            return if overall_state == "healthy" {
+                Ok(())
+            } else {
+                Err(Failure::with_code(UNHEALTHY_STATUS, ""))
+            };
         }
         output.print_text_or_json("\nnext check after 10 second...\n\n", &())?;
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -160,7 +168,7 @@ fn as_go_error(url: &str, attempt: &FailedAttempt) -> String {
 }
 
 impl MemberHealthReport<'_> {
-    fn text(&self) -> String {
+    fn to_text(&self) -> String {
         let Self { id, url, problems, .. } = self;
         if problems.is_empty() && url.is_none() {
             return format!("member {id} is unreachable: no available published client urls\n");
@@ -199,11 +207,11 @@ mod tests {
     fn a_member_is_told_of_as_etcdctl_does() {
         let report = |state, url, problems| MemberHealthReport { id: "8e", state, url, problems };
         assert_eq!(
-            report(MemberHealthState::Healthy, Some("http://a:1"), vec![]).text(),
+            report(MemberHealthState::Healthy, Some("http://a:1"), vec![]).to_text(),
             "member 8e is healthy: got healthy result from http://a:1\n"
         );
         assert_eq!(
-            report(MemberHealthState::Unreachable, None, vec![]).text(),
+            report(MemberHealthState::Unreachable, None, vec![]).to_text(),
             "member 8e is unreachable: no available published client urls\n"
         );
         assert_eq!(
@@ -212,7 +220,7 @@ mod tests {
                 None,
                 vec![("http://a:1", "x".into()), ("http://b:2", "y".into())]
             )
-            .text(),
+            .to_text(),
             "failed to check the health of member 8e on http://a:1: x\n\
              failed to check the health of member 8e on http://b:2: y\n\
              member 8e is unreachable: [http://a:1 http://b:2] are all unreachable\n"

@@ -61,7 +61,7 @@ pub(in crate::cli) async fn import(
     let now = wall_time();
     let mut steps = Vec::new();
     for tree in std::iter::once("/").chain(hidden.iter().map(String::as_str)) {
-        let Some(found) = snapshot.steps(tree, now) else {
+        let Some(found) = snapshot.import_steps(tree, now) else {
             errln!("Error:  100: Key not found ({tree}) [{}]", snapshot.index());
             return Err(Failure::with_code(STORE_ERROR_STATUS, ""));
         };

@@ -7,16 +7,16 @@ use super::output::bad_argument;
 use crate::cli::Failure;
 
 /// Parses a TTL into whole seconds. Accepts a number of seconds or a duration such as `5s` or `1m30s`.
-pub(super) fn ttl(text: &str) -> Result<u64, String> {
+pub(super) fn parse_ttl(text: &str) -> Result<u64, String> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) && !text.is_empty() {
         return text.parse().map_err(|_| "too large".to_string());
     }
-    let length: Duration = humantime::parse_duration(text)
+    let duration: Duration = humantime::parse_duration(text)
         .map_err(|error| format!("expected seconds or a length of time such as 5s or 1m30s: {error}"))?;
-    if length.subsec_nanos() != 0 {
+    if duration.subsec_nanos() != 0 {
         return Err("the store keeps whole seconds only".into());
     }
-    Ok(length.as_secs())
+    Ok(duration.as_secs())
 }
 
 /// Treats a TTL of 0 as no TTL, as etcdctl does.
@@ -45,16 +45,16 @@ mod tests {
 
     #[test]
     fn a_ttl_is_a_number_of_seconds_or_a_length_of_time() {
-        assert_eq!(ttl("90"), Ok(90));
-        assert_eq!(ttl("5s"), Ok(5));
-        assert_eq!(ttl("1m30s"), Ok(90));
-        assert_eq!(ttl("0"), Ok(0));
+        assert_eq!(parse_ttl("90"), Ok(90));
+        assert_eq!(parse_ttl("5s"), Ok(5));
+        assert_eq!(parse_ttl("1m30s"), Ok(90));
+        assert_eq!(parse_ttl("0"), Ok(0));
     }
 
     #[test]
     fn what_is_no_ttl_is_refused_with_a_reason() {
         for text in ["", "-1", "soon", "1.5", "500ms", "99999999999999999999"] {
-            assert!(ttl(text).is_err(), "{text:?} was taken");
+            assert!(parse_ttl(text).is_err(), "{text:?} was taken");
         }
     }
 }

@@ -62,7 +62,8 @@ pub(in crate::cli) async fn list(client: &Client, output: &KvOutput) -> Result<(
         errln!("Failed to get leader:  {}", output.error_text(&error));
         Failure::with_code(1, "")
     })?;
-    let text: String = members.iter().map(|member| line(member, member.id == leader.id)).collect();
+    let text: String =
+        members.iter().map(|member| format_member_line(member, member.id == leader.id)).collect();
     let rows: Vec<_> = members
         .iter()
         .map(|member| {
@@ -74,13 +75,13 @@ pub(in crate::cli) async fn list(client: &Client, output: &KvOutput) -> Result<(
     output.print_text_or_json(&text, &rows)
 }
 
-fn line(member: &MemberInfo, leads: bool) -> String {
+fn format_member_line(member: &MemberInfo, is_leader: bool) -> String {
     let MemberInfo { id, name, peer_urls, client_urls, .. } = member;
     let (peer_urls, client_urls) = (peer_urls.join(","), client_urls.join(","));
     if name.is_empty() {
         return format!("{id}[unstarted]: peerURLs={peer_urls}\n");
     }
-    format!("{id}: name={name} peerURLs={peer_urls} clientURLs={client_urls} isLeader={leads}\n")
+    format!("{id}: name={name} peerURLs={peer_urls} clientURLs={client_urls} isLeader={is_leader}\n")
 }
 
 /// Adds a member and prints the variables to start it with.
@@ -168,11 +169,11 @@ mod tests {
     fn a_member_that_never_started_has_no_name_and_no_client_urls() {
         let mut member =
             MemberInfo { id: "8e".into(), peer_urls: vec!["http://a:1".into()], ..MemberInfo::default() };
-        assert_eq!(line(&member, false), "8e[unstarted]: peerURLs=http://a:1\n");
+        assert_eq!(format_member_line(&member, false), "8e[unstarted]: peerURLs=http://a:1\n");
         member.name = "one".into();
         member.client_urls = vec!["http://a:2".into(), "http://b:2".into()];
         assert_eq!(
-            line(&member, true),
+            format_member_line(&member, true),
             "8e: name=one peerURLs=http://a:1 clientURLs=http://a:2,http://b:2 isLeader=true\n"
         );
     }

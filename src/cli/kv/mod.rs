@@ -108,33 +108,33 @@ impl From<role::RoleCommand> for Args {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let unreachable_hint = context.no_cluster_hint();
     let output = KvOutput {
-        form: KvOutputFormat::Known(context.output),
+        format: KvOutputFormat::Known(context.output),
         style: MessageStyle::Muster,
         unreachable_hint,
     };
     let client = Client::new(&context.client_settings()?).map_err(|error| output.store_failure(error))?;
     block_on(async {
         match args.verb {
-            Command::Ls(verb) => verb.run(&client, &output).await,
-            Command::Get(verb) => verb.run(&client, &output).await,
-            Command::Set(verb) => verb.run(&client, &output).await,
-            Command::Mk(verb) => verb.run(&client, &output).await,
-            Command::Update(verb) => verb.run(&client, &output).await,
-            Command::Mkdir(verb) => verb.run(&client, &output).await,
-            Command::Setdir(verb) => verb.run(&client, &output).await,
-            Command::Updatedir(verb) => verb.run(&client, &output).await,
-            Command::Rm(verb) => verb.run(&client, &output).await,
-            Command::Rmdir(verb) => verb.run(&client, &output).await,
-            Command::Watch(verb) => verb.run(&client, &output).await,
-            Command::ExecWatch(verb) => verb.run(&client, &output).await,
-            Command::ClusterHealth(verb) => verb.run(&client, &output).await,
-            Command::Member(verb) => verb.run(&client, &output).await,
-            Command::User(verb) => verb.run(&client, &output).await,
-            Command::Role(verb) => verb.run(&client, &output).await,
-            Command::Auth(verb) => verb.run(&client, &output).await,
-            Command::Backup(verb) => verb.run().await,
-            Command::Copy(verb) => verb.run(&client, &output).await,
-            Command::Import(verb) => verb.run(&client, &output).await,
+            Command::Ls(command) => command.run(&client, &output).await,
+            Command::Get(command) => command.run(&client, &output).await,
+            Command::Set(command) => command.run(&client, &output).await,
+            Command::Mk(command) => command.run(&client, &output).await,
+            Command::Update(command) => command.run(&client, &output).await,
+            Command::Mkdir(command) => command.run(&client, &output).await,
+            Command::Setdir(command) => command.run(&client, &output).await,
+            Command::Updatedir(command) => command.run(&client, &output).await,
+            Command::Rm(command) => command.run(&client, &output).await,
+            Command::Rmdir(command) => command.run(&client, &output).await,
+            Command::Watch(command) => command.run(&client, &output).await,
+            Command::ExecWatch(command) => command.run(&client, &output).await,
+            Command::ClusterHealth(command) => command.run(&client, &output).await,
+            Command::Member(command) => command.run(&client, &output).await,
+            Command::User(command) => command.run(&client, &output).await,
+            Command::Role(command) => command.run(&client, &output).await,
+            Command::Auth(command) => command.run(&client, &output).await,
+            Command::Backup(command) => command.run().await,
+            Command::Copy(command) => command.run(&client, &output).await,
+            Command::Import(command) => command.run(&client, &output).await,
         }
     })
 }

@@ -20,7 +20,7 @@ pub(in crate::cli) enum KvOutputFormat {
 
 /// Prints results and errors in the requested format and style.
 pub(in crate::cli) struct KvOutput {
-    pub form: KvOutputFormat,
+    pub format: KvOutputFormat,
     pub style: MessageStyle,
     /// Line to add when no endpoint answers.
     pub unreachable_hint: Option<&'static str>,
@@ -28,43 +28,49 @@ pub(in crate::cli) struct KvOutput {
 
 impl KvOutput {
     /// Prints the result of reading or writing a key.
-    pub fn print_response(&self, answer: &KeyResponse) -> Result<(), Failure> {
-        self.print(|format| render::response(&KeyResponseView::from(answer), format))
+    pub fn print_response(&self, response: &KeyResponse) -> Result<(), Failure> {
+        self.print(|format| render::format_response(&KeyResponseView::from(response), format))
     }
 
     /// Prints the response of a command that is silent in the `simple` format.
-    pub fn print_unless_simple(&self, answer: &KeyResponse) -> Result<(), Failure> {
-        if self.form == KvOutputFormat::Known(Format::Simple) { Ok(()) } else { self.print_response(answer) }
-    }
-
-    /// Prints a watch event. With `named`, a line with the action and key precedes the value.
-    pub fn print_event(&self, event: &WatchEvent, named: bool) -> Result<(), Failure> {
-        if named && self.wants_heading() {
-            say::data(&render::heading(event))?;
+    pub fn print_unless_simple(&self, response: &KeyResponse) -> Result<(), Failure> {
+        if self.format == KvOutputFormat::Known(Format::Simple) {
+            Ok(())
+        } else {
+            self.print_response(response)
         }
-        self.print(|format| render::response(&KeyResponseView::from(event), format))
     }
 
-    /// Returns `false` for the JSON output of `muster kv`, which must stay parseable and already contains the key and
-    /// action.
+    /// Prints a watch event. If `with_heading` is set, a line with the action and key precedes the value.
+    pub fn print_event(&self, event: &WatchEvent, with_heading: bool) -> Result<(), Failure> {
+        if with_heading && self.wants_heading() {
+            say::data(&render::event_heading(event))?;
+        }
+        self.print(|format| render::format_response(&KeyResponseView::from(event), format))
+    }
+
+    /// Returns whether watch events may be preceded by a heading line. The JSON output of `muster kv` has no headings,
+    /// because it must stay parseable and already contains the key and action.
     fn wants_heading(&self) -> bool {
-        self.style == MessageStyle::Etcdctl || self.form != KvOutputFormat::Known(Format::Json)
+        self.style == MessageStyle::Etcdctl || self.format != KvOutputFormat::Known(Format::Json)
     }
 
-    pub fn print_listing(&self, answer: &KeyResponse, mark_directories: bool) -> Result<(), Failure> {
+    pub fn print_listing(&self, response: &KeyResponse, mark_directories: bool) -> Result<(), Failure> {
         self.print(|format| match format {
-            Format::Simple => render::listing(&answer.node, mark_directories),
-            Format::Extended | Format::Json => render::response(&KeyResponseView::from(answer), format),
+            Format::Simple => render::format_listing(&response.node, mark_directories),
+            Format::Extended | Format::Json => {
+                render::format_response(&KeyResponseView::from(response), format)
+            }
         })
     }
 
     /// Prints `json` for `muster -o json`, and `text` in all other cases.
     pub fn print_text_or_json(&self, text: &str, json: &impl serde::Serialize) -> Result<(), Failure> {
-        if self.style == MessageStyle::Muster && self.form == KvOutputFormat::Known(Format::Json) {
+        if self.style == MessageStyle::Muster && self.format == KvOutputFormat::Known(Format::Json) {
             jsonln!(serde_json::to_string(json).map_err(Failure::new)?);
             return Ok(());
         }
-        say::text(format_args!("{text}"))
+        say::print_text(format_args!("{text}"))
     }
 
     /// Prints one name per line, or a JSON array.
@@ -73,13 +79,13 @@ impl KvOutput {
     }
 
     /// Prints a confirmation such as "User alice created". `kind` is `User` or `Role`.
-    pub fn print_change(&self, kind: &str, name: &str, what: &str) -> Result<(), Failure> {
+    pub fn print_change(&self, kind: &str, name: &str, action: &str) -> Result<(), Failure> {
         let json = BTreeMap::from([(kind.to_ascii_lowercase(), name)]);
-        self.print_text_or_json(&format!("{kind} {name} {what}\n"), &json)
+        self.print_text_or_json(&format!("{kind} {name} {action}\n"), &json)
     }
 
     fn print(&self, text: impl FnOnce(Format) -> String) -> Result<(), Failure> {
-        match &self.form {
+        match &self.format {
             KvOutputFormat::Known(format) => say::data(&text(*format)),
             KvOutputFormat::Unknown(name) => {
                 errln!("Unsupported output format: {name}");

@@ -24,8 +24,8 @@ pub(in crate::cli) struct KeyResponseView<'a> {
 }
 
 impl<'a> From<&'a KeyResponse> for KeyResponseView<'a> {
-    fn from(answer: &'a KeyResponse) -> Self {
-        let KeyResponse { action, node, prev_node, index, .. } = answer;
+    fn from(response: &'a KeyResponse) -> Self {
+        let KeyResponse { action, node, prev_node, index, .. } = response;
         Self { action, node, prev_node: prev_node.as_ref(), index: *index }
     }
 }
@@ -39,13 +39,13 @@ impl<'a> From<&'a WatchEvent> for KeyResponseView<'a> {
 }
 
 /// Renders a response or a watch event.
-pub(in crate::cli) fn response(shown: &KeyResponseView<'_>, format: Format) -> String {
-    let value_before = shown.prev_node.map(value);
+pub(in crate::cli) fn format_response(shown: &KeyResponseView<'_>, format: Format) -> String {
+    let value_before = shown.prev_node.map(value_or_empty);
     match format {
         Format::Simple if shown.action == DELETE => {
             format!("PrevNode.Value: {}\n", value_before.unwrap_or_default())
         }
-        Format::Simple => format!("{}\n", value(shown.node)),
+        Format::Simple => format!("{}\n", value_or_empty(shown.node)),
         Format::Extended => {
             let node = shown.node;
             let mut text = format!(
@@ -57,25 +57,25 @@ pub(in crate::cli) fn response(shown: &KeyResponseView<'_>, format: Format) -> S
             }
             text.push_str(&format!("TTL: {}\nIndex: {}\n", node.ttl.unwrap_or(0), shown.index));
             if shown.action != DELETE {
-                text.push_str(&format!("\n{}\n", value(node)));
+                text.push_str(&format!("\n{}\n", value_or_empty(node)));
             }
             text
         }
-        Format::Json => json(shown),
+        Format::Json => format_json(shown),
     }
 }
 
 /// Renders the line that precedes each event of a recursive watch.
-pub(in crate::cli) fn heading(event: &WatchEvent) -> String {
+pub(in crate::cli) fn event_heading(event: &WatchEvent) -> String {
     format!("[{}] {}\n", event.action, event.node.key)
 }
 
 /// Lists the keys below `node` depth first, or its own key if it is not a directory.
-pub(in crate::cli) fn listing(node: &KeyNode, mark_directories: bool) -> String {
-    fn add(node: &KeyNode, mark_directories: bool, to: &mut String) {
+pub(in crate::cli) fn format_listing(node: &KeyNode, mark_directories: bool) -> String {
+    fn add(node: &KeyNode, mark_directories: bool, output: &mut String) {
         let mark = if node.dir && mark_directories { "/" } else { "" };
-        to.push_str(&format!("{}{mark}\n", node.key));
-        node.nodes.iter().for_each(|child| add(child, mark_directories, to));
+        output.push_str(&format!("{}{mark}\n", node.key));
+        node.nodes.iter().for_each(|child| add(child, mark_directories, output));
     }
     let mut text = String::new();
     if !node.dir {
@@ -85,7 +85,7 @@ pub(in crate::cli) fn listing(node: &KeyNode, mark_directories: bool) -> String 
     text
 }
 
-fn value(node: &KeyNode) -> &str {
+fn value_or_empty(node: &KeyNode) -> &str {
     node.value.as_deref().unwrap_or_default()
 }
 
@@ -118,7 +118,7 @@ impl<'a> From<&'a KeyNode> for NodeDocument<'a> {
         Self {
             key: &node.key,
             dir: node.dir,
-            value: value(node),
+            value: value_or_empty(node),
             nodes: Some(node.nodes.iter().map(NodeDocument::from).collect())
                 .filter(|nodes: &Vec<_>| !nodes.is_empty()),
             created_index: node.created_index,
@@ -129,14 +129,14 @@ impl<'a> From<&'a KeyNode> for NodeDocument<'a> {
     }
 }
 
-fn json(shown: &KeyResponseView<'_>) -> String {
-    let form = KeyResponseDocument {
-        action: shown.action,
-        node: shown.node.into(),
-        prev_node: shown.prev_node.map(NodeDocument::from),
+fn format_json(view: &KeyResponseView<'_>) -> String {
+    let document = KeyResponseDocument {
+        action: view.action,
+        node: view.node.into(),
+        prev_node: view.prev_node.map(NodeDocument::from),
     };
     let mut text = Vec::new();
-    let written = form.serialize(&mut Serializer::with_formatter(&mut text, GoEscapes));
+    let written = document.serialize(&mut Serializer::with_formatter(&mut text, GoEscapes));
     assert!(written.is_ok(), "strings and numbers can always be written: {written:?}");
     text.push(b'\n');
     String::from_utf8_lossy(&text).into_owned()
@@ -146,23 +146,31 @@ fn json(shown: &KeyResponseView<'_>) -> String {
 struct GoEscapes;
 
 impl Formatter for GoEscapes {
-    fn write_string_fragment<W: ?Sized + io::Write>(&mut self, to: &mut W, fragment: &str) -> io::Result<()> {
-        let by_number = |c: char| matches!(c, '<' | '>' | '&' | '\u{2028}' | '\u{2029}');
-        for part in fragment.split_inclusive(by_number) {
-            let plain = part.trim_end_matches(by_number);
-            to.write_all(plain.as_bytes())?;
+    fn write_string_fragment<W: ?Sized + io::Write>(
+        &mut self,
+        output: &mut W,
+        fragment: &str,
+    ) -> io::Result<()> {
+        let needs_escape = |c: char| matches!(c, '<' | '>' | '&' | '\u{2028}' | '\u{2029}');
+        for part in fragment.split_inclusive(needs_escape) {
+            let plain = part.trim_end_matches(needs_escape);
+            output.write_all(plain.as_bytes())?;
             for c in part[plain.len()..].chars() {
-                write!(to, "\\u{:04x}", u32::from(c))?;
+                write!(output, "\\u{:04x}", u32::from(c))?;
             }
         }
         Ok(())
     }
 
-    fn write_char_escape<W: ?Sized + io::Write>(&mut self, to: &mut W, escape: CharEscape) -> io::Result<()> {
+    fn write_char_escape<W: ?Sized + io::Write>(
+        &mut self,
+        output: &mut W,
+        escape: CharEscape,
+    ) -> io::Result<()> {
         match escape {
-            CharEscape::Backspace => to.write_all(b"\\u0008"),
-            CharEscape::FormFeed => to.write_all(b"\\u000c"),
-            other => CompactFormatter.write_char_escape(to, other),
+            CharEscape::Backspace => output.write_all(b"\\u0008"),
+            CharEscape::FormFeed => output.write_all(b"\\u000c"),
+            other => CompactFormatter.write_char_escape(output, other),
         }
     }
 }
@@ -186,8 +194,8 @@ mod tests {
         }
     }
 
-    fn shown(answer: &KeyResponse, format: Format) -> String {
-        response(&KeyResponseView::from(answer), format)
+    fn shown(response: &KeyResponse, format: Format) -> String {
+        format_response(&KeyResponseView::from(response), format)
     }
 
     #[test]
@@ -282,9 +290,9 @@ mod tests {
             r#"{"key":"/d","dir":true,"nodes":[
                 {"key":"/d/sub","dir":true,"nodes":[{"key":"/d/sub/y","value":"1"}]},{"key":"/d/x","value":"v"}]}"#,
         );
-        assert_eq!(listing(&tree, false), "/d/sub\n/d/sub/y\n/d/x\n");
-        assert_eq!(listing(&tree, true), "/d/sub/\n/d/sub/y\n/d/x\n");
-        assert_eq!(listing(&node(r#"{"key":"/m","value":"1"}"#), true), "/m\n");
-        assert_eq!(listing(&node(r#"{"dir":true}"#), true), "");
+        assert_eq!(format_listing(&tree, false), "/d/sub\n/d/sub/y\n/d/x\n");
+        assert_eq!(format_listing(&tree, true), "/d/sub/\n/d/sub/y\n/d/x\n");
+        assert_eq!(format_listing(&node(r#"{"key":"/m","value":"1"}"#), true), "/m\n");
+        assert_eq!(format_listing(&node(r#"{"dir":true}"#), true), "");
     }
 }

@@ -25,7 +25,7 @@ struct PermissionChange {
     #[arg(value_name = "ROLE")]
     name: String,
     /// Key that the permission covers; a trailing * matches all keys with that prefix
-    #[arg(long, value_parser = canonical)]
+    #[arg(long, value_parser = parse_canonical_path)]
     path: String,
     #[command(flatten)]
     kind: PermissionArgs,
@@ -46,7 +46,7 @@ struct PermissionArgs {
 }
 
 impl PermissionArgs {
-    fn right(&self) -> PermissionKind {
+    fn permission_kind(&self) -> PermissionKind {
         match (self.read, self.write) {
             (true, _) => PermissionKind::Read,
             (_, true) => PermissionKind::Write,
@@ -100,12 +100,12 @@ impl RoleCommand {
             Command::Get { name } => get(&name, client, output).await,
             Command::List => list_with_purpose(client, output).await,
             Command::Grant(PermissionChange { name, path, kind }) => {
-                grant(&name, &path, kind.right(), client, output).await
+                grant(&name, &path, kind.permission_kind(), client, output).await
             }
             Command::Revoke(PermissionChange { name, path, kind }) => {
-                revoke(&name, &path, kind.right(), client, output).await
+                revoke(&name, &path, kind.permission_kind(), client, output).await
             }
-            Command::Setup { machines } => setup(&machines, client, output).await,
+            Command::Setup { machines } => set_up_builtin_roles(&machines, client, output).await,
         }
     }
 }
@@ -126,9 +126,9 @@ pub(in crate::cli) fn canonical_path(path: &str) -> String {
     format!("/{}{end}", components.join("/"))
 }
 
-fn canonical(path: &str) -> Result<String, String> {
-    let wanted = canonical_path(path);
-    if wanted == path { Ok(wanted) } else { Err(format!("write it as {wanted}")) }
+fn parse_canonical_path(path: &str) -> Result<String, String> {
+    let normalized = canonical_path(path);
+    if normalized == path { Ok(normalized) } else { Err(format!("write it as {normalized}")) }
 }
 
 /// Creates a role. Fails if it exists.
@@ -149,16 +149,16 @@ pub(in crate::cli) async fn remove(name: &str, client: &Client, output: &KvOutpu
 /// Prints a role's permissions.
 pub(in crate::cli) async fn get(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let role = client.role(name).await.map_err(|error| output.admin_failure(error))?;
-    output.print_text_or_json(&text(&role), &json(&role))
+    output.print_text_or_json(&format_role(&role), &role_to_json(&role))
 }
 
-fn text(role: &AuthRole) -> String {
+fn format_role(role: &AuthRole) -> String {
     let lines = |paths: &[String]| paths.iter().map(|path| format!("\t{path}\n")).collect::<String>();
     let (read, write) = (lines(&role.permissions.read), lines(&role.permissions.write));
     format!("Role: {}\nKV Read:\n{read}KV Write:\n{write}", role.name)
 }
 
-fn json(role: &AuthRole) -> serde_json::Value {
+fn role_to_json(role: &AuthRole) -> serde_json::Value {
     json!({"role": role.name, "read": role.permissions.read, "write": role.permissions.write})
 }
 
@@ -171,7 +171,7 @@ pub(in crate::cli) async fn list(client: &Client, output: &KvOutput) -> Result<(
 async fn list_with_purpose(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let names = client.roles().await.map_err(|error| output.admin_failure(error))?;
     let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0);
-    let line = |name: &String| match builtin_roles::purpose(name) {
+    let line = |name: &String| match builtin_roles::role_description(name) {
         Some(purpose) => format!("{name:width$}  {purpose}\n"),
         None => format!("{name}\n"),
     };
@@ -179,12 +179,16 @@ async fn list_with_purpose(client: &Client, output: &KvOutput) -> Result<(), Fai
 }
 
 /// Creates Muster's built-in roles or resets their permissions.
-async fn setup(named: &[String], client: &Client, output: &KvOutput) -> Result<(), Failure> {
-    let known = MachineLookup::load(client, []).await?;
-    let machines: Vec<MachineId> = if named.is_empty() {
-        known.present_ids().cloned().collect()
+async fn set_up_builtin_roles(
+    machine_names: &[String],
+    client: &Client,
+    output: &KvOutput,
+) -> Result<(), Failure> {
+    let lookup = MachineLookup::load(client, []).await?;
+    let machines: Vec<MachineId> = if machine_names.is_empty() {
+        lookup.present_ids().cloned().collect()
     } else {
-        named.iter().map(|text| known.find_or_parse(text)).collect::<Result<_, _>>()?
+        machine_names.iter().map(|text| lookup.find_or_parse(text)).collect::<Result<_, _>>()?
     };
     let mut changed = client.ensure_shared_roles().await.map_err(|error| output.admin_failure(error))?;
     for role in machines.iter().map(builtin_roles::machine_role) {
@@ -225,14 +229,14 @@ pub(in crate::cli) async fn revoke(
 async fn apply_role_change(
     before: Result<AuthRole, ClientError>,
     change: impl Future<Output = Result<AuthRole, ClientError>>,
-    what: &str,
+    action: &str,
     output: &KvOutput,
 ) -> Result<(), Failure> {
     let before = before.map_err(|error| output.admin_failure(error))?;
     let after = change.await.map_err(|error| output.admin_failure(error))?;
     // etcdctl also omits the line feed here.
-    let unchanged = if before == after { format!("Role unchanged; already {what}") } else { String::new() };
-    output.print_text_or_json(&format!("{unchanged}Role {} updated\n", after.name), &json(&after))
+    let unchanged = if before == after { format!("Role unchanged; already {action}") } else { String::new() };
+    output.print_text_or_json(&format!("{unchanged}Role {} updated\n", after.name), &role_to_json(&after))
 }
 
 /// Enable or disable access control
@@ -274,10 +278,10 @@ mod tests {
 
     #[test]
     fn paths_are_made_canonical_as_etcdctl_does() {
-        for (path, wanted) in
+        for (path, normalized) in
             [("a", "/a"), ("/a//b/", "/a/b/"), ("/a/../b/*", "/b/*"), ("/*", "/*"), ("", "/"), ("/", "/")]
         {
-            assert_eq!(canonical_path(path), wanted, "{path}");
+            assert_eq!(canonical_path(path), normalized, "{path}");
         }
     }
 
@@ -285,6 +289,6 @@ mod tests {
     fn a_role_is_shown_with_a_line_for_each_right() {
         let rights = RolePermissions { read: vec!["/a".into(), "/b*".into()], write: vec![] };
         let role = AuthRole { name: "r".into(), permissions: rights };
-        assert_eq!(text(&role), "Role: r\nKV Read:\n\t/a\n\t/b*\nKV Write:\n");
+        assert_eq!(format_role(&role), "Role: r\nKV Read:\n\t/a\n\t/b*\nKV Write:\n");
     }
 }

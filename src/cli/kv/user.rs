@@ -72,33 +72,35 @@ enum Command {
     /// Change a user's password
     Passwd {
         /// User name
-        #[arg(value_name = "USER", value_parser = without_colon)]
+        #[arg(value_name = "USER", value_parser = parse_name_without_colon)]
         name: String,
     },
 }
 
 /// Accepts a user or role name that is safe in a URL path and in a line of output.
 pub(super) fn parse_name(name: &str) -> Result<String, String> {
-    if matches!(name, "" | "." | "..") || name.contains(|one: char| one == '/' || one.is_control()) {
+    if matches!(name, "" | "." | "..")
+        || name.contains(|character: char| character == '/' || character.is_control())
+    {
         return Err("a name is not empty, . or .., and has no slashes and control characters".into());
     }
     Ok(name.into())
 }
 
-/// Validates `NAME[:PASSWORD]`. Rejects the names of machine and store node users, whose ID after the colon would be
-/// taken for a password.
-fn parse_user(given: &str) -> Result<String, String> {
-    parse_name(given.split(':').next().unwrap_or_default())?;
+/// Validates a `NAME[:PASSWORD]` argument. Rejects `machine:ID` and `store:ID`, because the ID in these user names would
+/// be mistaken for a password.
+fn parse_user(argument: &str) -> Result<String, String> {
+    parse_name(argument.split(':').next().unwrap_or_default())?;
     if [builtin_roles::MACHINE_USER_PREFIX, builtin_roles::STORE_USER_PREFIX]
         .iter()
-        .any(|kind| given.starts_with(kind))
+        .any(|kind| argument.starts_with(kind))
     {
-        return without_colon(given);
+        return parse_name_without_colon(argument);
     }
-    Ok(given.into())
+    Ok(argument.into())
 }
 
-fn without_colon(name: &str) -> Result<String, String> {
+fn parse_name_without_colon(name: &str) -> Result<String, String> {
     if name.contains(':') {
         return Err("a name with a colon is of no use with a password, because HTTP ends the name there: such a user comes \
                     by a certificate"
@@ -114,7 +116,8 @@ impl UserCommand {
             Command::Cert { name, out } => cert::issue_user_certificate(client, &name, &out).await,
             Command::Remove { name } => {
                 client.user(&name).await.map_err(|error| output.admin_failure(error))?;
-                // Revoke first: an interrupted command can be repeated only while the user exists.
+                // Revoke the certificates before removing the user, because an interrupted command can be repeated only
+                // while the user exists.
                 cert::revoke_user(client, &name).await?;
                 remove(&name, client, output).await
             }

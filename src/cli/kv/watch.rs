@@ -24,14 +24,14 @@ impl KeyWatchArgs {
         client: &Client,
         output: &KvOutput,
     ) -> Result<client::KeyWatch, Failure> {
-        let now = match client.get(key, &GetOptions::linearizable()).await {
-            Ok(answer) => answer.index,
-            Err(error) => match error.api() {
+        let current_index = match client.get(key, &GetOptions::linearizable()).await {
+            Ok(response) => response.index,
+            Err(error) => match error.etcd_error() {
                 Some(api) if error.is_not_found() => api.index,
                 _ => return Err(output.store_failure(error)),
             },
         };
-        Ok(client.watch(key, self.recursive, Some(self.after_index.unwrap_or(now))))
+        Ok(client.watch(key, self.recursive, Some(self.after_index.unwrap_or(current_index))))
     }
 }
 

@@ -1,6 +1,6 @@
 //! `muster kv set`, `mk` and `update`.
 
-use super::input::{nonzero_ttl, ttl, value_or_stdin};
+use super::input::{nonzero_ttl, parse_ttl, value_or_stdin};
 use super::output::KvOutput;
 use crate::cli::Failure;
 use crate::client::{Client, PutOptions};
@@ -21,7 +21,7 @@ pub(super) struct Set {
     value: Option<String>,
 
     /// Time to live: seconds, or a duration such as 5s or 1m30s
-    #[arg(long, value_parser = ttl, value_name = "TIME")]
+    #[arg(long, value_parser = parse_ttl, value_name = "TIME")]
     ttl: Option<u64>,
 
     /// Only if the key has this value
@@ -85,7 +85,7 @@ pub(super) struct Mk {
     in_order: bool,
 
     /// Time to live: seconds, or a duration such as 5s or 1m30s
-    #[arg(long, value_parser = ttl, value_name = "TIME")]
+    #[arg(long, value_parser = parse_ttl, value_name = "TIME")]
     ttl: Option<u64>,
 }
 
@@ -112,7 +112,7 @@ pub(super) struct Update {
     value: Option<String>,
 
     /// Time to live: seconds, or a duration such as 5s or 1m30s
-    #[arg(long, value_parser = ttl, value_name = "TIME")]
+    #[arg(long, value_parser = parse_ttl, value_name = "TIME")]
     ttl: Option<u64>,
 }
 

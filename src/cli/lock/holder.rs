@@ -31,56 +31,57 @@ const MIN_STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for releasing the lock. An unreleased lock expires with its TTL.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn run(wanted: LockRequest, context: &Context) -> Result<(), Failure> {
+pub(super) fn run(request: LockRequest, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
     logging::init()?;
-    block_on(acquire_and_run(&wanted, client))
+    block_on(acquire_and_run(&request, client))
 }
 
-async fn acquire_and_run(wanted: &LockRequest, client: Client) -> Result<(), Failure> {
-    let mut ending = ShutdownSignals::with_terminal_signals()?;
-    let ttl = wanted.options.ttl.as_secs();
-    let ticket = new_ticket(wanted.slots, wanted.value.clone())?;
-    let mut said = String::new();
-    let waits = |holders: &[LockQueueEntry]| {
+async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Failure> {
+    let mut signals = ShutdownSignals::with_terminal_signals()?;
+    let ttl = request.options.ttl.as_secs();
+    let ticket = new_ticket(request.slots, request.value.clone())?;
+    let mut last_reported = String::new();
+    let report_holders = |holders: &[LockQueueEntry]| {
         let names: Vec<String> = holders
             .iter()
-            .map(|place| format!("{} (pid {})", place.ticket.hostname, place.ticket.pid))
+            .map(|entry| format!("{} (pid {})", entry.ticket.hostname, entry.ticket.pid))
             .collect();
         let names = names.join(", ");
-        if said != names {
+        if last_reported != names {
             errln!("muster: waiting for {names}");
-            said = names;
+            last_reported = names;
         }
     };
-    let late = || to_failure(LockSessionError::Timeout);
+    let timeout_failure = || to_failure(LockSessionError::Timeout);
     // `--wait` also limits the wait for the store, but not below `MIN_STORE_TIMEOUT`.
-    let began = Instant::now();
-    let until = wanted.options.wait.map(|wait| began + wait);
-    let patience = async || match until {
-        Some(until) => sleep_until(until.max(began + MIN_STORE_TIMEOUT)).await,
+    let started_at = Instant::now();
+    let deadline = request.options.wait.map(|wait| started_at + wait);
+    let wait_for_deadline = async || match deadline {
+        Some(deadline) => sleep_until(deadline.max(started_at + MIN_STORE_TIMEOUT)).await,
         None => std::future::pending().await,
     };
-    let mut joining = std::pin::pin!(LockSession::enqueue(client, &wanted.name, ticket, ttl));
+    let mut joining = std::pin::pin!(LockSession::enqueue(client, &request.name, ticket, ttl));
     let joined = tokio::select! {
         joined = &mut joining => Some(joined),
-        () = patience() => None,
-        _ = ending.recv() => None,
+        () = wait_for_deadline() => None,
+        _ = signals.recv() => None,
     };
     let Some(joined) = joined else {
-        // The ticket may already be queued. Remove it, or it would block other waiters.
+        // The request may already have added this process to the lock's queue. Remove the entry, which would block other
+        // waiters.
         if let Ok(Ok(session)) = timeout(RELEASE_TIMEOUT, joining).await {
             let _ = timeout(RELEASE_TIMEOUT, session.release()).await;
         }
-        return Err(late());
+        return Err(timeout_failure());
     };
     let mut session = joined.map_err(to_failure)?;
-    let taken = tokio::select! {
-        taken = session.acquire(until, waits) => taken,
-        () = patience() => Err(LockSessionError::Timeout),
-        _ = ending.recv() => Err(LockSessionError::Timeout),
+    let acquired = tokio::select! {
+        acquired = session.acquire(deadline, report_holders) => acquired,
+        () = wait_for_deadline() => Err(LockSessionError::Timeout),
+        _ = signals.recv() => Err(LockSessionError::Timeout),
     };
-    let token = match taken {
+    let token = match acquired {
         Ok(token) => token,
         Err(error) => {
             let _ = timeout(RELEASE_TIMEOUT, session.release()).await;
@@ -88,7 +89,7 @@ async fn acquire_and_run(wanted: &LockRequest, client: Client) -> Result<(), Fai
         }
     };
     notify::ready();
-    let ended = match run_while_held(wanted, token, &mut session, &mut ending).await {
+    let outcome = match run_while_held(request, token, &mut session, &mut signals).await {
         Ok(None) => {
             return Err(Failure::with_code(NOT_HELD_STATUS, "the lock was lost, and the command ended"));
         }
@@ -98,7 +99,7 @@ async fn acquire_and_run(wanted: &LockRequest, client: Client) -> Result<(), Fai
     if timeout(RELEASE_TIMEOUT, session.release()).await.is_err() {
         errln!("muster: the store does not answer: others get the lock when it has expired");
     }
-    ended
+    outcome
 }
 
 pub(in crate::cli) fn new_ticket(slots: u32, value: Option<String>) -> Result<LockTicket, Failure> {
@@ -125,26 +126,26 @@ fn to_failure(error: LockSessionError) -> Failure {
 
 /// Runs the command while the lock is held. Returns `None` if the lock was lost and the command was terminated.
 async fn run_while_held(
-    wanted: &LockRequest,
+    request: &LockRequest,
     token: u64,
     session: &mut LockSession,
-    ending: &mut ShutdownSignals,
+    signals: &mut ShutdownSignals,
 ) -> Result<Option<ExitStatus>, Failure> {
-    let words = &wanted.options.command;
-    let mut command = Command::new(&words[0]);
-    command.args(&words[1..]).process_group(0).kill_on_drop(true);
-    command.env("MUSTER_LOCK", &wanted.name).env("MUSTER_FENCING_TOKEN", token.to_string());
+    let argv = &request.options.command;
+    let mut command = Command::new(&argv[0]);
+    command.args(&argv[1..]).process_group(0).kill_on_drop(true);
+    command.env("MUSTER_LOCK", &request.name).env("MUSTER_FENCING_TOKEN", token.to_string());
     // Only this process may notify systemd.
-    for own in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"] {
-        command.env_remove(own);
+    for variable in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"] {
+        command.env_remove(variable);
     }
     let mut child = command
         .spawn()
-        .map_err(|error| Failure::with_code(127, format!("cannot run {}: {error}", words[0].display())))?;
-    let group = ProcessGroup::of(&child);
+        .map_err(|error| Failure::with_code(127, format!("cannot run {}: {error}", argv[0].display())))?;
+    let group = ProcessGroup::from_child(&child);
     // Move the command to the foreground so that it gets terminal input and Ctrl-C.
-    let foreground = group.0.and_then(ForegroundGroup::give);
-    let going = async {
+    let foreground = group.0.and_then(ForegroundGroup::give_terminal_to);
+    let resume_loop = async {
         match &foreground {
             Some(foreground) => foreground.resume_when_stopped().await,
             None => std::future::pending().await,
@@ -155,15 +156,15 @@ async fn run_while_held(
     let work = async {
         loop {
             tokio::select! {
-                ended = child.wait() => {
-                    status = Some(ended.map_err(Failure::new)?);
+                outcome = child.wait() => {
+                    status = Some(outcome.map_err(Failure::new)?);
                     break;
                 }
-                _ = ending.recv() => group.signal(Signal::SIGTERM),
+                _ = signals.recv() => group.signal(Signal::SIGTERM),
             }
         }
         group.signal(Signal::SIGTERM);
-        group.wait_or_kill(Instant::now() + wanted.options.ttl / 3).await;
+        group.wait_or_kill(Instant::now() + request.options.ttl / 3).await;
         Ok::<(), Failure>(())
     };
     let loss = tokio::select! {
@@ -172,19 +173,20 @@ async fn run_while_held(
             return Ok(status);
         }
         loss = session.keep_alive(notify::watchdog) => loss,
-        never = going => match never {},
+        never = resume_loop => match never {},
     };
     // From here on, systemd's stop timeout applies.
     notify::stopping();
     errln!("muster: the lock may be lost: ending the command");
     group.signal(Signal::SIGTERM);
-    // Kill the command a third of the TTL before the lock can expire, or at once if it is already lost.
-    let last = match loss {
-        LockLoss::MayExpire => session.safe_until() - wanted.options.ttl / 3,
+    // Choose when to send SIGKILL: immediately if the lock is already lost, otherwise a third of the TTL before it can
+    // expire.
+    let kill_at = match loss {
+        LockLoss::MayExpire => session.earliest_expiry() - request.options.ttl / 3,
         LockLoss::Lost => Instant::now(),
     };
     // Reap the child concurrently: a zombie would keep the process group alive.
-    let _ = tokio::join!(timeout_at(last + REAP_TIMEOUT, child.wait()), group.wait_or_kill(last));
+    let _ = tokio::join!(timeout_at(kill_at + REAP_TIMEOUT, child.wait()), group.wait_or_kill(kill_at));
     Ok(None)
 }
 
@@ -192,7 +194,7 @@ async fn run_while_held(
 struct ProcessGroup(Option<Pid>);
 
 impl ProcessGroup {
-    fn of(child: &Child) -> Self {
+    fn from_child(child: &Child) -> Self {
         Self(child.id().and_then(|pid| i32::try_from(pid).ok()).map(Pid::from_raw))
     }
 
@@ -202,12 +204,12 @@ impl ProcessGroup {
         }
     }
 
-    /// Waits until the group is empty. Sends SIGKILL from `last` on.
-    async fn wait_or_kill(&self, last: Instant) {
+    /// Waits until all processes in the group have exited. Sends SIGKILL once `kill_at` has passed.
+    async fn wait_or_kill(&self, kill_at: Instant) {
         let Some(group) = self.0 else { return };
         // Give up after `REAP_TIMEOUT`: unreaped zombies stay in the group but are harmless.
-        while killpg(group, None).is_ok() && Instant::now() < last + REAP_TIMEOUT {
-            if Instant::now() >= last {
+        while killpg(group, None).is_ok() && Instant::now() < kill_at + REAP_TIMEOUT {
+            if Instant::now() >= kill_at {
                 self.signal(Signal::SIGKILL);
             }
             sleep(POLL_INTERVAL).await;

@@ -13,59 +13,65 @@ use crate::cli::failure::propagate_status;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::{Failure, block_on};
 
-/// Exists if the machine was booted with systemd (sd_booted(3)).
+/// Directory that exists only if the machine was booted with systemd (sd_booted(3)).
 const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
 /// Re-executes this command line with `--inside` in a transient unit and propagates its exit status.
-pub(super) fn run(wanted: &LockRequest) -> Result<(), Failure> {
+pub(super) fn run(request: &LockRequest) -> Result<(), Failure> {
     if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
         return Err(Failure::usage(
             "systemd does not run here, and nothing else ends the command for certain when the lock is lost; --unguarded runs it all the same",
         ));
     }
     let program = std::env::current_exe().map_err(Failure::new)?;
-    let unit = format!("muster-lock-{}-{}.service", wanted.name.replace([':', '@'], "-"), std::process::id());
-    let third = wanted.options.ttl.as_secs() / 3;
+    let unit =
+        format!("muster-lock-{}-{}.service", request.name.replace([':', '@'], "-"), std::process::id());
+    let timeout_seconds = request.options.ttl.as_secs() / 3;
     let mut command = Command::new("systemd-run");
     command.args(["--quiet", "--pipe", "--wait", "--collect", "--same-dir", "--service-type=notify"]);
-    command.arg(format!("--unit={unit}")).arg(format!("--description=muster lock {}", wanted.name));
+    command.arg(format!("--unit={unit}")).arg(format!("--description=muster lock {}", request.name));
     for property in [
         "NotifyAccess=main".to_string(),
         // The watchdog is notified only when the lock is refreshed.
-        format!("WatchdogSec={third}"),
+        format!("WatchdogSec={timeout_seconds}"),
         "WatchdogSignal=SIGTERM".into(),
-        format!("TimeoutAbortSec={third}"),
-        format!("TimeoutStopSec={third}"),
+        format!("TimeoutAbortSec={timeout_seconds}"),
+        format!("TimeoutStopSec={timeout_seconds}"),
         // The unit is ready once it holds the lock, which can take arbitrarily long.
         "TimeoutStartSec=infinity".into(),
     ] {
         command.args(["--property", &property]);
     }
     for (name, _) in std::env::vars_os() {
-        // Pass only the name, which keeps the value out of the process list. systemd rejects names such as those of
-        // exported shell functions.
+        // Pass only the variable's name, which keeps its value out of the process list. Skip names that systemd rejects,
+        // such as those of exported shell functions.
         if name.to_str().is_some_and(is_variable_name) {
             command.arg("--setenv").arg(name);
         }
     }
     command.arg("--").arg(program);
     // Insert `--inside` before the first `--`, where the command starts.
-    let words: Vec<_> = std::env::args_os().skip(1).collect();
-    let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
+    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let end = arguments.iter().position(|word| word == "--").unwrap_or(arguments.len());
     command
-        .args(words[..end].iter().map(escape_dollar))
+        .args(arguments[..end].iter().map(escape_dollar))
         .arg("--inside")
-        .args(words[end..].iter().map(escape_dollar));
-    // Keep Ctrl-C away from systemd-run: this process stops the unit. Only for root, because other users may need the
-    // terminal for a password prompt.
+        .args(arguments[end..].iter().map(escape_dollar));
+    // Put systemd-run in its own process group, so that Ctrl-C reaches only this process, which then stops the unit. Do
+    // this only for root: for other users, systemd-run may need the terminal for a password prompt.
     if nix::unistd::geteuid().is_root() {
         command.process_group(0);
     }
+    run_unit(command, &unit)
+}
+
+/// Runs `systemd-run` until `unit` ends, and stops the unit on a signal.
+fn run_unit(mut command: Command, unit: &str) -> Result<(), Failure> {
     let status = block_on(async {
-        let mut ending = ShutdownSignals::with_terminal_signals()?;
+        let mut signals = ShutdownSignals::with_terminal_signals()?;
         let stop = async || {
-            // The unit does not end with systemd-run.
-            let stopped = Command::new("systemctl").args(["stop", &unit]).status().await;
+            // Stop the unit explicitly, because it keeps running if systemd-run is killed.
+            let stopped = Command::new("systemctl").args(["stop", unit]).status().await;
             stopped.map(drop).map_err(|error| Failure::new(format!("cannot stop {unit}: {error}")))
         };
         let mut child = command
@@ -81,7 +87,7 @@ pub(super) fn run(wanted: &LockRequest) -> Result<(), Failure> {
                     }
                     return Ok(status);
                 }
-                _ = ending.recv() => stop().await?,
+                _ = signals.recv() => stop().await?,
             }
         }
     })?;
@@ -96,8 +102,10 @@ fn escape_dollar(word: &OsString) -> OsString {
 
 /// Whether systemd accepts `name` in `Environment=`.
 fn is_variable_name(name: &str) -> bool {
-    let is_good = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-    !name.is_empty() && name.bytes().all(is_good) && !name.starts_with(|first: char| first.is_ascii_digit())
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    !name.is_empty()
+        && name.bytes().all(is_allowed)
+        && !name.starts_with(|first: char| first.is_ascii_digit())
 }
 
 #[cfg(test)]

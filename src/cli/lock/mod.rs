@@ -15,7 +15,8 @@ use super::{Context, Failure};
 
 /// Exit status if the lock was not acquired in time or was lost (sysexits.h: `EX_TEMPFAIL`).
 const NOT_HELD_STATUS: u8 = 75;
-/// The timeouts derived from the TTL must be long enough for a leader election and for systemd.
+/// Smallest allowed `--ttl`. The timeouts derived from the TTL must be long enough for a leader election and for
+/// systemd.
 const MIN_TTL: Duration = Duration::from_secs(15);
 
 /// Run a command while holding a lock in the store.
@@ -120,7 +121,7 @@ struct LockRequest {
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if let Some(Command::Ls { name }) = args.action {
-        return observe::list(name, context);
+        return observe::list_locks(name, context);
     }
     let name =
         require_name_and_command(args.name, &args.holding, "muster lock NAME -- COMMAND, or muster lock ls")?;
@@ -129,7 +130,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 
 pub(super) fn elect(args: ElectArgs, context: &Context) -> Result<(), Failure> {
     if let Some(ElectCommand::Observe { name, once }) = args.action {
-        return observe::leader(&name, once, context);
+        return observe::observe_leader(&name, once, context);
     }
     let hostname = || nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
     let value = args.value.or_else(hostname);
@@ -143,29 +144,29 @@ pub(super) fn elect(args: ElectArgs, context: &Context) -> Result<(), Failure> {
 
 fn require_name_and_command(
     name: Option<String>,
-    holding: &HoldArgs,
+    options: &HoldArgs,
     usage: &str,
 ) -> Result<String, Failure> {
     match name {
-        Some(name) if !holding.command.is_empty() => Ok(name),
+        Some(name) if !options.command.is_empty() => Ok(name),
         Some(name) => Err(Failure::usage(format!("{name}: which command? Say {usage}"))),
         None => Err(Failure::usage(format!("say {usage}"))),
     }
 }
 
-fn run_holder(wanted: LockRequest, context: &Context) -> Result<(), Failure> {
-    validate_name(&wanted.name)?;
-    let HoldArgs { ttl, unguarded, inside, .. } = &wanted.options;
+fn run_holder(request: LockRequest, context: &Context) -> Result<(), Failure> {
+    validate_name(&request.name)?;
+    let HoldArgs { ttl, unguarded, inside, .. } = &request.options;
     if *ttl < MIN_TTL || ttl.subsec_nanos() > 0 {
         return Err(Failure::usage(format!("--ttl: expected whole seconds, at least {}", MIN_TTL.as_secs())));
     }
-    if *inside || *unguarded { holder::run(wanted, context) } else { launcher::run(&wanted) }
+    if *inside || *unguarded { holder::run(request, context) } else { launcher::run(&request) }
 }
 
 /// Checks that a lock name is usable as one key component.
 fn validate_name(name: &str) -> Result<(), Failure> {
-    let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:@".contains(&byte);
-    if (1..=128).contains(&name.len()) && name.bytes().all(is_good) && !name.starts_with(['.', '_']) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:@".contains(&byte);
+    if (1..=128).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with(['.', '_']) {
         return Ok(());
     }
     Err(Failure::usage(format!("\"{name}\" is no name of a lock: letters, digits and -_.:@")))

@@ -9,8 +9,8 @@ use crate::model;
 use crate::session::queue::{LockQueueEntry, QueuePosition, queue_position};
 use crate::session::{lock_names, read_queue};
 
-/// `muster lock ls`.
-pub(super) fn list(name: Option<String>, context: &Context) -> Result<(), Failure> {
+/// Runs `muster lock ls`: prints the holders and waiters of one lock or of all locks.
+pub(super) fn list_locks(name: Option<String>, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
     let queues = block_on(async {
         let names = match name {
@@ -32,19 +32,19 @@ pub(super) fn list(name: Option<String>, context: &Context) -> Result<(), Failur
         return Ok(());
     }
     let now = wall_time();
-    let row = |name: &str, queue: &[LockQueueEntry], place: &LockQueueEntry| {
-        let holds = matches!(queue_position(queue, &place.key), QueuePosition::Holding(_));
-        let ticket = &place.ticket;
+    let row = |name: &str, queue: &[LockQueueEntry], entry: &LockQueueEntry| {
+        let is_holder = matches!(queue_position(queue, &entry.key), QueuePosition::Holding(_));
+        let ticket = &entry.ticket;
         vec![
             name.to_string(),
-            if holds { "holds" } else { "waits" }.into(),
+            if is_holder { "holds" } else { "waits" }.into(),
             ticket.hostname.clone(),
             ticket.pid.to_string(),
             table::format_duration(ticket.since.seconds_until(now)),
             ticket.value.clone().unwrap_or_default(),
         ]
     };
-    let rows = queues.iter().flat_map(|(name, queue)| queue.iter().map(|place| row(name, queue, place)));
+    let rows = queues.iter().flat_map(|(name, queue)| queue.iter().map(|entry| row(name, queue, entry)));
     out!(
         "{}",
         table::render(&["LOCK", "STATE", "MACHINE", "PID", "FOR", "VALUE"], &rows.collect::<Vec<_>>())
@@ -52,29 +52,29 @@ pub(super) fn list(name: Option<String>, context: &Context) -> Result<(), Failur
     Ok(())
 }
 
-/// `muster elect observe`.
-pub(super) fn leader(name: &str, once: bool, context: &Context) -> Result<(), Failure> {
+/// Runs `muster elect observe`: prints the current leader and, unless `once` is set, every change of leader.
+pub(super) fn observe_leader(name: &str, once: bool, context: &Context) -> Result<(), Failure> {
     super::validate_name(name)?;
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
-    let folder = model::lock_dir(name);
+    let directory = model::lock_dir(name);
     block_on(async {
-        let mut said: Option<Option<LockQueueEntry>> = None;
+        let mut last_printed: Option<Option<LockQueueEntry>> = None;
         loop {
-            let (queue, index) = read_queue(&client, &folder).await.map_err(Failure::new)?;
-            let leads = queue.into_iter().next();
-            let is_said_as_error = once && leads.is_none() && context.output != Format::Json;
-            if said.as_ref() != Some(&leads) && !is_said_as_error {
-                print_leader(leads.as_ref(), context.output)?;
+            let (queue, index) = read_queue(&client, &directory).await.map_err(Failure::new)?;
+            let current_leader = queue.into_iter().next();
+            let is_error = once && current_leader.is_none() && context.output != Format::Json;
+            if last_printed.as_ref() != Some(&current_leader) && !is_error {
+                print_leader(current_leader.as_ref(), context.output)?;
             }
             if once {
-                return if leads.is_some() {
+                return if current_leader.is_some() {
                     Ok(())
                 } else {
                     Err(Failure::new(format!("nobody leads {name}")))
                 };
             }
-            said = Some(leads);
-            match client.watch(&folder, true, Some(index)).next().await {
+            last_printed = Some(current_leader);
+            match client.watch(&directory, true, Some(index)).next().await {
                 Ok(_) | Err(ClientError::HistoryCleared { .. }) => {}
                 Err(error) => return Err(Failure::new(error)),
             }
@@ -82,12 +82,12 @@ pub(super) fn leader(name: &str, once: bool, context: &Context) -> Result<(), Fa
     })
 }
 
-fn print_leader(leads: Option<&LockQueueEntry>, output: Format) -> Result<(), Failure> {
-    match (leads, output) {
-        (leads, Format::Json) => jsonln!(serde_json::json!(leads)),
-        (Some(place), _) => match &place.ticket.value {
+fn print_leader(current_leader: Option<&LockQueueEntry>, output: Format) -> Result<(), Failure> {
+    match (current_leader, output) {
+        (current_leader, Format::Json) => jsonln!(serde_json::json!(current_leader)),
+        (Some(entry), _) => match &entry.ticket.value {
             Some(value) => say::data(&format!("{value}\n"))?,
-            None => outln!("{}", place.ticket.hostname),
+            None => outln!("{}", entry.ticket.hostname),
         },
         (None, _) => errln!("muster: nobody leads"),
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::cli::terminal::machines::MachineLookup as Known;
+use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::table;
 use crate::cli::unit::{ClusterView, DryRunArgs};
 use crate::cli::{Context, Failure, Format, block_on};
@@ -17,7 +17,7 @@ use crate::client::Client;
 use crate::ids::MachineId;
 use crate::model::machine::{self, MachineInfo, MachineSettings, RefusedMachineRecord};
 
-/// Notes that mark a machine as needing attention.
+/// Text in the NOTE column for an absent machine. [`needs_attention`] searches for this text and the next two.
 const ABSENT_NOTE: &str = "absent";
 const AGENT_STOPPED_NOTE: &str = "its agent is stopped";
 const DUPLICATE_NOTE: &str = "has the same machine-id and was refused";
@@ -88,11 +88,11 @@ struct MachineNamesArgs {
 }
 
 /// Resolves machine arguments to ids and display names. Absent machines match too.
-async fn find(client: &Client, named: &[String]) -> Result<Vec<(MachineId, String)>, Failure> {
-    let machines = Known::load(client, []).await?;
-    let found = named.iter().map(|text| {
+async fn resolve_machines(client: &Client, names: &[String]) -> Result<Vec<(MachineId, String)>, Failure> {
+    let machines = MachineLookup::load(client, []).await?;
+    let found = names.iter().map(|text| {
         let id = machines.find(text)?;
-        let name = machines.name(&id);
+        let name = machines.display_name(&id);
         Ok((id, name))
     });
     found.collect()
@@ -101,20 +101,22 @@ async fn find(client: &Client, named: &[String]) -> Result<Vec<(MachineId, Strin
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
     match args.command {
-        Command::Ls => block_on(ls(&client, context.output)),
-        Command::Status(named) => block_on(show::status(&client, &named.machines, context.output)),
-        Command::Cordon(named) => block_on(set::cordon(&client, &named.machines, true)),
-        Command::Uncordon(named) => block_on(set::cordon(&client, &named.machines, false)),
-        Command::Drain { machine, wait, no_block, caution } => {
-            block_on(set::drain_one(&client, &machine, (!no_block).then_some(wait), &caution))
+        Command::Ls => block_on(list_machines(&client, context.output)),
+        Command::Status(names) => {
+            block_on(show::print_machine_status(&client, &names.machines, context.output))
         }
-        Command::Undrain(named) => block_on(set::undrain(&client, &named.machines)),
-        Command::Label { machine, changes } => block_on(set::label(&client, &machine, &changes)),
-        Command::Remove { machine, force } => block_on(remove::remove(&client, &machine, force)),
+        Command::Cordon(names) => block_on(set::set_cordon(&client, &names.machines, true)),
+        Command::Uncordon(names) => block_on(set::set_cordon(&client, &names.machines, false)),
+        Command::Drain { machine, wait, no_block, caution: dry_run } => {
+            block_on(set::drain_machine(&client, &machine, (!no_block).then_some(wait), &dry_run))
+        }
+        Command::Undrain(names) => block_on(set::undrain(&client, &names.machines)),
+        Command::Label { machine, changes } => block_on(set::update_labels(&client, &machine, &changes)),
+        Command::Remove { machine, force } => block_on(remove::remove_machine(&client, &machine, force)),
     }
 }
 
-async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
+async fn list_machines(client: &Client, format: Format) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
     match format {
         Format::Json => {
@@ -135,7 +137,7 @@ async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
                 "VERSION",
                 "BOOT",
             ];
-            out!("{}", table::render_full(&header, &rows(&view, true)));
+            out!("{}", table::render_full(&header, &machine_rows(&view, true)));
         }
     }
     Ok(())
@@ -145,18 +147,18 @@ pub(super) const COLUMNS: [&str; 7] =
     ["MACHINE", "HOSTNAME", "ADDRESSES", "METADATA", "UNITS", "SINCE", "NOTE"];
 
 fn simple_table(view: &ClusterView) -> String {
-    table::render(&COLUMNS, &rows(view, false))
+    table::render(&COLUMNS, &machine_rows(view, false))
 }
 
 /// Whether a row of [`COLUMNS`] shows an absent machine, a stopped agent or a duplicate machine id.
 pub(super) fn needs_attention(row: &[String]) -> bool {
     row.last().is_some_and(|note| {
-        [ABSENT_NOTE, AGENT_STOPPED_NOTE, DUPLICATE_NOTE].iter().any(|what| note.contains(what))
+        [ABSENT_NOTE, AGENT_STOPPED_NOTE, DUPLICATE_NOTE].iter().any(|marker| note.contains(marker))
     })
 }
 
 pub(super) fn json_documents(view: &ClusterView) -> Vec<serde_json::Value> {
-    let present = view.machines.iter().map(|(id, info)| document(view, id, info));
+    let present = view.machines.iter().map(|(id, info)| present_document(view, id, info));
     present.chain(view.absent.keys().map(|id| absent_document(view, id))).collect()
 }
 
@@ -167,8 +169,9 @@ fn absent_document(view: &ClusterView, id: &MachineId) -> serde_json::Value {
 }
 
 /// Returns one row of [`COLUMNS`] per machine. `extended` adds columns.
-pub(super) fn rows(view: &ClusterView, extended: bool) -> Vec<Vec<String>> {
-    let mut rows: Vec<_> = view.machines.iter().map(|(id, info)| row(view, id, info, extended)).collect();
+pub(super) fn machine_rows(view: &ClusterView, extended: bool) -> Vec<Vec<String>> {
+    let mut rows: Vec<_> =
+        view.machines.iter().map(|(id, info)| present_row(view, id, info, extended)).collect();
     rows.extend(view.absent.iter().map(|(id, hostname)| absent_row(view, id, hostname.as_deref(), extended)));
     rows.sort_by(|a, b| (&a[1], &a[0]).cmp(&(&b[1], &b[0])));
     rows
@@ -191,7 +194,7 @@ fn settings_notes(settings: &MachineSettings) -> impl Iterator<Item = &'static s
         .filter_map(|(is_set, word)| is_set.then_some(word))
 }
 
-fn row(view: &ClusterView, id: &MachineId, info: &MachineInfo, extended: bool) -> Vec<String> {
+fn present_row(view: &ClusterView, id: &MachineId, info: &MachineInfo, extended: bool) -> Vec<String> {
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     let metadata = machine::effective_metadata(info, &settings);
     let metadata: Vec<String> = metadata.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -231,15 +234,15 @@ fn duplicates_of<'a>(view: &'a ClusterView, id: &MachineId) -> &'a [RefusedMachi
 
 fn duplicate_note(other: &RefusedMachineRecord) -> String {
     let RefusedMachineRecord { hostname, addresses, boot_id, since } = other;
-    let place = if addresses.is_empty() { String::new() } else { format!(" at {}", addresses.join(",")) };
-    format!("{hostname}{place} (boot {boot_id}) {DUPLICATE_NOTE} at {since}")
+    let location = if addresses.is_empty() { String::new() } else { format!(" at {}", addresses.join(",")) };
+    format!("{hostname}{location} (boot {boot_id}) {DUPLICATE_NOTE} at {since}")
 }
 
 fn active_unit_count(view: &ClusterView, id: &MachineId) -> usize {
     view.states.values().filter(|states| states.get(id).is_some_and(|state| state.active == "active")).count()
 }
 
-fn document(view: &ClusterView, id: &MachineId, info: &MachineInfo) -> serde_json::Value {
+fn present_document(view: &ClusterView, id: &MachineId, info: &MachineInfo) -> serde_json::Value {
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     let mut document = json!(info);
     document["present"] = json!(true);
@@ -276,7 +279,7 @@ mod tests {
         let view = ClusterView { absent, ..ClusterView::default() };
         for extended in [false, true] {
             assert_eq!(
-                rows(&view, extended)[0].join(" ").split_whitespace().collect::<Vec<_>>(),
+                machine_rows(&view, extended)[0].join(" ").split_whitespace().collect::<Vec<_>>(),
                 ["abcd", "m3", "absent"]
             );
         }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::agent::facts;
 use crate::cli::terminal::machines::{EnrolledMachines, MachineLookup};
-use crate::cli::terminal::tree::tree;
+use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Failure, cert};
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, MemberInfo};
 use crate::ids::{MachineId, UnitName};
@@ -19,26 +19,29 @@ use crate::schedule::budget;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Removes the machine named by `text`, present or not. With `force`, revokes its certificates even if its store member
-/// cannot be removed.
-pub(super) async fn remove(client: &Client, text: &str, force: bool) -> Result<(), Failure> {
+/// Removes the machine named by `text` from the cluster, even if it is offline. If `force` is set, revokes the machine's
+/// certificates even if its store member cannot be removed.
+pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> Result<(), Failure> {
     let machines = MachineLookup::load(client, revoked_machines(client).await?).await?;
     let id = machines.find(text)?;
-    let name = machines.name(&id);
+    let name = machines.display_name(&id);
     if facts::machine_id().is_ok_and(|own| own == id) {
         return Err(Failure::new(format!("{name} is this machine: muster leave takes it out")));
     }
-    // Remove the store member first: the store may need it for quorum, and a revoked member cannot vote.
-    let seat = store_member_record(client, &id).await?;
-    let members = if seat.is_some() { client.members().await.map_err(Failure::new)? } else { Vec::new() };
-    let is_its =
-        |member: &MemberInfo| seat.as_ref().is_some_and(|seat| member.peer_urls.contains(&seat.peer_url));
-    let member = members.into_iter().find(is_its);
-    let mut left = None;
+    // Remove the store member before revoking its certificates. The removal may need that member's vote for a quorum,
+    // and a revoked member cannot vote.
+    let node_entry = store_member_record(client, &id).await?;
+    let members =
+        if node_entry.is_some() { client.members().await.map_err(Failure::new)? } else { Vec::new() };
+    let is_its_member = |member: &MemberInfo| {
+        node_entry.as_ref().is_some_and(|node_entry| member.peer_urls.contains(&node_entry.peer_url))
+    };
+    let member = members.into_iter().find(is_its_member);
+    let mut removal_error = None;
     if let Some(member) = &member {
         match client.remove_member(&member.id, Some(false)).await {
             Ok(()) => outln!("{name}: its node has left the store"),
-            Err(error) if force => left = Some(error),
+            Err(error) if force => removal_error = Some(error),
             Err(error) => {
                 return Err(Failure::new(format!(
                     "nothing was changed: its node cannot leave the store: {error} (--force bars its certificates all the same)"
@@ -49,7 +52,7 @@ pub(super) async fn remove(client: &Client, text: &str, force: bool) -> Result<(
     if cert::revoke_machine(client, &id).await? {
         outln!("{name}: its certificates are barred");
     }
-    if seat.is_some() {
+    if node_entry.is_some() {
         outln!(
             "{name}: it was a member of the store, and has a copy of the authority's key. Run muster cert rotate-ca on a member \
              of the store now: that makes it worthless"
@@ -65,7 +68,7 @@ pub(super) async fn remove(client: &Client, text: &str, force: bool) -> Result<(
     wait_for_guarded_units(client, &id, &name).await?;
     delete_recursive(client, &model::assignments_dir(&id)).await?;
     delete_machine_keys(client, &id).await?;
-    if let (Some(error), Some(member)) = (left, member) {
+    if let (Some(error), Some(member)) = (removal_error, member) {
         return Err(Failure::new(format!(
             "{name} is locked out, and its node is still a member of the store ({error}): muster member remove {} once others run",
             member.id
@@ -75,31 +78,33 @@ pub(super) async fn remove(client: &Client, text: &str, force: bool) -> Result<(
     Ok(())
 }
 
-/// Returns the revoked machines, so that an interrupted removal can be repeated. Skips those whose host name was reused.
+/// Returns the machines whose certificates are already revoked, so that an interrupted removal can find its machine
+/// again. Omits a machine if a current machine has the same host name.
 async fn revoked_machines(client: &Client) -> Result<BTreeMap<MachineId, Option<String>>, Failure> {
-    let EnrolledMachines { admitted: members, revoked: barred } = EnrolledMachines::load(client).await?;
+    let EnrolledMachines { admitted: members, revoked } = EnrolledMachines::load(client).await?;
     let is_free = |name: &String| !members.values().any(|other| other == name);
-    Ok(barred.into_iter().filter(|(_, name)| is_free(name)).map(|(id, name)| (id, Some(name))).collect())
+    Ok(revoked.into_iter().filter(|(_, name)| is_free(name)).map(|(id, name)| (id, Some(name))).collect())
 }
 
-async fn delete_recursive(client: &Client, folder: &str) -> Result<(), Failure> {
-    let whole = DeleteOptions { recursive: true, ..DeleteOptions::default() };
-    match client.delete(folder, &whole).await {
+async fn delete_recursive(client: &Client, directory: &str) -> Result<(), Failure> {
+    let options = DeleteOptions { recursive: true, ..DeleteOptions::default() };
+    match client.delete(directory, &options).await {
         Err(error) if !error.is_not_found() => Err(Failure::new(error)),
         _ => Ok(()),
     }
 }
 
-/// Deletes the remaining keys that the machine could write: they may lack a TTL and mislead readers. Keeps its `muster
-/// run` results.
+/// Deletes the remaining keys that the removed machine had permission to write. Such keys may have no TTL and would
+/// mislead other clients. Keeps the machine's `muster run` results.
 async fn delete_machine_keys(client: &Client, id: &MachineId) -> Result<(), Failure> {
     delete_recursive(client, &model::lease_guard_key(id)).await?;
-    let own = builtin_roles::machine_role(id).permissions.write;
-    for folder in [MACHINES, REFUSED_MACHINES, HEARTBEATS, REBOOT] {
-        let files = tree(client, folder).await?.files;
-        let its =
-            |key: &String| own.iter().find_map(|pattern| matching_prefix(pattern, key)).map(str::to_string);
-        for key in files.keys().filter_map(its).collect::<BTreeSet<_>>() {
+    let write_patterns = builtin_roles::machine_role(id).permissions.write;
+    for directory in [MACHINES, REFUSED_MACHINES, HEARTBEATS, REBOOT] {
+        let files = read_tree(client, directory).await?.files;
+        let writable_prefix = |key: &String| {
+            write_patterns.iter().find_map(|pattern| matching_prefix(pattern, key)).map(str::to_string)
+        };
+        for key in files.keys().filter_map(writable_prefix).collect::<BTreeSet<_>>() {
             delete_recursive(client, &key).await?;
         }
     }
@@ -109,67 +114,68 @@ async fn delete_machine_keys(client: &Client, id: &MachineId) -> Result<(), Fail
 /// Returns the prefix of `key` that matches `pattern`, in which `*` matches one component.
 fn matching_prefix<'a>(pattern: &str, key: &'a str) -> Option<&'a str> {
     let (mut parts, mut length) = (key.split('/'), 0);
-    for wanted in pattern.strip_suffix("/*").unwrap_or(pattern).split('/') {
-        let part = parts.next().filter(|part| wanted == "*" || wanted == *part)?;
+    for expected in pattern.strip_suffix("/*").unwrap_or(pattern).split('/') {
+        let part = parts.next().filter(|part| expected == "*" || expected == *part)?;
         length += part.len() + 1;
     }
     key.get(..length - 1)
 }
 
-/// Waits until units that must not run twice have stopped on the revoked machine. Its assignments must remain until
-/// then: they keep other machines from starting those units.
+/// Waits until the `OnPartition=stop` units on the revoked machine are certain to have stopped. The caller must keep the
+/// machine's assignment records until then, because those records prevent other machines from starting the units.
 async fn wait_for_guarded_units(client: &Client, id: &MachineId, name: &str) -> Result<(), Failure> {
-    let mut there = BTreeMap::new();
+    let mut guarded = BTreeMap::new();
     let mut elsewhere = BTreeSet::new();
-    for (key, file) in tree(client, ASSIGNMENTS).await?.files {
-        let (Some((machine, unit)), Ok(told)) =
+    for (key, file) in read_tree(client, ASSIGNMENTS).await?.files {
+        let (Some((machine, unit)), Ok(assignment)) =
             (model::parse_assignment_key(&key), serde_json::from_str::<AssignmentRecord>(&file.value))
         else {
             continue;
         };
-        if machine == *id && told.stop_within.is_some() {
-            there.insert(unit, told.stop_bound_seconds());
-        } else if machine != *id && told.desired > DesiredUnitState::Inactive {
+        if machine == *id && assignment.stop_within.is_some() {
+            guarded.insert(unit, assignment.stop_bound_seconds());
+        } else if machine != *id && assignment.desired > DesiredUnitState::Inactive {
             elsewhere.insert(unit);
         }
     }
-    there.retain(|unit, _| !elsewhere.contains(unit));
-    let unbound: Vec<&str> =
-        there.iter().filter(|(_, bound)| bound.is_none()).map(|(unit, _)| unit.as_str()).collect();
-    if !unbound.is_empty() {
+    guarded.retain(|unit, _| !elsewhere.contains(unit));
+    let unbounded: Vec<&str> =
+        guarded.iter().filter(|(_, bound)| bound.is_none()).map(|(unit, _)| unit.as_str()).collect();
+    if !unbounded.is_empty() {
         errln!(
             "muster: {} may go on there for ever: see to it that the machine is off, or it runs twice",
-            unbound.join(", ")
+            unbounded.join(", ")
         );
     }
-    let Some(bound) = there.values().flatten().max() else { return Ok(()) };
-    let rest = Duration::from_secs(*bound) + partition::STOP_GRACE_PERIOD;
-    let units: Vec<&str> = there.keys().map(UnitName::as_str).collect();
-    let most = (partition::LEASE_TTL + rest).as_secs();
-    errln!("{name}: waiting for the certain end of {} there, {most} s at most", units.join(", "));
-    // The lease guard's key can no longer be refreshed. Wait one TTL at most, in case it was written without a TTL.
-    let expired = Instant::now() + partition::LEASE_TTL;
-    while Instant::now() < expired {
+    let Some(bound) = guarded.values().flatten().max() else { return Ok(()) };
+    let stop_time = Duration::from_secs(*bound) + partition::STOP_GRACE_PERIOD;
+    let units: Vec<&str> = guarded.keys().map(UnitName::as_str).collect();
+    let max_seconds = (partition::LEASE_TTL + stop_time).as_secs();
+    errln!("{name}: waiting for the certain end of {} there, {max_seconds} s at most", units.join(", "));
+    // Wait for the machine's lease key to expire; the revoked machine cannot refresh it. Stop after one lease TTL, in
+    // case the key was written without a TTL.
+    let deadline = Instant::now() + partition::LEASE_TTL;
+    while Instant::now() < deadline {
         match client.get(&model::lease_guard_key(id), &GetOptions::linearizable()).await {
             Err(error) if error.is_not_found() => break,
             Err(error) => return Err(Failure::new(error)),
             Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
-    tokio::time::sleep(rest).await;
+    tokio::time::sleep(stop_time).await;
     Ok(())
 }
 
 /// Returns the record of the machine's store member, if any.
 async fn store_member_record(client: &Client, id: &MachineId) -> Result<Option<StoreNodeEntry>, Failure> {
-    let seats = match client.get(STORE_NODES, &GetOptions::linearizable()).await {
-        Ok(answer) => answer.node.value.unwrap_or_default(),
+    let nodes = match client.get(STORE_NODES, &GetOptions::linearizable()).await {
+        Ok(response) => response.node.value.unwrap_or_default(),
         Err(error) if error.is_not_found() => return Ok(None),
         Err(error) => return Err(Failure::new(error)),
     };
-    let mut seats: StoreNodes = serde_json::from_str(&seats)
+    let mut nodes: StoreNodes = serde_json::from_str(&nodes)
         .map_err(|error| Failure::new(format!("nothing was changed: cannot parse {STORE_NODES}: {error}")))?;
-    Ok(seats.0.remove(id))
+    Ok(nodes.0.remove(id))
 }
 
 fn ignore_not_found(outcome: Result<(), ClientError>) -> Result<(), Failure> {

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::find;
+use super::resolve_machines;
 use crate::cli::Failure;
 use crate::cli::unit::{DryRunArgs, drain};
 use crate::client::Client;
 use crate::registry::update_machine_settings;
 use crate::schedule::ClusterState;
 
-pub(super) async fn cordon(client: &Client, machines: &[String], cordon: bool) -> Result<(), Failure> {
-    for (id, name) in find(client, machines).await? {
+pub(super) async fn set_cordon(client: &Client, machines: &[String], cordon: bool) -> Result<(), Failure> {
+    for (id, name) in resolve_machines(client, machines).await? {
         let changed = update_machine_settings(client, &id, |settings| {
             std::mem::replace(&mut settings.cordon, cordon) != cordon
         });
@@ -27,34 +27,34 @@ pub(super) async fn cordon(client: &Client, machines: &[String], cordon: bool) -
     Ok(())
 }
 
-/// Moves all units off a machine and keeps it empty until [`undrain`]. Waits up to `patience`, or not at all if `None`.
-pub(super) async fn drain_one(
+/// Moves all units off a machine and keeps it empty until [`undrain`]. Waits up to `timeout`, or not at all if `None`.
+pub(super) async fn drain_machine(
     client: &Client,
     machine: &str,
-    patience: Option<Duration>,
-    caution: &DryRunArgs,
+    timeout: Option<Duration>,
+    dry_run: &DryRunArgs,
 ) -> Result<(), Failure> {
-    let found = find(client, std::slice::from_ref(&machine.to_string())).await?;
+    let found = resolve_machines(client, std::slice::from_ref(&machine.to_string())).await?;
     let Some((id, name)) = found.into_iter().next() else { return Ok(()) };
     let drained = |cluster: &mut ClusterState| {
         if let Some(machine) = cluster.machines.get_mut(&id) {
             machine.drained = true;
         }
     };
-    if !caution.confirm(client, drained).await? {
+    if !dry_run.confirm(client, drained).await? {
         return Ok(());
     }
-    let ask = async || {
+    let request_drain = async || {
         update_machine_settings(client, &id, |settings| !std::mem::replace(&mut settings.drain, true))
             .await?;
         Ok(())
     };
-    let Some(patience) = patience else {
-        ask().await?;
+    let Some(timeout) = timeout else {
+        request_drain().await?;
         outln!("{name}: is being drained");
         return Ok(());
     };
-    let drained = drain(client, &id, patience, ask).await?;
+    let drained = drain(client, &id, timeout, request_drain).await?;
     let moved = drained.moved.len();
     if drained.remaining.is_empty() && !drained.failed.is_empty() {
         let failed: Vec<&str> = drained.failed.iter().map(|(unit, _)| unit.as_str()).collect();
@@ -68,26 +68,27 @@ pub(super) async fn drain_one(
         outln!("{name}: drained, {moved} units run elsewhere; muster machine undrain lets them come again");
         return Ok(());
     }
-    let left: Vec<String> = drained.remaining.iter().map(|(unit, why)| format!("{unit} ({why})")).collect();
+    let remaining: Vec<String> =
+        drained.remaining.iter().map(|(unit, reason)| format!("{unit} ({reason})")).collect();
     Err(Failure::new(format!(
         "{name} still runs {}: {}. It takes no new units, and these go as soon as there is another place for them; \
          muster machine undrain ends that",
-        if left.len() == 1 { "1 unit".into() } else { format!("{} units", left.len()) },
-        left.join(", ")
+        if remaining.len() == 1 { "1 unit".into() } else { format!("{} units", remaining.len()) },
+        remaining.join(", ")
     )))
 }
 
 pub(super) async fn undrain(client: &Client, machines: &[String]) -> Result<(), Failure> {
-    for (id, name) in find(client, machines).await? {
-        let was =
+    for (id, name) in resolve_machines(client, machines).await? {
+        let was_drained =
             update_machine_settings(client, &id, |settings| std::mem::take(&mut settings.drain)).await?;
-        outln!("{name}: {}", if was { "takes units again" } else { "was not drained" });
+        outln!("{name}: {}", if was_drained { "takes units again" } else { "was not drained" });
     }
     Ok(())
 }
 
 /// Overrides configured metadata: `KEY=VALUE` sets a value, `KEY=` hides it, `KEY-` restores it.
-pub(super) async fn label(client: &Client, machine: &str, changes: &[String]) -> Result<(), Failure> {
+pub(super) async fn update_labels(client: &Client, machine: &str, changes: &[String]) -> Result<(), Failure> {
     let mut parsed = Vec::new();
     for text in changes {
         let pair = match (text.split_once('='), text.strip_suffix('-')) {
@@ -95,12 +96,12 @@ pub(super) async fn label(client: &Client, machine: &str, changes: &[String]) ->
             (None, Some(key)) => Some((key, None)),
             (None, None) => None,
         };
-        let is_good = |key: &str, value: Option<&str>| {
+        let is_valid = |key: &str, value: Option<&str>| {
             !key.is_empty()
                 && key.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
                 && value.is_none_or(|value| !value.contains(['=', '"']) && !value.contains(char::is_control))
         };
-        match pair.filter(|(key, value)| is_good(key, *value)) {
+        match pair.filter(|(key, value)| is_valid(key, *value)) {
             Some(pair) => parsed.push(pair),
             None => {
                 return Err(Failure::usage(format!(
@@ -109,7 +110,7 @@ pub(super) async fn label(client: &Client, machine: &str, changes: &[String]) ->
             }
         }
     }
-    for (id, name) in find(client, std::slice::from_ref(&machine.to_string())).await? {
+    for (id, name) in resolve_machines(client, std::slice::from_ref(&machine.to_string())).await? {
         update_machine_settings(client, &id, |settings| {
             let before = settings.metadata.clone();
             for (key, value) in &parsed {

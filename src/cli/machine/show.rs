@@ -1,21 +1,25 @@
 //! `muster machine status`.
 
-use super::{absent_document, document, duplicate_note, duplicates_of, find};
-use crate::cli::terminal::say::printable;
-use crate::cli::unit::{ClusterView, rows, table};
+use super::{absent_document, duplicate_note, duplicates_of, present_document, resolve_machines};
+use crate::cli::terminal::say::strip_controls;
+use crate::cli::unit::{ClusterView, table, unit_rows};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::MachineId;
 use crate::model::machine;
 
-pub(super) async fn status(client: &Client, named: &[String], format: Format) -> Result<(), Failure> {
-    let machines = find(client, named).await?;
+pub(super) async fn print_machine_status(
+    client: &Client,
+    names: &[String],
+    format: Format,
+) -> Result<(), Failure> {
+    let machines = resolve_machines(client, names).await?;
     let view = ClusterView::load(client).await?;
     if format == Format::Json {
         let all: Vec<_> = machines
             .iter()
             .map(|(id, _)| match view.machines.get(id) {
-                Some(info) => document(&view, id, info),
+                Some(info) => present_document(&view, id, info),
                 None => absent_document(&view, id),
             })
             .collect();
@@ -29,16 +33,17 @@ pub(super) async fn status(client: &Client, named: &[String], format: Format) ->
 
 fn format_status(view: &ClusterView, id: &MachineId, name: &str) -> String {
     let mut lines = vec![name.to_string()];
-    let mut say = |what: &str, text: String| lines.push(format!("  {what:<11}{}", printable(&text)));
-    say("Machine-id:", format!(" {id}"));
+    let mut add_line =
+        |label: &str, text: String| lines.push(format!("  {label:<11}{}", strip_controls(&text)));
+    add_line("Machine-id:", format!(" {id}"));
     let settings = view.settings.get(id).cloned().unwrap_or_default();
-    let takes = match (settings.drain, settings.cordon) {
+    let accepts = match (settings.drain, settings.cordon) {
         (true, _) => "no units, and gives away those that it has: muster machine undrain ends that",
         (false, true) => "no new units: muster machine uncordon ends that",
         (false, false) => "units",
     };
     match view.machines.get(id) {
-        None => say("State:", " absent".into()),
+        None => add_line("State:", " absent".into()),
         Some(info) => {
             let state = match (info.leaving, info.agent_stopped, info.registering) {
                 (true, ..) => "leaves the cluster",
@@ -46,25 +51,26 @@ fn format_status(view: &ClusterView, id: &MachineId, name: &str) -> String {
                 (.., true) => "present, its agent is starting",
                 _ => "present",
             };
-            say("State:", format!(" {state} since {}", info.since));
-            say("Takes:", format!(" {takes}"));
-            say("Addresses:", format!(" {}", info.addresses.join(", ")));
+            add_line("State:", format!(" {state} since {}", info.since));
+            add_line("Takes:", format!(" {accepts}"));
+            add_line("Addresses:", format!(" {}", info.addresses.join(", ")));
             let metadata = machine::effective_metadata(info, &settings);
             let metadata: Vec<String> =
                 metadata.iter().map(|(key, value)| format!("{key}={value}")).collect();
             if !metadata.is_empty() {
-                say("Metadata:", format!(" {}", metadata.join(", ")));
+                add_line("Metadata:", format!(" {}", metadata.join(", ")));
             }
             let (cpus, memory) = (info.resources.cpus, info.resources.memory_bytes >> 20);
-            say("Resources:", format!(" {cpus} processors, {memory} MiB"));
-            say("Muster:", format!(" {}", info.version));
-            say("Boot:", format!(" {}", info.boot_id));
+            add_line("Resources:", format!(" {cpus} processors, {memory} MiB"));
+            add_line("Muster:", format!(" {}", info.version));
+            add_line("Boot:", format!(" {}", info.boot_id));
         }
     }
     for other in duplicates_of(view, id) {
-        say("Refused:", format!(" {}", duplicate_note(other)));
+        add_line("Refused:", format!(" {}", duplicate_note(other)));
     }
-    let here: Vec<_> = rows(view, true).into_iter().filter(|row| row.machine.as_ref() == Some(id)).collect();
+    let here: Vec<_> =
+        unit_rows(view, true).into_iter().filter(|row| row.machine.as_ref() == Some(id)).collect();
     if !here.is_empty() {
         lines.push(String::new());
         lines.extend(table(view, &here).lines().map(|line| format!("  {line}")));

@@ -7,7 +7,7 @@ use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 
 /// Extracts the sections with the given level-2 headings, in that order. Returns the whole document if `headings` is
 /// empty.
-pub(super) fn sections<'a>(document: &'a str, headings: &[&str]) -> Cow<'a, str> {
+pub(super) fn extract_sections<'a>(document: &'a str, headings: &[&str]) -> Cow<'a, str> {
     if headings.is_empty() {
         return document.into();
     }
@@ -21,13 +21,18 @@ pub(super) fn sections<'a>(document: &'a str, headings: &[&str]) -> Cow<'a, str>
 }
 
 /// Appends a document to `roff`, without its title.
-pub(super) fn render(document: &str, roff: &mut Roff) {
-    let mut page =
-        RoffRenderer { roff, words: Vec::new(), style: roman, head: Vec::new(), cells: Vec::new() };
+pub(super) fn render_roff(document: &str, roff: &mut Roff) {
+    let mut page = RoffRenderer {
+        roff,
+        words: Vec::new(),
+        style: roman,
+        column_headings: Vec::new(),
+        cells: Vec::new(),
+    };
     for event in Parser::new_ext(document, Options::ENABLE_TABLES) {
         match event {
-            Event::Start(tag) => page.begin(&tag),
-            Event::End(tag) => page.end(tag),
+            Event::Start(tag) => page.start_tag(&tag),
+            Event::End(tag) => page.end_tag(tag),
             Event::Text(text) => page.words.push((page.style)(text.into_string())),
             Event::Code(text) => page.words.push(bold(text.into_string())),
             Event::SoftBreak | Event::HardBreak => page.words.push(roman(" ")),
@@ -42,12 +47,12 @@ struct RoffRenderer<'a> {
     words: Vec<Inline>,
     style: fn(String) -> Inline,
     /// Column headings of the current table.
-    head: Vec<String>,
+    column_headings: Vec<String>,
     cells: Vec<Vec<Inline>>,
 }
 
 impl RoffRenderer<'_> {
-    fn begin(&mut self, tag: &Tag<'_>) {
+    fn start_tag(&mut self, tag: &Tag<'_>) {
         match tag {
             Tag::Strong => self.style = bold,
             Tag::Emphasis => self.style = italic,
@@ -58,15 +63,15 @@ impl RoffRenderer<'_> {
         }
     }
 
-    fn end(&mut self, tag: TagEnd) {
+    fn end_tag(&mut self, tag: TagEnd) {
         match tag {
             TagEnd::Strong | TagEnd::Emphasis => self.style = roman,
             TagEnd::Heading(HeadingLevel::H1) => self.words.clear(),
             TagEnd::Heading(level) => {
-                let (text, second) = (plain(&self.words), level == HeadingLevel::H2);
+                let (text, is_section) = (plain_text(&self.words), level == HeadingLevel::H2);
                 // Headings that name a configuration section, such as `[agent]`, keep their case.
-                let text = if second && !text.starts_with('[') { text.to_uppercase() } else { text };
-                self.roff.control(if second { "SH" } else { "SS" }, [text.as_str()]);
+                let text = if is_section && !text.starts_with('[') { text.to_uppercase() } else { text };
+                self.roff.control(if is_section { "SH" } else { "SS" }, [text.as_str()]);
                 self.words.clear();
             }
             TagEnd::Paragraph | TagEnd::Item => self.flush(),
@@ -75,8 +80,10 @@ impl RoffRenderer<'_> {
                 self.roff.control("EE", []);
             }
             TagEnd::TableCell => self.cells.push(std::mem::take(&mut self.words)),
-            TagEnd::TableHead => self.head = self.cells.drain(..).map(|cell| plain(&cell)).collect(),
-            TagEnd::TableRow => self.row(),
+            TagEnd::TableHead => {
+                self.column_headings = self.cells.drain(..).map(|cell| plain_text(&cell)).collect()
+            }
+            TagEnd::TableRow => self.render_table_row(),
             _ => {}
         }
     }
@@ -87,18 +94,21 @@ impl RoffRenderer<'_> {
         }
     }
 
-    /// Renders a table row as a paragraph tagged with the first cell. Middle cells are labelled with their column
-    /// headings.
-    fn row(&mut self) {
+    /// Renders a table row as a roff tagged paragraph (`.TP`), with the first cell as the tag. Cells between the first
+    /// and the last are prefixed with their column headings.
+    fn render_table_row(&mut self) {
         let mut cells = std::mem::take(&mut self.cells).into_iter();
         self.roff.control("TP", []).text(cells.next().unwrap_or_default());
         let rest: Vec<Vec<Inline>> = cells.collect();
         let mut words = Vec::new();
         for (index, cell) in
-            rest.iter().enumerate().filter(|(_, cell)| !matches!(plain(cell).as_str(), "" | "–"))
+            rest.iter().enumerate().filter(|(_, cell)| !matches!(plain_text(cell).as_str(), "" | "–"))
         {
             if index + 1 < rest.len() {
-                words.push(roman(format!("{}: ", self.head.get(index + 1).map_or("", String::as_str))));
+                words.push(roman(format!(
+                    "{}: ",
+                    self.column_headings.get(index + 1).map_or("", String::as_str)
+                )));
             }
             words.extend(cell.iter().cloned());
             words.push(roman(if index + 1 < rest.len() { ". " } else { "" }));
@@ -107,7 +117,7 @@ impl RoffRenderer<'_> {
     }
 }
 
-fn plain(words: &[Inline]) -> String {
+fn plain_text(words: &[Inline]) -> String {
     let text = |word: &Inline| match word {
         Inline::Roman(text) | Inline::Italic(text) | Inline::Bold(text) => text.clone(),
         _ => " ".into(),
@@ -125,7 +135,7 @@ mod tests {
     #[test]
     fn tables_lists_and_code_have_their_forms() {
         let mut roff = Roff::new();
-        render(DOCUMENT, &mut roff);
+        render_roff(DOCUMENT, &mut roff);
         let text = roff.to_roff();
         for part in
             [".SH ONE", ".TP\n\\fBa\\fR\ndefault: \\fB1\\fR. what \\fIit\\fR does", ".EX\nx = 1", "item"]
@@ -137,7 +147,7 @@ mod tests {
 
     #[test]
     fn a_section_ends_where_the_next_begins() {
-        assert_eq!(sections(DOCUMENT, &["Two"]).trim(), "## Two\n\n- item\n\n```toml\nx = 1\n```");
-        assert!(sections(DOCUMENT, &["Two", "One"]).trim_end().ends_with("does |"));
+        assert_eq!(extract_sections(DOCUMENT, &["Two"]).trim(), "## Two\n\n- item\n\n```toml\nx = 1\n```");
+        assert!(extract_sections(DOCUMENT, &["Two", "One"]).trim_end().ends_with("does |"));
     }
 }

@@ -5,7 +5,7 @@ mod markdown;
 mod plain;
 mod topics;
 
-pub(super) use topics::{help, with_topics};
+pub(super) use topics::{handle_help_topic, with_topics};
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -74,44 +74,44 @@ pub struct Args {
 }
 
 pub(super) fn run(args: Args) -> Result<(), Failure> {
-    let failed = |error: std::io::Error| Failure::new(format!("{}: {error}", args.folder.display()));
-    std::fs::create_dir_all(&args.folder).map_err(failed)?;
-    for (name, text) in pages() {
-        std::fs::write(args.folder.join(name), text).map_err(failed)?;
+    let to_failure = |error: std::io::Error| Failure::new(format!("{}: {error}", args.folder.display()));
+    std::fs::create_dir_all(&args.folder).map_err(to_failure)?;
+    for (name, text) in render_all_pages() {
+        std::fs::write(args.folder.join(name), text).map_err(to_failure)?;
     }
     Ok(())
 }
 
 /// Returns the file name and content of every page.
-fn pages() -> Vec<(String, Vec<u8>)> {
-    let mut whole = Cli::command().disable_help_subcommand(true);
-    whole.build();
-    let commands = whole.get_subcommands().filter(|command| !command.is_hide_set());
+fn render_all_pages() -> Vec<(String, Vec<u8>)> {
+    let mut root = Cli::command().disable_help_subcommand(true);
+    root.build();
+    let commands = root.get_subcommands().filter(|command| !command.is_hide_set());
     let mut pages: Vec<_> = commands.map(command_page).collect();
     let mut index =
-        String::from_utf8_lossy(&render_to_bytes(|text| man(&whole, "1").render(text))).into_owned();
+        String::from_utf8_lossy(&render_to_bytes(|text| new_man_page(&root, "1").render(text))).into_owned();
     for service in SERVICES {
         index = index.replace(&format!("muster\\-{service}(1)"), &format!("muster\\-{service}(8)"));
     }
     pages.push(("muster.1".into(), index.into_bytes()));
     pages.extend(
         FILE_FORMAT_PAGES
-            .map(|(name, what, parts)| (format!("{name}.5"), document_page(name, "5", what, parts))),
+            .map(|(name, summary, parts)| (format!("{name}.5"), document_page(name, "5", summary, parts))),
     );
     pages.extend(
         MULTICALL_PAGES
-            .map(|(name, what, parts)| (format!("{name}.1"), document_page(name, "1", what, parts))),
+            .map(|(name, summary, parts)| (format!("{name}.1"), document_page(name, "1", summary, parts))),
     );
     pages
 }
 
 /// Renders a page from the documentation alone, without a clap command.
-fn document_page(name: &str, section: &str, what: &str, parts: DocSections) -> Vec<u8> {
+fn document_page(name: &str, section: &str, summary: &str, parts: DocSections) -> Vec<u8> {
     let mut roff = Roff::new();
     roff.control("TH", [name.to_uppercase().as_str(), section, "", &version(), "Muster"]);
-    roff.control("SH", ["NAME"]).text([roman(format!("{name} - {what}"))]);
+    roff.control("SH", ["NAME"]).text([roman(format!("{name} - {summary}"))]);
     for (document, sections) in parts {
-        markdown::render(&markdown::sections(document, sections), &mut roff);
+        markdown::render_roff(&markdown::extract_sections(document, sections), &mut roff);
     }
     roff.to_roff().into_bytes()
 }
@@ -120,7 +120,7 @@ fn command_page(command: &Command) -> (String, Vec<u8>) {
     let name = command.get_name();
     let section = if SERVICES.contains(&name) { "8" } else { "1" };
     let text = render_to_bytes(|text| {
-        let page = man(command, section);
+        let page = new_man_page(command, section);
         page.render_title(text)?;
         page.render_name_section(text)?;
         page.render_synopsis_section(text)?;
@@ -136,9 +136,11 @@ fn command_page(command: &Command) -> (String, Vec<u8>) {
             render_subcommand(text, part, section)?;
         }
         page.render_options_section(text)?;
-        for (_, document, sections) in EXTRA_SECTIONS.iter().filter(|(of, ..)| *of == name) {
+        for (_, document, sections) in
+            EXTRA_SECTIONS.iter().filter(|(command_name, ..)| *command_name == name)
+        {
             let mut roff = Roff::new();
-            markdown::render(&markdown::sections(document, sections), &mut roff);
+            markdown::render_roff(&markdown::extract_sections(document, sections), &mut roff);
             text.write_all(roff.to_roff().as_bytes())?;
         }
         Ok(())
@@ -148,16 +150,16 @@ fn command_page(command: &Command) -> (String, Vec<u8>) {
 
 fn render_subcommand(text: &mut dyn Write, command: &Command, section: &str) -> std::io::Result<()> {
     // Hide the global options, which the page lists once.
-    let own = command.clone().mut_args(|argument| {
+    let without_globals = command.clone().mut_args(|argument| {
         let is_global = argument.is_global_set() || matches!(argument.get_id().as_str(), "help" | "version");
         argument.hide(is_global)
     });
-    let page = man(&own, section);
+    let page = new_man_page(&without_globals, section);
     writeln!(text, ".SS \"{}\"", command.get_bin_name().unwrap_or(command.get_name()))?;
     for part in [Man::render_synopsis_section, Man::render_description_section, Man::render_options_section] {
         write!(text, ".PP\n{}", section_body(&page, part))?;
     }
-    if own.get_after_help().is_some() {
+    if without_globals.get_after_help().is_some() {
         write!(text, ".PP\n{}", section_body(&page, Man::render_extra_section))?;
     }
     for part in command.get_subcommands().filter(|part| !part.is_hide_set()) {
@@ -166,7 +168,7 @@ fn render_subcommand(text: &mut dyn Write, command: &Command, section: &str) -> 
     Ok(())
 }
 
-fn man(command: &Command, section: &str) -> Man {
+fn new_man_page(command: &Command, section: &str) -> Man {
     let name = command.get_display_name().unwrap_or(command.get_name()).to_string();
     Man::new(command.clone()).title(name.to_uppercase()).section(section).source(version()).manual("Muster")
 }
@@ -194,7 +196,7 @@ mod tests {
     use super::*;
 
     fn page_of(name: &str) -> String {
-        let page = pages().into_iter().find(|(file, _)| file == name);
+        let page = render_all_pages().into_iter().find(|(file, _)| file == name);
         String::from_utf8(page.unwrap_or_else(|| panic!("there is no {name}")).1).unwrap()
     }
 

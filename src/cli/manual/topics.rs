@@ -57,7 +57,7 @@ topics! {
 }
 
 /// Handles `muster help TOPIC`. Returns `None` for any other command line, including `muster help COMMAND`.
-pub(in crate::cli) fn help() -> Option<ExitCode> {
+pub(in crate::cli) fn handle_help_topic() -> Option<ExitCode> {
     let words: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let [help, topic] = words.as_slice() else { return None };
@@ -69,7 +69,7 @@ pub(in crate::cli) fn help() -> Option<ExitCode> {
     {
         return None;
     }
-    Some(exit_code(print(topic)))
+    Some(exit_code(print_topic(topic)))
 }
 
 /// Adds the topics as subcommands of `help`, so that shell completion offers them.
@@ -77,14 +77,15 @@ pub(in crate::cli) fn with_topics(command: Command) -> Command {
     let commands: Vec<Command> = command.get_subcommands().cloned().collect();
     let is_command = |name: &str| commands.iter().any(|command| command.get_name() == name);
     let topics = TOPICS.iter().filter(|(name, _)| !is_command(name));
-    let topics: Vec<Command> = topics.map(|(name, page)| Command::new(*name).about(title(page))).collect();
+    let topics: Vec<Command> =
+        topics.map(|(name, page)| Command::new(*name).about(page_title(page))).collect();
     let help = Command::new("help").about("Print a command's help, or a page of the manual");
     command.disable_help_subcommand(true).subcommand(help.subcommands(commands).subcommands(topics))
 }
 
-fn print(topic: &str) -> Result<(), Failure> {
+fn print_topic(topic: &str) -> Result<(), Failure> {
     if topic == "topics" {
-        let line = |(name, page): &(&str, &str)| format!("  {name:<14}{}\n", title(page));
+        let line = |(name, page): &(&str, &str)| format!("  {name:<14}{}\n", page_title(page));
         let lines: String = TOPICS.iter().map(line).collect();
         out!("muster help TOPIC prints a page, muster help COMMAND the help of a command.\n\n{lines}");
         return Ok(());
@@ -100,13 +101,17 @@ fn print(topic: &str) -> Result<(), Failure> {
             "there is no command or topic \"{topic}\"{hint} (muster help topics lists them)"
         )));
     };
-    let text = plain::render(page, screen::width().map_or(MAX_WIDTH, |width| width.min(MAX_WIDTH)), topic_of);
+    let text = plain::render_plain_text(
+        page,
+        screen::width().map_or(MAX_WIDTH, |width| width.min(MAX_WIDTH)),
+        topic_of,
+    );
     show_in_pager(&format!(
         "{text}\nA word in [brackets] behind another is a page as well: muster help WORD.\n"
     ))
 }
 
-fn title(page: &str) -> &str {
+fn page_title(page: &str) -> &str {
     page.lines().next().unwrap_or_default().trim_start_matches("# ")
 }
 

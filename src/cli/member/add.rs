@@ -12,7 +12,8 @@ use crate::client::{Client, MemberInfo};
 
 /// Port of the client URLs suggested for the new member.
 const CLIENT_PORT: u16 = 2379;
-/// Number of checks before a name counts as taken. A lagging node may still list a member that was just removed.
+/// Number of times the member list is read before a member name is reported as taken. A lagging node may still list a
+/// member that was just removed.
 const MAX_NAME_CHECKS: usize = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -57,7 +58,7 @@ impl Add {
         if self.name.is_empty() || self.name.contains(['=', ',']) {
             return Err(Failure::usage("the name must not be empty nor contain '=' or ','"));
         }
-        if let Some(advice) = self.urls.iter().find_map(|url| crate::config::missing_brackets(url)) {
+        if let Some(advice) = self.urls.iter().find_map(|url| crate::config::ipv6_syntax_hint(url)) {
             return Err(Failure::new(advice));
         }
         let before = self.require_free_name(client).await?;
@@ -86,8 +87,9 @@ impl Add {
                 environment.etcd_initial_cluster_state,
             )),
             Format::Json => {
-                let page = AddedMemberDocument { member: MemberDocument::new(&added), environment, command };
-                serde_json::to_string(&page).map(|text| text + "\n").map_err(Failure::new)
+                let document =
+                    AddedMemberDocument { member: MemberDocument::new(&added), environment, command };
+                serde_json::to_string(&document).map(|text| text + "\n").map_err(Failure::new)
             }
         }
     }
@@ -95,17 +97,17 @@ impl Add {
     /// Fails if a member already has the name, because a duplicate makes the initial cluster list unusable. Returns the
     /// current members.
     async fn require_free_name(&self, client: &Client) -> Result<Vec<MemberInfo>, Failure> {
-        let mut left = MAX_NAME_CHECKS;
+        let mut checks_left = MAX_NAME_CHECKS;
         loop {
             let members = client.members().await.map_err(Failure::new)?;
-            let Some(taken) = members.iter().find(|member| member.name == self.name) else {
+            let Some(existing) = members.iter().find(|member| member.name == self.name) else {
                 return Ok(members);
             };
-            left -= 1;
-            if left == 0 {
+            checks_left -= 1;
+            if checks_left == 0 {
                 return Err(Failure::new(format!(
                     "member {} is named {} already: give the new one another name, or remove that one first",
-                    taken.id, taken.name
+                    existing.id, existing.name
                 )));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -116,9 +118,13 @@ impl Add {
 /// Returns the endpoints that respond, or all of them if none does.
 async fn reachable_endpoints(client: &Client) -> Vec<Url> {
     let all = client.endpoints();
-    let answers = join_all(all.iter().map(|endpoint| client.get_raw(endpoint, "/version"))).await;
-    let alive: Vec<Url> =
-        all.iter().zip(answers).filter(|(_, answer)| answer.is_ok()).map(|(url, _)| url.clone()).collect();
+    let responses = join_all(all.iter().map(|endpoint| client.get_raw(endpoint, "/version"))).await;
+    let alive: Vec<Url> = all
+        .iter()
+        .zip(responses)
+        .filter(|(_, response)| response.is_ok())
+        .map(|(url, _)| url.clone())
+        .collect();
     if alive.is_empty() { all } else { alive }
 }
 

@@ -1,6 +1,6 @@
 //! `muster member remove`, `update`, `promote` and `move-leader`.
 
-use super::{find, render_result};
+use super::{find_member, render_result};
 use crate::cli::{Failure, Format};
 use crate::client::{Client, ClientError};
 
@@ -47,13 +47,13 @@ pub struct MoveLeader {
 
 impl Remove {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
-        let member = match find(client, &self.member).await {
+        let member = match find_member(client, &self.member).await {
             Ok(member) => member,
             // Send the request anyway: the server reports whether the member was already removed.
-            Err(unknown) => {
+            Err(lookup_error) => {
                 return match client.remove_member(&self.member, Some(self.force)).await {
                     Err(ClientError::Http { status: 410, message }) => Err(Failure::new(message)),
-                    Err(_) => Err(unknown),
+                    Err(_) => Err(lookup_error),
                     // The member existed, but the member list was stale.
                     Ok(()) => Ok(format!("Removed member {} from cluster\n", self.member)),
                 };
@@ -66,10 +66,10 @@ impl Remove {
 
 impl Update {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
-        if let Some(advice) = self.urls.iter().find_map(|url| crate::config::missing_brackets(url)) {
+        if let Some(advice) = self.urls.iter().find_map(|url| crate::config::ipv6_syntax_hint(url)) {
             return Err(Failure::new(advice));
         }
-        let mut member = find(client, &self.member).await?;
+        let mut member = find_member(client, &self.member).await?;
         client.update_member(&member.id, &self.urls).await.map_err(Failure::new)?;
         member.peer_urls = self.urls;
         render_result(format, &member, format!("Updated member with ID {} in cluster", member.id))
@@ -78,7 +78,7 @@ impl Update {
 
 impl Promote {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
-        let member = find(client, &self.member).await?;
+        let member = find_member(client, &self.member).await?;
         client.promote_member(&member.id).await.map_err(Failure::new)?;
         render_result(format, &member, format!("Member {} votes as soon as it has caught up", member.id))
     }
@@ -86,11 +86,11 @@ impl Promote {
 
 impl MoveLeader {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
-        let to = match &self.member {
-            Some(named) => Some(find(client, named).await?.id),
+        let target = match &self.member {
+            Some(name) => Some(find_member(client, name).await?.id),
             None => None,
         };
-        let leader = client.move_leader(to.as_deref()).await.map_err(Failure::new)?;
+        let leader = client.move_leader(target.as_deref()).await.map_err(Failure::new)?;
         render_result(format, &leader, format!("Member {} ({}) leads", leader.id, leader.name))
     }
 }

@@ -8,7 +8,7 @@ use crate::cli::{Failure, Format};
 use crate::client::{Client, MemberInfo, MemberStatus, Reachability, ReportedMemberRole};
 
 /// Renders the member list as a table or as JSON.
-pub async fn list(client: &Client, format: Format) -> Result<String, Failure> {
+pub async fn list_members(client: &Client, format: Format) -> Result<String, Failure> {
     let (members, version) = match client.member_statuses().await.map_err(Failure::new)? {
         Some(statuses) => (statuses.members, statuses.version),
         None => (etcd_member_statuses(client).await?, None),
@@ -16,7 +16,7 @@ pub async fn list(client: &Client, format: Format) -> Result<String, Failure> {
     let rows: Vec<MemberListRow> =
         members.iter().map(|status| MemberListRow::new(status, version.as_deref())).collect();
     match format {
-        Format::Simple | Format::Extended => Ok(render(&rows)),
+        Format::Simple | Format::Extended => Ok(render_member_table(&rows)),
         Format::Json => serde_json::to_string(&rows).map(|text| text + "\n").map_err(Failure::new),
     }
 }
@@ -30,7 +30,7 @@ async fn etcd_member_statuses(client: &Client) -> Result<Vec<MemberStatus>, Fail
         Err(error) if error.is_unavailable() => None,
         Err(error) => return Err(Failure::new(error)),
     };
-    let stand = |member: MemberInfo| MemberStatus {
+    let to_status = |member: MemberInfo| MemberStatus {
         leader: leader.as_ref() == Some(&member.id),
         member,
         role: ReportedMemberRole::Voter,
@@ -40,7 +40,7 @@ async fn etcd_member_statuses(client: &Client) -> Result<Vec<MemberStatus>, Fail
         reachability: None,
         round_trip_ms: None,
     };
-    Ok(members.into_iter().map(stand).collect())
+    Ok(members.into_iter().map(to_status).collect())
 }
 
 #[derive(Serialize)]
@@ -97,8 +97,8 @@ impl<'a> MemberListRow<'a> {
             (Some(false) | None, Some(Reachability::Refused), _) => "not running",
             (_, Some(Reachability::Refused | Reachability::Unreachable), _) => "unreachable from here",
             (Some(false), ..) => "unreachable from the leader",
-            // Only a leader knows whether a member runs. A member without a version belongs to a non-Muster server,
-            // which never reports it.
+            // Only a leader knows whether a member is running, so a missing value means that there is no leader. The
+            // exception is a server other than Muster, which reports neither that value nor a version.
             (None, ..) if self.version.is_some() => "no leader",
             (.., Some(lag)) if self.role == "learner" => &format!("{lag} entries behind"),
             _ => return role.to_string(),
@@ -107,7 +107,7 @@ impl<'a> MemberListRow<'a> {
     }
 }
 
-fn render(rows: &[MemberListRow<'_>]) -> String {
+fn render_member_table(rows: &[MemberListRow<'_>]) -> String {
     let cells: Vec<Vec<String>> = rows
         .iter()
         .map(|row| {
@@ -127,7 +127,8 @@ fn render(rows: &[MemberListRow<'_>]) -> String {
         + &cluster_version_line(rows)
 }
 
-/// Formats the cluster version and the members that keep it from rising. Empty if the server reports no version.
+/// Formats the cluster version. During an upgrade, also names the members that have not been upgraded yet. Returns an
+/// empty string if the server reports no version.
 fn cluster_version_line(rows: &[MemberListRow<'_>]) -> String {
     let Some(cluster) = rows.iter().find_map(|row| row.cluster_version) else { return String::new() };
     let (behind, ahead): (Vec<&MemberListRow>, Vec<&MemberListRow>) =
@@ -151,7 +152,7 @@ mod tests {
 
     #[test]
     fn roles_say_who_leads_and_who_is_behind_and_an_unstarted_member_has_dashes() {
-        let stand = |id: &str, name: &str, leader, role, running, lag| MemberStatus {
+        let to_status = |id: &str, name: &str, leader, role, running, lag| MemberStatus {
             member: MemberInfo {
                 id: id.into(),
                 name: name.into(),
@@ -167,24 +168,24 @@ mod tests {
             round_trip_ms: None,
         };
         let member_statuses = [
-            stand("a1", "one", true, ReportedMemberRole::Voter, true, Some(0)),
-            stand("b2", "two", false, ReportedMemberRole::Voter, false, Some(9)),
-            stand("c3", "three", false, ReportedMemberRole::Learner, true, Some(120)),
-            stand("d4", "four", false, ReportedMemberRole::Replica, true, Some(0)),
-            stand("e5", "", false, ReportedMemberRole::Learner, false, None),
+            to_status("a1", "one", true, ReportedMemberRole::Voter, true, Some(0)),
+            to_status("b2", "two", false, ReportedMemberRole::Voter, false, Some(9)),
+            to_status("c3", "three", false, ReportedMemberRole::Learner, true, Some(120)),
+            to_status("d4", "four", false, ReportedMemberRole::Replica, true, Some(0)),
+            to_status("e5", "", false, ReportedMemberRole::Learner, false, None),
             MemberStatus {
                 reachability: Some(Reachability::Unreachable),
-                ..stand("f6", "six", false, ReportedMemberRole::Voter, false, None)
+                ..to_status("f6", "six", false, ReportedMemberRole::Voter, false, None)
             },
             MemberStatus {
                 running: None,
-                ..stand("g7", "seven", false, ReportedMemberRole::Voter, true, None)
+                ..to_status("g7", "seven", false, ReportedMemberRole::Voter, true, None)
             },
         ];
         let rows: Vec<MemberListRow> =
             member_statuses.iter().map(|status| MemberListRow::new(status, Some("0.1"))).collect();
         assert_eq!(
-            render(&rows),
+            render_member_table(&rows),
             "ID  NAME   PEER URLS       CLIENT URLS  ROLE                          VERSION\n\
              a1  one    http://a1:2380  -            leader                        0.1\n\
              b2  two    http://b2:2380  -            voter, not running            0.1\n\

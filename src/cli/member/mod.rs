@@ -51,7 +51,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let format = context.output;
     let text = block_on(async {
         match args.verb {
-            Command::Ls => ls::list(&client, format).await,
+            Command::Ls => ls::list_members(&client, format).await,
             Command::Add(verb) => verb.run(&client, format).await,
             Command::Remove(verb) => verb.run(&client, format).await,
             Command::Update(verb) => verb.run(&client, format).await,
@@ -60,29 +60,31 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             Command::Restart(verb) => verb.run(client).await,
         }
     })?;
-    say::formatted(format, &text)
+    say::print_formatted(format, &text)
 }
 
 /// Finds a member by ID, or else by name.
-async fn find(client: &Client, named: &str) -> Result<MemberInfo, Failure> {
+async fn find_member(client: &Client, id_or_name: &str) -> Result<MemberInfo, Failure> {
     let members = client.members().await.map_err(Failure::new)?;
-    find_by_id_or_name(members, named).map_err(Failure::new)
+    find_by_id_or_name(members, id_or_name).map_err(Failure::new)
 }
 
-fn find_by_id_or_name(members: Vec<MemberInfo>, named: &str) -> Result<MemberInfo, String> {
-    let as_id = named.to_lowercase();
+fn find_by_id_or_name(members: Vec<MemberInfo>, id_or_name: &str) -> Result<MemberInfo, String> {
+    let as_id = id_or_name.to_lowercase();
     let as_id = as_id.trim_start_matches('0');
     let (found, others): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.id == as_id);
     let mut found: Vec<MemberInfo> = match found.is_empty() {
-        true => others.into_iter().filter(|member| !named.is_empty() && member.name == named).collect(),
+        true => {
+            others.into_iter().filter(|member| !id_or_name.is_empty() && member.name == id_or_name).collect()
+        }
         false => found,
     };
     match (found.pop(), found.len()) {
         (Some(member), 0) => Ok(member),
         (Some(_), _) => {
-            Err(format!("several members are named {named}: name it by its ID (muster member ls)"))
+            Err(format!("several members are named {id_or_name}: name it by its ID (muster member ls)"))
         }
-        (None, _) => Err(format!("no member has the ID or name {named}: see muster member ls")),
+        (None, _) => Err(format!("no member has the ID or name {id_or_name}: see muster member ls")),
     }
 }
 

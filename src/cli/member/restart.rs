@@ -22,7 +22,7 @@ use crate::systemd::{Bus, JobResult, systemctl, systemd1};
 const UNIT: &str = "muster-store.service";
 /// Name of the cluster lock that serializes node restarts.
 const LOCK: &str = "muster-store-restart";
-/// The lock's TTL must exceed the time a node takes to start.
+/// TTL of the restart lock. It must exceed the time a node takes to start.
 const LOCK_TTL_SECONDS: u64 = 60;
 /// Time without a response from the store after which a hint is printed.
 const UNAVAILABLE_HINT_DELAY: Duration = Duration::from_secs(10);
@@ -52,33 +52,33 @@ impl Restart {
         let done = Ok("The node was restarted, and serves\n".to_string());
         require_node().await?;
         if self.force {
-            restart().await?;
+            restart_node().await?;
             return done;
         }
-        let mut ending = ShutdownSignals::with_terminal_signals()?;
-        let turn = RestartWaiter { client, deadline: self.wait.map(|wait| Instant::now() + wait) };
+        let mut signals = ShutdownSignals::with_terminal_signals()?;
+        let waiter = RestartWaiter { client, deadline: self.wait.map(|wait| Instant::now() + wait) };
         let mut session = tokio::select! {
-            joined = turn.join() => joined?,
-            _ = ending.recv() => return Err(temporary_failure("ended before the node was restarted")),
+            joined = waiter.join_lock_queue() => joined?,
+            _ = signals.recv() => return Err(temporary_failure("ended before the node was restarted")),
         };
         let outcome = tokio::select! {
-            outcome = turn.acquire_and_restart(&mut session) => outcome,
+            outcome = waiter.acquire_and_restart(&mut session) => outcome,
             // Catch signals in order to release the lock, which would otherwise block the other members.
-            _ = ending.recv() => Err(temporary_failure("ended before the node was restarted for certain")),
+            _ = signals.recv() => Err(temporary_failure("ended before the node was restarted for certain")),
         };
         let _ = timeout(RELEASE_TIMEOUT, session.release()).await;
         outcome.and(done)
     }
 }
 
-fn temporary_failure(why: impl std::fmt::Display) -> Failure {
-    Failure::with_code(EX_TEMPFAIL, why)
+fn temporary_failure(reason: impl std::fmt::Display) -> Failure {
+    Failure::with_code(EX_TEMPFAIL, reason)
 }
 
 /// Fails unless a store node runs here. Starting an unconfigured node would bootstrap a separate cluster.
 async fn require_node() -> Result<(), Failure> {
-    let said = systemctl::properties(UNIT, &["ActiveState"]).await;
-    match said.as_ref().and_then(|said| said.get("ActiveState")).map(String::as_str) {
+    let properties = systemctl::read_properties(UNIT, &["ActiveState"]).await;
+    match properties.as_ref().and_then(|properties| properties.get("ActiveState")).map(String::as_str) {
         Some("active" | "activating" | "reloading") => Ok(()),
         Some(state) => Err(Failure::new(format!(
             "{UNIT} is {state}: this machine has no node of the store that could be restarted"
@@ -95,20 +95,20 @@ struct RestartWaiter {
 
 impl RestartWaiter {
     /// Joins the lock's queue as soon as the store responds.
-    async fn join(&self) -> Result<LockSession, Failure> {
+    async fn join_lock_queue(&self) -> Result<LockSession, Failure> {
         let mut joining = std::pin::pin!(LockSession::enqueue(
             self.client.clone(),
             LOCK,
             lock::new_ticket(1, None)?,
             LOCK_TTL_SECONDS
         ));
-        let late = async {
+        let timed_out = async {
             match self.deadline {
-                Some(until) => sleep_until(until).await,
+                Some(deadline) => sleep_until(deadline).await,
                 None => std::future::pending().await,
             }
         };
-        let told = async {
+        let print_hint = async {
             sleep(UNAVAILABLE_HINT_DELAY).await;
             errln!(
                 "muster: waiting for the store, which does not answer; --force restarts the node all the same"
@@ -117,23 +117,23 @@ impl RestartWaiter {
         };
         tokio::select! {
             joined = &mut joining => joined.map_err(Failure::new),
-            () = late => Err(temporary_failure("the store did not answer in time, and the node was not restarted")),
-            never = told => match never {},
+            () = timed_out => Err(temporary_failure("the store did not answer in time, and the node was not restarted")),
+            never = print_hint => match never {},
         }
     }
 
     /// Acquires the lock and restarts the node while holding it.
     async fn acquire_and_restart(&self, session: &mut LockSession) -> Result<(), Failure> {
-        let mut said = String::new();
-        let waits = |holders: &[LockQueueEntry]| {
-            let names: Vec<&str> = holders.iter().map(|place| place.ticket.hostname.as_str()).collect();
+        let mut last_reported = String::new();
+        let report_holders = |holders: &[LockQueueEntry]| {
+            let names: Vec<&str> = holders.iter().map(|entry| entry.ticket.hostname.as_str()).collect();
             let names = names.join(", ");
-            if names != said {
+            if names != last_reported {
                 errln!("muster: waiting for {names}, whose turn it is");
-                said = names;
+                last_reported = names;
             }
         };
-        session.acquire(self.deadline, waits).await.map_err(temporary_failure)?;
+        session.acquire(self.deadline, report_holders).await.map_err(temporary_failure)?;
         tokio::select! {
             outcome = self.restart_when_others_are_healthy() => outcome,
             // The lock is lost, so another member may be restarting now.
@@ -150,7 +150,7 @@ impl RestartWaiter {
             require_healthy(members.iter().filter(|member| !member.is_local))
         })
         .await?;
-        restart().await?;
+        restart_node().await?;
         self.wait_until("the node is well", |members| {
             require_healthy(members.iter().filter(|member| member.is_local))
         })
@@ -159,24 +159,28 @@ impl RestartWaiter {
 
     async fn wait_until(
         &self,
-        what: &str,
-        is_so: impl Fn(&[StoreMemberHealth]) -> Result<(), String>,
+        description: &str,
+        condition: impl Fn(&[StoreMemberHealth]) -> Result<(), String>,
     ) -> Result<(), Failure> {
         let addresses: BTreeSet<IpAddr> =
-            facts::addresses().iter().filter_map(|text| text.parse().ok()).collect();
-        let mut said = String::new();
+            facts::routable_addresses().iter().filter_map(|text| text.parse().ok()).collect();
+        let mut last_reported = String::new();
         loop {
-            let seen = probe_members(&self.client, &addresses).await;
-            let why = match seen.map_err(|error| error.to_string()).and_then(|seen| is_so(&seen)) {
-                Ok(()) => return Ok(()),
-                Err(why) => why,
-            };
-            if self.deadline.is_some_and(|until| until <= Instant::now()) {
-                return Err(Failure::with_code(EX_TEMPFAIL, format!("waited in vain until {what}: {why}")));
+            let members = probe_members(&self.client, &addresses).await;
+            let reason =
+                match members.map_err(|error| error.to_string()).and_then(|members| condition(&members)) {
+                    Ok(()) => return Ok(()),
+                    Err(reason) => reason,
+                };
+            if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return Err(Failure::with_code(
+                    EX_TEMPFAIL,
+                    format!("waited in vain until {description}: {reason}"),
+                ));
             }
-            if why != said {
-                errln!("muster: waiting until {what}: {why}");
-                said = why;
+            if reason != last_reported {
+                errln!("muster: waiting until {description}: {reason}");
+                last_reported = reason;
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -184,18 +188,18 @@ impl RestartWaiter {
 }
 
 fn require_healthy<'a>(members: impl Iterator<Item = &'a StoreMemberHealth>) -> Result<(), String> {
-    let away: Vec<&str> =
+    let unhealthy: Vec<&str> =
         members.filter(|member| !member.healthy).map(|member| member.name.as_str()).collect();
-    if away.is_empty() { Ok(()) } else { Err(format!("{} does not answer", away.join(", "))) }
+    if unhealthy.is_empty() { Ok(()) } else { Err(format!("{} does not answer", unhealthy.join(", "))) }
 }
 
 /// Restarts the node through systemd and waits until it serves. A leader transfers leadership as it stops.
-async fn restart() -> Result<(), Failure> {
-    let failed =
+async fn restart_node() -> Result<(), Failure> {
+    let to_failure =
         |error: crate::systemd::BusError| Failure::new(format!("{UNIT}: {}", format_error_chain(&error)));
     let unit: UnitName = UNIT.parse().map_err(Failure::new)?;
-    let systemd = systemd1::connect(Bus::system()).await.map_err(failed)?;
-    match systemd.restart(&unit, &|| {}).await.map_err(failed)? {
+    let systemd = systemd1::connect(Bus::system()).await.map_err(to_failure)?;
+    match systemd.restart(&unit, &|| {}).await.map_err(to_failure)? {
         JobResult::Done if crate::cli::cluster::wait_until_store_serves().await => Ok(()),
         JobResult::Done => Err(Failure::new(format!(
             "{UNIT} exited after its restart (journalctl -u muster-store says why)"

@@ -1,4 +1,4 @@
-//! Decides which reboots have no predictable time, and why. Pure.
+//! Determines which reboots are blocked, so that their time cannot be forecast, and why. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::reboot::health::QUORUM_AT_RISK;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 use crate::reboot::records::Indexed;
 
-/// Time beyond its usual reboot duration after which an absent lock holder is overdue.
+/// Extra time that a rebooting machine gets, on top of its usual reboot duration, before it counts as overdue.
 const RETURN_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Blocked machines, each with the reason.
@@ -21,80 +21,88 @@ pub(super) type RebootBlockers = BTreeMap<MachineId, String>;
 /// A group's state at one time.
 pub(super) struct GroupSnapshot<'a> {
     pub overview: &'a RebootGroupStatus,
-    pub holders: &'a BTreeMap<MachineId, Indexed<RebootRecord>>,
+    pub records: &'a BTreeMap<MachineId, Indexed<RebootRecord>>,
     /// Candidates that are known to be down.
     pub absent: &'a BTreeSet<MachineId>,
     pub now: Timestamp,
 }
 
 impl GroupSnapshot<'_> {
-    /// Returns the blocked candidates and the number of slots that the others can use.
+    /// Returns the machines whose reboots are blocked, and the number of lock slots left for the remaining machines.
     pub(super) fn blockers(&self, candidates: &[RebootCandidate]) -> (RebootBlockers, usize) {
-        let own = candidates.iter().filter_map(|it| Some((it.id.clone(), self.own_blocker(it)?)));
-        let mut blocked: RebootBlockers = own.collect();
+        let machine_blockers =
+            candidates.iter().filter_map(|it| Some((it.id.clone(), self.machine_blocker(it)?)));
+        let mut blocked: RebootBlockers = machine_blockers.collect();
         if candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
             // Quorum and budgets recover when the running reboot ends.
-            blocked.retain(|_, why| !why.starts_with(QUORUM_AT_RISK) && !why.starts_with("budget "));
+            blocked.retain(|_, reason| !reason.starts_with(QUORUM_AT_RISK) && !reason.starts_with("budget "));
         }
-        let lines = &self.overview.machines;
+        let statuses = &self.overview.machines;
         let occupied: Vec<String> =
-            lines.iter().filter_map(|line| self.indefinite_hold(line, &blocked)).collect();
+            statuses.iter().filter_map(|status| self.describe_indefinite_holder(status, &blocked)).collect();
         let slots = usize::try_from(self.overview.max).unwrap_or(1).saturating_sub(occupied.len());
-        let common = match lines.iter().find(|line| line.stuck) {
-            Some(line) => Some(format!("the roll-out has stopped at {}: {}", line.machine, failure(line))),
+        let group_blocker = match statuses.iter().find(|status| status.stuck) {
+            Some(status) => {
+                Some(format!("the roll-out has stopped at {}: {}", status.machine, failure_reason(status)))
+            }
             None => (slots == 0).then(|| format!("the lock is held by {}", occupied.join(", "))),
         };
-        if let Some(why) = common {
+        if let Some(reason) = group_blocker {
             for waiting in candidates.iter().filter(|it| !it.holds_slot) {
-                blocked.entry(waiting.id.clone()).or_insert_with(|| why.clone());
+                blocked.entry(waiting.id.clone()).or_insert_with(|| reason.clone());
             }
         }
         (blocked, slots)
     }
 
-    /// Describes a lock holder whose release time cannot be predicted.
-    fn indefinite_hold(&self, line: &MachineRebootStatus, blocked: &RebootBlockers) -> Option<String> {
-        let why = match blocked.get(&line.machine) {
-            Some(why) => why.as_str(),
-            None if line.is_pending() => return None,
-            None if self.overview.external.contains(&line.machine) => "a FleetLock or locksmith client",
+    /// Returns the machine's id and a reason if it holds a lock slot whose release time cannot be predicted.
+    fn describe_indefinite_holder(
+        &self,
+        status: &MachineRebootStatus,
+        blocked: &RebootBlockers,
+    ) -> Option<String> {
+        let reason = match blocked.get(&status.machine) {
+            Some(reason) => reason.as_str(),
+            None if status.is_pending() => return None,
+            None if self.overview.external.contains(&status.machine) => "a FleetLock or locksmith client",
             None => "locked by an operator or another program",
         };
-        line.holds.then(|| format!("{} ({why})", line.machine))
+        status.holds.then(|| format!("{} ({reason})", status.machine))
     }
 
-    fn own_blocker(&self, candidate: &RebootCandidate) -> Option<String> {
+    fn machine_blocker(&self, candidate: &RebootCandidate) -> Option<String> {
         let id = &candidate.id;
-        let holder = self.holders.get(id).map(|(holder, _)| holder);
+        let record = self.records.get(id).map(|(record, _)| record);
         if self.absent.contains(id)
-            && !holder.is_some_and(|holder| self.is_expected_back(holder, candidate.duration))
+            && !record.is_some_and(|record| self.is_expected_back(record, candidate.duration))
         {
             return Some(match candidate.holds_slot {
                 true => format!("absent; if it will not return: muster reboot unlock {id}"),
                 false => "absent: the machine or its agent is down".into(),
             });
         }
-        let line = self.overview.machines.iter().find(|line| line.machine == *id && line.is_pending())?;
-        match holder {
-            _ if line.stuck => Some(format!("unhealthy: {}", failure(line))),
-            None => line.waits_for.clone().filter(|_| !line.is_newly_requested(self.now)),
-            Some(holder) => {
-                let is_held_back = !holder.ready
-                    && matches!(holder.phase, RebootPhase::WaitingForLock | RebootPhase::Leaving);
-                holder.waits_for.clone().filter(|_| is_held_back)
+        let status =
+            self.overview.machines.iter().find(|status| status.machine == *id && status.is_pending())?;
+        match record {
+            _ if status.stuck => Some(format!("unhealthy: {}", failure_reason(status))),
+            None => status.waits_for.clone().filter(|_| !status.is_newly_requested(self.now)),
+            Some(record) => {
+                let is_held_back = !record.ready
+                    && matches!(record.phase, RebootPhase::WaitingForLock | RebootPhase::Leaving);
+                record.waits_for.clone().filter(|_| is_held_back)
             }
         }
     }
 
-    fn is_expected_back(&self, holder: &RebootRecord, usual: Duration) -> bool {
-        let limit = usual.saturating_add(RETURN_GRACE_PERIOD).as_secs();
-        holder.method != Some(RebootMethod::PowerOff)
-            && holder.left.is_some_and(|left| left.seconds_until(self.now) <= limit)
+    fn is_expected_back(&self, record: &RebootRecord, usual_duration: Duration) -> bool {
+        let limit = usual_duration.saturating_add(RETURN_GRACE_PERIOD).as_secs();
+        record.method != Some(RebootMethod::PowerOff)
+            && record.left.is_some_and(|left| left.seconds_until(self.now) <= limit)
     }
 }
 
-fn failure(line: &MachineRebootStatus) -> &str {
-    line.waits_for.as_deref().unwrap_or("no reason recorded")
+fn failure_reason(status: &MachineRebootStatus) -> &str {
+    status.waits_for.as_deref().unwrap_or("no reason recorded")
 }
 
 #[cfg(test)]
@@ -147,7 +155,7 @@ mod tests {
         );
         let absent = is_a_absent.then(|| ids[0].clone()).into_iter().collect();
         let now = Timestamp::from_second(seconds).unwrap();
-        let (mut blocked, _) = GroupSnapshot { overview: &overview, holders: &holders, absent: &absent, now }
+        let (mut blocked, _) = GroupSnapshot { overview: &overview, records: &holders, absent: &absent, now }
             .blockers(&candidates);
         ids.map(|id| blocked.remove(&id).unwrap_or_default())
     }

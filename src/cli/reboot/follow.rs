@@ -21,7 +21,8 @@ const ROLLOUT_STOPPED_STATUS: u8 = 2;
 /// How far ahead to forecast the end of a roll-out.
 const FORECAST_HORIZON: Duration = Duration::from_secs(31 * 86_400);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Number of access-denied errors after which waiting ends. Unlike an outage, they do not resolve on their own.
+/// Number of access-denied errors after which the command stops waiting. Retrying forever would not help, because
+/// missing permissions do not fix themselves.
 pub(super) const MAX_REFUSALS: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,23 +51,23 @@ struct RebootTracker {
 }
 
 impl RebootTracker {
-    fn apply_request(&mut self, index: u64, is_there: bool) {
+    fn apply_request(&mut self, index: u64, exists: bool) {
         // Older events concern an earlier request.
         if index >= self.request_index {
-            self.requested = is_there;
+            self.requested = exists;
             self.update_outcome();
         }
     }
 
     /// Applies a change of the reboot record; `None` means that it was deleted.
-    fn apply_record(&mut self, holder: Option<&RebootRecord>) {
-        self.in_progress = holder.is_some();
-        self.rebooted |= holder.is_some_and(|holder| {
-            let is_for_this = self.request_index == 0 || holder.request_index >= Some(self.request_index);
-            // A cancelled reboot also passes through `Releasing`, but without `left`.
-            let is_back = matches!(holder.phase, RebootPhase::Back | RebootPhase::Checking)
-                || holder.phase == RebootPhase::Releasing && holder.left.is_some();
-            is_back && is_for_this
+    fn apply_record(&mut self, record: Option<&RebootRecord>) {
+        self.in_progress = record.is_some();
+        self.rebooted |= record.is_some_and(|record| {
+            let matches_request = self.request_index == 0 || record.request_index >= Some(self.request_index);
+            // A cancelled reboot also passes through `Releasing`, but its shutdown time (`left`) is not set.
+            let is_back = matches!(record.phase, RebootPhase::Back | RebootPhase::Checking)
+                || record.phase == RebootPhase::Releasing && record.left.is_some();
+            is_back && matches_request
         });
         self.update_outcome();
     }
@@ -83,19 +84,20 @@ impl RebootTracker {
         };
     }
 
-    /// Returns the status text, or `None` in a transient state.
-    fn state(&self, line: Option<&MachineRebootStatus>) -> Option<String> {
-        let under_way = line.filter(|line| line.is_pending());
-        let (word, line) = match self.outcome {
-            Some(RebootOutcome::Done) => ("done", line.filter(|line| !line.is_pending())),
+    /// Returns the status text to print for the machine. Returns `None` in the short period when the reboot is no longer
+    /// pending but its outcome is not known yet.
+    fn status_text(&self, status: Option<&MachineRebootStatus>) -> Option<String> {
+        let pending = status.filter(|status| status.is_pending());
+        let (label, status) = match self.outcome {
+            Some(RebootOutcome::Done) => ("done", status.filter(|status| !status.is_pending())),
             Some(RebootOutcome::Cancelled) => ("cancelled", None),
             Some(RebootOutcome::Unknown) => ("not on its way any longer", None),
-            None => (under_way?.phase.as_str(), under_way),
+            None => (pending?.phase.as_str(), pending),
         };
-        let line = line.filter(|line| !line.is_newly_requested(wall_time()));
-        Some(match line.and_then(|line| line.waits_for.as_deref()) {
-            Some(why) => format!("{word}: {why}"),
-            None => word.into(),
+        let status = status.filter(|status| !status.is_newly_requested(wall_time()));
+        Some(match status.and_then(|status| status.waits_for.as_deref()) {
+            Some(reason) => format!("{label}: {reason}"),
+            None => label.into(),
         })
     }
 }
@@ -121,13 +123,13 @@ impl RebootWatch {
     ) -> Result<Self, RebootError> {
         let records = RebootRecords::new(client.clone(), group.clone());
         let index = store_index(client).await?;
-        let holders = records.reboots().await?;
-        let trail = |id: MachineId| (id, RebootTracker { in_progress: true, ..RebootTracker::default() });
+        let reboots = records.list_reboots().await?;
+        let tracker = |id: MachineId| (id, RebootTracker { in_progress: true, ..RebootTracker::default() });
         Ok(Self {
             client: client.clone(),
             group: group.clone(),
             records,
-            trackers: holders.into_keys().map(trail).collect(),
+            trackers: reboots.into_keys().map(tracker).collect(),
             watch: client.watch(REBOOT, true, Some(index)),
             output,
             stop_on_failure: false,
@@ -135,61 +137,68 @@ impl RebootWatch {
     }
 
     /// Like [`RebootWatch::wait_for`] for all pending reboots, but fails as soon as the roll-out stops.
-    pub(super) async fn wait_for_all(mut self, known: &MachineLookup) -> Result<(), Failure> {
-        // Records first: rebootd removes them last, so a reboot that ends in between is not taken for a cancelled one.
-        let holders = with_retries(async || self.records.reboots().await).await?;
-        let requests = with_retries(async || self.records.requests().await).await?;
-        let mut asked: BTreeMap<MachineId, u64> =
+    pub(super) async fn wait_for_all(mut self, lookup: &MachineLookup) -> Result<(), Failure> {
+        // Read the reboot records before the requests. rebootd deletes them in the opposite order, so a reboot that
+        // finishes between the two reads is not mistaken for a cancelled one.
+        let reboots = with_retries(async || self.records.list_reboots().await).await?;
+        let requests = with_retries(async || self.records.list_requests().await).await?;
+        let mut request_indexes: BTreeMap<MachineId, u64> =
             requests.into_iter().map(|(id, (_, index))| (id, index)).collect();
-        for (id, (holder, _)) in &holders {
+        for (id, (record, _)) in &reboots {
             // A reboot started by a local trigger has no request.
-            asked.entry(id.clone()).or_insert(holder.request_index.unwrap_or_default());
+            request_indexes.entry(id.clone()).or_insert(record.request_index.unwrap_or_default());
         }
-        for (id, trail) in &mut self.trackers {
-            trail.apply_record(holders.get(id).map(|(holder, _)| holder));
+        for (id, tracker) in &mut self.trackers {
+            tracker.apply_record(reboots.get(id).map(|(record, _)| record));
         }
         self.stop_on_failure = true;
-        self.wait_for(&asked, known).await
+        self.wait_for(&request_indexes, lookup).await
     }
 
-    /// Prints progress until the requested reboots have ended. `asked` maps each machine to the index of its request.
+    /// Prints progress until the requested reboots have ended. `request_indexes` maps each machine to the index of its request.
     pub(super) async fn wait_for(
         mut self,
-        asked: &BTreeMap<MachineId, u64>,
-        known: &MachineLookup,
+        request_indexes: &BTreeMap<MachineId, u64>,
+        lookup: &MachineLookup,
     ) -> Result<(), Failure> {
-        self.trackers.retain(|id, _| asked.contains_key(id));
-        for (id, index) in asked {
-            let trail = self.trackers.entry(id.clone()).or_default();
+        self.trackers.retain(|id, _| request_indexes.contains_key(id));
+        for (id, index) in request_indexes {
+            let tracker = self.trackers.entry(id.clone()).or_default();
             // Index 0 means a local trigger instead of a request.
-            (trail.request_index, trail.requested) = (*index, *index > 0);
+            (tracker.request_index, tracker.requested) = (*index, *index > 0);
         }
         let mut progress = ProgressReporter::default();
         loop {
             let overview =
                 with_retries(async || RebootGroupStatus::read(&self.client, &self.group).await).await?;
-            for (id, trail) in &mut self.trackers {
-                let line = overview.machines.iter().find(|line| line.machine == *id);
-                let Some(state) = trail.state(line) else { continue };
-                let state = known.with_host_names(&state);
-                if trail.last_printed != state {
+            for (id, tracker) in &mut self.trackers {
+                let status = overview.machines.iter().find(|status| status.machine == *id);
+                let Some(state) = tracker.status_text(status) else { continue };
+                let state = lookup.with_host_names(&state);
+                if tracker.last_printed != state {
                     match self.output {
                         Format::Json => jsonln!(serde_json::json!({"machine": id, "state": state})),
-                        Format::Simple | Format::Extended => outln!("{} {state}", known.name(id)),
+                        Format::Simple | Format::Extended => outln!("{} {state}", lookup.display_name(id)),
                     }
-                    trail.last_printed = state;
+                    tracker.last_printed = state;
                 }
             }
             // Any stuck machine ends the wait, even one that is not followed.
-            if let Some(line) = overview.machines.iter().find(|line| line.stuck && self.stop_on_failure) {
-                let why = line.waits_for.as_deref().map(|why| known.with_host_names(why)).unwrap_or_default();
-                let why = format!("the roll-out has stopped at {}: {why}", known.name(&line.machine));
-                return Err(Failure::with_code(ROLLOUT_STOPPED_STATUS, why));
+            if let Some(status) = overview.machines.iter().find(|status| status.stuck && self.stop_on_failure)
+            {
+                let reason = status
+                    .waits_for
+                    .as_deref()
+                    .map(|reason| lookup.with_host_names(reason))
+                    .unwrap_or_default();
+                let reason =
+                    format!("the roll-out has stopped at {}: {reason}", lookup.display_name(&status.machine));
+                return Err(Failure::with_code(ROLLOUT_STOPPED_STATUS, reason));
             }
-            if self.trackers.values().all(|trail| trail.outcome.is_some()) {
-                return final_result(&self.trackers, known);
+            if self.trackers.values().all(|tracker| tracker.outcome.is_some()) {
+                return final_result(&self.trackers, lookup);
             }
-            self.report_progress(&mut progress, &overview, known).await?;
+            self.report_progress(&mut progress, &overview, lookup).await?;
             let Ok(change) = tokio::time::timeout(FORECAST_INTERVAL, self.watch.next()).await else {
                 continue;
             };
@@ -202,7 +211,7 @@ impl RebootWatch {
                     tokio::time::sleep(RETRY_DELAY).await;
                     self.resync().await?;
                 }
-                // The watch keeps its index. Missing rights end the wait at the next read.
+                // The watch resumes from the same index. If permissions are missing, the next status read ends the wait.
                 Err(error) => {
                     errln!("muster: cannot watch the reboots: {error}; still waiting");
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -215,42 +224,42 @@ impl RebootWatch {
         &self,
         progress: &mut ProgressReporter,
         overview: &RebootGroupStatus,
-        known: &MachineLookup,
+        lookup: &MachineLookup,
     ) -> Result<(), Failure> {
         let now = wall_time();
         let remaining: BTreeSet<MachineId> = self
             .trackers
             .iter()
-            .filter(|(_, trail)| trail.outcome.is_none())
+            .filter(|(_, tracker)| tracker.outcome.is_none())
             .map(|(id, _)| id.clone())
             .collect();
-        // An estimate is premature until each rebootd has checked what blocks it.
+        // Print no estimate until every machine's rebootd has checked whether its reboot is blocked.
         let waiting =
             [RebootPhase::WaitingForWindow, RebootPhase::WaitingForLock].map(|phase| phase.to_string());
-        let is_unchecked = |line: &MachineRebootStatus| {
-            line.is_newly_requested(now) || waiting.contains(&line.phase) && line.waits_for.is_none()
+        let is_unchecked = |status: &MachineRebootStatus| {
+            status.is_newly_requested(now) || waiting.contains(&status.phase) && status.waits_for.is_none()
         };
-        let mut lines = overview.machines.iter().filter(|line| remaining.contains(&line.machine));
-        if progress.is_due(remaining.len()) && !lines.any(is_unchecked) {
+        let mut statuses = overview.machines.iter().filter(|status| remaining.contains(&status.machine));
+        if progress.is_due(remaining.len()) && !statuses.any(is_unchecked) {
             let horizon = now.checked_add(FORECAST_HORIZON).map_err(Failure::new)?;
-            let outlook =
+            let forecast =
                 with_retries(async || RebootForecast::read(&self.client, &self.group, false, horizon).await)
                     .await?;
-            progress.report(&outlook, &remaining, self.trackers.len(), known, self.output)?;
+            progress.report(&forecast, &remaining, self.trackers.len(), lookup, self.output)?;
         }
         Ok(())
     }
 
     fn apply_event(&mut self, event: &WatchEvent) {
-        let Self { group, trackers: trails, .. } = self;
-        let is_there = !matches!(event.action.as_str(), "delete" | "compareAndDelete" | "expire");
-        for (id, trail) in trails {
+        let Self { group, trackers, .. } = self;
+        let exists = !matches!(event.action.as_str(), "delete" | "compareAndDelete" | "expire");
+        for (id, tracker) in trackers {
             if event.node.key == group.request_key(id) {
-                trail.apply_request(event.node.modified_index, is_there);
+                tracker.apply_request(event.node.modified_index, exists);
             } else if event.node.key == group.record_key(id) {
-                let value = event.node.value.as_deref().filter(|_| is_there);
-                let holder: Option<RebootRecord> = value.and_then(|text| serde_json::from_str(text).ok());
-                trail.apply_record(holder.as_ref());
+                let value = event.node.value.as_deref().filter(|_| exists);
+                let record: Option<RebootRecord> = value.and_then(|text| serde_json::from_str(text).ok());
+                tracker.apply_record(record.as_ref());
             }
         }
     }
@@ -258,29 +267,31 @@ impl RebootWatch {
     /// Rereads the state and restarts the watch after missed events.
     async fn resync(&mut self) -> Result<(), Failure> {
         let (client, records) = (&self.client, &self.records);
-        let look = async || {
+        let read_state = async || {
             let index = store_index(client).await?;
-            let (holders, requests) = tokio::try_join!(records.reboots(), records.requests())?;
-            Ok((index, holders, requests))
+            let (reboots, requests) = tokio::try_join!(records.list_reboots(), records.list_requests())?;
+            Ok((index, reboots, requests))
         };
-        let (index, holders, requests) = with_retries(look).await?;
-        for (id, trail) in &mut self.trackers {
-            trail.missed_events = true;
-            trail.requested = requests.contains_key(id);
-            trail.apply_record(holders.get(id).map(|(holder, _)| holder));
+        let (index, reboots, requests) = with_retries(read_state).await?;
+        for (id, tracker) in &mut self.trackers {
+            tracker.missed_events = true;
+            tracker.requested = requests.contains_key(id);
+            tracker.apply_record(reboots.get(id).map(|(record, _)| record));
         }
         self.watch = self.client.watch(REBOOT, true, Some(index));
         Ok(())
     }
 }
 
-/// Retries `ask` without a time limit, because the store's leader may be rebooting. Fails for an unknown group or after
+/// Retries `operation` without a time limit, because the store's leader may be rebooting. Fails for an unknown group or after
 /// repeated access-denied errors.
-pub(super) async fn with_retries<T>(ask: impl AsyncFn() -> Result<T, RebootError>) -> Result<T, Failure> {
+pub(super) async fn with_retries<T>(
+    operation: impl AsyncFn() -> Result<T, RebootError>,
+) -> Result<T, Failure> {
     let (mut refusals, mut reported) = (0, String::new());
     loop {
-        match ask().await {
-            Ok(answer) => return Ok(answer),
+        match operation().await {
+            Ok(response) => return Ok(response),
             Err(error @ RebootError::NoGroup(_)) => return Err(Failure::new(error)),
             Err(error) => {
                 refusals +=
@@ -300,27 +311,33 @@ pub(super) async fn with_retries<T>(ask: impl AsyncFn() -> Result<T, RebootError
 }
 
 /// Succeeds only if all machines have rebooted.
-fn final_result(trails: &BTreeMap<MachineId, RebootTracker>, known: &MachineLookup) -> Result<(), Failure> {
-    let named = |end: RebootOutcome| {
-        let names =
-            trails.iter().filter(|(_, trail)| trail.outcome == Some(end)).map(|(id, _)| known.name(id));
+fn final_result(
+    trackers: &BTreeMap<MachineId, RebootTracker>,
+    lookup: &MachineLookup,
+) -> Result<(), Failure> {
+    let names_with_outcome = |end: RebootOutcome| {
+        let names = trackers
+            .iter()
+            .filter(|(_, tracker)| tracker.outcome == Some(end))
+            .map(|(id, _)| lookup.display_name(id));
         names.collect::<Vec<_>>().join(", ")
     };
-    let (cancelled, unknown) = (named(RebootOutcome::Cancelled), named(RebootOutcome::Unknown));
-    let mut problems = Vec::new();
+    let (cancelled, unknown) =
+        (names_with_outcome(RebootOutcome::Cancelled), names_with_outcome(RebootOutcome::Unknown));
+    let mut errors = Vec::new();
     if !cancelled.is_empty() {
-        problems.push(format!("not rebooted, for the request was taken back: {cancelled}"));
+        errors.push(format!("not rebooted, for the request was taken back: {cancelled}"));
     }
     if !unknown.is_empty() {
-        problems.push(format!("the store does not remember whether it has rebooted: {unknown}"));
+        errors.push(format!("the store does not remember whether it has rebooted: {unknown}"));
     }
-    if problems.is_empty() { Ok(()) } else { Err(Failure::new(problems.join("; "))) }
+    if errors.is_empty() { Ok(()) } else { Err(Failure::new(errors.join("; "))) }
 }
 
 async fn store_index(client: &Client) -> Result<u64, RebootError> {
     match client.get(REBOOT, &GetOptions::linearizable()).await {
-        Ok(answer) => Ok(answer.index),
-        Err(error) if error.is_not_found() => Ok(error.api().map_or(0, |api| api.index)),
+        Ok(response) => Ok(response.index),
+        Err(error) if error.is_not_found() => Ok(error.etcd_error().map_or(0, |api| api.index)),
         Err(cause) => Err(RebootError::store("read the records of reboots")(cause)),
     }
 }
@@ -415,31 +432,37 @@ mod tests {
         let mut trail = RebootTracker { missed_events: true, ..trail() };
         trail.apply_request(9, false);
         assert_eq!(trail.outcome, Some(RebootOutcome::Unknown));
-        let trails = BTreeMap::from([("m1".parse().unwrap(), trail)]);
-        let failure = final_result(&trails, &MachineLookup::default()).unwrap_err();
+        let trackers = BTreeMap::from([("m1".parse().unwrap(), trail)]);
+        let failure = final_result(&trackers, &MachineLookup::default()).unwrap_err();
         assert!(failure.message.contains("does not remember"), "{}", failure.message);
     }
 
     #[test]
     fn people_are_told_how_it_ended() {
         let ended = |end| RebootTracker { outcome: end, ..trail() };
-        let why = "/run/reboot-required is still there after the reboot for it";
-        let answered = line("answered", Some(why));
-        assert_eq!(ended(Some(RebootOutcome::Done)).state(None).as_deref(), Some("done"));
-        assert_eq!(ended(Some(RebootOutcome::Done)).state(Some(&answered)), Some(format!("done: {why}")));
+        let reason = "/run/reboot-required is still there after the reboot for it";
+        let answered = line("answered", Some(reason));
+        assert_eq!(ended(Some(RebootOutcome::Done)).status_text(None).as_deref(), Some("done"));
         assert_eq!(
-            ended(Some(RebootOutcome::Cancelled)).state(Some(&answered)).as_deref(),
+            ended(Some(RebootOutcome::Done)).status_text(Some(&answered)),
+            Some(format!("done: {reason}"))
+        );
+        assert_eq!(
+            ended(Some(RebootOutcome::Cancelled)).status_text(Some(&answered)).as_deref(),
             Some("cancelled")
         );
-        assert_eq!(ended(None).state(Some(&line("locked", None))), None);
+        assert_eq!(ended(None).status_text(Some(&line("locked", None))), None);
         let checking = line("checking", Some("systemd says degraded"));
-        assert_eq!(ended(None).state(Some(&checking)).as_deref(), Some("checking: systemd says degraded"));
+        assert_eq!(
+            ended(None).status_text(Some(&checking)).as_deref(),
+            Some("checking: systemd says degraded")
+        );
     }
 
     #[test]
     fn a_new_request_raises_no_alarm() {
         let state = |since| {
-            trail().state(Some(&MachineRebootStatus {
+            trail().status_text(Some(&MachineRebootStatus {
                 since: Some(RecordTime::new(since)),
                 ..line("requested", Some("no rebootd"))
             }))

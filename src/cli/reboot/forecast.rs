@@ -25,7 +25,7 @@ const DEFAULT_REBOOT_DURATION: Duration = Duration::from_secs(120);
 pub(super) struct RebootForecast {
     pub(super) overview: RebootGroupStatus,
     /// Settings published by each machine's rebootd.
-    pub(super) members: BTreeMap<MachineId, Indexed<RebootdInfo>>,
+    pub(super) rebootd_infos: BTreeMap<MachineId, Indexed<RebootdInfo>>,
     pub(super) reboots: Vec<PlannedReboot>,
     /// Machines whose reboot has no forecast time because it is blocked, with the reason.
     pub(super) blocked: RebootBlockers,
@@ -43,10 +43,10 @@ impl RebootForecast {
     ) -> Result<Self, RebootError> {
         let overview = RebootGroupStatus::read(client, group).await?;
         let records = RebootRecords::new(client.clone(), group.clone());
-        let members = records.members().await?;
+        let rebootd_infos = records.list_rebootd_infos().await?;
         let now = wall_time();
-        let mut candidates = candidates(&overview, &members, all, now, until);
-        let requests = records.requests().await?;
+        let mut candidates = reboot_candidates(&overview, &rebootd_infos, all, now, until);
+        let requests = records.list_requests().await?;
         for candidate in &mut candidates {
             if requests.get(&candidate.id).is_some_and(|(request, _)| request.now) {
                 candidate.windows.clear();
@@ -58,109 +58,110 @@ impl RebootForecast {
                 || !overview.pauses.contains_key(&it.id)
                 || overview.pauses_until.contains_key(&it.id)
         });
-        let StoreTopology { spare, store_members, absent } = read_topology(client, &mut candidates).await?;
-        let holders = records.reboots().await?;
+        let StoreTopology { max_members_down, store_members, absent } =
+            read_topology(client, &mut candidates).await?;
+        let holders = records.list_reboots().await?;
         let mut down = absent.clone();
         // Without an agent, the only evidence that a machine is down is its own record of the shutdown.
         down.retain(|id| {
-            members.get(id).is_none_or(|(member, _)| member.has_agent)
-                || holders.get(id).is_some_and(|(holder, _)| {
-                    holder.phase == RebootPhase::Leaving && holder.userspace.is_some()
+            rebootd_infos.get(id).is_none_or(|(info, _)| info.has_agent)
+                || holders.get(id).is_some_and(|(record, _)| {
+                    record.phase == RebootPhase::Leaving && record.userspace.is_some()
                 })
         });
-        let snapshot = GroupSnapshot { overview: &overview, holders: &holders, absent: &down, now };
+        let snapshot = GroupSnapshot { overview: &overview, records: &holders, absent: &down, now };
         let (mut blocked, slots) = snapshot.blockers(&candidates);
-        // Without a request no rebootd reports on the quorum. During a reboot a missing member is expected.
+        // rebootd checks the quorum only for requested reboots, so check it here for `--all`. Skip the check during a
+        // reboot, when a member is expected to be down.
         if all && !candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
-            for (id, why) in quorum_blockers(client, &store_members).await? {
-                if members.get(&id).is_some_and(|(member, _)| member.keep_quorum) {
-                    blocked.entry(id).or_insert(why);
+            for (id, reason) in quorum_blockers(client, &store_members).await? {
+                if rebootd_infos.get(&id).is_some_and(|(info, _)| info.keep_quorum) {
+                    blocked.entry(id).or_insert(reason);
                 }
             }
         }
         candidates.retain(|candidate| !blocked.contains_key(&candidate.id));
-        let mut turns = forecast(&candidates, slots, spare, now, until);
-        turns.extend(blocked.keys().map(|id| PlannedReboot { id: id.clone(), downtime: None }));
-        Ok(Self { overview, members, reboots: turns, blocked, absent })
+        let mut reboots = forecast(&candidates, slots, max_members_down, now, until);
+        reboots.extend(blocked.keys().map(|id| PlannedReboot { id: id.clone(), downtime: None }));
+        Ok(Self { overview, rebootd_infos, reboots, blocked, absent })
     }
 }
 
 /// Returns the machines with a pending or scheduled reboot, or the whole group if `all` is set.
-fn candidates(
+fn reboot_candidates(
     overview: &RebootGroupStatus,
-    members: &BTreeMap<MachineId, Indexed<RebootdInfo>>,
+    rebootd_infos: &BTreeMap<MachineId, Indexed<RebootdInfo>>,
     all: bool,
     now: Timestamp,
     until: Timestamp,
 ) -> Vec<RebootCandidate> {
-    let mut wanted: BTreeMap<MachineId, (RecordTime, bool)> = overview
+    let mut pending: BTreeMap<MachineId, (RecordTime, bool)> = overview
         .machines
         .iter()
-        .filter(|line| line.is_pending())
-        .map(|line| (line.machine.clone(), (line.since.unwrap_or(RecordTime::new(now)), line.holds)))
+        .filter(|status| status.is_pending())
+        .map(|status| (status.machine.clone(), (status.since.unwrap_or(RecordTime::new(now)), status.holds)))
         .collect();
-    for (id, (member, _)) in members {
-        let obeyed = member.schedule.as_ref().filter(|_| member.strategy != "off");
-        let due = obeyed.and_then(|schedule| schedule.next(now)).filter(|due| *due < until);
-        let begins = if all { Some(now) } else { due };
-        if let Some(begins) = begins {
-            wanted.entry(id.clone()).or_insert((RecordTime::new(begins), false));
+    for (id, (info, _)) in rebootd_infos {
+        let active_schedule = info.schedule.as_ref().filter(|_| info.strategy != "off");
+        let due = active_schedule.and_then(|schedule| schedule.next(now)).filter(|due| *due < until);
+        let start = if all { Some(now) } else { due };
+        if let Some(start) = start {
+            pending.entry(id.clone()).or_insert((RecordTime::new(start), false));
         }
     }
-    let candidate = |(id, (since, holds)): (MachineId, (RecordTime, bool))| {
-        let member = members.get(&id).map(|(member, _)| member);
+    let candidate = |(id, (since, holds_slot)): (MachineId, (RecordTime, bool))| {
+        let info = rebootd_infos.get(&id).map(|(info, _)| info);
         RebootCandidate {
-            windows: member.map(|member| member.windows()).unwrap_or_default(),
-            blackouts: member.map(RebootdInfo::blackouts).unwrap_or_default(),
+            windows: info.map(|info| info.windows()).unwrap_or_default(),
+            blackouts: info.map(RebootdInfo::blackouts).unwrap_or_default(),
             paused_until: overview.paused_until.max(overview.pauses_until.get(&id).copied()),
-            duration: member
-                .and_then(|member| member.took)
-                .map_or(DEFAULT_REBOOT_DURATION, Duration::from_secs),
+            duration: info.and_then(|info| info.took).map_or(DEFAULT_REBOOT_DURATION, Duration::from_secs),
             id,
             since,
-            holds_slot: holds,
+            holds_slot,
             runs_store_member: false,
         }
     };
-    wanted.into_iter().map(candidate).collect()
+    pending.into_iter().map(candidate).collect()
 }
 
 /// Where the store runs and which candidates are down.
 struct StoreTopology {
     /// Number of store members that may reboot at once.
-    spare: usize,
+    max_members_down: usize,
     /// Ids of the store members on each candidate.
     store_members: BTreeMap<MachineId, BTreeSet<String>>,
     absent: BTreeSet<MachineId>,
 }
 
-/// Returns the machines that the store cannot spare, given the current health of its members.
+/// Returns the machines whose reboot would cost the store its quorum, given the current health of its members.
 async fn quorum_blockers(
     client: &Client,
     store_members: &BTreeMap<MachineId, BTreeSet<String>>,
 ) -> Result<RebootBlockers, RebootError> {
-    let mut seen = probe_members(client, &BTreeSet::new())
+    let mut probed = probe_members(client, &BTreeSet::new())
         .await
         .map_err(RebootError::store("check the store's members"))?;
-    // The store has just served quorum reads, so this means that its members are unreachable only from here.
-    if seen.iter().filter(|member| member.healthy).count() <= seen.len() / 2 {
+    // The store has just served quorum reads. If no majority appears healthy, the members are merely unreachable from
+    // this machine.
+    if probed.iter().filter(|member| member.healthy).count() <= probed.len() / 2 {
         return Ok(RebootBlockers::new());
     }
-    let blocked = store_members.iter().filter_map(|(id, own)| {
-        seen.iter_mut().for_each(|member| member.is_local = own.contains(&member.id));
-        Some((id.clone(), health::check_quorum(&seen, &BTreeSet::new()).err()?))
+    let blocked = store_members.iter().filter_map(|(id, member_ids)| {
+        probed.iter_mut().for_each(|member| member.is_local = member_ids.contains(&member.id));
+        Some((id.clone(), health::check_quorum(&probed, &BTreeSet::new()).err()?))
     });
     Ok(blocked.collect())
 }
 
-/// Reads the topology and sets `runs_store_member` of each candidate.
+/// Finds out which candidates run a store member and which are absent. Also sets `runs_store_member` on each candidate.
 async fn read_topology(
     client: &Client,
     candidates: &mut [RebootCandidate],
 ) -> Result<StoreTopology, RebootError> {
     let (mut store_members, mut absent) = (BTreeMap::new(), BTreeSet::new());
     let members = client.members().await.map_err(RebootError::store("read who runs the store"))?;
-    let machines = client.tree(MACHINES).await.map_err(RebootError::store("read where machines are"))?;
+    let machines = client.read_tree(MACHINES).await.map_err(RebootError::store("read where machines are"))?;
     for candidate in candidates {
         let info = machines.files.get(&model::machine_info_key(&candidate.id));
         // In a cluster without agents no machine is ever present.
@@ -169,10 +170,14 @@ async fn read_topology(
         }
         let info = info.and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());
         let addresses = info.iter().flat_map(|info| &info.addresses).filter_map(|text| text.parse().ok());
-        let own = members_at(&members, &addresses.collect()).await;
-        candidate.runs_store_member = !own.is_empty();
-        store_members.insert(candidate.id.clone(), own);
+        let member_ids = members_at(&members, &addresses.collect()).await;
+        candidate.runs_store_member = !member_ids.is_empty();
+        store_members.insert(candidate.id.clone(), member_ids);
     }
-    // Allow at least one: a store that can spare no member reboots only with `keep_quorum = false`.
-    Ok(StoreTopology { spare: (members.len().saturating_sub(1) / 2).max(1), store_members, absent })
+    // Always allow one member to reboot. If the store cannot tolerate that, the forecast assumes `keep_quorum = false`.
+    Ok(StoreTopology {
+        max_members_down: (members.len().saturating_sub(1) / 2).max(1),
+        store_members,
+        absent,
+    })
 }

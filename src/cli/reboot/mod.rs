@@ -10,7 +10,7 @@ mod progress;
 mod render;
 mod request;
 
-pub(super) use render::{machines as table, notices, request_command};
+pub(super) use render::{format_machine_table as table, format_notices, request_command};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -106,19 +106,19 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         match args.command {
             Command::Request(args) => request::request(args, client, group, context.output).await,
             Command::Cancel(args) => request::cancel(args, client, group).await,
-            Command::Status => status(&client, &group, context.output).await,
+            Command::Status => print_status(&client, &group, context.output).await,
             Command::Outdated => outdated::run(context.output),
             Command::Watch => request::watch(client, group, context.output).await,
             Command::Plan(args) => plan::print_plan(args, client, group, context.output).await,
             Command::Pause(args) => pause::pause(args, client, group).await,
-            Command::Resume(whom) => pause::resume(whom, client, group).await,
+            Command::Resume(targets) => pause::resume(targets, client, group).await,
             Command::Lock { machine } => {
-                let chosen = SelectedMachines::read(&client, &group, machine.as_slice()).await?;
-                acquire_slot(&lock, &RebootRecords::new(client, group), &chosen, context.output).await
+                let selected = SelectedMachines::read(&client, &group, machine.as_slice()).await?;
+                acquire_slot(&lock, &RebootRecords::new(client, group), &selected, context.output).await
             }
             Command::Unlock { machine } => {
-                let chosen = SelectedMachines::read(&client, &group, machine.as_slice()).await?;
-                release_slot(&lock, &RebootRecords::new(client, group), &chosen, context.output).await
+                let selected = SelectedMachines::read(&client, &group, machine.as_slice()).await?;
+                release_slot(&lock, &RebootRecords::new(client, group), &selected, context.output).await
             }
             Command::SetMax { max } => {
                 set_max(&lock, &RebootRecords::new(client, group), max, context.output).await
@@ -137,66 +137,66 @@ impl SelectedMachines {
     /// Resolves `names`, or selects this machine if there are none. Fails if the group does not exist or a machine
     /// belongs to another group.
     async fn read(client: &Client, group: &RebootGroup, names: &[String]) -> Result<Self, Failure> {
-        let known =
+        let lookup =
             load_lookup(client, &RebootGroupStatus::read(client, group).await.map_err(Failure::new)?).await?;
-        let elsewhere = in_other_groups(client, group).await?;
+        let elsewhere = machines_in_other_groups(client, group).await?;
         let machines: BTreeSet<MachineId> = if names.is_empty() {
             let id = this_machine::or_local_id(None)?;
             let boot_id = facts::boot_id().map_err(Failure::new)?;
             let found = claim::find_presence(client, &id, &boot_id, false).await.map_err(Failure::new)?;
-            BTreeSet::from([check_local_machine(&known, id, found.map(|found| found.owner))?])
+            BTreeSet::from([check_local_machine(&lookup, id, found.map(|found| found.owner))?])
         } else {
-            names.iter().map(|name| known.find(name)).collect::<Result<_, _>>()?
+            names.iter().map(|name| lookup.find(name)).collect::<Result<_, _>>()?
         };
-        if let Some((id, theirs)) = machines.iter().find_map(|id| elsewhere.get_key_value(id)) {
-            let name = known.name(id);
+        if let Some((id, machine_group)) = machines.iter().find_map(|id| elsewhere.get_key_value(id)) {
+            let name = lookup.display_name(id);
             return Err(Failure::new(format!(
-                "{name} is of the group {theirs}, not {group}: say --group {theirs}"
+                "{name} is of the group {machine_group}, not {group}: say --group {machine_group}"
             )));
         }
-        Ok(Self { lookup: known, machines })
+        Ok(Self { lookup, machines })
     }
 
     /// Selects all present machines that do not belong to another group. The group must exist.
-    async fn present(client: &Client, group: &RebootGroup) -> Result<Self, Failure> {
-        let known =
+    async fn all_present(client: &Client, group: &RebootGroup) -> Result<Self, Failure> {
+        let lookup =
             load_lookup(client, &RebootGroupStatus::read(client, group).await.map_err(Failure::new)?).await?;
-        let elsewhere = in_other_groups(client, group).await?;
-        let here = known.present_ids().filter(|id| !elsewhere.contains_key(*id));
-        let machines: BTreeSet<MachineId> = here.cloned().collect();
+        let elsewhere = machines_in_other_groups(client, group).await?;
+        let in_group = lookup.present_ids().filter(|id| !elsewhere.contains_key(*id));
+        let machines: BTreeSet<MachineId> = in_group.cloned().collect();
         if machines.is_empty() {
             return Err(Failure::new(format!("no machine of group {group} is present")));
         }
-        Ok(Self { lookup: known, machines })
+        Ok(Self { lookup, machines })
     }
 
     /// Returns the id and display name of the single selected machine.
     fn single(&self) -> Result<(&MachineId, String), Failure> {
         let id = self.machines.first().ok_or_else(|| Failure::new("no machine is named"))?;
-        Ok((id, self.lookup.name(id)))
+        Ok((id, self.lookup.display_name(id)))
     }
 }
 
 /// Returns the machines that are registered only in another group and hold no slot in `group`.
-async fn in_other_groups(
+async fn machines_in_other_groups(
     client: &Client,
     group: &RebootGroup,
 ) -> Result<BTreeMap<MachineId, RebootGroup>, Failure> {
-    let all = client.tree(REBOOT).await.map_err(Failure::new)?;
-    let of = |key: &String| Some((parse_rebootd_info_key(key)?, group_of(key)?));
-    let (here, elsewhere): (Vec<_>, Vec<_>) =
-        all.files.keys().filter_map(of).partition(|(_, theirs)| theirs == group);
+    let all = client.read_tree(REBOOT).await.map_err(Failure::new)?;
+    let parse_key = |key: &String| Some((parse_rebootd_info_key(key)?, group_of(key)?));
+    let (in_group, elsewhere): (Vec<_>, Vec<_>) =
+        all.files.keys().filter_map(parse_key).partition(|(_, machine_group)| machine_group == group);
     let mut elsewhere: BTreeMap<MachineId, RebootGroup> = elsewhere.into_iter().collect();
-    here.iter().for_each(|(id, _)| drop(elsewhere.remove(id)));
+    in_group.iter().for_each(|(id, _)| drop(elsewhere.remove(id)));
     let semaphore = RebootLock::new(client.clone(), group).read().await.map_err(Failure::new)?.semaphore;
-    elsewhere.retain(|id, _| !semaphore.holds(id));
+    elsewhere.retain(|id, _| !semaphore.is_held_by(id));
     Ok(elsewhere)
 }
 
 /// Checks that the cluster knows this machine's id: a slot taken under an unknown id would never be released. Fails if
 /// `owner` shows that another machine, such as a clone, uses the id.
 fn check_local_machine(
-    known: &MachineLookup,
+    lookup: &MachineLookup,
     id: MachineId,
     owner: Option<PresenceOwner>,
 ) -> Result<MachineId, Failure> {
@@ -207,7 +207,7 @@ fn check_local_machine(
             other.hostname, other.boot_id
         )));
     }
-    if known.contains(&id) {
+    if lookup.contains(&id) {
         Ok(id)
     } else {
         Err(Failure::new(format!("this machine ({id}) is not known: does its agent run?")))
@@ -216,17 +216,21 @@ fn check_local_machine(
 
 /// Loads the name lookup, including machines that appear only in the group's status.
 async fn load_lookup(client: &Client, overview: &RebootGroupStatus) -> Result<MachineLookup, Failure> {
-    let lines = overview.machines.iter();
-    MachineLookup::load(client, lines.map(|line| (line.machine.clone(), line.hostname.clone()))).await
+    let statuses = overview.machines.iter();
+    MachineLookup::load(
+        client,
+        statuses.map(|machine_status| (machine_status.machine.clone(), machine_status.hostname.clone())),
+    )
+    .await
 }
 
-async fn status(client: &Client, group: &RebootGroup, output: Format) -> Result<(), Failure> {
+async fn print_status(client: &Client, group: &RebootGroup, output: Format) -> Result<(), Failure> {
     let overview = RebootGroupStatus::read(client, group).await.map_err(Failure::new)?;
     match output {
         Format::Json => jsonln!(serde_json::to_string(&overview).map_err(Failure::new)?),
         Format::Simple | Format::Extended => {
-            let known = load_lookup(client, &overview).await?;
-            out!("{}", render::overview(&overview, &known));
+            let lookup = load_lookup(client, &overview).await?;
+            out!("{}", render::format_group_status(&overview, &lookup));
         }
     }
     Ok(())
@@ -235,21 +239,21 @@ async fn status(client: &Client, group: &RebootGroup, output: Format) -> Result<
 async fn acquire_slot(
     lock: &RebootLock,
     records: &RebootRecords,
-    chosen: &SelectedMachines,
+    selected: &SelectedMachines,
     output: Format,
 ) -> Result<(), Failure> {
-    let (id, name) = chosen.single()?;
+    let (id, name) = selected.single()?;
     let changed = lock.acquire(id).await.map_err(|error| {
-        let why = chosen.lookup.with_host_names(&error.to_string());
-        Failure::new(format!("cannot take the reboot lock for {name}: {why}"))
+        let reason = selected.lookup.with_host_names(&error.to_string());
+        Failure::new(format!("cannot take the reboot lock for {name}: {reason}"))
     })?;
     let already = if changed.outcome == SemaphoreChange::Unchanged { " already" } else { "" };
-    let holder = records.reboot(id).await.map_err(Failure::new)?.map(|(holder, _)| holder);
-    if !already.is_empty() && holder.is_some_and(|holder| holder.took_lock) {
-        let why = "it holds it for its own reboot, and gives it back then; lock it again afterwards";
-        return Err(Failure::new(format!("cannot take the reboot lock for {name}: {why}")));
+    let record = records.read_reboot(id).await.map_err(Failure::new)?.map(|(record, _)| record);
+    if !already.is_empty() && record.is_some_and(|record| record.took_lock) {
+        let reason = "it holds it for its own reboot, and gives it back then; lock it again afterwards";
+        return Err(Failure::new(format!("cannot take the reboot lock for {name}: {reason}")));
     }
-    print(
+    print_lock_result(
         output,
         &changed.after,
         &format!("{name} holds the lock{already}, {}", format_free_slots(&changed.after)),
@@ -259,33 +263,33 @@ async fn acquire_slot(
 async fn release_slot(
     lock: &RebootLock,
     records: &RebootRecords,
-    chosen: &SelectedMachines,
+    selected: &SelectedMachines,
     output: Format,
 ) -> Result<(), Failure> {
-    let (id, name) = chosen.single()?;
+    let (id, name) = selected.single()?;
     let failed =
-        |why: &dyn Display| Failure::new(format!("cannot give back the reboot lock of {name}: {why}"));
+        |reason: &dyn Display| Failure::new(format!("cannot give back the reboot lock of {name}: {reason}"));
     let changed = lock.release(id).await.map_err(|error| failed(&error))?;
     // Read after the release: a machine that enters `Leaving` later will notice that it lost the lock.
-    let holder = records.reboot(id).await.map_err(Failure::new)?;
+    let record = records.read_reboot(id).await.map_err(Failure::new)?;
     // An absent machine cannot clean up its own reboot record.
-    let is_gone = !chosen.lookup.present_ids().any(|present| present == id);
-    if changed.outcome == SemaphoreChange::Unchanged && (holder.is_none() || !is_gone) {
+    let is_absent = !selected.lookup.present_ids().any(|present| present == id);
+    if changed.outcome == SemaphoreChange::Unchanged && (record.is_none() || !is_absent) {
         return Err(failed(&"it does not hold it"));
     }
     let free = format_free_slots(&changed.after);
-    print(output, &changed.after, &format!("{name} does not hold the lock any longer, {free}"))?;
-    let Some((holder, index)) = holder else { return Ok(()) };
-    if is_gone && records.remove_reboot_at(id, index).await.map_err(Failure::new)? {
+    print_lock_result(output, &changed.after, &format!("{name} does not hold the lock any longer, {free}"))?;
+    let Some((record, index)) = record else { return Ok(()) };
+    if is_absent && records.remove_reboot_at(id, index).await.map_err(Failure::new)? {
         records.remove_request(id, None).await.map_err(Failure::new)?;
         errln!("muster: {name} is absent: its reboot is forgotten");
-        if holder.member.is_some() {
+        if record.member.is_some() {
             errln!(
                 "muster: {name} is still a member of the store, so the quorum check may block other members' reboots; {}",
                 health::replacement_advice(&name)
             );
         }
-    } else if holder.phase == RebootPhase::Leaving {
+    } else if record.phase == RebootPhase::Leaving {
         errln!("muster: {name} is leaving: if logind has been asked already, it reboots without the lock");
     }
     Ok(())
@@ -306,31 +310,35 @@ async fn set_max(
     let changed = match max {
         MaxUnavailable::Count(count) => {
             let changed = lock.set_max(i64::from(count)).await.map_err(Failure::new)?;
-            records.put_percentage(None).await.map_err(Failure::new)?;
+            records.put_percentage_limit(None).await.map_err(Failure::new)?;
             changed.after
         }
         MaxUnavailable::Percent(_) => {
-            records.put_percentage(Some(max)).await.map_err(Failure::new)?;
+            records.put_percentage_limit(Some(max)).await.map_err(Failure::new)?;
             lock.apply_percentage(records).await.map_err(Failure::new)?;
             lock.read().await.map_err(Failure::new)?.semaphore
         }
     };
-    let part =
+    let percentage_note =
         if let MaxUnavailable::Percent(_) = max { format!(" ({max} of the group)") } else { String::new() };
-    print(output, &changed, &format!("Old-Max: {before}\nMax: {}{part}", changed.max()))
+    print_lock_result(
+        output,
+        &changed,
+        &format!("Old-Max: {before}\nMax: {}{percentage_note}", changed.max()),
+    )
 }
 
-/// Prints the semaphore for JSON output, otherwise `sentence`.
-fn print(output: Format, semaphore: &RebootSemaphore, sentence: &str) -> Result<(), Failure> {
+/// Prints the semaphore for JSON output, otherwise `message`.
+fn print_lock_result(output: Format, semaphore: &RebootSemaphore, message: &str) -> Result<(), Failure> {
     match output {
-        Format::Json => jsonln!(semaphore.render()),
-        Format::Simple | Format::Extended => outln!("{sentence}"),
+        Format::Json => jsonln!(semaphore.to_json()),
+        Format::Simple | Format::Extended => outln!("{message}"),
     }
     Ok(())
 }
 
 fn format_free_slots(semaphore: &RebootSemaphore) -> String {
-    format!("{} of {} free", semaphore.available(), semaphore.max())
+    format!("{} of {} free", semaphore.free_slots(), semaphore.max())
 }
 
 #[cfg(test)]
@@ -340,18 +348,18 @@ mod tests {
 
     #[test]
     fn this_machine_has_to_be_known_as_any_other_has() {
-        let (known, id): (_, MachineId) =
+        let (lookup, id): (_, MachineId) =
             (MachineLookup::default(), "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap());
-        let error = check_local_machine(&known, id.clone(), None).unwrap_err();
+        let error = check_local_machine(&lookup, id.clone(), None).unwrap_err();
         assert_eq!(
             (error.code, error.message),
             (1, format!("this machine ({id}) is not known: does its agent run?"))
         );
         let info =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"b"}}"#)).unwrap();
-        let known = MachineLookup::present([(&id, &info)]);
+        let lookup = MachineLookup::from_present([(&id, &info)]);
         for owner in [None, Some(PresenceOwner::ThisBoot), Some(PresenceOwner::Unowned)] {
-            assert_eq!(check_local_machine(&known, id.clone(), owner).unwrap(), id);
+            assert_eq!(check_local_machine(&lookup, id.clone(), owner).unwrap(), id);
         }
     }
 
@@ -360,9 +368,9 @@ mod tests {
         let id: MachineId = "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap();
         let info: MachineInfo =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"another"}}"#)).unwrap();
-        let known = MachineLookup::present([(&id, &info)]);
+        let lookup = MachineLookup::from_present([(&id, &info)]);
         let error =
-            check_local_machine(&known, id, Some(PresenceOwner::OtherBoot(Box::new(info)))).unwrap_err();
+            check_local_machine(&lookup, id, Some(PresenceOwner::OtherBoot(Box::new(info)))).unwrap_err();
         assert!(error.message.contains("is in use by m1 (boot id another)"), "{}", error.message);
     }
 }

@@ -7,7 +7,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use super::SelectedMachines;
-use super::render::local_time;
+use super::render::format_local_time;
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::clock::wall_time;
@@ -48,53 +48,61 @@ pub(super) async fn pause(args: Args, client: Client, group: RebootGroup) -> Res
     let until = args
         .until
         .map(|text| {
-            parse_end(&text, now, &TimeZone::system())
-                .map_err(|why| Failure::usage(format!("invalid end of the pause \"{text}\": {why}")))
+            parse_pause_end(&text, now, &TimeZone::system())
+                .map_err(|reason| Failure::usage(format!("invalid end of the pause \"{text}\": {reason}")))
         })
         .transpose()?;
     let pause =
         RebootPause { since: RecordTime::new(now), reason: args.reason, until: until.map(RecordTime::new) };
-    let end = until.map(|until| format!("{} or ", local_time(until))).unwrap_or_default();
+    let end = until.map(|until| format!("{} or ", format_local_time(until))).unwrap_or_default();
     if args.whom.machines.is_empty() {
         RebootLock::new(client, &group).require_exists().await.map_err(Failure::new)?;
         records.put_pause(None, &pause).await.map_err(Failure::new)?;
         outln!("nobody of group {group} reboots until {end}muster reboot resume: {}", pause.reason);
         return Ok(());
     }
-    let chosen = SelectedMachines::read(&client, &group, &args.whom.machines).await?;
-    for id in &chosen.machines {
+    let selected = SelectedMachines::read(&client, &group, &args.whom.machines).await?;
+    for id in &selected.machines {
         records.put_pause(Some(id), &pause).await.map_err(Failure::new)?;
-        let name = chosen.lookup.name(id);
+        let name = selected.lookup.display_name(id);
         outln!("{name} does not reboot until {end}muster reboot resume --machine {name}: {}", pause.reason);
     }
     Ok(())
 }
 
-pub(super) async fn resume(whom: PauseTargetArgs, client: Client, group: RebootGroup) -> Result<(), Failure> {
+pub(super) async fn resume(
+    targets: PauseTargetArgs,
+    client: Client,
+    group: RebootGroup,
+) -> Result<(), Failure> {
     let records = RebootRecords::new(client.clone(), group.clone());
-    if whom.machines.is_empty() {
+    if targets.machines.is_empty() {
         RebootLock::new(client, &group).require_exists().await.map_err(Failure::new)?;
         if !records.remove_pause(None).await.map_err(Failure::new)? {
             let paused = !records.machine_pauses().await.map_err(Failure::new)?.is_empty();
-            let but = if paused { ", but those of single machines are: --machine" } else { "" };
-            return Err(Failure::new(format!("the reboots of group {group} are not paused{but}")));
+            let hint = if paused { ", but those of single machines are: --machine" } else { "" };
+            return Err(Failure::new(format!("the reboots of group {group} are not paused{hint}")));
         }
         outln!("group {group} reboots again when it is wanted");
         return Ok(());
     }
-    let chosen = SelectedMachines::read(&client, &group, &whom.machines).await?;
-    let mut others = Vec::new();
-    for id in &chosen.machines {
+    let selected = SelectedMachines::read(&client, &group, &targets.machines).await?;
+    let mut not_paused = Vec::new();
+    for id in &selected.machines {
         match records.remove_pause(Some(id)).await.map_err(Failure::new)? {
-            true => outln!("{} reboots again when it is wanted", chosen.lookup.name(id)),
-            false => others.push(chosen.lookup.name(id)),
+            true => outln!("{} reboots again when it is wanted", selected.lookup.display_name(id)),
+            false => not_paused.push(selected.lookup.display_name(id)),
         }
     }
-    if others.is_empty() { Ok(()) } else { Err(Failure::new(format!("not paused: {}", others.join(", ")))) }
+    if not_paused.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::new(format!("not paused: {}", not_paused.join(", "))))
+    }
 }
 
 /// Parses a duration from `now`, an RFC 3339 timestamp, or a date with an optional time in `zone`.
-fn parse_end(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, &'static str> {
+fn parse_pause_end(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, &'static str> {
     let end = match humantime::parse_duration(text) {
         Ok(duration) => Ok(now.checked_add(duration).unwrap_or(Timestamp::MAX)),
         Err(_) => text.parse::<Timestamp>().or_else(|_| zone.to_timestamp(text.parse::<DateTime>()?)),
@@ -114,7 +122,7 @@ mod tests {
     #[test]
     fn a_pause_ends_at_a_future_time_or_after_a_duration() {
         let zone = TimeZone::fixed(jiff::tz::offset(1));
-        let end = |text| parse_end(text, "2026-12-20T12:00:00Z".parse().unwrap(), &zone);
+        let end = |text| parse_pause_end(text, "2026-12-20T12:00:00Z".parse().unwrap(), &zone);
         for (text, expected) in [
             ("3days", "2026-12-23T12:00:00Z"),
             ("2027-01-04", "2027-01-03T23:00:00Z"),

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::forecast::RebootForecast;
 use super::load_lookup;
-use super::render::{self, local_time};
+use super::render::{self, format_local_time};
 use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
@@ -39,23 +39,23 @@ pub(super) async fn print_plan(
     output: Format,
 ) -> Result<(), Failure> {
     let until = wall_time().checked_add(args.until).map_err(Failure::usage)?;
-    let RebootForecast { overview, members, reboots: turns, blocked, absent } =
+    let RebootForecast { overview, rebootd_infos, reboots, blocked, absent } =
         RebootForecast::read(&client, &group, args.all, until).await.map_err(Failure::new)?;
     let mut cluster = budget::read_cluster(&client).await.map_err(Failure::new)?;
     cluster.may_declare_dead = true;
-    let moves: Vec<_> = turns.iter().map(|turn| simulate_drain(&mut cluster, turn)).collect();
-    let known = load_lookup(&client, &overview).await?;
+    let moves: Vec<_> = reboots.iter().map(|reboot| simulate_drain(&mut cluster, reboot)).collect();
+    let lookup = load_lookup(&client, &overview).await?;
     let name = |id: &MachineId| {
-        let hostname = members.get(id).map(|(member, _)| format!("{}/{}", member.hostname, id.short()));
-        hostname.unwrap_or_else(|| known.name(id))
+        let hostname = rebootd_infos.get(id).map(|(info, _)| format!("{}/{}", info.hostname, id.short()));
+        hostname.unwrap_or_else(|| lookup.display_name(id))
     };
     if output == Format::Json {
-        let documents: Vec<_> = turns
+        let documents: Vec<_> = reboots
             .iter()
             .zip(&moves)
-            .map(|(turn, moves)| {
-                let (from, to) = turn.downtime.map(|(from, to)| (RecordTime::new(from), RecordTime::new(to))).unzip();
-                json!({ "machine": turn.id, "from": from, "to": to, "moves": moves, "blocked_by": blocked.get(&turn.id) })
+            .map(|(reboot, moves)| {
+                let (from, to) = reboot.downtime.map(|(from, to)| (RecordTime::new(from), RecordTime::new(to))).unzip();
+                json!({ "machine": reboot.id, "from": from, "to": to, "moves": moves, "blocked_by": blocked.get(&reboot.id) })
             })
             .collect();
         let (paused, pauses) = (&overview.paused, &overview.pauses);
@@ -63,12 +63,12 @@ pub(super) async fn print_plan(
         jsonln!(json!({ "group": group, "paused": paused, "pauses": pauses, "turns": documents }));
         return Ok(());
     }
-    if let Some(why) = &overview.paused {
+    if let Some(reason) = &overview.paused {
         let assumption = if overview.paused_until.is_some() { "" } else { " If that ended now:" };
-        outln!("Paused: {why}{}.{assumption}", render::pause_end(overview.paused_until));
+        outln!("Paused: {reason}{}.{assumption}", render::format_pause_end(overview.paused_until));
     }
-    out!("{}", render::pauses(&overview, &known));
-    if turns.is_empty() {
+    out!("{}", render::format_machine_pauses(&overview, &lookup));
+    if reboots.is_empty() {
         match args.all {
             _ if !overview.pauses.is_empty() => {}
             true => outln!("no machine of group {group} has a coordinator that could reboot it"),
@@ -76,22 +76,22 @@ pub(super) async fn print_plan(
         }
         return Ok(());
     }
-    let rows = turns.iter().zip(&moves).map(|(turn, moves)| {
+    let rows = reboots.iter().zip(&moves).map(|(reboot, moves)| {
         let moves: Vec<String> = moves.iter().map(|(unit, to)| format!("{unit} to {}", name(to))).collect();
-        let away = turn.downtime.map(|(from, to)| [local_time(from), local_time(to)]);
-        let no_time = if blocked.contains_key(&turn.id) { "blocked" } else { "not before the end" };
-        let [from, to] = away.unwrap_or([no_time.into(), String::new()]);
-        vec![name(&turn.id), from, to, moves.join(", ")]
+        let downtime = reboot.downtime.map(|(from, to)| [format_local_time(from), format_local_time(to)]);
+        let no_time = if blocked.contains_key(&reboot.id) { "blocked" } else { "not before the end" };
+        let [from, to] = downtime.unwrap_or([no_time.into(), String::new()]);
+        vec![name(&reboot.id), from, to, moves.join(", ")]
     });
     out!(
         "{}",
         table::render(&["MACHINE", "GOES", "BACK ABOUT", "UNITS THAT MOVE"], &rows.collect::<Vec<_>>())
     );
-    for (id, why) in &blocked {
-        outln!("{} is blocked: {}", name(id), known.with_host_names(why));
+    for (id, reason) in &blocked {
+        outln!("{} is blocked: {}", name(id), lookup.with_host_names(reason));
     }
     for id in absent.iter().filter(|id| !blocked.contains_key(*id)) {
-        if members.get(id).is_some_and(|(member, _)| !member.has_agent) {
+        if rebootd_infos.get(id).is_some_and(|(info, _)| !info.has_agent) {
             outln!("{} reports no agent; these times hold only if the machine is up", name(id));
         } else {
             outln!("{} is absent; these times hold only if it returns from its reboot", name(id));
@@ -101,24 +101,24 @@ pub(super) async fn print_plan(
 }
 
 /// Simulates draining one machine and returns the unit moves. Applies them to `cluster` for later reboots.
-fn simulate_drain(cluster: &mut ClusterState, turn: &PlannedReboot) -> Vec<(String, MachineId)> {
-    let Some(machine) = cluster.machines.get_mut(&turn.id).filter(|_| turn.downtime.is_some()) else {
+fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec<(String, MachineId)> {
+    let Some(machine) = cluster.machines.get_mut(&reboot.id).filter(|_| reboot.downtime.is_some()) else {
         return Vec::new();
     };
-    machine.reboots = true;
+    machine.will_reboot = true;
     let mut moves = Vec::new();
     for action in plan(cluster) {
         let PlacementAction::Place { unit, machine, .. } = action else { continue };
         if let Some(placement) = cluster.schedule.get_mut(&unit)
-            && placement.machine.as_ref() == Some(&turn.id)
+            && placement.machine.as_ref() == Some(&reboot.id)
         {
             placement.machine = Some(machine.clone());
             cluster.running.insert(unit.clone(), [machine.clone()].into());
             moves.push((unit.to_string(), machine));
         }
     }
-    if let Some(machine) = cluster.machines.get_mut(&turn.id) {
-        machine.reboots = false;
+    if let Some(machine) = cluster.machines.get_mut(&reboot.id) {
+        machine.will_reboot = false;
     }
     moves
 }

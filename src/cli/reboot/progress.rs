@@ -8,20 +8,21 @@ use tokio::time::Instant;
 
 use super::blockers::RebootBlockers;
 use super::forecast::RebootForecast;
-use super::render::local_time;
+use super::render::format_local_time;
 use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::{Failure, Format};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 
-/// Time between forecasts. A machine becomes overdue without any change in the store.
+/// Interval at which the forecast is recomputed. A watch is not enough, because a machine can become overdue without any
+/// change in the store.
 pub(super) const FORECAST_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The facts whose change causes a new summary line.
+/// Content of the summary line. A new line is printed when it changes.
 #[derive(Clone, PartialEq, Eq)]
 struct ProgressSummary {
-    left: usize,
+    remaining: usize,
     blocked: RebootBlockers,
     paused_until: Option<RecordTime>,
 }
@@ -34,75 +35,88 @@ pub(super) struct ProgressReporter {
 }
 
 impl ProgressReporter {
-    /// Whether to make a new forecast, with `left` machines remaining.
-    pub(super) fn is_due(&self, left: usize) -> bool {
+    /// Whether to make a new forecast, with `remaining` machines remaining.
+    pub(super) fn is_due(&self, remaining: usize) -> bool {
         self.latest
             .as_ref()
-            .is_none_or(|(at, summary)| summary.left != left || at.elapsed() >= FORECAST_INTERVAL)
+            .is_none_or(|(at, summary)| summary.remaining != remaining || at.elapsed() >= FORECAST_INTERVAL)
     }
 
     /// Reports on the `remaining` machines out of `total`.
     pub(super) fn report(
         &mut self,
-        outlook: &RebootForecast,
+        forecast: &RebootForecast,
         remaining: &BTreeSet<MachineId>,
         total: usize,
-        known: &MachineLookup,
+        lookup: &MachineLookup,
         output: Format,
     ) -> Result<(), Failure> {
-        let blocked = remaining.iter().filter_map(|id| Some((id.clone(), blocker(outlook, id)?))).collect();
-        let summary =
-            ProgressSummary { left: remaining.len(), blocked, paused_until: outlook.overview.paused_until };
-        let end_of = |id: &MachineId| Some(outlook.reboots.iter().find(|turn| turn.id == *id)?.downtime?.1);
+        let blocked =
+            remaining.iter().filter_map(|id| Some((id.clone(), blocking_reason(forecast, id)?))).collect();
+        let summary = ProgressSummary {
+            remaining: remaining.len(),
+            blocked,
+            paused_until: forecast.overview.paused_until,
+        };
+        let end_of =
+            |id: &MachineId| Some(forecast.reboots.iter().find(|reboot| reboot.id == *id)?.downtime?.1);
         let ends: Option<Vec<Timestamp>> = remaining.iter().map(end_of).collect();
         let until = ends.filter(|_| summary.blocked.is_empty()).and_then(|ends| ends.into_iter().max());
-        // Records lag for a moment after each reboot, so a new blocker must show in two forecasts in a row.
+        // Records are briefly out of date after each reboot, so report a new blocker only after two consecutive
+        // forecasts show it.
         let previous = self.latest.replace((Instant::now(), summary.clone()));
         let is_confirmed = previous.map_or(!summary.blocked.is_empty(), |(_, previous)| previous == summary);
         if (until.is_some() || is_confirmed) && self.printed.as_ref() != Some(&summary) {
-            print(&summary, until, total, known, output)?;
+            print_summary(&summary, until, total, lookup, output)?;
             self.printed = Some(summary);
         }
         Ok(())
     }
 }
 
-/// Returns what blocks a machine, including a pause without an end.
-fn blocker(outlook: &RebootForecast, id: &MachineId) -> Option<String> {
-    let overview = &outlook.overview;
-    let of_group = overview.paused.as_ref().filter(|_| overview.paused_until.is_none());
-    let own = overview.pauses.get(id).filter(|_| !overview.pauses_until.contains_key(id));
-    let holds = overview.machines.iter().any(|line| line.machine == *id && line.holds);
-    let pause = of_group.or(own).filter(|_| !holds).map(|why| format!("reboots are paused: {why}"));
-    pause.or_else(|| outlook.blocked.get(id).cloned())
+/// Returns why a machine's reboot is blocked, if it is. An indefinite pause counts as blocking.
+fn blocking_reason(forecast: &RebootForecast, id: &MachineId) -> Option<String> {
+    let overview = &forecast.overview;
+    let group_pause = overview.paused.as_ref().filter(|_| overview.paused_until.is_none());
+    let machine_pause = overview.pauses.get(id).filter(|_| !overview.pauses_until.contains_key(id));
+    let holds = overview.machines.iter().any(|status| status.machine == *id && status.holds);
+    let pause = group_pause
+        .or(machine_pause)
+        .filter(|_| !holds)
+        .map(|reason| format!("reboots are paused: {reason}"));
+    pause.or_else(|| forecast.blocked.get(id).cloned())
 }
 
-fn print(
+fn print_summary(
     summary: &ProgressSummary,
     until: Option<Timestamp>,
     total: usize,
-    known: &MachineLookup,
+    lookup: &MachineLookup,
     output: Format,
 ) -> Result<(), Failure> {
-    let ProgressSummary { left, blocked, .. } = summary;
+    let ProgressSummary { remaining, blocked, .. } = summary;
     if output == Format::Json {
-        jsonln!(serde_json::json!({"left": left, "until": until.map(RecordTime::new), "blocked": blocked}));
+        jsonln!(
+            serde_json::json!({"left": remaining, "until": until.map(RecordTime::new), "blocked": blocked})
+        );
     } else if let Some(until) = until {
         let minutes = until.duration_since(wall_time()).as_secs().max(0).unsigned_abs().div_ceil(60);
-        let takes = humantime::format_duration(Duration::from_secs(60 * minutes));
-        outln!("{left} of {total} to go, about {takes} left, until {}", local_time(until));
-    } else if let Some((id, why)) = blocked.first_key_value() {
+        let time_left = humantime::format_duration(Duration::from_secs(60 * minutes));
+        outln!("{remaining} of {total} to go, about {time_left} left, until {}", format_local_time(until));
+    } else if let Some((id, reason)) = blocked.first_key_value() {
         let more = match blocked.len() {
             1 => String::new(),
             count => format!(" (`muster reboot plan` shows all {count})"),
         };
         outln!(
-            "{left} of {total} to go; {} is blocked: {}{more}",
-            known.name(id),
-            known.with_host_names(why)
+            "{remaining} of {total} to go; {} is blocked: {}{more}",
+            lookup.display_name(id),
+            lookup.with_host_names(reason)
         );
     } else {
-        outln!("{left} of {total} to go, with no end in sight: `muster reboot plan` shows who may not go");
+        outln!(
+            "{remaining} of {total} to go, with no end in sight: `muster reboot plan` shows who may not go"
+        );
     }
     Ok(())
 }

@@ -11,28 +11,31 @@ use crate::model::reboot::RebootGroup;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 
 /// Formats the output of `muster reboot status`.
-pub(super) fn overview(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
-    let share = overview.share.as_ref().map(|share| format!(" ({share} of the group)")).unwrap_or_default();
-    let mut text = format!("Available: {}\nMax: {}{share}\n", overview.available, overview.max);
-    text.push_str(&notices(overview, known));
+pub(super) fn format_group_status(overview: &RebootGroupStatus, lookup: &MachineLookup) -> String {
+    let percentage =
+        overview.share.as_ref().map(|percentage| format!(" ({percentage} of the group)")).unwrap_or_default();
+    let mut text = format!("Available: {}\nMax: {}{percentage}\n", overview.available, overview.max);
+    text.push_str(&format_notices(overview, lookup));
     if !overview.machines.is_empty() {
         text.push('\n');
-        text.push_str(&machines(overview, known, wall_time()));
+        text.push_str(&format_machine_table(overview, lookup, wall_time()));
     }
-    text.push_str(&pauses(overview, known));
-    for (id, rivals) in &overview.rivals {
-        let (name, rivals) = (known.name(id), rivals.join(", "));
-        text.push_str(&format!("\n{name} is rebooted by {rivals} as well: disable one of the two\n"));
+    text.push_str(&format_machine_pauses(overview, lookup));
+    for (id, other_managers) in &overview.rivals {
+        let (name, other_managers) = (lookup.display_name(id), other_managers.join(", "));
+        text.push_str(&format!("\n{name} is rebooted by {other_managers} as well: disable one of the two\n"));
     }
     text
 }
 
 /// Lines for the group's pause and for each machine that needs a manual reboot.
-pub(in crate::cli) fn notices(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
-    let paused =
-        overview.paused.iter().map(|why| format!("Paused: {why}{}\n", pause_end(overview.paused_until)));
+pub(in crate::cli) fn format_notices(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
+    let paused = overview
+        .paused
+        .iter()
+        .map(|why| format!("Paused: {why}{}\n", format_pause_end(overview.paused_until)));
     let required = overview.required.iter().map(|(id, required)| {
-        let name = known.name(id);
+        let name = known.display_name(id);
         format!(
             "{name} needs a reboot: {}; run: {}\n",
             required.reason,
@@ -52,28 +55,28 @@ pub(in crate::cli) fn request_command(group: &str, machine: &str) -> String {
     format!("muster reboot request{group} --machine {machine}")
 }
 
-/// Suffix for the reason of a pause; empty if the pause has no end.
-pub(super) fn pause_end(until: Option<RecordTime>) -> String {
-    until.map(|until| format!(", until {}", local_time(until.into()))).unwrap_or_default()
+/// Returns ", until TIME" for a pause that has an end time, or an empty string otherwise.
+pub(super) fn format_pause_end(until: Option<RecordTime>) -> String {
+    until.map(|until| format!(", until {}", format_local_time(until.into()))).unwrap_or_default()
 }
 
 /// Formats a time in this machine's time zone.
-pub(super) fn local_time(time: Timestamp) -> String {
+pub(super) fn format_local_time(time: Timestamp) -> String {
     time.to_zoned(jiff::tz::TimeZone::system()).strftime("%a %Y-%m-%d %H:%M %Z").to_string()
 }
 
 /// Returns one line per paused machine.
-pub(super) fn pauses(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
-    let line = |(id, why): (&MachineId, &String)| {
-        let name = known.name(id);
-        let end = pause_end(overview.pauses_until.get(id).copied());
-        format!("{name} does not reboot: {why}{end} (muster reboot resume --machine {name})\n")
+pub(super) fn format_machine_pauses(overview: &RebootGroupStatus, lookup: &MachineLookup) -> String {
+    let line = |(id, reason): (&MachineId, &String)| {
+        let name = lookup.display_name(id);
+        let end = format_pause_end(overview.pauses_until.get(id).copied());
+        format!("{name} does not reboot: {reason}{end} (muster reboot resume --machine {name})\n")
     };
     overview.pauses.iter().map(line).collect()
 }
 
 /// Formats the table of lock holders and pending reboots.
-pub(in crate::cli) fn machines(
+pub(in crate::cli) fn format_machine_table(
     overview: &RebootGroupStatus,
     known: &MachineLookup,
     now: Timestamp,
@@ -83,7 +86,7 @@ pub(in crate::cli) fn machines(
         .iter()
         .map(|line| {
             vec![
-                known.name(&line.machine),
+                known.display_name(&line.machine),
                 if line.holds { "held".into() } else { String::new() },
                 line.phase.clone(),
                 line.since.map(|since| table::format_duration(since.seconds_until(now))).unwrap_or_default(),
@@ -97,8 +100,8 @@ pub(in crate::cli) fn machines(
 }
 
 /// Returns the text of the NOTE column.
-fn note_cell(line: &MachineRebootStatus, is_external: bool) -> &'static str {
-    match (line.stuck, line.holds && !line.present) {
+fn note_cell(status: &MachineRebootStatus, is_external: bool) -> &'static str {
+    match (status.stuck, status.holds && !status.present) {
         (true, _) => "nobody else goes",
         (false, true) if is_external => "FleetLock or locksmith client; releases its slot after its reboot",
         (false, true) => "absent; muster reboot unlock frees its slot if it will not come back",
@@ -123,7 +126,7 @@ mod tests {
             machines: vec![],
             ..RebootGroupStatus::default()
         };
-        assert_eq!(overview(&free, &MachineLookup::default()), "Available: 1\nMax: 1\n");
+        assert_eq!(format_group_status(&free, &MachineLookup::default()), "Available: 1\nMax: 1\n");
     }
 
     #[test]
@@ -150,7 +153,11 @@ mod tests {
         let info =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"b"}}"#)).unwrap();
         assert_eq!(
-            machines(&held, &MachineLookup::present([(&id, &info)]), at("2026-01-31T12:01:30Z")),
+            format_machine_table(
+                &held,
+                &MachineLookup::from_present([(&id, &info)]),
+                at("2026-01-31T12:01:30Z")
+            ),
             "MACHINE      LOCK  PHASE     FOR    REASON  WAITS BECAUSE          NOTE\n\
              m1/8cd4acaf  held  checking  1m30s  kernel  systemd says degraded  nobody else goes\n"
         );

@@ -55,8 +55,8 @@ pub(super) async fn request(
     group: RebootGroup,
     output: Format,
 ) -> Result<(), Failure> {
-    let chosen = if args.all {
-        SelectedMachines::present(&client, &group).await?
+    let selected = if args.all {
+        SelectedMachines::all_present(&client, &group).await?
     } else {
         SelectedMachines::read(&client, &group, &args.whom.machines).await?
     };
@@ -67,23 +67,23 @@ pub(super) async fn request(
         now: args.now,
         fleetlock: false,
     };
-    let follow = if args.wait {
+    let reboot_watch = if args.wait {
         Some(RebootWatch::start(&client, &group, output).await.map_err(Failure::new)?)
     } else {
         None
     };
-    let mut asked = BTreeMap::new();
-    for id in &chosen.machines {
-        asked.insert(id.clone(), records.put_request(id, &request).await.map_err(Failure::new)?);
+    let mut request_indexes = BTreeMap::new();
+    for id in &selected.machines {
+        request_indexes.insert(id.clone(), records.put_request(id, &request).await.map_err(Failure::new)?);
         match output {
             Format::Json => jsonln!(serde_json::json!({"machine": id, "requested": request})),
             Format::Simple | Format::Extended => {
-                outln!("{} was asked to reboot: {}", chosen.lookup.name(id), request.reason);
+                outln!("{} was asked to reboot: {}", selected.lookup.display_name(id), request.reason);
             }
         }
     }
-    match follow {
-        Some(follow) => follow.wait_for(&asked, &chosen.lookup).await,
+    match reboot_watch {
+        Some(reboot_watch) => reboot_watch.wait_for(&request_indexes, &selected.lookup).await,
         None => Ok(()),
     }
 }
@@ -91,7 +91,7 @@ pub(super) async fn request(
 /// Follows all pending reboots of a group.
 pub(super) async fn watch(client: Client, group: RebootGroup, output: Format) -> Result<(), Failure> {
     // No retry here: a wrong endpoint must end the command.
-    let follow = RebootWatch::start(&client, &group, output).await.map_err(Failure::new)?;
+    let reboot_watch = RebootWatch::start(&client, &group, output).await.map_err(Failure::new)?;
     let mut failures = 0;
     loop {
         let overview = with_retries(async || RebootGroupStatus::read(&client, &group).await).await?;
@@ -100,35 +100,36 @@ pub(super) async fn watch(client: Client, group: RebootGroup, output: Format) ->
             return Ok(());
         }
         match super::load_lookup(&client, &overview).await {
-            Ok(known) => return follow.wait_for_all(&known).await,
+            Ok(lookup) => return reboot_watch.wait_for_all(&lookup).await,
             Err(failure) if failures == MAX_REFUSALS => return Err(failure),
-            // If this is an outage, the read above waits for its end.
+            // If the store is unavailable, the status read in the next iteration waits until it is back.
             Err(_) => failures += 1,
         }
     }
 }
 
 pub(super) async fn cancel(args: CancelArgs, client: Client, group: RebootGroup) -> Result<(), Failure> {
-    let chosen = SelectedMachines::read(&client, &group, &args.whom.machines).await?;
+    let selected = SelectedMachines::read(&client, &group, &args.whom.machines).await?;
     let records = RebootRecords::new(client, group);
-    let mut unasked = Vec::new();
-    for id in &chosen.machines {
-        let name = chosen.lookup.name(id);
-        if records.request(id).await.map_err(Failure::new)?.0.is_none() {
-            unasked.push(name);
+    let mut not_requested = Vec::new();
+    for id in &selected.machines {
+        let name = selected.lookup.display_name(id);
+        if records.read_request(id).await.map_err(Failure::new)?.0.is_none() {
+            not_requested.push(name);
             continue;
         }
         records.remove_request(id, None).await.map_err(Failure::new)?;
-        let holder = records.reboot(id).await.map_err(Failure::new)?.map(|(holder, _)| holder);
-        // A machine that has just seen the cancellation is `releasing` too.
+        let record = records.read_reboot(id).await.map_err(Failure::new)?.map(|(record, _)| record);
+        // A machine also enters `releasing` after a cancellation. It has rebooted only if its shutdown time (`left`) is
+        // set.
         let phase =
-            holder.filter(|it| it.phase != RebootPhase::Releasing || it.left.is_some()).map(|it| it.phase);
+            record.filter(|it| it.phase != RebootPhase::Releasing || it.left.is_some()).map(|it| it.phase);
         outln!("{name} is not asked to reboot any longer{}", cancel_warning(phase));
     }
-    if unasked.is_empty() {
+    if not_requested.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(format!("not asked to reboot: {}", unasked.join(", "))))
+    Err(Failure::new(format!("not asked to reboot: {}", not_requested.join(", "))))
 }
 
 /// Returns a warning suffix if it may be too late to cancel in this phase.

@@ -6,7 +6,9 @@ use std::path::Path;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::super::backup::{ProgressLine, display_name, format_checksum, open, render, verify};
+use super::super::backup::{
+    ProgressLine, display_name, format_checksum, open_backup, render_summary, verify_backup_file,
+};
 use super::super::{Context, Failure, Format, block_on};
 use crate::client::{BackupTransferError, Client, RestoreUpload};
 use crate::store::{BackupReader, BackupSummary};
@@ -21,19 +23,20 @@ struct RestoreDocument {
     sha256: String,
 }
 
-pub(super) fn run(path: &Path, yes: bool, context: &Context) -> Result<(), Failure> {
+pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
-    let summary = verify(path)?;
-    if !yes {
-        confirm(path, &summary, &client)?;
+    let summary = verify_backup_file(path)?;
+    if !is_confirmed {
+        confirm_restore(path, &summary, &client)?;
     }
-    let index = block_on(restore(path, &summary, &client))?;
+    let index = block_on(upload_and_commit(path, &summary, &client))?;
     let counts = summary.counts;
     let sha256 = format_checksum(&summary.sha256);
     match context.output {
         Format::Json => {
-            let page = RestoreDocument { index, keys: counts.keys, directories: counts.directories, sha256 };
-            jsonln!(serde_json::to_string(&page).map_err(Failure::new)?);
+            let document =
+                RestoreDocument { index, keys: counts.keys, directories: counts.directories, sha256 };
+            jsonln!(serde_json::to_string(&document).map_err(Failure::new)?);
         }
         Format::Simple | Format::Extended => {
             outln!("Restored: {} keys\nIndex: {index}\nSHA-256: {sha256}", counts.keys);
@@ -43,25 +46,25 @@ pub(super) fn run(path: &Path, yes: bool, context: &Context) -> Result<(), Failu
 }
 
 /// Prompts for confirmation. Fails if standard input is not a terminal.
-fn confirm(path: &Path, summary: &BackupSummary, client: &Client) -> Result<(), Failure> {
+fn confirm_restore(path: &Path, summary: &BackupSummary, client: &Client) -> Result<(), Failure> {
     if !std::io::stdin().is_terminal() {
         return Err(Failure::usage(
             "this replaces all keys of the cluster: say --yes if that is what you want",
         ));
     }
     let endpoints: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
-    err!("{}", render(path, summary, Format::Extended)?);
+    err!("{}", render_summary(path, summary, Format::Extended)?);
     err!("Replace ALL keys of the cluster at {} by these? Type yes: ", endpoints.join(","));
-    let failed = |e: std::io::Error| Failure::new(format!("cannot ask: {e}"));
+    let to_failure = |e: std::io::Error| Failure::new(format!("cannot ask: {e}"));
     let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).map_err(failed)?;
+    std::io::stdin().read_line(&mut answer).map_err(to_failure)?;
     if answer.trim() == "yes" { Ok(()) } else { Err(Failure::new("nothing was changed")) }
 }
 
-async fn restore(path: &Path, summary: &BackupSummary, client: &Client) -> Result<u64, Failure> {
-    let mut upload = client.restore();
+async fn upload_and_commit(path: &Path, summary: &BackupSummary, client: &Client) -> Result<u64, Failure> {
+    let mut upload = client.prepare_restore();
     upload.begin(&summary.required_version.to_string()).await.map_err(|e| aborted_failure(&e))?;
-    if let Err(failure) = send(path, &mut upload).await {
+    if let Err(failure) = upload_chunks(path, &mut upload).await {
         upload.abort().await;
         return Err(failure);
     }
@@ -76,9 +79,9 @@ async fn restore(path: &Path, summary: &BackupSummary, client: &Client) -> Resul
     })
 }
 
-async fn send(path: &Path, upload: &mut RestoreUpload) -> Result<(), Failure> {
-    let damaged = |e| Failure::new(format!("{}: {e}; nothing was changed", display_name(path)));
-    let mut input = open(path)?;
+async fn upload_chunks(path: &Path, upload: &mut RestoreUpload) -> Result<(), Failure> {
+    let corruption_error = |e| Failure::new(format!("{}: {e}; nothing was changed", display_name(path)));
+    let mut input = open_backup(path)?;
     let mut reader = BackupReader::default();
     let mut progress = ProgressLine::new("sent");
     let mut bytes = vec![0; READ_BUFFER_BYTES];
@@ -89,13 +92,13 @@ async fn send(path: &Path, upload: &mut RestoreUpload) -> Result<(), Failure> {
             Err(error) => return Err(Failure::new(format!("cannot read {}: {error}", display_name(path)))),
         };
         reader.push(&bytes[..length]);
-        while let Some(chunk) = reader.next_chunk().map_err(damaged)? {
-            upload.chunk(Bytes::clone(&chunk)).await.map_err(|e| aborted_failure(&e))?;
+        while let Some(chunk) = reader.next_chunk().map_err(corruption_error)? {
+            upload.send_chunk(Bytes::clone(&chunk)).await.map_err(|e| aborted_failure(&e))?;
         }
         let (bytes, counts) = reader.progress();
         progress.show(bytes, Some(counts));
     }
-    reader.finish().map_err(damaged).map(drop)
+    reader.finish().map_err(corruption_error).map(drop)
 }
 
 fn aborted_failure(error: &BackupTransferError) -> Failure {

@@ -18,57 +18,57 @@ use crate::model::tree::DirectoryTree;
 use crate::model::{RecordTime, machine_info_key};
 use crate::schedule::budget as books;
 
-/// Time that a returning machine gets to report its result.
+/// Time to wait for the result from a machine that was lost during a run and has come back.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Writes a new run's record, which starts the run.
-pub(super) async fn create_run(client: &Client, new: &NewRunArgs) -> Result<RunId, Failure> {
-    if new.max_away == Some(MaxUnavailable::Count(0)) {
+pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<RunId, Failure> {
+    if args.max_away == Some(MaxUnavailable::Count(0)) {
         return Err(Failure::usage("--max-away 0: nobody could ever begin"));
     }
-    if new.limit.is_some_and(|limit| limit < Duration::from_secs(1)) {
+    if args.limit.is_some_and(|limit| limit < Duration::from_secs(1)) {
         return Err(Failure::usage("--limit: at least 1s"));
     }
     let view = ClusterView::load(client).await?;
-    let machines = select_machines(&view, new)?;
+    let machines = select_machines(&view, args)?;
     // Absent machines have no metadata to match, so they are included only if there is no filter.
-    let all_are_meant = new.machines.is_empty() && new.on.is_empty();
-    let absent = if all_are_meant { view.absent.keys().cloned().collect() } else { BTreeSet::new() };
-    if let Some(name) = &new.budget {
+    let selects_all = args.machines.is_empty() && args.on.is_empty();
+    let absent = if selects_all { view.absent.keys().cloned().collect() } else { BTreeSet::new() };
+    if let Some(name) = &args.budget {
         require_relevant_budget(client, name, &machines).await?;
     }
     let id =
         RunId::new(getrandom::u32().map_err(|error| Failure::new(format!("no random numbers: {error}")))?);
     let run = RunRecord {
-        command: new.command.clone(),
+        command: args.command.clone(),
         since: RecordTime::new(wall_time()),
         by: caller_name(),
-        careful: new.max_away.is_some() || new.budget.is_some(),
-        max_away: new.max_away,
-        fail_fast: new.fail_fast,
-        limit: new.limit.map(|limit| limit.as_secs()),
-        user: new.as_user.clone(),
+        careful: args.max_away.is_some() || args.budget.is_some(),
+        max_away: args.max_away,
+        fail_fast: args.fail_fast,
+        limit: args.limit.map(|limit| limit.as_secs()),
+        user: args.as_user.clone(),
         stopped: false,
         machines,
         absent,
     };
-    let folder =
+    let dir_options =
         PutOptions { dir: true, ttl: Some(RUN_TTL_SECONDS), prev_exist: Some(false), ..Default::default() };
-    client.put(&id.dir(), &folder).await.map_err(Failure::new)?;
+    client.put(&id.dir(), &dir_options).await.map_err(Failure::new)?;
     create_key(client, &id.key(), serde_json::to_string(&run).map_err(Failure::new)?).await?;
     Ok(id)
 }
 
-/// Creates a key that has no other writer. Resolves a lost response by retrying and comparing the value: a false failure
-/// would make the user run the command twice.
+/// Creates a key that only this process writes. If the response is lost, retries and compares the stored value. Wrongly
+/// reporting a failure would make the user run the command twice.
 async fn create_key(client: &Client, key: &str, value: String) -> Result<(), Failure> {
     let put = PutOptions { value: Some(value.clone()), prev_exist: Some(false), ..Default::default() };
     loop {
         match client.put(key, &put).await {
             Ok(_) => return Ok(()),
             Err(ClientError::UnknownOutcome { .. }) => {}
-            Err(error) if error.is_exists() => {
+            Err(error) if error.is_already_exists() => {
                 let found = client.get(key, &GetOptions::linearizable()).await.map_err(Failure::new)?;
                 let is_ours = found.node.value.as_ref() == Some(&value);
                 return if is_ours { Ok(()) } else { Err(Failure::new(error)) };
@@ -78,12 +78,12 @@ async fn create_key(client: &Client, key: &str, value: String) -> Result<(), Fai
     }
 }
 
-fn select_machines(view: &ClusterView, new: &NewRunArgs) -> Result<BTreeSet<MachineId>, Failure> {
-    let mut chosen: BTreeSet<MachineId> = match new.machines.as_slice() {
+fn select_machines(view: &ClusterView, args: &NewRunArgs) -> Result<BTreeSet<MachineId>, Failure> {
+    let mut chosen: BTreeSet<MachineId> = match args.machines.as_slice() {
         [] => view.machines.keys().cloned().collect(),
-        named => named.iter().map(|name| view.find(name)).collect::<Result<_, _>>()?,
+        named => named.iter().map(|name| view.find_machine(name)).collect::<Result<_, _>>()?,
     };
-    for text in &new.on {
+    for text in &args.on {
         let pair = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
         let (key, value) = pair.ok_or_else(|| Failure::usage(format!("\"{text}\" is no KEY=VALUE")))?;
         let has = |id: &MachineId| {
@@ -123,10 +123,10 @@ async fn require_relevant_budget(
     let counted = books::budget_members(&cluster, name, &budget).members;
     let runs_there = |unit: &String| {
         let unit = unit.parse().ok();
-        let homes = unit.and_then(|unit| cluster.running.get(&unit));
-        homes.is_some_and(|homes| homes.iter().any(|home| machines.contains(home)))
+        let hosts = unit.and_then(|unit| cluster.running.get(&unit));
+        hosts.is_some_and(|hosts| hosts.iter().any(|host| machines.contains(host)))
     };
-    if counted.iter().any(|what| machines.iter().any(|id| id.as_str() == what) || runs_there(what)) {
+    if counted.iter().any(|member| machines.iter().any(|id| id.as_str() == member) || runs_there(member)) {
         return Ok(());
     }
     Err(Failure::new(format!("budget {name} counts none of these machines, and nothing that runs there")))
@@ -141,12 +141,12 @@ fn caller_name() -> String {
 }
 
 pub(super) async fn read_progress(client: &Client, id: &RunId) -> Result<RunProgress, Failure> {
-    parse_progress(&client.tree(&id.dir()).await.map_err(Failure::new)?, id)
+    parse_progress(&client.read_tree(&id.dir()).await.map_err(Failure::new)?, id)
 }
 
 fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, Failure> {
     let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
-    RunProgress::read(files)
+    RunProgress::parse_all(files)
         .remove(id)
         .ok_or_else(|| Failure::new(format!("there is no run {id}: muster run ls lists all")))
 }
@@ -156,33 +156,35 @@ fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, Failu
 pub(super) async fn retry_unsuccessful(client: &Client, id: &RunId) -> Result<(), Failure> {
     let (progress, tree) = wait_for_results(client, id).await?;
     let unsuccessful = |outcome: &crate::model::run::ExecutionOutcome| !outcome.is_success();
-    let anew = progress.executions.iter().filter(|(machine, turn)| {
+    let to_retry = progress.executions.iter().filter(|(machine, execution)| {
         // The command may still be running on a lost machine.
-        turn.outcome.as_ref().is_some_and(unsuccessful) && !progress.abandoned_but_running.contains(*machine)
+        execution.outcome.as_ref().is_some_and(unsuccessful)
+            && !progress.abandoned_but_running.contains(*machine)
     });
-    let anew: Vec<&MachineId> = anew.map(|(machine, _)| machine).collect();
-    let mut back = BTreeSet::new();
+    let to_retry: Vec<&MachineId> = to_retry.map(|(machine, _)| machine).collect();
+    let mut returned = BTreeSet::new();
     for machine in &progress.run.absent {
         if is_present(client, machine).await? {
-            back.insert(machine.clone());
+            returned.insert(machine.clone());
         }
     }
-    if anew.is_empty() && back.is_empty() && !progress.run.stopped {
-        let away = if progress.abandoned_but_running.is_empty() {
+    if to_retry.is_empty() && returned.is_empty() && !progress.run.stopped {
+        let hint = if progress.abandoned_but_running.is_empty() {
             ""
         } else {
             " now: who was lost in the middle has to be back first"
         };
-        return Err(Failure::new(format!("{id}: there is nobody who would begin anew{away}")));
+        return Err(Failure::new(format!("{id}: there is nobody who would begin anew{hint}")));
     }
     update_run(client, id, |run| {
         run.stopped = false;
-        run.absent.retain(|machine| !back.contains(machine));
-        run.machines.extend(back.iter().cloned());
+        run.absent.retain(|machine| !returned.contains(machine));
+        run.machines.extend(returned.iter().cloned());
     })
     .await?;
-    for key in
-        anew.into_iter().flat_map(|machine| [id.execution_key(machine), id.abandoned_execution_key(machine)])
+    for key in to_retry
+        .into_iter()
+        .flat_map(|machine| [id.execution_key(machine), id.abandoned_execution_key(machine)])
     {
         // A newer record belongs to a concurrent retry; deleting it would run the command once more.
         let Some(file) = tree.files.get(&key) else { continue };
@@ -206,11 +208,12 @@ async fn is_present(client: &Client, machine: &MachineId) -> Result<bool, Failur
     }
 }
 
-/// Waits until machines that were lost mid-run and have returned report their results. Returns the run's state.
+/// Waits for the results of machines that were lost during the run and have come back. Returns the run's progress and
+/// its keys.
 async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, DirectoryTree), Failure> {
-    let until = Instant::now() + RESULT_TIMEOUT;
+    let deadline = Instant::now() + RESULT_TIMEOUT;
     loop {
-        let tree = client.tree(&id.dir()).await.map_err(Failure::new)?;
+        let tree = client.read_tree(&id.dir()).await.map_err(Failure::new)?;
         let progress = parse_progress(&tree, id)?;
         let mut waits = false;
         for machine in &progress.abandoned_but_running {
@@ -219,7 +222,7 @@ async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, D
         if !waits {
             return Ok((progress, tree));
         }
-        if Instant::now() > until {
+        if Instant::now() > deadline {
             return Err(Failure::new(format!("{id}: it runs still on a machine that was lost for a while")));
         }
         sleep(POLL_INTERVAL).await;
@@ -227,7 +230,7 @@ async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, D
 }
 
 /// Prevents further starts and terminates the running commands.
-pub(super) async fn stop(client: &Client, id: &RunId) -> Result<(), Failure> {
+pub(super) async fn stop_run(client: &Client, id: &RunId) -> Result<(), Failure> {
     let progress = read_progress(client, id).await?;
     if progress.is_finished() && progress.abandoned_but_running.is_empty() {
         return Err(Failure::new(format!("{id} is over already")));
@@ -235,13 +238,13 @@ pub(super) async fn stop(client: &Client, id: &RunId) -> Result<(), Failure> {
     update_run(client, id, |run| run.stopped = true).await
 }
 
-async fn update_run(client: &Client, id: &RunId, how: impl Fn(&mut RunRecord)) -> Result<(), Failure> {
+async fn update_run(client: &Client, id: &RunId, update: impl Fn(&mut RunRecord)) -> Result<(), Failure> {
     loop {
         let found = client.get(&id.key(), &GetOptions::linearizable()).await.map_err(Failure::new)?.node;
         let text = found.value.unwrap_or_default();
         let mut run: RunRecord = serde_json::from_str(&text)
             .map_err(|error| Failure::new(format!("{} cannot be read: {error}", id.key())))?;
-        how(&mut run);
+        update(&mut run);
         let value = Some(serde_json::to_string(&run).map_err(Failure::new)?);
         let put = PutOptions { value, prev_index: Some(found.modified_index), ..Default::default() };
         match client.put(&id.key(), &put).await {

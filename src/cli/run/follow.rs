@@ -22,7 +22,7 @@ const MAX_TAIL_LINES: usize = 10;
 /// Limit per machine on the output collected for JSON.
 const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
-pub(super) async fn follow(
+pub(super) async fn follow_run(
     client: &Client,
     settings: &ClientSettings,
     id: &RunId,
@@ -34,35 +34,35 @@ pub(super) async fn follow(
     ))?;
     let first = control::read_progress(client, id).await?;
     let view = ClusterView::load(client).await?;
-    let here = this_machine::or_local_id(None).ok();
-    let agents = AgentClient::new(settings, &view.machines, here).map_err(Failure::new)?;
-    let question = LogQuery { units: vec![id.unit()], ..LogQuery::default() };
-    let mut screen = RunPrinter {
-        followers: JournalFollowers::new(agents.clone(), question, BTreeMap::new(), false),
+    let local_id = this_machine::or_local_id(None).ok();
+    let agents = AgentClient::new(settings, &view.machines, local_id).map_err(Failure::new)?;
+    let query = LogQuery { units: vec![id.unit_name()], ..LogQuery::default() };
+    let mut printer = RunPrinter {
+        followers: JournalFollowers::new(agents.clone(), query, BTreeMap::new(), false),
         agents,
-        names: view.names(),
+        names: view.log_prefixes(),
         view,
         printed: BTreeSet::new(),
         output: BTreeMap::new(),
         lines: StatusLines::new(),
         format,
     };
-    let mut copy = Mirror::open(client, &id.dir());
+    let mut mirror = Mirror::open(client, &id.dir());
     let mut progress = first;
     loop {
-        screen.update(&progress).await?;
+        printer.update(&progress).await?;
         if progress.is_finished() {
             break;
         }
         progress = loop {
             tokio::select! {
-                heard = screen.followers.next() => screen.handle_event(heard, &progress)?,
-                () = copy.changed() => {
+                event = printer.followers.next() => printer.handle_event(event, &progress)?,
+                () = mirror.changed() => {
                     let read = |tree: &DirectoryTree| {
                         let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
-                        (tree.exists, RunProgress::read(files).remove(id))
+                        (tree.exists, RunProgress::parse_all(files).remove(id))
                     };
-                    match copy.read(read) {
+                    match mirror.read(read) {
                         Some((_, Some(progress))) => break progress,
                         Some((false, None)) => return Err(Failure::new(format!("{id} was removed"))),
                         _ => {}
@@ -71,8 +71,8 @@ pub(super) async fn follow(
             }
         };
     }
-    screen.lines.clear();
-    screen.print_summary(id, &progress)
+    printer.lines.clear();
+    printer.print_summary(id, &progress)
 }
 
 struct RunPrinter {
@@ -92,37 +92,39 @@ struct RunPrinter {
 impl RunPrinter {
     /// Follows machines that have started and prints the remaining output of those that have finished.
     async fn update(&mut self, progress: &RunProgress) -> Result<(), Failure> {
-        let begun = progress
+        let started = progress
             .executions
             .keys()
             .filter(|machine| !self.printed.contains(*machine) && self.agents.has_address(machine));
-        let begun: BTreeSet<MachineId> = begun.cloned().collect();
-        self.followers.set_machines(&begun);
-        for (machine, turn) in progress.executions.iter().filter(|(_, turn)| turn.is_finished()) {
+        let started: BTreeSet<MachineId> = started.cloned().collect();
+        self.followers.set_machines(&started);
+        for (machine, execution) in
+            progress.executions.iter().filter(|(_, execution)| execution.is_finished())
+        {
             if !self.printed.insert(machine.clone()) {
                 continue;
             }
-            if begun.contains(machine) && !turn.boot_id.is_empty() {
-                for heard in self.followers.stop_and_drain(machine).await {
-                    self.handle_event(heard, progress)?;
+            if started.contains(machine) && !execution.boot_id.is_empty() {
+                for event in self.followers.stop_and_drain(machine).await {
+                    self.handle_event(event, progress)?;
                 }
-            } else if !turn.last_words.is_empty() {
-                self.print_tail(machine, turn)?;
+            } else if !execution.last_words.is_empty() {
+                self.print_tail(machine, execution)?;
             }
         }
         self.show_progress(progress);
         Ok(())
     }
 
-    fn handle_event(&mut self, heard: FollowEvent, progress: &RunProgress) -> Result<(), Failure> {
-        match heard {
+    fn handle_event(&mut self, event: FollowEvent, progress: &RunProgress) -> Result<(), Failure> {
+        match event {
             FollowEvent::Entry(entry) => self.print_entry(&entry, progress),
-            FollowEvent::Disconnected(machine, why) => {
+            FollowEvent::Disconnected(machine, reason) => {
                 self.lines.clear();
-                errln!("muster: what {} says cannot be read: {why}", self.view.name(&machine));
+                errln!("muster: what {} says cannot be read: {reason}", self.view.machine_name(&machine));
                 Ok(())
             }
-            FollowEvent::Refused(why) => Err(Failure::new(why)),
+            FollowEvent::Refused(reason) => Err(Failure::new(reason)),
         }
     }
 
@@ -131,12 +133,12 @@ impl RunPrinter {
         if entry.identifier == "systemd" && entry.pid == "1" {
             return Ok(());
         }
-        self.print(&entry.machine, &entry.message)?;
+        self.print_output(&entry.machine, &entry.message)?;
         self.show_progress(progress);
         Ok(())
     }
 
-    fn print(&mut self, machine: &MachineId, text: &str) -> Result<(), Failure> {
+    fn print_output(&mut self, machine: &MachineId, text: &str) -> Result<(), Failure> {
         if self.format == Format::Json {
             let output = self.output.entry(machine.clone()).or_default();
             if output.len() + text.len() < MAX_OUTPUT_BYTES {
@@ -146,7 +148,7 @@ impl RunPrinter {
             return Ok(());
         }
         self.lines.clear();
-        let name = self.name(machine);
+        let name = self.machine_name(machine);
         for line in text.lines().chain(text.is_empty().then_some("")) {
             outln!("{name}: {line}");
         }
@@ -154,11 +156,11 @@ impl RunPrinter {
     }
 
     /// Prints the last lines saved in the store, for a machine whose journal cannot be read.
-    fn print_tail(&mut self, machine: &MachineId, turn: &ExecutionRecord) -> Result<(), Failure> {
-        turn.last_words.iter().try_for_each(|line| self.print(machine, line))?;
-        if turn.last_words.len() >= MAX_TAIL_LINES {
+    fn print_tail(&mut self, machine: &MachineId, execution: &ExecutionRecord) -> Result<(), Failure> {
+        execution.last_words.iter().try_for_each(|line| self.print_output(machine, line))?;
+        if execution.last_words.len() >= MAX_TAIL_LINES {
             self.lines.clear();
-            let name = self.view.name(machine);
+            let name = self.view.machine_name(machine);
             errln!(
                 "muster: these are the last lines of {name}, whose agent does not answer over the network"
             );
@@ -166,18 +168,18 @@ impl RunPrinter {
         Ok(())
     }
 
-    fn name(&self, machine: &MachineId) -> String {
-        self.names.get(machine).cloned().unwrap_or_else(|| self.view.name(machine))
+    fn machine_name(&self, machine: &MachineId) -> String {
+        self.names.get(machine).cloned().unwrap_or_else(|| self.view.machine_name(machine))
     }
 
     /// Updates the progress line on a terminal.
     fn show_progress(&mut self, progress: &RunProgress) {
-        let over = progress.executions.values().filter(|turn| turn.is_finished()).count();
-        let running = progress.executions.len() - over;
-        let text = format!("{over} of {} done, {running} running", progress.run.machines.len());
-        let waits = progress.blocked_reason.as_ref().map(|obstacle| {
+        let finished = progress.executions.values().filter(|execution| execution.is_finished()).count();
+        let running = progress.executions.len() - finished;
+        let text = format!("{finished} of {} done, {running} running", progress.run.machines.len());
+        let waits = progress.blocked_reason.as_ref().map(|reason| {
             let names = self.names.iter();
-            let named = names.fold(obstacle.clone(), |text, (id, name)| text.replace(id.as_str(), name));
+            let named = names.fold(reason.clone(), |text, (id, name)| text.replace(id.as_str(), name));
             format!("the next waits: {named}")
         });
         self.lines.show([text].into_iter().chain(waits));
@@ -194,16 +196,20 @@ impl RunPrinter {
             jsonln!(serde_json::to_string_pretty(&document).map_err(Failure::new)?);
         } else {
             let row = |machine: &MachineId| {
-                let turn = progress.executions.get(machine);
-                let outcome = turn.and_then(|turn| turn.outcome.as_ref());
+                let execution = progress.executions.get(machine);
+                let outcome = execution.and_then(|execution| execution.outcome.as_ref());
                 let result = outcome.map_or_else(|| "did not begin".into(), ToString::to_string);
-                let took = turn
-                    .and_then(|turn| turn.took)
+                let took = execution
+                    .and_then(|execution| execution.took)
                     .map(|took| format!("{}.{} s", took / 1000, took % 1000 / 100));
-                vec![self.view.name(machine), result, took.unwrap_or_default()]
+                vec![self.view.machine_name(machine), result, took.unwrap_or_default()]
             };
             let absent = |machine: &MachineId| {
-                vec![self.view.name(machine), "did not begin: the machine was absent".into(), String::new()]
+                vec![
+                    self.view.machine_name(machine),
+                    "did not begin: the machine was absent".into(),
+                    String::new(),
+                ]
             };
             let mut rows: Vec<_> = progress.run.machines.iter().map(row).collect();
             rows.extend(progress.run.absent.iter().map(absent));
@@ -211,11 +217,11 @@ impl RunPrinter {
             out!("\n{}", table::render(&["MACHINE", "RESULT", "TOOK"], &rows));
         }
         let codes = progress.run.machines.iter().map(|machine| {
-            let outcome = progress.executions.get(machine).and_then(|turn| turn.outcome.as_ref());
+            let outcome = progress.executions.get(machine).and_then(|execution| execution.outcome.as_ref());
             // A machine that never started counts as failed.
-            outcome.map_or(1, |outcome| outcome.code())
+            outcome.map_or(1, |outcome| outcome.exit_code())
         });
-        let absent = progress.run.absent.iter().map(|_| ExecutionOutcome::Refused(String::new()).code());
+        let absent = progress.run.absent.iter().map(|_| ExecutionOutcome::Refused(String::new()).exit_code());
         match codes.chain(absent).max().unwrap_or_default() {
             0 => Ok(()),
             worst => Err(Failure::with_code(worst, "")),

@@ -11,20 +11,20 @@ use crate::clock::wall_time;
 use crate::model::run::{ExecutionRecord, RUNS, RunId, RunProgress};
 
 async fn read_runs(client: &Client) -> Result<BTreeMap<RunId, RunProgress>, Failure> {
-    let tree = client.tree(RUNS).await.map_err(Failure::new)?;
-    Ok(RunProgress::read(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()))))
+    let tree = client.read_tree(RUNS).await.map_err(Failure::new)?;
+    Ok(RunProgress::parse_all(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()))))
 }
 
-/// Resolves a run id prefix. Returns the latest run if `named` is `None`.
-pub(super) async fn find(client: &Client, named: Option<&str>) -> Result<RunId, Failure> {
+/// Resolves a run id prefix. Returns the latest run if `prefix` is `None`.
+pub(super) async fn find_run(client: &Client, prefix: Option<&str>) -> Result<RunId, Failure> {
     let all = read_runs(client).await?;
-    let Some(text) = named else {
+    let Some(text) = prefix else {
         let last = all.into_iter().max_by_key(|(id, progress)| (progress.run.since, id.clone()));
         return last.map(|(id, _)| id).ok_or_else(|| Failure::new("nothing was run in the last week"));
     };
-    let meant: Vec<&RunId> =
+    let matching: Vec<&RunId> =
         all.keys().filter(|id| !text.is_empty() && id.as_str().starts_with(text)).collect();
-    match meant.as_slice() {
+    match matching.as_slice() {
         [one] => Ok((*one).clone()),
         [] => Err(Failure::new(format!("there is no run \"{text}\": muster run ls lists all"))),
         several => {
@@ -34,7 +34,7 @@ pub(super) async fn find(client: &Client, named: Option<&str>) -> Result<RunId, 
     }
 }
 
-pub(super) async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
+pub(super) async fn list_runs(client: &Client, format: Format) -> Result<(), Failure> {
     let all = read_runs(client).await?;
     if format == Format::Json {
         let documents: Vec<_> = all.iter().map(|(id, progress)| json_document(id, progress)).collect();
@@ -44,15 +44,18 @@ pub(super) async fn ls(client: &Client, format: Format) -> Result<(), Failure> {
     let mut newest: Vec<(&RunId, &RunProgress)> = all.iter().collect();
     newest.sort_by_key(|(_, progress)| std::cmp::Reverse(progress.run.since));
     let row = |(id, progress): (&RunId, &RunProgress)| {
-        let RunProgress { run, executions: turns, .. } = progress;
-        let count = |such: fn(&ExecutionRecord) -> bool| turns.values().filter(|turn| such(turn)).count();
-        let done = count(|turn| turn.outcome.as_ref().is_some_and(|outcome| outcome.is_success()));
+        let RunProgress { run, executions, .. } = progress;
+        let count = |predicate: fn(&ExecutionRecord) -> bool| {
+            executions.values().filter(|execution| predicate(execution)).count()
+        };
+        let done = count(|execution| execution.outcome.as_ref().is_some_and(|outcome| outcome.is_success()));
         let state = match (progress.is_finished(), run.stopped) {
             (_, true) => "stopped",
             (true, _) => "over",
             (false, _) => "runs",
         };
-        let failed = count(|turn| turn.outcome.as_ref().is_some_and(|outcome| !outcome.is_success()));
+        let failed =
+            count(|execution| execution.outcome.as_ref().is_some_and(|outcome| !outcome.is_success()));
         vec![
             id.to_string(),
             format!("{} ago", table::format_duration(run.since.seconds_until(wall_time()))),

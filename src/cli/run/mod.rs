@@ -117,19 +117,19 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                     }
                     return Ok(());
                 }
-                follow::follow(&client, &settings, &run, context.output).await
+                follow::follow_run(&client, &settings, &run, context.output).await
             }
             Some(Command::Attach { run, again }) => {
-                let run = list::find(&client, run.as_deref()).await?;
+                let run = list::find_run(&client, run.as_deref()).await?;
                 if again {
                     control::retry_unsuccessful(&client, &run).await?;
                 }
-                follow::follow(&client, &settings, &run, context.output).await
+                follow::follow_run(&client, &settings, &run, context.output).await
             }
-            Some(Command::Ls) => list::ls(&client, context.output).await,
+            Some(Command::Ls) => list::list_runs(&client, context.output).await,
             Some(Command::Stop { run }) => {
-                let run = list::find(&client, Some(&run)).await?;
-                control::stop(&client, &run).await?;
+                let run = list::find_run(&client, Some(&run)).await?;
+                control::stop_run(&client, &run).await?;
                 outln!("{run}: is stopped");
                 Ok(())
             }

@@ -10,29 +10,29 @@ use crate::cli::cluster::{is_rejected_by_members, is_removed};
 use crate::cli::unit::{self, ClusterView};
 use crate::cli::{Failure, cert, machine};
 use crate::client::{Client, ClientError};
-use crate::heartbeat::list::list;
+use crate::heartbeat::list::list_heartbeats;
 use crate::model::reboot::RebootGroup;
 use crate::reboot::RebootError;
 use crate::reboot::member_probe::probe_members;
 use crate::reboot::overview::RebootGroupStatus;
 
-/// Fetches the report. A part that cannot be read holds its error.
-pub(super) async fn report(client: &Client, group: &RebootGroup) -> StatusReport {
+/// Fetches the status report. If one part cannot be read, the report contains the error in its place.
+pub(super) async fn fetch_report(client: &Client, group: &RebootGroup) -> StatusReport {
     let (members, cluster, reboot, heartbeats, authority, statuses) = tokio::join!(
-        members(client),
-        cluster(client),
+        fetch_member_reports(client),
+        fetch_machines_and_units(client),
         RebootGroupStatus::read(client, group),
-        list(client, None),
+        list_heartbeats(client, None),
         cert::ca_warnings(client),
         client.member_statuses()
     );
     let denied =
         matches!(&reboot, Err(RebootError::Store { cause, .. }) if cause.is_denied()) || is_removed(&members);
     let mut report = StatusReport {
-        // Ignore errors: other stores have no cluster CA, and the user may lack permission.
+        // Ignore errors: the store may have no cluster CA, or the user may lack permission to read its records.
         authority: authority.unwrap_or_default(),
-        // A store that does not answer is reported with `members`.
-        slow_links: statuses.ok().flatten().as_ref().map(report::slow_links).unwrap_or_default(),
+        // Ignore errors: the `members` part already reports an unreachable store.
+        slow_links: statuses.ok().flatten().as_ref().map(report::slow_link_warnings).unwrap_or_default(),
         denied,
         members: ReportPart::from(members),
         cluster: ReportPart::from(cluster.map_err(|failure| failure.message)),
@@ -46,24 +46,25 @@ pub(super) async fn report(client: &Client, group: &RebootGroup) -> StatusReport
     report
 }
 
-async fn cluster(client: &Client) -> Result<MachinesAndUnits, Failure> {
+async fn fetch_machines_and_units(client: &Client) -> Result<MachinesAndUnits, Failure> {
     let view = ClusterView::load(client).await?;
-    let (machines, units) = (machine::json_documents(&view), unit::rows(&view, false));
+    let (machines, units) = (machine::json_documents(&view), unit::unit_rows(&view, false));
     Ok(MachinesAndUnits { view, machines, units })
 }
 
-async fn members(client: &Client) -> Result<Vec<MemberReport>, ClientError> {
-    let nowhere = BTreeSet::new();
-    let (members, leader, seen) =
-        tokio::join!(client.members(), client.leader(), probe_members(client, &nowhere));
+async fn fetch_member_reports(client: &Client) -> Result<Vec<MemberReport>, ClientError> {
+    let no_addresses = BTreeSet::new();
+    let (members, leader, probes) =
+        tokio::join!(client.members(), client.leader(), probe_members(client, &no_addresses));
     // A missing leader is not an error: the table just marks no member as leader.
     let leader = leader.ok().map(|member| member.id);
-    let mut lines = report::members(&members?, leader.as_deref(), &seen?);
-    join_all(lines.iter_mut().filter(|line| line.healthy).map(async |line| {
+    let mut reports = report::member_reports(&members?, leader.as_deref(), &probes?);
+    join_all(reports.iter_mut().filter(|line| line.healthy).map(async |line| {
         let url = line.client_urls.iter().find(|url| url.starts_with("https"));
         let Some(url) = url.and_then(|url| Url::parse(url).ok()) else { return };
-        line.certificate_ends = client.certificate(&url).await.map(|shown| shown.not_after);
+        line.certificate_ends =
+            client.server_certificate(&url).await.map(|certificate| certificate.not_after);
     }))
     .await;
-    Ok(lines)
+    Ok(reports)
 }

@@ -7,7 +7,7 @@ use super::report::{MemberReport, ReportPart, StatusReport};
 use crate::cli::cluster::REMOVED_MESSAGE;
 use crate::cli::machine;
 
-/// Names listed in one message; the rest are only counted.
+/// Maximum number of names listed in one message. Further names are only counted.
 const MAX_LISTED_NAMES: usize = 3;
 
 const NO_QUORUM_MESSAGE: &str = "the store answers, but no key can be read: too few of its members run or reach each other (muster member ls shows which)";
@@ -36,13 +36,13 @@ impl OverallHealth {
 }
 
 /// Returns the overall health and one sentence per problem.
-pub(super) fn assess(report: &StatusReport, now: Timestamp) -> (OverallHealth, Vec<String>) {
+pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHealth, Vec<String>) {
     if report.key_read_error().is_some() {
         return match report.denied {
             _ if report.removed => (OverallHealth::Refused, vec![REMOVED_MESSAGE.into()]),
             true => {
-                let why = "the store answers, but refuses to have its keys read: wrong user or password, or no right to /muster (root has a certificate for it on members of the store alone)";
-                (OverallHealth::Refused, vec![why.into()])
+                let reason = "the store answers, but refuses to have its keys read: wrong user or password, or no right to /muster (root has a certificate for it on members of the store alone)";
+                (OverallHealth::Refused, vec![reason.into()])
             }
             false => (
                 OverallHealth::NoQuorum,
@@ -53,25 +53,25 @@ pub(super) fn assess(report: &StatusReport, now: Timestamp) -> (OverallHealth, V
     let mut problems = member_problems(report, now);
     problems.extend(report.slow_links.iter().cloned());
     if let ReportPart::Read(cluster) = &report.cluster {
-        let rows = machine::rows(&cluster.view, false);
-        let away = rows
+        let rows = machine::machine_rows(&cluster.view, false);
+        let unavailable = rows
             .iter()
             .filter(|row| machine::needs_attention(row))
             .map(|row| format!("{}/{}", row[1], row[0]));
         problems.extend(count_sentence(
-            away.collect(),
+            unavailable.collect(),
             rows.len(),
             "machine",
             "is away or has no agent",
             "are away or have no agent",
         ));
-        let amiss = cluster
+        let not_running = cluster
             .units
             .iter()
             .filter(|row| row.needs_attention(&cluster.view))
             .map(|row| row.unit.to_string());
         problems.extend(count_sentence(
-            amiss.collect(),
+            not_running.collect(),
             cluster.units.len(),
             "unit",
             "does not run",
@@ -98,37 +98,46 @@ pub(super) fn assess(report: &StatusReport, now: Timestamp) -> (OverallHealth, V
 }
 
 fn member_problems(report: &StatusReport, now: Timestamp) -> Vec<String> {
-    let ReportPart::Read(lines) = &report.members else { return Vec::new() };
+    let ReportPart::Read(members) = &report.members else { return Vec::new() };
     // A member that has never started has no name.
-    let name = |line: &MemberReport| match line.name.as_str() {
-        "" => line.peer_urls.join(","),
+    let name = |member: &MemberReport| match member.name.as_str() {
+        "" => member.peer_urls.join(","),
         name => name.into(),
     };
-    let silent = lines.iter().filter(|line| !line.healthy).map(name);
+    let unhealthy = members.iter().filter(|member| !member.healthy).map(name);
     let mut problems = Vec::from_iter(count_sentence(
-        silent.collect(),
-        lines.len(),
+        unhealthy.collect(),
+        members.len(),
         "member",
         "does not answer",
         "do not answer",
     ));
-    let is_over = |ends: i64| ends <= now.as_second();
-    let expired = lines.iter().filter(|line| line.certificate_ends.is_some_and(is_over));
-    problems.extend(expired.map(|line| format!("the certificate of {} has expired", line.name)));
+    let is_expired = |expiry: i64| expiry <= now.as_second();
+    let expired = members.iter().filter(|member| member.certificate_ends.is_some_and(is_expired));
+    problems.extend(expired.map(|member| format!("the certificate of {} has expired", member.name)));
     problems
 }
 
-/// Formats a sentence such as `2 of 300 machines are away: m7, m9`. Returns `None` if `these` is empty.
-fn count_sentence(these: Vec<String>, all: usize, what: &str, one: &str, several: &str) -> Option<String> {
-    let (count, plural) = (these.len(), if all == 1 { "" } else { "s" });
+/// Formats a sentence such as `2 of 300 machines are away: m7, m9`. Returns `None` if `affected` is empty.
+fn count_sentence(
+    affected: Vec<String>,
+    total: usize,
+    noun: &str,
+    singular_verb: &str,
+    plural_verb: &str,
+) -> Option<String> {
+    let (count, plural) = (affected.len(), if total == 1 { "" } else { "s" });
     if count == 0 {
         return None;
     }
     let names = match count {
-        ..=MAX_LISTED_NAMES => these.join(", "),
-        _ => format!("{} and {} more", these[..MAX_LISTED_NAMES].join(", "), count - MAX_LISTED_NAMES),
+        ..=MAX_LISTED_NAMES => affected.join(", "),
+        _ => format!("{} and {} more", affected[..MAX_LISTED_NAMES].join(", "), count - MAX_LISTED_NAMES),
     };
-    Some(format!("{count} of {all} {what}{plural} {}: {names}", if count == 1 { one } else { several }))
+    Some(format!(
+        "{count} of {total} {noun}{plural} {}: {names}",
+        if count == 1 { singular_verb } else { plural_verb }
+    ))
 }
 
 #[cfg(test)]
@@ -154,22 +163,22 @@ mod tests {
 
     #[test]
     fn whoever_is_refused_is_not_told_of_a_quorum() {
-        let (health, why) = assess(&report(true), Timestamp::UNIX_EPOCH);
+        let (health, reason) = assess_health(&report(true), Timestamp::UNIX_EPOCH);
         assert_eq!(health.exit_status(), 3);
-        assert!(why[0].contains("wrong user or password"), "{why:?}");
-        let (health, why) = assess(&report(false), Timestamp::UNIX_EPOCH);
+        assert!(reason[0].contains("wrong user or password"), "{reason:?}");
+        let (health, reason) = assess_health(&report(false), Timestamp::UNIX_EPOCH);
         assert_eq!(health.exit_status(), 2);
-        assert!(why[0].contains("too few"), "{why:?}");
+        assert!(reason[0].contains("too few"), "{reason:?}");
         let partly = StatusReport { heartbeats: ReportPart::Read(vec![]), ..report(true) };
-        assert_eq!(assess(&partly, Timestamp::UNIX_EPOCH).0, OverallHealth::Degraded);
+        assert_eq!(assess_health(&partly, Timestamp::UNIX_EPOCH).0, OverallHealth::Degraded);
     }
 
     #[test]
     fn few_are_named_and_many_are_counted() {
-        let of = |count: usize, all| {
+        let of = |count: usize, total| {
             super::count_sentence(
                 (1..=count).map(|number| format!("m{number}")).collect(),
-                all,
+                total,
                 "machine",
                 "is away",
                 "are away",

@@ -15,7 +15,7 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::config::{RebootdFragment, RebootdSettings};
 use crate::model::reboot::RebootGroup;
-use health::{OverallHealth, assess};
+use health::{OverallHealth, assess_health};
 use render::RenderOptions;
 use report::StatusReport;
 
@@ -50,10 +50,10 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     // Unreadable certificates count as denied access, not as a cluster failure.
     let client = Client::new(&context.client_settings()?)
         .map_err(|error| Failure::with_code(OverallHealth::Refused.exit_status(), error))?;
-    let look = RenderOptions { paint: ColourMode::for_output(), all: args.all };
+    let options = RenderOptions { colours: ColourMode::for_output(), show_all: args.all };
     block_on(async {
-        let Some(pause) = args.watch else {
-            let report = fetch::report(&client, &group).await;
+        let Some(interval) = args.watch else {
+            let report = fetch::fetch_report(&client, &group).await;
             if let Some(error) = report.unreachable_error() {
                 let health = if report.denied { OverallHealth::Refused } else { OverallHealth::NoQuorum };
                 if context.output == Format::Json {
@@ -61,45 +61,45 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 }
                 return Err(Failure::with_code(health.exit_status(), error));
             }
-            look.paint.print(context.output, &format_report(&report, context.output, look)?)?;
-            return match assess(&report, wall_time()).0.exit_status() {
+            options.colours.print(context.output, &format_report(&report, context.output, options)?)?;
+            return match assess_health(&report, wall_time()).0.exit_status() {
                 0 => Ok(()),
                 code => Err(Failure::with_code(code, "")),
             };
         };
         let mut screen = RefreshingScreen::new(context.output);
         loop {
-            let report = fetch::report(&client, &group).await;
+            let report = fetch::fetch_report(&client, &group).await;
             screen.show(match report.unreachable_error() {
                 Some(error) => format!("{error}\n"),
-                None => format_report(&report, context.output, look)?,
+                None => format_report(&report, context.output, options)?,
             })?;
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(interval).await;
         }
     })
 }
 
 /// Returns one sentence per cluster problem, or `None` if access is denied.
-pub(super) async fn problems(client: &Client) -> Option<Vec<String>> {
-    let report = fetch::report(client, &RebootGroup::default()).await;
-    let (health, problems) = assess(&report, wall_time());
+pub(super) async fn fetch_problems(client: &Client) -> Option<Vec<String>> {
+    let report = fetch::fetch_report(client, &RebootGroup::default()).await;
+    let (health, problems) = assess_health(&report, wall_time());
     (health != OverallHealth::Refused && !report.denied).then_some(problems)
 }
 
 /// Returns whether the cluster is healthy, and the rendered status screen.
 pub(super) async fn health_and_screen(client: &Client) -> (bool, String) {
-    let report = fetch::report(client, &RebootGroup::default()).await;
+    let report = fetch::fetch_report(client, &RebootGroup::default()).await;
     let now = wall_time();
-    let look = RenderOptions { paint: ColourMode::for_output(), all: false };
-    (assess(&report, now).0 == OverallHealth::Well, render::screen(&report, now, look))
+    let options = RenderOptions { colours: ColourMode::for_output(), show_all: false };
+    (assess_health(&report, now).0 == OverallHealth::Well, render::render_screen(&report, now, options))
 }
 
-fn format_report(report: &StatusReport, format: Format, look: RenderOptions) -> Result<String, Failure> {
+fn format_report(report: &StatusReport, format: Format, options: RenderOptions) -> Result<String, Failure> {
     let now = wall_time();
     if format != Format::Json {
-        return Ok(render::screen(report, now, look));
+        return Ok(render::render_screen(report, now, options));
     }
-    let (health, problems) = assess(report, now);
+    let (health, problems) = assess_health(report, now);
     let mut document = json!(report);
     document["health"] = json!(health);
     document["problems"] = json!(problems);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use url::Url;
 
-use super::health::{OverallHealth, assess};
+use super::health::{OverallHealth, assess_health};
 use super::report::{MemberReport, ReportPart, StatusReport};
 use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::screen::{Colour, ColourMode};
@@ -14,16 +14,17 @@ use crate::cli::{heartbeat, machine, reboot, unit};
 use crate::config::is_plaintext_remote;
 use crate::reboot::overview::RebootGroupStatus;
 
-/// Longer tables are reduced to counts and the rows with a problem or note.
+/// Maximum number of rows in a table that is shown in full. A longer table is reduced to counts and the rows with a
+/// problem or note.
 const MAX_FULL_ROWS: usize = 10;
 /// Maximum rows shown in a summarized table.
 const MAX_PROBLEM_ROWS: usize = 15;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RenderOptions {
-    pub paint: ColourMode,
+    pub colours: ColourMode,
     /// Show long tables in full.
-    pub all: bool,
+    pub show_all: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,34 +44,34 @@ struct StatusTable<'a> {
 }
 
 /// Renders the health headline and all sections.
-pub(super) fn screen(report: &StatusReport, now: Timestamp, look: RenderOptions) -> String {
+pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: RenderOptions) -> String {
     let paragraphs = [
-        section("Members", &report.members, look, |lines| members(lines, now, look)),
-        section("Machines", &report.cluster, look, |cluster| {
+        render_section("Members", &report.members, options, |lines| render_members(lines, now, options)),
+        render_section("Machines", &report.cluster, options, |cluster| {
             let line = |row: Vec<String>| {
                 let note = row.last().cloned().unwrap_or_default();
-                let mark = severity(machine::needs_attention(&row), !note.is_empty());
-                (row, mark, if note.is_empty() { "present".into() } else { note })
+                let severity = row_severity(machine::needs_attention(&row), !note.is_empty());
+                (row, severity, if note.is_empty() { "present".into() } else { note })
             };
-            let rows = machine::rows(&cluster.view, false).into_iter().map(line).collect();
+            let rows = machine::machine_rows(&cluster.view, false).into_iter().map(line).collect();
             StatusTable { title: "Machines", columns: &machine::COLUMNS, rows, command: "muster machine ls" }
-                .render(look)
+                .render(options)
         }),
-        section("Units", &report.cluster, look, |cluster| {
+        render_section("Units", &report.cluster, options, |cluster| {
             let line = |row: &unit::UnitRow| {
                 let state = row.state.as_ref().map_or("waiting", |state| &state.active);
-                let mark = severity(row.needs_attention(&cluster.view), !row.note.is_empty());
-                (unit::cells(&cluster.view, row), mark, state.to_string())
+                let severity = row_severity(row.needs_attention(&cluster.view), !row.note.is_empty());
+                (unit::row_cells(&cluster.view, row), severity, state.to_string())
             };
             let rows = cluster.units.iter().map(line).collect();
             StatusTable { title: "Units", columns: &unit::COLUMNS, rows, command: "muster unit ls" }
-                .render(look)
+                .render(options)
         }),
-        reboot_section(&report.reboot, &machine_lookup(report), now, look),
-        section("Heartbeats", &report.heartbeats, look, |lines| {
+        reboot_section(&report.reboot, &machine_lookup(report), now, options),
+        render_section("Heartbeats", &report.heartbeats, options, |lines| {
             let line = |line| {
-                let row = heartbeat::cells(line, now);
-                (row, severity(false, line.state != "alive"), line.state.to_string())
+                let row = heartbeat::table_row(line, now);
+                (row, row_severity(false, line.state != "alive"), line.state.to_string())
             };
             let rows = lines.iter().map(line).collect();
             StatusTable {
@@ -79,19 +80,19 @@ pub(super) fn screen(report: &StatusReport, now: Timestamp, look: RenderOptions)
                 rows,
                 command: "muster heartbeat ls",
             }
-            .render(look)
+            .render(options)
         }),
     ];
-    let mut text = format!("{}\n{}", headline(report, now, look), paragraphs.join("\n"));
+    let mut text = format!("{}\n{}", render_headline(report, now, options), paragraphs.join("\n"));
     if !report.authority.is_empty() {
-        let title = look.paint.paint("Authority\n", Colour::Bold);
-        text.push_str(&format!("\n{title}{}", indented(&report.authority.join("\n"))));
+        let title = options.colours.paint("Authority\n", Colour::Bold);
+        text.push_str(&format!("\n{title}{}", indent_lines(&report.authority.join("\n"))));
     }
     text
 }
 
-fn severity(is_amiss: bool, is_noted: bool) -> RowSeverity {
-    match (is_amiss, is_noted) {
+fn row_severity(has_problem: bool, has_note: bool) -> RowSeverity {
+    match (has_problem, has_note) {
         (true, _) => RowSeverity::Problem,
         (false, true) => RowSeverity::Notice,
         (false, false) => RowSeverity::Normal,
@@ -99,8 +100,8 @@ fn severity(is_amiss: bool, is_noted: bool) -> RowSeverity {
 }
 
 /// Renders the overall health and one line per problem.
-fn headline(report: &StatusReport, now: Timestamp, look: RenderOptions) -> String {
-    let (health, problems) = assess(report, now);
+fn render_headline(report: &StatusReport, now: Timestamp, options: RenderOptions) -> String {
+    let (health, problems) = assess_health(report, now);
     let (word, colour) = match health {
         OverallHealth::Well => ("Well", Colour::Green),
         OverallHealth::Degraded => ("Degraded", Colour::Yellow),
@@ -108,38 +109,38 @@ fn headline(report: &StatusReport, now: Timestamp, look: RenderOptions) -> Strin
         OverallHealth::Refused => ("Refused", Colour::Red),
     };
     match problems.as_slice() {
-        [] => look.paint.paint("Well\n", colour),
-        [only] => look.paint.paint(&format!("{word}: {only}\n"), colour),
-        several => look.paint.paint(&format!("{word}\n"), colour) + &indented(&several.join("\n")),
+        [] => options.colours.paint("Well\n", colour),
+        [only] => options.colours.paint(&format!("{word}: {only}\n"), colour),
+        several => options.colours.paint(&format!("{word}\n"), colour) + &indent_lines(&several.join("\n")),
     }
 }
 
-fn section<T>(
+fn render_section<T>(
     title: &str,
     part: &ReportPart<T>,
-    look: RenderOptions,
+    options: RenderOptions,
     show: impl Fn(&T) -> Option<String>,
 ) -> String {
     match part {
         ReportPart::Read(value) => show(value).unwrap_or_else(|| format!("{title}: none\n")),
         ReportPart::Missing { error } => {
-            look.paint.paint(&format!("{title}: not known: {error}\n"), Colour::Red)
+            options.colours.paint(&format!("{title}: not known: {error}\n"), Colour::Red)
         }
     }
 }
 
 impl StatusTable<'_> {
     /// Renders a short table in full, and a long one as counts plus notable rows. Returns `None` if it is empty.
-    fn render(self, look: RenderOptions) -> Option<String> {
+    fn render(self, options: RenderOptions) -> Option<String> {
         let count = self.rows.len();
         if count == 0 {
             return None;
         }
-        if count <= MAX_FULL_ROWS || look.all {
+        if count <= MAX_FULL_ROWS || options.show_all {
             return Some(format!(
                 "{}{}",
-                look.paint.paint(&format!("{}\n", self.title), Colour::Bold),
-                self.lines(&self.rows, look)
+                options.colours.paint(&format!("{}\n", self.title), Colour::Bold),
+                self.render_rows(&self.rows, options)
             ));
         }
         let mut words: BTreeMap<&str, usize> = BTreeMap::new();
@@ -148,110 +149,120 @@ impl StatusTable<'_> {
         }
         let mut words: Vec<_> = words.into_iter().collect();
         words.sort_by_key(|(word, count)| (std::cmp::Reverse(*count), *word));
-        let said: Vec<String> =
+        let counts: Vec<String> =
             words.iter().take(MAX_FULL_ROWS / 2).map(|(word, count)| format!("{count} {word}")).collect();
-        let mut text = look.paint.paint(&format!("{}: {count}\n", self.title), Colour::Bold);
-        text.push_str(&format!("  {}\n", said.join(", ")));
-        let of = |mark: RowSeverity| self.rows.iter().filter(move |row| row.1 == mark);
-        let odd: Vec<_> = of(RowSeverity::Problem).chain(of(RowSeverity::Notice)).cloned().collect();
-        if !odd.is_empty() {
-            text.push_str(&self.lines(&odd[..odd.len().min(MAX_PROBLEM_ROWS)], look));
+        let mut text = options.colours.paint(&format!("{}: {count}\n", self.title), Colour::Bold);
+        text.push_str(&format!("  {}\n", counts.join(", ")));
+        let rows_with = |severity: RowSeverity| self.rows.iter().filter(move |row| row.1 == severity);
+        let notable: Vec<_> =
+            rows_with(RowSeverity::Problem).chain(rows_with(RowSeverity::Notice)).cloned().collect();
+        if !notable.is_empty() {
+            text.push_str(&self.render_rows(&notable[..notable.len().min(MAX_PROBLEM_ROWS)], options));
         }
-        if odd.len() > MAX_PROBLEM_ROWS {
+        if notable.len() > MAX_PROBLEM_ROWS {
             text.push_str(&format!(
                 "  … and {} more: {} lists them all\n",
-                odd.len() - MAX_PROBLEM_ROWS,
+                notable.len() - MAX_PROBLEM_ROWS,
                 self.command
             ));
         }
         Some(text)
     }
 
-    fn lines(&self, rows: &[(Vec<String>, RowSeverity, String)], look: RenderOptions) -> String {
+    fn render_rows(&self, rows: &[(Vec<String>, RowSeverity, String)], options: RenderOptions) -> String {
         let cells: Vec<Vec<String>> = rows.iter().map(|(row, ..)| row.clone()).collect();
-        let marks = std::iter::once(RowSeverity::Normal).chain(rows.iter().map(|(_, mark, _)| *mark));
-        let lines = table::lines(self.columns, &cells, screen::width());
-        let line = |(line, mark): (String, RowSeverity)| match mark {
-            RowSeverity::Problem => look.paint.paint(&indented(&line), Colour::Red),
-            RowSeverity::Notice => look.paint.paint(&indented(&line), Colour::Yellow),
-            RowSeverity::Normal => indented(&line),
+        let severities =
+            std::iter::once(RowSeverity::Normal).chain(rows.iter().map(|(_, severity, _)| *severity));
+        let lines = table::render_lines(self.columns, &cells, screen::width());
+        let line = |(line, severity): (String, RowSeverity)| match severity {
+            RowSeverity::Problem => options.colours.paint(&indent_lines(&line), Colour::Red),
+            RowSeverity::Notice => options.colours.paint(&indent_lines(&line), Colour::Yellow),
+            RowSeverity::Normal => indent_lines(&line),
         };
-        lines.into_iter().zip(marks).map(line).collect()
+        lines.into_iter().zip(severities).map(line).collect()
     }
 }
 
-fn members(lines: &[MemberReport], now: Timestamp, look: RenderOptions) -> Option<String> {
-    let secured = lines.iter().any(|line| line.certificate_ends.is_some());
-    let row = |line: &MemberReport| {
-        let health = if line.healthy { "healthy" } else { "not healthy" };
+fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptions) -> Option<String> {
+    let has_tls = reports.iter().any(|member| member.certificate_ends.is_some());
+    let row = |member: &MemberReport| {
+        let health = if member.healthy { "healthy" } else { "not healthy" };
         let mut row = vec![
-            line.name.clone(),
-            line.id.clone(),
-            if line.leader { "leader".into() } else { String::new() },
+            member.name.clone(),
+            member.id.clone(),
+            if member.leader { "leader".into() } else { String::new() },
             health.into(),
-            line.index.map(|index| index.to_string()).unwrap_or_default(),
-            line.client_urls.join(","),
-            line.peer_urls.join(","),
+            member.index.map(|index| index.to_string()).unwrap_or_default(),
+            member.client_urls.join(","),
+            member.peer_urls.join(","),
         ];
-        if secured {
-            row.push(line.certificate_ends.map(|ends| validity(ends, now)).unwrap_or_default());
+        if has_tls {
+            row.push(
+                member
+                    .certificate_ends
+                    .map(|expiry| format_remaining_validity(expiry, now))
+                    .unwrap_or_default(),
+            );
         }
-        (row, severity(!line.healthy, false), health.to_string())
+        (row, row_severity(!member.healthy, false), health.to_string())
     };
     let titles = ["NAME", "ID", "ROLE", "HEALTH", "INDEX", "CLIENTS", "PEERS", "CERTIFICATE"];
-    let columns = &titles[..titles.len() - usize::from(!secured)];
-    let rows = lines.iter().map(row).collect();
+    let columns = &titles[..titles.len() - usize::from(!has_tls)];
+    let rows = reports.iter().map(row).collect();
     let mut text =
-        StatusTable { title: "Members", columns, rows, command: "muster member ls" }.render(look)?;
-    if lines.len() == 2 {
+        StatusTable { title: "Members", columns, rows, command: "muster member ls" }.render(options)?;
+    if reports.len() == 2 {
         text.push_str("  With two members the store may stop when one is away: a third one changes that\n");
     }
-    let urls = lines.iter().flat_map(|line| line.client_urls.iter().chain(&line.peer_urls));
-    let open: Vec<&str> = urls
+    let urls = reports.iter().flat_map(|member| member.client_urls.iter().chain(&member.peer_urls));
+    let plaintext_urls: Vec<&str> = urls
         .filter(|url| Url::parse(url).is_ok_and(|url| is_plaintext_remote(&url)))
         .map(String::as_str)
         .collect();
-    if !open.is_empty() {
-        text.push_str(&format!("  Without TLS, readable by whoever is on the network: {}\n", open.join(" ")));
+    if !plaintext_urls.is_empty() {
+        text.push_str(&format!(
+            "  Without TLS, readable by whoever is on the network: {}\n",
+            plaintext_urls.join(" ")
+        ));
     }
     Some(text)
 }
 
 /// Formats a certificate's remaining lifetime.
-fn validity(ends: i64, now: Timestamp) -> String {
-    match ends - now.as_second() {
+fn format_remaining_validity(expiry: i64, now: Timestamp) -> String {
+    match expiry - now.as_second() {
         ..0 => "expired".into(),
-        left @ ..172_800 => format!("{} h left", left / 3600),
-        left => format!("{} days left", left / 86_400),
+        remaining @ ..172_800 => format!("{} h left", remaining / 3600),
+        remaining => format!("{} days left", remaining / 86_400),
     }
 }
 
 /// Returns a name lookup of the present machines; empty if they could not be read.
 fn machine_lookup(report: &StatusReport) -> MachineLookup {
     match &report.cluster {
-        ReportPart::Read(cluster) => MachineLookup::present(&cluster.view.machines),
+        ReportPart::Read(cluster) => MachineLookup::from_present(&cluster.view.machines),
         ReportPart::Missing { .. } => MachineLookup::default(),
     }
 }
 
 fn reboot_section(
     part: &ReportPart<RebootGroupStatus>,
-    known: &MachineLookup,
+    machines: &MachineLookup,
     now: Timestamp,
-    look: RenderOptions,
+    options: RenderOptions,
 ) -> String {
-    section("Reboot lock", part, look, |overview| {
+    render_section("Reboot lock", part, options, |overview| {
         let title = format!("Reboot lock: {} of {} free\n", overview.available, overview.max);
-        let mut text = look.paint.paint(&title, Colour::Bold);
-        text.push_str(&indented(&reboot::notices(overview, known)));
+        let mut text = options.colours.paint(&title, Colour::Bold);
+        text.push_str(&indent_lines(&reboot::format_notices(overview, machines)));
         if !overview.machines.is_empty() {
-            text.push_str(&indented(&reboot::table(overview, known, now)));
+            text.push_str(&indent_lines(&reboot::table(overview, machines, now)));
         }
         Some(text)
     })
 }
 
-fn indented(text: &str) -> String {
+fn indent_lines(text: &str) -> String {
     text.lines().map(|line| format!("  {line}\n")).collect()
 }
 
@@ -261,7 +272,8 @@ mod tests {
     use crate::cli::status::report::MachinesAndUnits;
     use crate::cli::unit::ClusterView;
 
-    const PLAIN: fn() -> RenderOptions = || RenderOptions { paint: ColourMode::fixed(false), all: false };
+    const PLAIN: fn() -> RenderOptions =
+        || RenderOptions { colours: ColourMode::fixed(false), show_all: false };
 
     fn member(name: &str, scheme: &str, certificate_ends: Option<i64>) -> MemberReport {
         MemberReport {
@@ -303,7 +315,7 @@ mod tests {
             heartbeats: ReportPart::Read(vec![]),
         };
         assert_eq!(
-            screen(&report, Timestamp::UNIX_EPOCH, PLAIN()),
+            render_screen(&report, Timestamp::UNIX_EPOCH, PLAIN()),
             "Degraded: no endpoint answers\n\
              \n\
              Members\n\
@@ -354,7 +366,7 @@ mod tests {
             absent: [("9999".parse().unwrap(), Some("gone".into()))].into(),
             ..ClusterView::default()
         };
-        MachinesAndUnits { machines: vec![], units: unit::rows(&view, false), view }
+        MachinesAndUnits { machines: vec![], units: unit::unit_rows(&view, false), view }
     }
 
     fn report(cluster: MachinesAndUnits) -> StatusReport {
@@ -373,7 +385,7 @@ mod tests {
     #[test]
     fn three_hundred_machines_fit_on_one_screen() {
         let report = report(cluster(299, 1000));
-        let text = screen(&report, Timestamp::UNIX_EPOCH, PLAIN());
+        let text = render_screen(&report, Timestamp::UNIX_EPOCH, PLAIN());
         for part in [
             "Degraded\n  1 of 300 machines is away or has no agent: gone/9999\n  1 of 1000 units does not run: u1000.service\n",
             "Machines: 300\n  299 present, 1 absent\n",
@@ -383,14 +395,14 @@ mod tests {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(text.lines().count() <= 24, "{text}");
-        let all = screen(&report, Timestamp::UNIX_EPOCH, RenderOptions { all: true, ..PLAIN() });
+        let all = render_screen(&report, Timestamp::UNIX_EPOCH, RenderOptions { show_all: true, ..PLAIN() });
         assert!(all.lines().count() > 1300);
     }
 
     #[test]
     fn what_is_amiss_is_red() {
-        let look = RenderOptions { paint: ColourMode::fixed(true), all: false };
-        let text = screen(&report(cluster(2, 2)), Timestamp::UNIX_EPOCH, look);
+        let options = RenderOptions { colours: ColourMode::fixed(true), show_all: false };
+        let text = render_screen(&report(cluster(2, 2)), Timestamp::UNIX_EPOCH, options);
         let red: Vec<&str> = text.lines().filter(|line| line.starts_with("\x1b[31m")).collect();
         assert!(red.len() == 2 && red[0].contains("gone") && red[1].contains("u2.service"), "{text}");
         assert!(text.starts_with("\x1b[33mDegraded"), "{text}");
@@ -398,8 +410,8 @@ mod tests {
 
     #[test]
     fn how_long_certificates_are_good_is_told_where_there_are_any() {
-        let lines = [86_400 * 12 + 5, 7300, -1].map(|ends| member("m", "https", Some(ends)));
-        let text = members(&lines, Timestamp::UNIX_EPOCH, PLAIN()).unwrap();
+        let lines = [86_400 * 12 + 5, 7300, -1].map(|expiry| member("m", "https", Some(expiry)));
+        let text = render_members(&lines, Timestamp::UNIX_EPOCH, PLAIN()).unwrap();
         let last: Vec<&str> = text.lines().skip(1).map(|line| line.rsplit("  ").next().unwrap()).collect();
         assert_eq!(last, ["CERTIFICATE", "12 days left", "2 h left", "expired"]);
     }

@@ -26,7 +26,7 @@ pub(super) struct StatusReport {
     /// Warnings and advice about the cluster CA.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub authority: Vec<String>,
-    /// One sentence for each member whose round trip exceeds the election timeout.
+    /// One warning for each member whose network round-trip time exceeds the election timeout.
     #[serde(skip)]
     pub slow_links: Vec<String>,
     /// The store denied access.
@@ -45,7 +45,7 @@ pub(super) struct MemberReport {
     pub peer_urls: Vec<String>,
     pub leader: bool,
     pub healthy: bool,
-    /// Index of the member's local keyspace.
+    /// Store index that the member's local copy of the keys has reached.
     pub index: Option<u64>,
     /// Expiry of the member's TLS certificate, in seconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -56,9 +56,9 @@ pub(super) struct MemberReport {
 pub(super) struct MachinesAndUnits {
     #[serde(skip)]
     pub view: ClusterView,
-    /// Same JSON as `muster machine ls`.
+    /// The machines, in the JSON format of `muster machine ls`.
     pub machines: Vec<serde_json::Value>,
-    /// Same rows as `muster unit ls`.
+    /// The units, as `muster unit ls` lists them.
     pub units: Vec<UnitRow>,
 }
 
@@ -94,31 +94,32 @@ impl StatusReport {
 }
 
 /// Combines the member list with the probe results, sorted by name.
-pub(super) fn members(
+pub(super) fn member_reports(
     members: &[MemberInfo],
     leader: Option<&str>,
-    seen: &[StoreMemberHealth],
+    health: &[StoreMemberHealth],
 ) -> Vec<MemberReport> {
-    let line = |member: &MemberInfo| {
-        let said = seen.iter().find(|seen| seen.id == member.id);
+    let to_report = |member: &MemberInfo| {
+        let probe = health.iter().find(|health| health.id == member.id);
         MemberReport {
             id: member.id.clone(),
             name: member.name.clone(),
             client_urls: member.client_urls.clone(),
             peer_urls: member.peer_urls.clone(),
             leader: leader == Some(member.id.as_str()),
-            healthy: said.is_some_and(|seen| seen.healthy),
-            index: said.and_then(|seen| seen.index),
+            healthy: probe.is_some_and(|health| health.healthy),
+            index: probe.and_then(|health| health.index),
             certificate_ends: None,
         }
     };
-    let mut lines: Vec<MemberReport> = members.iter().map(line).collect();
-    lines.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
-    lines
+    let mut reports: Vec<MemberReport> = members.iter().map(to_report).collect();
+    reports.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    reports
 }
 
-/// Names each member whose round trip exceeds the election timeout, and the setting to change.
-pub(super) fn slow_links(statuses: &MemberStatuses) -> Vec<String> {
+/// Returns a warning for each member whose network round-trip time exceeds the election timeout. Each warning suggests a
+/// new timeout.
+pub(super) fn slow_link_warnings(statuses: &MemberStatuses) -> Vec<String> {
     let describe = |status: &MemberStatus| {
         let (round_trip, name) = (status.round_trip_ms?, &status.member.name);
         let advised = round_trip.saturating_mul(2).div_ceil(1000).saturating_mul(1000);
@@ -138,11 +139,13 @@ mod tests {
         let member =
             |id: &str, name: &str| MemberInfo { id: id.into(), name: name.into(), ..MemberInfo::default() };
         let (id, name) = ("1".into(), "b".into());
-        let seen =
+        let health =
             StoreMemberHealth { id, name, is_local: false, unresolved: false, healthy: true, index: Some(7) };
-        let lines = members(&[member("1", "b"), member("2", "a")], Some("1"), &[seen]);
-        let told: Vec<_> =
-            lines.iter().map(|line| (line.name.as_str(), line.leader, line.healthy, line.index)).collect();
+        let reports = member_reports(&[member("1", "b"), member("2", "a")], Some("1"), &[health]);
+        let told: Vec<_> = reports
+            .iter()
+            .map(|to_report| (to_report.name.as_str(), to_report.leader, to_report.healthy, to_report.index))
+            .collect();
         assert_eq!(told, [("a", false, false, None), ("b", true, true, Some(7))]);
     }
 }

@@ -15,9 +15,9 @@ pub(in crate::cli) struct ForegroundGroup(Pid);
 
 impl ForegroundGroup {
     /// Moves `group` to the foreground. Returns `None` unless standard input is a terminal that this process owns.
-    pub fn give(group: Pid) -> Option<Self> {
-        let is_ours = stdin().is_terminal() && tcgetpgrp(stdin()) == Ok(getpgrp());
-        if !is_ours || tcsetpgrp(stdin(), group).is_err() {
+    pub fn give_terminal_to(group: Pid) -> Option<Self> {
+        let owns_terminal = stdin().is_terminal() && tcgetpgrp(stdin()) == Ok(getpgrp());
+        if !owns_terminal || tcsetpgrp(stdin(), group).is_err() {
             return None;
         }
         // The group may already have been stopped for reading in the background.
@@ -27,8 +27,8 @@ impl ForegroundGroup {
 }
 
 impl ForegroundGroup {
-    /// Sends SIGCONT whenever Ctrl-Z stops the group. Otherwise the terminal would hang, because the shell waits for
-    /// this process, which is still running.
+    /// Resumes the process group with SIGCONT whenever Ctrl-Z stops it. Otherwise the terminal would hang: this process
+    /// is not stopped, so the shell keeps waiting for it.
     pub async fn resume_when_stopped(&self) -> Infallible {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::tree::tree;
+use super::tree::read_tree;
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::MachineId;
@@ -11,19 +11,20 @@ use crate::model::lookup::{self, KnownMachine};
 use crate::model::machine::MachineInfo;
 use crate::model::{self, MACHINE_SETTINGS, MACHINES, MachineKey};
 
-/// Length of a standard machine ID. IDs chosen by an operator may be ordinary words.
+/// Number of hexadecimal digits in a standard machine ID. An ID configured by an operator may have another form, such as
+/// an ordinary word.
 const ID_DIGITS: usize = 32;
 
 /// IDs and host names of all machines known to the store.
 #[derive(Debug, Default)]
 pub(in crate::cli) struct MachineLookup {
     known: Vec<KnownMachine>,
-    present: BTreeSet<MachineId>,
+    from_present: BTreeSet<MachineId>,
 }
 
 impl MachineLookup {
-    /// Loads the machines that are present or have settings or certificates. `others` adds further IDs with optional
-    /// host names, such as lock holders.
+    /// Loads all machines that are online, have settings or have certificates. `others` lists further machines to
+    /// include, such as lock holders, each with its host name if known.
     pub async fn load(
         client: &Client,
         others: impl IntoIterator<Item = (MachineId, Option<String>)>,
@@ -31,8 +32,8 @@ impl MachineLookup {
         let mut known: BTreeMap<MachineId, Option<String>> = others.into_iter().collect();
         let mut present = BTreeSet::new();
         let (settings, machines, enrolled) = tokio::try_join!(
-            tree(client, MACHINE_SETTINGS),
-            tree(client, MACHINES),
+            read_tree(client, MACHINE_SETTINGS),
+            read_tree(client, MACHINES),
             EnrolledMachines::load(client)
         )?;
         for key in settings.files.keys() {
@@ -49,24 +50,24 @@ impl MachineLookup {
                 }
             }
         }
-        for (id, hostname) in enrolled.absent(&present, |id| known.get(id).cloned().flatten()) {
+        for (id, hostname) in enrolled.absent_machines(&present, |id| known.get(id).cloned().flatten()) {
             let name = known.entry(id).or_default();
             *name = name.take().or(hostname);
         }
         Ok(Self {
             known: known.into_iter().map(|(id, hostname)| KnownMachine { id, hostname }).collect(),
-            present,
+            from_present: present,
         })
     }
 
     /// Builds a lookup from present machines that the caller has already loaded.
-    pub fn present<'a>(machines: impl IntoIterator<Item = (&'a MachineId, &'a MachineInfo)>) -> Self {
+    pub fn from_present<'a>(machines: impl IntoIterator<Item = (&'a MachineId, &'a MachineInfo)>) -> Self {
         let known = |(id, info): (&MachineId, &MachineInfo)| KnownMachine {
             id: id.clone(),
             hostname: Some(info.hostname.clone()),
         };
         let known: Vec<KnownMachine> = machines.into_iter().map(known).collect();
-        Self { present: known.iter().map(|machine| machine.id.clone()).collect(), known }
+        Self { from_present: known.iter().map(|machine| machine.id.clone()).collect(), known }
     }
 
     /// Resolves a host name, an ID or a prefix of either. Fails unless exactly one machine matches.
@@ -81,7 +82,7 @@ impl MachineLookup {
     }
 
     pub fn present_ids(&self) -> impl Iterator<Item = &MachineId> {
-        self.present.iter()
+        self.from_present.iter()
     }
 
     /// Returns all host names, followed by all IDs.
@@ -95,7 +96,7 @@ impl MachineLookup {
     }
 
     /// Formats a machine as host name and short ID, or as its full ID if the host name is unknown.
-    pub fn name(&self, id: &MachineId) -> String {
+    pub fn display_name(&self, id: &MachineId) -> String {
         let known = self.known.iter().find(|machine| machine.id == *id && machine.hostname.is_some());
         known.map_or_else(|| id.to_string(), lookup::display_name)
     }
@@ -115,17 +116,18 @@ impl MachineLookup {
 /// Machines that have received certificates from the cluster's CA.
 #[derive(Debug, Default)]
 pub(in crate::cli) struct EnrolledMachines {
-    /// Host names of machines with an admission that is not revoked.
+    /// Host names of the machines that still have an unrevoked certificate.
     pub admitted: BTreeMap<MachineId, String>,
-    /// Host names of machines whose admissions are all revoked.
+    /// Host names of the machines whose certificates are all revoked.
     pub revoked: BTreeMap<MachineId, String>,
 }
 
 impl EnrolledMachines {
-    /// Loads the admission records. Returns an empty result if the client may not read them.
+    /// Loads the records of issued and revoked machine certificates. Returns an empty result if the client lacks
+    /// permission to read them.
     pub async fn load(client: &Client) -> Result<Self, Failure> {
-        let read = tokio::try_join!(client.tree(ADMISSIONS), client.tree(REVOCATIONS));
-        let (admissions, barred) = match read {
+        let read = tokio::try_join!(client.read_tree(ADMISSIONS), client.read_tree(REVOCATIONS));
+        let (admissions, revocations) = match read {
             Ok(read) => read,
             Err(error) if error.is_denied() => return Ok(Self::default()),
             Err(error) => return Err(Failure::new(error)),
@@ -137,27 +139,27 @@ impl EnrolledMachines {
             else {
                 continue;
             };
-            let is_barred =
-                certificate::revocation_key_for(&key).is_some_and(|place| barred.files.contains_key(&place));
-            let these = if is_barred { &mut enrolled.revoked } else { &mut enrolled.admitted };
-            these.insert(machine, hostname);
+            let is_revoked = certificate::revocation_key_for(&key)
+                .is_some_and(|revocation_key| revocations.files.contains_key(&revocation_key));
+            let target = if is_revoked { &mut enrolled.revoked } else { &mut enrolled.admitted };
+            target.insert(machine, hostname);
         }
         // A machine that has rejoined no longer counts as revoked.
         enrolled.revoked.retain(|id, _| !enrolled.admitted.contains_key(id));
         Ok(enrolled)
     }
 
-    /// Returns the admitted machines that are not `present`, with their host names. A name is `None` if a present
-    /// machine now uses it.
-    pub fn absent(
+    /// Returns the machines that have unrevoked certificates but are missing from `present`, with their host names. The
+    /// host name is `None` if a machine in `present` now uses it.
+    pub fn absent_machines(
         &self,
         present: &BTreeSet<MachineId>,
         name: impl Fn(&MachineId) -> Option<String>,
     ) -> BTreeMap<MachineId, Option<String>> {
-        let taken: BTreeSet<String> = present.iter().filter_map(name).collect();
+        let used_names: BTreeSet<String> = present.iter().filter_map(name).collect();
         let absent = self.admitted.iter().filter(|(id, _)| !present.contains(*id));
         absent
-            .map(|(id, name)| (id.clone(), Some(name.clone()).filter(|name| !taken.contains(name))))
+            .map(|(id, name)| (id.clone(), Some(name.clone()).filter(|name| !used_names.contains(name))))
             .collect()
     }
 }
@@ -174,7 +176,7 @@ mod tests {
         let id = |text: &str| text.parse::<MachineId>().unwrap();
         let members = [(id("a"), "m1".into()), (id("b"), "m2".into()), (id("c"), "m1".into())].into();
         let enrolled = EnrolledMachines { admitted: members, ..EnrolledMachines::default() };
-        let absent = enrolled.absent(&[id("a")].into(), |_| Some("m1".into()));
+        let absent = enrolled.absent_machines(&[id("a")].into(), |_| Some("m1".into()));
         assert_eq!(absent, [(id("b"), Some("m2".into())), (id("c"), None)].into());
     }
 
@@ -186,8 +188,8 @@ mod tests {
         };
         let known = vec![machine(ONE, Some("m1")), machine(GONE, None), machine("a", Some("m2"))];
         let machines = MachineLookup { known, ..MachineLookup::default() };
-        assert_eq!(machines.name(&ONE.parse().unwrap()), "m1/8cd4acaf");
-        assert_eq!(machines.name(&GONE.parse().unwrap()), GONE);
+        assert_eq!(machines.display_name(&ONE.parse().unwrap()), "m1/8cd4acaf");
+        assert_eq!(machines.display_name(&GONE.parse().unwrap()), GONE);
         let sentence = |first: &str| format!("the lock is taken: 2 of at most 2, by {first}, {GONE}");
         assert_eq!(machines.with_host_names(&sentence(ONE)), sentence("m1/8cd4acaf"));
     }

@@ -22,7 +22,7 @@ pub(in crate::cli) fn prompt(prompt: &str, voice: MessageStyle) -> Result<String
         MessageStyle::Muster => err!("{prompt}"),
         MessageStyle::Etcdctl => out!("{prompt}"),
     }
-    let line = read().map_err(|error| match error.kind() {
+    let line = read_password_line().map_err(|error| match error.kind() {
         ErrorKind::Interrupted => Failure::with_code(SIGINT_STATUS, ""),
         _ => Failure::new(format!("cannot read the password from standard input: {error}")),
     });
@@ -33,9 +33,9 @@ pub(in crate::cli) fn prompt(prompt: &str, voice: MessageStyle) -> Result<String
     line
 }
 
-fn read() -> io::Result<String> {
+fn read_password_line() -> io::Result<String> {
     let input = io::stdin();
-    let _quiet = if input.is_terminal() { Some(NoEchoGuard::new(&input)?) } else { None };
+    let _no_echo = if input.is_terminal() { Some(NoEchoGuard::new(&input)?) } else { None };
     let mut line = Vec::new();
     input.lock().read_until(b'\n', &mut line)?;
     if line.contains(&CTRL_C) {
@@ -56,10 +56,10 @@ struct NoEchoGuard<'a> {
 impl<'a> NoEchoGuard<'a> {
     fn new(input: &'a Stdin) -> io::Result<Self> {
         let before = tcgetattr(input)?;
-        let mut quiet = before.clone();
-        quiet.local_flags.remove(LocalFlags::ECHO | LocalFlags::ISIG);
-        quiet.control_chars[SpecialCharacterIndices::VEOL as usize] = CTRL_C;
-        tcsetattr(input, SetArg::TCSAFLUSH, &quiet)?;
+        let mut no_echo = before.clone();
+        no_echo.local_flags.remove(LocalFlags::ECHO | LocalFlags::ISIG);
+        no_echo.control_chars[SpecialCharacterIndices::VEOL as usize] = CTRL_C;
+        tcsetattr(input, SetArg::TCSAFLUSH, &no_echo)?;
         Ok(Self { input, before })
     }
 }

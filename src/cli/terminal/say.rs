@@ -1,7 +1,7 @@
 //! All writes to standard output and standard error go through this module; `tests/layout.rs` enforces that.
 //!
 //! Host names, reasons and errors come from other machines, so `out!`, `outln!`, `err!` and `errln!` strip terminal
-//! control sequences. Machine-readable data bypasses the filter through `jsonln!`, [`formatted`] or [`data`]. Nothing
+//! control sequences. Machine-readable data bypasses the filter through `jsonln!`, [`print_formatted`] or [`data`]. Nothing
 //! here panics on a closed pipe.
 
 use std::fmt::Arguments;
@@ -33,7 +33,7 @@ pub(in crate::cli) enum MessageStyle {
 }
 
 /// Strips escape sequences (ECMA-48) and all control characters except tabs from a line.
-pub(in crate::cli) fn printable(line: &str) -> String {
+pub(in crate::cli) fn strip_controls(line: &str) -> String {
     let mut plain = String::new();
     let mut characters = line.chars();
     while let Some(character) = characters.next() {
@@ -59,14 +59,14 @@ pub(in crate::cli) fn printable(line: &str) -> String {
     plain
 }
 
-/// Applies [`printable`] to each line and keeps the line feeds.
-pub(in crate::cli) fn printable_lines(text: &str) -> String {
-    text.split('\n').map(printable).collect::<Vec<_>>().join("\n")
+/// Applies [`strip_controls`] to each line and keeps the line feeds.
+pub(in crate::cli) fn strip_controls_per_line(text: &str) -> String {
+    text.split('\n').map(strip_controls).collect::<Vec<_>>().join("\n")
 }
 
-/// Prints filtered text to standard error.
-pub(in crate::cli) fn error(text: Arguments<'_>) {
-    write_stderr(&printable_lines(&text.to_string()));
+/// Prints text to standard error, with terminal control sequences removed.
+pub(in crate::cli) fn print_error(text: Arguments<'_>) {
+    write_stderr(&strip_controls_per_line(&text.to_string()));
 }
 
 /// Erases the cursor's line and `above` more lines on standard error, which must be a terminal.
@@ -82,19 +82,21 @@ fn write_stderr(text: &str) {
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
-/// Prints filtered text to standard output. Fails like [`verbatim`].
-pub(in crate::cli) fn text(text: Arguments<'_>) -> Result<(), Failure> {
-    verbatim(&printable_lines(&text.to_string()))
+/// Prints text to standard output, with terminal control sequences removed. Returns the same errors as [`verbatim`].
+pub(in crate::cli) fn print_text(text: Arguments<'_>) -> Result<(), Failure> {
+    verbatim(&strip_controls_per_line(&text.to_string()))
 }
 
-/// Prints text that was rendered in `format`: JSON unchanged, anything else filtered. Fails like [`verbatim`].
-pub(in crate::cli) fn formatted(format: Format, text: &str) -> Result<(), Failure> {
-    if format == Format::Json { verbatim(text) } else { verbatim(&printable_lines(text)) }
+/// Prints text that was rendered in `format`. Removes terminal control sequences unless the format is JSON. Returns the
+/// same errors as [`verbatim`].
+pub(in crate::cli) fn print_formatted(format: Format, text: &str) -> Result<(), Failure> {
+    if format == Format::Json { verbatim(text) } else { verbatim(&strip_controls_per_line(text)) }
 }
 
-/// Prints keys, values or unit files: filtered on a terminal, byte for byte into a pipe or file. Fails like [`verbatim`].
+/// Prints stored data, such as keys, values or unit files. Removes control sequences if standard output is a terminal; a
+/// pipe or file gets the exact bytes. Returns the same errors as [`verbatim`].
 pub(in crate::cli) fn data(text: &str) -> Result<(), Failure> {
-    if std::io::stdout().is_terminal() { verbatim(&printable_lines(text)) } else { verbatim(text) }
+    if std::io::stdout().is_terminal() { verbatim(&strip_controls_per_line(text)) } else { verbatim(text) }
 }
 
 /// Prints text to standard output without filtering it.
@@ -109,30 +111,31 @@ pub(in crate::cli) fn verbatim(text: &str) -> Result<(), Failure> {
     })
 }
 
-/// Filtered `print!` that propagates a write error with `?`.
+/// Like `print!`, but removes terminal control sequences and propagates a write error with `?`.
 macro_rules! out {
-    ($($what:tt)*) => { $crate::cli::terminal::say::text(format_args!($($what)*))? };
+    ($($what:tt)*) => { $crate::cli::terminal::say::print_text(format_args!($($what)*))? };
 }
 
-/// Filtered `println!` that propagates a write error with `?`.
+/// Like `println!`, but removes terminal control sequences and propagates a write error with `?`.
 macro_rules! outln {
-    () => { $crate::cli::terminal::say::text(format_args!("\n"))? };
-    ($($what:tt)+) => { $crate::cli::terminal::say::text(format_args!("{}\n", format_args!($($what)+)))? };
+    () => { $crate::cli::terminal::say::print_text(format_args!("\n"))? };
+    ($($what:tt)+) => { $crate::cli::terminal::say::print_text(format_args!("{}\n", format_args!($($what)+)))? };
 }
 
-/// Prints a JSON document and a line feed. JSON leaves DEL and C1 controls unescaped, so the filter would change its values.
+/// Prints a JSON document unchanged, followed by a line feed. Removing control characters would corrupt values, because
+/// JSON strings may contain unescaped DEL and C1 characters.
 macro_rules! jsonln {
     ($document:expr) => {
         $crate::cli::terminal::say::verbatim(&format!("{}\n", $document))?
     };
 }
 
-/// Filtered `eprint!`.
+/// Like `eprint!`, but removes terminal control sequences.
 macro_rules! err {
-    ($($what:tt)+) => { $crate::cli::terminal::say::error(format_args!($($what)+)) };
+    ($($what:tt)+) => { $crate::cli::terminal::say::print_error(format_args!($($what)+)) };
 }
 
-/// Filtered `eprintln!`.
+/// Like `eprintln!`, but removes terminal control sequences.
 macro_rules! errln {
     () => { err!("\n") };
     ($($what:tt)+) => { err!("{}\n", format_args!($($what)+)) };
@@ -144,6 +147,6 @@ mod tests {
 
     #[test]
     fn an_unterminated_sequence_does_not_hide_later_lines() {
-        assert_eq!(printable_lines("a\x1b]0;title\n\tb\r\x08\u{9b}\n"), "a\n\tb\n");
+        assert_eq!(strip_controls_per_line("a\x1b]0;title\n\tb\r\x08\u{9b}\n"), "a\n\tb\n");
     }
 }

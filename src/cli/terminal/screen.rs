@@ -2,7 +2,7 @@
 
 use std::io::{IsTerminal, stdout};
 
-use super::say::{self, printable_lines};
+use super::say::{self, strip_controls_per_line};
 use crate::cli::{Failure, Format};
 
 /// Columns and rows assumed if the terminal reports no size.
@@ -12,11 +12,11 @@ const INDENTATION: usize = 2;
 
 /// Returns the usable line width in characters, or `None` if standard output is not a terminal.
 pub(in crate::cli) fn width() -> Option<usize> {
-    stdout().is_terminal().then(|| size().0.saturating_sub(INDENTATION))
+    stdout().is_terminal().then(|| terminal_size().0.saturating_sub(INDENTATION))
 }
 
 /// Returns the columns and rows of the terminal on standard output.
-fn size() -> (usize, usize) {
+fn terminal_size() -> (usize, usize) {
     let size = rustix::termios::tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
     size.map_or(DEFAULT_SIZE, |size| (size.ws_col.into(), size.ws_row.into()))
 }
@@ -44,9 +44,9 @@ impl ColourMode {
     /// Enables colours if standard output is a terminal that supports them and `NO_COLOR` is not set
     /// (<https://no-color.org>).
     pub fn for_output() -> Self {
-        let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let is_dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
-        Self(stdout().is_terminal() && !is_refused && !is_dumb)
+        Self(stdout().is_terminal() && !is_disabled && !is_dumb)
     }
 
     /// Forces colours on or off.
@@ -60,7 +60,7 @@ impl ColourMode {
         if !self.0 {
             return text.into();
         }
-        // Select Graphic Rendition, ECMA-48.
+        // The numbers are Select Graphic Rendition (SGR) parameters from ECMA-48.
         let code = match colour {
             Colour::Green => 32,
             Colour::Yellow => 33,
@@ -71,25 +71,30 @@ impl ColourMode {
             Some(line) => format!("\x1b[{code}m{line}\x1b[0m\n"),
             None => format!("\x1b[{code}m{line}\x1b[0m"),
         };
-        printable_lines(text).split_inclusive('\n').map(line).collect()
+        strip_controls_per_line(text).split_inclusive('\n').map(line).collect()
     }
 
-    /// Filters text that has painted parts. If colours are on, the sequences of [`PALETTE`] remain.
-    fn filter(self, text: &str) -> String {
+    /// Removes terminal control sequences from `text`. If colours are enabled, keeps the colour sequences in
+    /// [`PALETTE`].
+    fn strip_controls_except_colours(self, text: &str) -> String {
         let (mut filtered, mut start) = (String::new(), 0);
-        for (at, _) in text.match_indices('\x1b').filter(|_| self.0) {
-            if let Some(colour) = PALETTE.iter().find(|colour| text[at..].starts_with(**colour)) {
-                filtered.push_str(&printable_lines(&text[start..at]));
+        for (offset, _) in text.match_indices('\x1b').filter(|_| self.0) {
+            if let Some(colour) = PALETTE.iter().find(|colour| text[offset..].starts_with(**colour)) {
+                filtered.push_str(&strip_controls_per_line(&text[start..offset]));
                 filtered.push_str(colour);
-                start = at + colour.len();
+                start = offset + colour.len();
             }
         }
-        filtered + &printable_lines(&text[start..])
+        filtered + &strip_controls_per_line(&text[start..])
     }
 
-    /// Like [`say::formatted`], but keeps the colours of painted parts.
+    /// Prints `text` like [`say::print_formatted`], but keeps the colours added by [`Self::paint`].
     pub fn print(self, format: Format, text: &str) -> Result<(), Failure> {
-        if format == Format::Json { say::verbatim(text) } else { say::verbatim(&self.filter(text)) }
+        if format == Format::Json {
+            say::verbatim(text)
+        } else {
+            say::verbatim(&self.strip_controls_except_colours(text))
+        }
     }
 }
 
@@ -101,20 +106,22 @@ pub(in crate::cli) struct RefreshingScreen {
 }
 
 impl RefreshingScreen {
-    /// Creates a screen for text rendered in `format`. JSON is not filtered.
+    /// Creates a screen for text rendered in `format`. The screen removes control sequences other than colours, except
+    /// from JSON.
     pub fn new(format: Format) -> Self {
         Self { last: None, is_json: format == Format::Json }
     }
 
     /// Displays `text` unless it is unchanged.
     pub fn show(&mut self, text: String) -> Result<(), Failure> {
-        let text = if self.is_json { text } else { ColourMode::for_output().filter(&text) };
+        let text =
+            if self.is_json { text } else { ColourMode::for_output().strip_controls_except_colours(&text) };
         if self.last.as_ref() == Some(&text) {
             return Ok(());
         }
         if stdout().is_terminal() {
-            let begin = if self.last.is_none() { "\x1b[2J" } else { "" };
-            say::verbatim(&format!("{begin}{}", redraw(&text, size().1)))?;
+            let clear_screen = if self.last.is_none() { "\x1b[2J" } else { "" };
+            say::verbatim(&format!("{clear_screen}{}", redraw_sequence(&text, terminal_size().1)))?;
         } else {
             say::verbatim(&format!("{}{text}", if self.last.is_none() { "" } else { "\n" }))?;
         }
@@ -125,15 +132,16 @@ impl RefreshingScreen {
 
 /// Returns the terminal output that replaces the screen with `text`, limited to `height` rows. Overwrites each row in
 /// place to avoid flicker. Leaves cutting long lines to the terminal, which knows the character widths.
-fn redraw(text: &str, height: usize) -> String {
+fn redraw_sequence(text: &str, height: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
-    let room = height.saturating_sub(1).max(1);
-    let shown = if lines.len() > room { room - 1 } else { lines.len() };
-    let mut screen: String = lines[..shown].iter().map(|line| format!("{line}\x1b[K\n")).collect();
-    if lines.len() > shown {
-        screen.push_str(&format!("… and {} more lines\x1b[K\n", lines.len() - shown));
+    let max_rows = height.saturating_sub(1).max(1);
+    let visible = if lines.len() > max_rows { max_rows - 1 } else { lines.len() };
+    let mut screen: String = lines[..visible].iter().map(|line| format!("{line}\x1b[K\n")).collect();
+    if lines.len() > visible {
+        screen.push_str(&format!("… and {} more lines\x1b[K\n", lines.len() - visible));
     }
-    // xterm sequences: cursor home and wrapping off before the text; erase below and wrapping on after it.
+    // Before the text, move the cursor home and disable line wrapping. After the text, erase the rest of the screen and
+    // enable wrapping again (xterm sequences).
     format!("\x1b[H\x1b[?7l{screen}\x1b[J\x1b[?7h")
 }
 
@@ -146,15 +154,15 @@ mod tests {
         let paint = ColourMode::fixed(true);
         for colour in [Colour::Green, Colour::Yellow, Colour::Red, Colour::Bold] {
             let text = paint.paint("a\x1b[32m", colour) + "\x1b[8m\x1b[2Jb";
-            assert_eq!(paint.filter(&text), paint.paint("a", colour) + "b");
-            assert_eq!(ColourMode::fixed(false).filter(&text), "ab");
+            assert_eq!(paint.strip_controls_except_colours(&text), paint.paint("a", colour) + "b");
+            assert_eq!(ColourMode::fixed(false).strip_controls_except_colours(&text), "ab");
         }
     }
 
     #[test]
     fn a_text_is_written_over_the_last_one_and_leaves_no_screen() {
-        assert_eq!(redraw("a\nb\n", 24), "\x1b[H\x1b[?7la\x1b[K\nb\x1b[K\n\x1b[J\x1b[?7h");
-        let long = redraw("a\nb\nc\nd\n", 4);
+        assert_eq!(redraw_sequence("a\nb\n", 24), "\x1b[H\x1b[?7la\x1b[K\nb\x1b[K\n\x1b[J\x1b[?7h");
+        let long = redraw_sequence("a\nb\nc\nd\n", 4);
         assert!(long.contains("b\x1b[K\n… and 2 more lines") && !long.contains('c'), "{long:?}");
     }
 

@@ -22,11 +22,11 @@ impl ShutdownSignals {
     }
 
     /// Returns a token that SIGTERM or SIGINT cancels. Must be called inside a tokio runtime.
-    pub fn token() -> Result<CancellationToken, Failure> {
-        let (mut ending, stop) = (Self::listen()?, CancellationToken::new());
+    pub fn cancellation_token() -> Result<CancellationToken, Failure> {
+        let (mut signals, stop) = (Self::listen()?, CancellationToken::new());
         let stopping = stop.clone();
         tokio::spawn(async move {
-            ending.recv().await;
+            signals.recv().await;
             stopping.cancel();
         });
         Ok(stop)

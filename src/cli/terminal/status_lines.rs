@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-use super::say::{self, printable};
+use super::say::{self, strip_controls};
 
 /// Columns and rows assumed if the terminal reports no size.
 const DEFAULT_SIZE: (usize, usize) = (80, 24);
@@ -11,12 +11,12 @@ const DEFAULT_SIZE: (usize, usize) = (80, 24);
 pub(in crate::cli) struct StatusLines {
     is_terminal: bool,
     /// Number of lines currently displayed.
-    shown: usize,
+    visible_lines: usize,
 }
 
 impl StatusLines {
     pub fn new() -> Self {
-        Self { is_terminal: std::io::stderr().is_terminal(), shown: 0 }
+        Self { is_terminal: std::io::stderr().is_terminal(), visible_lines: 0 }
     }
 
     /// Replaces the displayed lines with as many of `lines` as fit.
@@ -29,33 +29,33 @@ impl StatusLines {
             .ok()
             .filter(|size| size.ws_col > 0 && size.ws_row > 0);
         let (width, height) = size.map_or(DEFAULT_SIZE, |size| (size.ws_col.into(), size.ws_row.into()));
-        let lines = fit(lines.collect(), width, height);
+        let lines = fit_to_terminal(lines.collect(), width, height);
         err!("{}", lines.iter().map(|line| format!("{line}\n")).collect::<String>());
-        self.shown = lines.len();
+        self.visible_lines = lines.len();
     }
 
     pub fn clear(&mut self) {
-        if self.shown > 0 {
-            say::erase_lines(self.shown);
-            self.shown = 0;
+        if self.visible_lines > 0 {
+            say::erase_lines(self.visible_lines);
+            self.visible_lines = 0;
         }
     }
 }
 
 /// Truncates the lines to the terminal's size, and appends the number of omitted lines.
-fn fit(lines: Vec<String>, width: usize, height: usize) -> Vec<String> {
+fn fit_to_terminal(lines: Vec<String>, width: usize, height: usize) -> Vec<String> {
     // Reserve one row for the cursor and one for earlier output.
-    let room = height.saturating_sub(2).max(1);
+    let max_rows = height.saturating_sub(2).max(1);
     let count = lines.len();
-    let shown = if count > room { room - 1 } else { count };
+    let visible = if count > max_rows { max_rows - 1 } else { count };
     // Each entry must occupy exactly one row.
     let line = |line: String| {
-        let first = printable(line.lines().next().unwrap_or_default());
+        let first = strip_controls(line.lines().next().unwrap_or_default());
         first.chars().take(width.saturating_sub(1)).collect()
     };
-    let mut all: Vec<String> = lines.into_iter().take(shown).map(line).collect();
-    if count > shown {
-        all.push(format!("… and {} more", count - shown));
+    let mut all: Vec<String> = lines.into_iter().take(visible).map(line).collect();
+    if count > visible {
+        all.push(format!("… and {} more", count - visible));
     }
     all
 }
@@ -68,8 +68,8 @@ mod tests {
     fn no_line_is_broken_and_none_leaves_the_screen() {
         let lines =
             |count: usize| (0..count).map(|number| format!("{number}: waiting\nmore")).collect::<Vec<_>>();
-        assert_eq!(fit(lines(2), 8, 24), ["0: wait", "1: wait"]);
-        assert_eq!(fit(lines(5), 80, 5), ["0: waiting", "1: waiting", "… and 3 more"]);
-        assert_eq!(fit(lines(3), 80, 1), ["… and 3 more"]);
+        assert_eq!(fit_to_terminal(lines(2), 8, 24), ["0: wait", "1: wait"]);
+        assert_eq!(fit_to_terminal(lines(5), 80, 5), ["0: waiting", "1: waiting", "… and 3 more"]);
+        assert_eq!(fit_to_terminal(lines(3), 80, 1), ["… and 3 more"]);
     }
 }

@@ -2,45 +2,45 @@
 
 use super::screen;
 
-/// Width below which a column is not shrunk. It still shows both ends of a unit or machine name.
+/// Minimum width to which a column is shrunk. It is enough to show both ends of a unit or machine name.
 const MIN_COLUMN_WIDTH: usize = 16;
-/// Width below which the last column, whose text wraps, is not shrunk.
+/// Minimum width to which the last column is shrunk. That column wraps its text instead of cutting it.
 const MIN_LAST_COLUMN_WIDTH: usize = 30;
 
 /// Renders a table with two spaces between columns, `-` for empty cells and no trailing spaces. On a terminal, shrinks
 /// the columns to fit its width.
 pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
-    lines(header, rows, screen::width()).concat()
+    render_lines(header, rows, screen::width()).concat()
 }
 
 /// Like [`render`], but ignores the terminal's width.
 pub fn render_full(header: &[&str], rows: &[Vec<String>]) -> String {
-    lines(header, rows, None).concat()
+    render_lines(header, rows, None).concat()
 }
 
-/// Renders the header and each row as a newline-terminated string. To fit `limit` characters, wraps the last column and
+/// Renders the header and each row as a newline-terminated string. To fit `max_width` characters, wraps the last column and
 /// shortens the widest others. Replaces control characters, because cells hold untrusted names.
-pub fn lines(header: &[&str], rows: &[Vec<String>], limit: Option<usize>) -> Vec<String> {
+pub fn render_lines(header: &[&str], rows: &[Vec<String>], max_width: Option<usize>) -> Vec<String> {
     let head: Vec<String> = header.iter().map(|cell| cell.to_string()).collect();
-    let shown = |cell: &String| {
+    let display_cell = |cell: &String| {
         if cell.is_empty() { "-".to_string() } else { cell.replace(char::is_control, "\u{fffd}") }
     };
     let cells: Vec<Vec<String>> =
-        std::iter::once(&head).chain(rows).map(|row| row.iter().map(shown).collect()).collect();
+        std::iter::once(&head).chain(rows).map(|row| row.iter().map(display_cell).collect()).collect();
     let width = |column: usize| {
         cells.iter().filter_map(|line| line.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
     };
     let mut widths: Vec<usize> = (0..header.len()).map(width).collect();
-    if let Some(limit) = limit {
-        fit(&mut widths, limit);
+    if let Some(max_width) = max_width {
+        shrink_columns(&mut widths, max_width);
     }
-    cells.iter().map(|row| line(row, &widths)).collect()
+    cells.iter().map(|row| render_row(row, &widths)).collect()
 }
 
-/// Shrinks the columns until a row fits in `limit` characters or they reach their minimum widths.
-fn fit(widths: &mut [usize], limit: usize) {
-    let room = limit.saturating_sub(2 * widths.len().saturating_sub(1));
-    let excess = |widths: &[usize]| widths.iter().sum::<usize>().saturating_sub(room);
+/// Shrinks the columns until a row fits in `max_width` characters or they reach their minimum widths.
+fn shrink_columns(widths: &mut [usize], max_width: usize) {
+    let available = max_width.saturating_sub(2 * widths.len().saturating_sub(1));
+    let excess = |widths: &[usize]| widths.iter().sum::<usize>().saturating_sub(available);
     let Some(last) = widths.len().checked_sub(1) else { return };
     widths[last] = widths[last].saturating_sub(excess(widths)).max(widths[last].min(MIN_LAST_COLUMN_WIDTH));
     while excess(widths) > 0 {
@@ -52,7 +52,7 @@ fn fit(widths: &mut [usize], limit: usize) {
     }
 }
 
-fn line(row: &[String], widths: &[usize]) -> String {
+fn render_row(row: &[String], widths: &[usize]) -> String {
     let pad = |cell: &str, width: usize| {
         format!("{cell}{}", " ".repeat(width.saturating_sub(cell.chars().count())))
     };
@@ -64,7 +64,7 @@ fn line(row: &[String], widths: &[usize]) -> String {
         .map(|(cell, width)| pad(&elide_middle(cell, *width), *width))
         .collect();
     let before: String = before.iter().map(|cell| format!("{cell}  ")).collect();
-    let words = row.get(last).map(|cell| wrapped(cell, widths[last])).unwrap_or_default();
+    let words = row.get(last).map(|cell| wrap_text(cell, widths[last])).unwrap_or_default();
     let mut text = format!("{before}{}", words.first().map_or("", String::as_str)).trim_end().to_string();
     text.push('\n');
     for more in words.iter().skip(1) {
@@ -84,7 +84,7 @@ fn elide_middle(cell: &str, width: usize) -> String {
 }
 
 /// Wraps text to `width` characters, breaking between words where possible.
-pub fn wrapped(text: &str, width: usize) -> Vec<String> {
+pub fn wrap_text(text: &str, width: usize) -> Vec<String> {
     if text.chars().count() <= width {
         return vec![text.into()];
     }
@@ -99,11 +99,11 @@ pub fn wrapped(text: &str, width: usize) -> Vec<String> {
             line.push_str(&format!("{blank}{word}"));
         }
     }
-    let broken = |line: String| {
+    let split_line = |line: String| {
         let letters: Vec<char> = line.chars().collect();
         letters.chunks(width.max(1)).map(|part| part.iter().collect::<String>()).collect::<Vec<_>>()
     };
-    lines.into_iter().flat_map(broken).collect()
+    lines.into_iter().flat_map(split_line).collect()
 }
 
 /// Formats a duration in its two largest units, such as `1h5m`.
@@ -111,9 +111,9 @@ pub fn format_duration(seconds: u64) -> String {
     let parts =
         [(seconds / 86_400, "d"), (seconds / 3600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
     let first = parts.iter().position(|(count, _)| *count > 0).unwrap_or(3);
-    let two = parts[first..].iter().take(2);
-    let shown = two.filter(|(count, _)| *count > 0 || seconds == 0);
-    shown.map(|(count, unit)| format!("{count}{unit}")).collect()
+    let largest = parts[first..].iter().take(2);
+    let nonzero = largest.filter(|(count, _)| *count > 0 || seconds == 0);
+    nonzero.map(|(count, unit)| format!("{count}{unit}")).collect()
 }
 
 #[cfg(test)]
@@ -135,7 +135,7 @@ mod tests {
             "m1/8cd4acaf".into(),
             "m2 conflicts with web@1.service; m3 is cordoned".into(),
         ]];
-        let lines = lines(&["UNIT", "MACHINE", "NOTE"], &rows, Some(64));
+        let lines = render_lines(&["UNIT", "MACHINE", "NOTE"], &rows, Some(64));
         assert_eq!(
             lines.concat(),
             "UNIT                 MACHINE      NOTE\n\
@@ -143,7 +143,7 @@ mod tests {
              \x20                                 web@1.service; m3 is cordoned\n"
         );
         assert!(lines.concat().lines().all(|line| line.chars().count() <= 64));
-        assert_eq!(wrapped("aaaa bb", 3), ["aaa", "a", "bb"]);
+        assert_eq!(wrap_text("aaaa bb", 3), ["aaa", "a", "bb"]);
     }
 
     #[test]

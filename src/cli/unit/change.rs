@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
 
-use super::failures::{aborted, with_unit_names};
+use super::failures::{with_aborted_units, with_unit_names};
 use super::progress::UnitGoal;
 use super::source;
-use super::verify::{verify, verify_new_files};
+use super::verify::{verify_new_files, verify_unit_texts};
 use super::view::ClusterView;
 use super::{WaitArgs, combine_failures, names, unit_name, unit_names, wait};
 use crate::cli::terminal::machines::MachineLookup;
@@ -26,15 +26,15 @@ use crate::registry::{
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 pub(super) async fn submit(client: &Client, arguments: &[String], replace: bool) -> Result<(), Failure> {
-    let abort = aborted("submitted", arguments);
+    let abort = with_aborted_units("submitted", arguments);
     let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     verify_new_files(arguments, &view, replace).await.map_err(abort)?;
     let submit_one = async |argument: &String| {
         let unit = unit_name(argument)?;
-        let word = match registry::read_record(client, &unit).await? {
+        let outcome = match registry::read_record(client, &unit).await? {
             None => {
-                let text = source::find(client, argument, &unit).await?;
-                create(client, argument, &unit, text).await?;
+                let text = source::find_unit_text(client, argument, &unit).await?;
+                submit_new_unit(client, argument, &unit, text).await?;
                 "submitted"
             }
             Some(stored) => match changed_text(client, argument, &unit, &stored, replace).await? {
@@ -49,19 +49,19 @@ pub(super) async fn submit(client: &Client, arguments: &[String], replace: bool)
                 }
             },
         };
-        outln!("{unit}: {word}");
+        outln!("{unit}: {outcome}");
         Ok(())
     };
-    try_run_all(arguments, submit_one).await.map(drop)
+    try_run_concurrently(arguments, submit_one).await.map(drop)
 }
 
 pub(super) async fn start(
     client: &Client,
     arguments: &[String],
     replace: bool,
-    how: WaitArgs,
+    wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = aborted("started", arguments);
+    let abort = with_aborted_units("started", arguments);
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
     let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     for argument in arguments {
@@ -69,17 +69,17 @@ pub(super) async fn start(
     }
     verify_new_files(arguments, &view, replace).await.map_err(abort)?;
     let launch = |record: &mut UnitRecord| record.desired = DesiredUnitState::Launched;
-    let ask = async |argument: &String| {
+    let request_start = async |argument: &String| {
         let unit = unit_name(argument)?;
-        let mut seen = view.stored(&unit);
-        if seen.is_none() && view.unreadable.contains_key(&unit) {
-            seen = registry::read_record(client, &unit).await?;
+        let mut cached = view.stored_unit(&unit);
+        if cached.is_none() && view.unreadable.contains_key(&unit) {
+            cached = registry::read_record(client, &unit).await?;
         }
-        match &seen {
+        match &cached {
             None => {
-                let mut text = source::find(client, argument, &unit).await?;
+                let mut text = source::find_unit_text(client, argument, &unit).await?;
                 text.record.desired = DesiredUnitState::Launched;
-                if let Some(generation) = create(client, argument, &unit, text).await? {
+                if let Some(generation) = submit_new_unit(client, argument, &unit, text).await? {
                     return Ok((unit, UnitGoal::Started(generation)));
                 }
             }
@@ -98,7 +98,7 @@ pub(super) async fn start(
                 None => {}
             },
         }
-        let generation = change_cached(client, &unit, seen, launch).await?;
+        let generation = change_cached(client, &unit, cached, launch).await?;
         Ok((unit, UnitGoal::Started(generation)))
     };
     // Start services last: systemd refuses to start a socket whose service is already running.
@@ -115,35 +115,36 @@ pub(super) async fn start(
         let load = |record: &mut UnitRecord| record.desired = record.desired.max(DesiredUnitState::Loaded);
         change(client, &unit, load).await.map_err(Failure::from)
     };
-    combine_failures(run_all(&needed, prepare).await.1).map_err(abort)?;
-    let (mut goals, mut failures) = run_all(&others, &ask).await;
-    let (more, worse) = run_all(&services, &ask).await;
-    goals.extend(more);
-    failures.extend(worse);
-    wait_and_report(client, goals, failures, how).await
+    combine_failures(run_concurrently(&needed, prepare).await.1).map_err(abort)?;
+    let (mut goals, mut failures) = run_concurrently(&others, &request_start).await;
+    let (service_goals, service_failures) = run_concurrently(&services, &request_start).await;
+    goals.extend(service_goals);
+    failures.extend(service_failures);
+    wait_and_report(client, goals, failures, wait_args).await
 }
 
-/// Warns about instances that keep the old text of a replaced template.
+/// Warns about instances that still use the previous unit file after their template was replaced.
 fn warn_outdated_instances(view: &ClusterView, template: &UnitName, text: &ParsedUnit) {
-    let is_behind = |(unit, record): &(&UnitName, &UnitRecord)| {
-        let is_own = view.indices.contains_key(*unit);
-        is_own && unit.template().as_ref() == Some(template) && record.hash != text.record.hash
+    let is_outdated = |(unit, record): &(&UnitName, &UnitRecord)| {
+        let has_own_record = view.indices.contains_key(*unit);
+        has_own_record && unit.template().as_ref() == Some(template) && record.hash != text.record.hash
     };
-    let behind: Vec<&str> = view.units.iter().filter(is_behind).map(|(unit, _)| unit.as_str()).collect();
-    if !behind.is_empty() {
-        let names = behind.join(" ");
+    let outdated: Vec<&str> = view.units.iter().filter(is_outdated).map(|(unit, _)| unit.as_str()).collect();
+    if !outdated.is_empty() {
+        let names = outdated.join(" ");
         errln!(
             "muster: instances keep their text; to start them with this one: muster unit start --replace {names}"
         );
     }
 }
 
-/// Rejects hidden names and names known to belong to a machine's own units. Returns the view that it loaded.
+/// Fails if a unit name starts with `_`, is reserved, or is known to conflict with a unit installed locally on a
+/// machine. Returns the cluster view that was loaded for this check.
 async fn require_allowed_names(client: &Client, units: &[UnitName]) -> Result<ClusterView, Failure> {
     units.iter().try_for_each(require_visible_name)?;
-    let vital =
+    let reserved_error =
         |unit: &UnitName| Some(Failure::new(format!("{unit} is refused: {}", reserved_reason(unit)?)));
-    combine_failures(units.iter().filter_map(vital).collect())?;
+    combine_failures(units.iter().filter_map(reserved_error).collect())?;
     let view = ClusterView::load_units(client).await?;
     combine_failures(units.iter().filter_map(|unit| view.name_conflict(unit)).map(Failure::new).collect())?;
     Ok(view)
@@ -156,18 +157,18 @@ async fn require_known_machine(
     unit: &UnitName,
     options: &UnitOptions,
 ) -> Result<(), Failure> {
-    let Some(wanted) = &options.machine_id else { return Ok(()) };
-    if matches!(wanted.len(), 8 | 32) && wanted.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+    let Some(machine) = &options.machine_id else { return Ok(()) };
+    if matches!(machine.len(), 8 | 32) && machine.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(());
     }
-    let found = MachineLookup::load(client, []).await?.find(wanted);
+    let found = MachineLookup::load(client, []).await?.find(machine);
     found
         .map(drop)
-        .map_err(|failure| Failure::new(format!("{unit}: MachineID={wanted}: {}", failure.message)))
+        .map_err(|failure| Failure::new(format!("{unit}: MachineID={machine}: {}", failure.message)))
 }
 
-/// Rejects a leading `_`. systemd allows it, but the store hides such keys from listings, so no agent would see the
-/// unit.
+/// Rejects a unit name that starts with `_`. systemd allows such names, but the store hides such keys from listings, so
+/// no agent would see the unit.
 fn require_visible_name(unit: &UnitName) -> Result<(), Failure> {
     if unit.as_str().starts_with('_') {
         return Err(Failure::usage(format!("unit name \"{unit}\" must not begin with '_'")));
@@ -175,51 +176,55 @@ fn require_visible_name(unit: &UnitName) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn stop(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
-    let abort = aborted("stopped", arguments);
+pub(super) async fn stop(client: &Client, arguments: &[String], wait_args: WaitArgs) -> Result<(), Failure> {
+    let abort = with_aborted_units("stopped", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
-        &names::instances(client, &units).await.map_err(abort)?,
+        &names::expand_replicas(client, &units).await.map_err(abort)?,
         "stopped by hand",
-        how.force,
+        wait_args.force,
     )
     .await
     .map_err(abort)?;
     let halt = |record: &mut UnitRecord| record.desired = record.desired.min(DesiredUnitState::Loaded);
-    let asked = change_all(client, &units, &records, halt).await;
-    let (goals, failures) = split_results(asked, UnitGoal::Stopped);
-    wait_and_report(client, goals, failures, how).await
+    let results = change_all(client, &units, &records, halt).await;
+    let (goals, failures) = split_results(results, UnitGoal::Stopped);
+    wait_and_report(client, goals, failures, wait_args).await
 }
 
-pub(super) async fn destroy(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
-    let abort = aborted("destroyed", arguments);
+pub(super) async fn destroy(
+    client: &Client,
+    arguments: &[String],
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    let abort = with_aborted_units("destroyed", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
-        &names::instances(client, &units).await.map_err(abort)?,
+        &names::expand_replicas(client, &units).await.map_err(abort)?,
         "destroyed by hand",
-        how.force,
+        wait_args.force,
     )
     .await
     .map_err(abort)?;
     let mut texts = BTreeSet::new();
-    let forgotten = delete_all(client, &units, &records).await;
-    let (goals, mut failures) = split_results(forgotten, |text| {
+    let deleted = delete_all(client, &units, &records).await;
+    let (goals, mut failures) = split_results(deleted, |text| {
         texts.extend(text);
         UnitGoal::Removed("gone")
     });
     failures.extend(delete_unused_texts(client, texts).await.err().map(Failure::from));
-    wait_and_report(client, goals, failures, how).await
+    wait_and_report(client, goals, failures, wait_args).await
 }
 
 /// Splits per-unit results into goals to wait for and failures.
 pub(super) fn split_results<T>(
-    asked: Vec<(UnitName, Result<T, RegistryError>)>,
+    results: Vec<(UnitName, Result<T, RegistryError>)>,
     mut goal: impl FnMut(T) -> UnitGoal,
 ) -> (Vec<(UnitName, UnitGoal)>, Vec<Failure>) {
     let (mut goals, mut failures) = (Vec::new(), Vec::new());
-    for (unit, outcome) in asked {
+    for (unit, outcome) in results {
         match outcome {
             Ok(value) => goals.push((unit, goal(value))),
             Err(error) => failures.push((unit.to_string(), error.into())),
@@ -233,40 +238,44 @@ pub(super) async fn wait_and_report(
     client: &Client,
     goals: Vec<(UnitName, UnitGoal)>,
     mut failures: Vec<Failure>,
-    how: WaitArgs,
+    wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    if !how.no_block && !goals.is_empty() {
-        failures.extend(wait::wait(client, goals.into_iter().collect::<BTreeMap<_, _>>(), how).await.err());
+    if !wait_args.no_block && !goals.is_empty() {
+        failures.extend(
+            wait::wait_for_goals(client, goals.into_iter().collect::<BTreeMap<_, _>>(), wait_args)
+                .await
+                .err(),
+        );
     }
     combine_failures(failures)
 }
 
 /// Runs `work` concurrently for all `items`. Returns the successes and the failures.
-pub(super) async fn run_all<I: ToString, T>(
+pub(super) async fn run_concurrently<I: ToString, T>(
     items: &[I],
     work: impl AsyncFn(&I) -> Result<T, Failure>,
 ) -> (Vec<T>, Vec<Failure>) {
-    let (mut good, mut bad) = (Vec::new(), Vec::new());
+    let (mut successes, mut failures) = (Vec::new(), Vec::new());
     let all = stream::iter(items.iter().map(|item| work(item))).buffered(MAX_CONCURRENT_REQUESTS);
     for (item, outcome) in items.iter().zip(all.collect::<Vec<_>>().await) {
         match outcome {
-            Ok(value) => good.push(value),
-            Err(failure) => bad.push((item.to_string(), failure)),
+            Ok(value) => successes.push(value),
+            Err(failure) => failures.push((item.to_string(), failure)),
         }
     }
-    (good, with_unit_names(bad))
+    (successes, with_unit_names(failures))
 }
 
-async fn try_run_all<I: ToString, T>(
+async fn try_run_concurrently<I: ToString, T>(
     items: &[I],
     work: impl AsyncFn(&I) -> Result<T, Failure>,
 ) -> Result<Vec<T>, Failure> {
-    let (good, bad) = run_all(items, work).await;
-    combine_failures(bad).map(|()| good)
+    let (successes, failures) = run_concurrently(items, work).await;
+    combine_failures(failures).map(|()| successes)
 }
 
-/// Returns the local file's text if it differs from the stored one. With `replace`, falls back to the template if there
-/// is no file.
+/// Returns the local unit file if it differs from the stored unit. If there is no local file and `replace` is set,
+/// compares the unit's template instead.
 pub(super) async fn changed_text(
     client: &Client,
     argument: &str,
@@ -274,7 +283,7 @@ pub(super) async fn changed_text(
     stored: &StoredUnit,
     replace: bool,
 ) -> Result<Option<ParsedUnit>, Failure> {
-    let mut text = source::on_disk(argument, unit)?;
+    let mut text = source::read_local_unit(argument, unit)?;
     if text.is_none() && replace {
         text = source::from_template(client, argument, unit).await?;
     }
@@ -283,11 +292,12 @@ pub(super) async fn changed_text(
         return Ok(Some(text));
     }
     // Ignore whitespace differences: clients such as fleetctl reformat the text.
-    let known = registry::read_text(client, unit, &stored.record.hash).await?;
-    Ok((!unitfile::is_equivalent(&text.text, &known)).then_some(text))
+    let stored_text = registry::read_text(client, unit, &stored.record.hash).await?;
+    Ok((!unitfile::is_equivalent(&text.text, &stored_text)).then_some(text))
 }
 
-/// Submits the template that an `Accept=yes` socket needs from the socket file's directory, unless it is already stored.
+/// Ensures that the service template of an `Accept=yes` socket is in the store. A missing template is submitted from the
+/// directory that contains the socket file.
 async fn ensure_template(
     client: &Client,
     argument: &str,
@@ -298,13 +308,13 @@ async fn ensure_template(
     if registry::read_record(client, template).await?.is_some() {
         return Ok(());
     }
-    let beside = std::path::Path::new(argument).with_file_name(template.as_str());
-    let found = source::on_disk(&beside.to_string_lossy(), template)?.ok_or_else(|| {
+    let template_path = std::path::Path::new(argument).with_file_name(template.as_str());
+    let found = source::read_local_unit(&template_path.to_string_lossy(), template)?.ok_or_else(|| {
         Failure::new(format!(
             "{socket} has Accept=yes, which needs {template}: it is neither in the store nor a file here"
         ))
     })?;
-    verify(&[(template.clone(), found.text.clone())]).await?;
+    verify_unit_texts(&[(template.clone(), found.text.clone())]).await?;
     create_unit(client, template, found).await?;
     Ok(())
 }
@@ -314,30 +324,30 @@ pub(super) async fn create_if_new(client: &Client, argument: &str) -> Result<Uni
     let unit = unit_name(argument)?;
     require_allowed_names(client, std::slice::from_ref(&unit)).await?;
     if registry::read_record(client, &unit).await?.is_none() {
-        let text = source::find(client, argument, &unit).await?;
-        create(client, argument, &unit, text).await?;
+        let text = source::find_unit_text(client, argument, &unit).await?;
+        submit_new_unit(client, argument, &unit, text).await?;
     }
     Ok(unit)
 }
 
-/// Replaces a unit's text and applies `also` to its record in one request. Returns the new generation.
+/// Replaces a unit's text and applies `update_record` to its record in one request. Returns the new generation.
 pub(super) async fn replace_text(
     client: &Client,
     unit: &UnitName,
     text: &ParsedUnit,
-    also: impl Fn(&mut UnitRecord),
+    update_record: impl Fn(&mut UnitRecord),
 ) -> Result<u64, Failure> {
     require_known_machine(client, unit, &text.record.options).await?;
-    let before = names::instances(client, std::slice::from_ref(unit)).await?;
+    let before = names::expand_replicas(client, std::slice::from_ref(unit)).await?;
     if before.first().is_some_and(|first| first != unit) && text.record.options.replicas.is_none() {
         budget::reserve_slots(client, &before, "its template has no replicas any more", false).await?;
         errln!("muster: {unit} has no Replicas= any more: its {} instances end", before.len());
     }
-    Ok(registry::replace_text(client, unit, text, also).await?)
+    Ok(registry::replace_text(client, unit, text, update_record).await?)
 }
 
 /// Submits a new unit and returns its generation. Returns `None` and changes nothing if the unit already exists.
-async fn create(
+async fn submit_new_unit(
     client: &Client,
     argument: &str,
     unit: &UnitName,

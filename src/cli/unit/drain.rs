@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::progress::{GoalProgress, UnitGoal, progress};
+use super::progress::{GoalProgress, UnitGoal, goal_progress};
 use super::view::{ClusterView, LiveClusterView};
 use crate::cli::Failure;
 use crate::client::{Client, GetOptions, PutOptions};
@@ -107,7 +107,7 @@ pub(in crate::cli) async fn drain(
 
 /// Returns the started, non-global units on `machine`.
 fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName> {
-    let is_wanted = |unit: &UnitName| {
+    let needs_drain = |unit: &UnitName| {
         if view.is_finished(unit) {
             return is_up_on(view, unit, machine);
         }
@@ -120,7 +120,7 @@ fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName>
         record.machine.as_ref() == Some(machine) || is_up_on(view, unit, machine)
     };
     let here = view.schedule.iter().filter(|(unit, record)| is_here(unit, record));
-    here.map(|(unit, _)| unit.clone()).filter(is_wanted).collect()
+    here.map(|(unit, _)| unit.clone()).filter(needs_drain).collect()
 }
 
 fn is_up_on(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> bool {
@@ -155,21 +155,24 @@ fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> Drai
     }
     let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
     let is_refused = new_state.is_some_and(|state| state.refused);
-    match progress(view, unit, UnitGoal::Started(0)) {
+    match goal_progress(view, unit, UnitGoal::Started(0)) {
         GoalProgress::Reached(_)
             if view.states.get(unit).is_some_and(|states| states.contains_key(machine)) =>
         {
             DrainState::Pending("being stopped here".into())
         }
-        GoalProgress::Reached(how) => DrainState::Moved(how),
-        GoalProgress::Failed(why) if is_refused && is_up_on(view, unit, machine) => {
-            DrainState::Unplaceable(why)
+        GoalProgress::Reached(message) => DrainState::Moved(message),
+        GoalProgress::Failed(reason) if is_refused && is_up_on(view, unit, machine) => {
+            DrainState::Unplaceable(reason)
         }
-        // The engine tries other machines while the old copy is still running.
-        GoalProgress::Failed(how) if view.running_on(unit) == Some(machine) => DrainState::Pending(how),
-        GoalProgress::Failed(how) => DrainState::Failed(how),
-        GoalProgress::Blocked(why) => DrainState::Unplaceable(why),
-        GoalProgress::Pending(at) | GoalProgress::Retrying(at) => DrainState::Pending(at),
+        // The failure is not final: while the unit still runs on the drained machine, the scheduler tries other
+        // machines.
+        GoalProgress::Failed(message) if view.running_on(unit) == Some(machine) => {
+            DrainState::Pending(message)
+        }
+        GoalProgress::Failed(message) => DrainState::Failed(message),
+        GoalProgress::Blocked(reason) => DrainState::Unplaceable(reason),
+        GoalProgress::Pending(status) | GoalProgress::Retrying(status) => DrainState::Pending(status),
     }
 }
 
@@ -182,7 +185,7 @@ pub(in crate::cli) async fn set_leaving(
     let key = model::machine_info_key(machine);
     for _ in 0..MAX_ATTEMPTS {
         let found = match client.get(&key, &GetOptions::linearizable()).await {
-            // Nothing is placed on a machine whose agent has gone.
+            // Without an info record the machine is absent, so no units are placed on it anyway.
             Err(error) if error.is_not_found() => return Ok(()),
             found => found.map_err(Failure::new)?,
         };
@@ -225,9 +228,9 @@ mod tests {
                 r#"{{"machine":"{id}","generation":7,"request":3,"reason":"r","since":"2026-01-31T12:00:00Z"}}"#
             )
         };
-        let open = |at: &str| DrainState::Pending(at.into());
-        assert_eq!(place(&on(&m1), "{}"), (1, open("not placed elsewhere yet")));
-        assert_eq!(place(&on(&m2), "{}"), (0, open("placed on two/m2")));
+        let pending = |status: &str| DrainState::Pending(status.into());
+        assert_eq!(place(&on(&m1), "{}"), (1, pending("not placed elsewhere yet")));
+        assert_eq!(place(&on(&m2), "{}"), (0, pending("placed on two/m2")));
         let runs = r#"{"m2":{"load":"loaded","active":"active","sub":"running","generation":7,"request":3}}"#;
         let there = DrainState::Moved("active (running) on two/m2".into());
         assert_eq!(place(&on(&m2), runs), (0, there));
@@ -237,11 +240,11 @@ mod tests {
             r#"{"m2""#,
             r#"{"m1":{"load":"loaded","active":"active","sub":"running","generation":7},"m2""#,
         );
-        assert_eq!(place(&on(&m2), &both), (1, open("being stopped here")), "it is waited for");
+        assert_eq!(place(&on(&m2), &both), (1, pending("being stopped here")), "it is waited for");
         let finished = on(&m1).replace('}', r#","finished":3}"#);
         assert_eq!(place(&finished, "{}"), (0, DrainState::Finished));
         let triggered = r#"{"m1":{"load":"loaded","active":"activating","sub":"start","generation":7}}"#;
-        assert_eq!(place(&finished, triggered), (1, open("still running its job")));
+        assert_eq!(place(&finished, triggered), (1, pending("still running its job")));
         let nowhere =
             r#"{"generation":7,"request":3,"reason":"two is cordoned","since":"2026-01-31T12:00:00Z"}"#;
         assert_eq!(place(nowhere, "{}").1, DrainState::Unplaceable("two is cordoned".into()));

@@ -6,31 +6,31 @@ use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 
-/// Exit status if drift is found; the same as for a dry run with changes.
+/// Exit status if a unit was modified locally on a machine. A dry run that finds changes uses the same status.
 const DRIFT_STATUS: u8 = 2;
 
 /// Lists local modifications of cluster units on their machines.
-pub(super) async fn drift(client: &Client, which: &UnitFilter, format: Format) -> Result<(), Failure> {
+pub(super) async fn list_drift(client: &Client, filter: &UnitFilter, format: Format) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
-    let mut rows = list::matching_rows(&view, which)?;
+    let mut rows = list::matching_rows(&view, filter)?;
     rows.retain(|row| row.state.as_ref().is_some_and(|state| !state.drift.is_empty()));
     if format == Format::Json {
         jsonln!(serde_json::to_string_pretty(&rows).map_err(Failure::new)?);
     } else if rows.is_empty() {
         outln!("all units are as the cluster has given them");
     } else {
-        out!("{}", table::render(&["UNIT", "MACHINE", "DRIFT"], &lines(&view, &rows)));
+        out!("{}", table::render(&["UNIT", "MACHINE", "DRIFT"], &drift_rows(&view, &rows)));
     }
     if rows.is_empty() { Ok(()) } else { Err(Failure::with_code(DRIFT_STATUS, "")) }
 }
 
 /// Returns one table row per difference.
-fn lines(view: &ClusterView, rows: &[UnitRow]) -> Vec<Vec<String>> {
-    let of = |row: &UnitRow| {
-        let (unit, machine) = (row.unit.to_string(), row.machine.as_ref().map(|id| view.name(id)));
+fn drift_rows(view: &ClusterView, rows: &[UnitRow]) -> Vec<Vec<String>> {
+    let rows_for_unit = |row: &UnitRow| {
+        let (unit, machine) = (row.unit.to_string(), row.machine.as_ref().map(|id| view.machine_name(id)));
         let drift = row.state.iter().flat_map(|state| state.drift.clone());
         let line = |drift| vec![unit.clone(), machine.clone().unwrap_or_default(), drift];
         drift.map(line).collect::<Vec<_>>()
     };
-    rows.iter().flat_map(of).collect()
+    rows.iter().flat_map(rows_for_unit).collect()
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use super::change::{replace_text, wait_and_report};
 use super::progress::UnitGoal;
 use super::temp_dir::PrivateTempDir;
-use super::verify::verify;
+use super::verify::verify_unit_texts;
 use super::{WaitArgs, source, unit_name};
 use crate::cli::Failure;
 use crate::client::Client;
@@ -18,13 +18,13 @@ const EDITOR_VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];
 const FALLBACK_EDITORS: [&str; 4] = ["editor", "nano", "vim", "vi"];
 
 /// Opens a unit's text in an editor and stores the result.
-pub(super) async fn edit(client: &Client, argument: &str, how: WaitArgs) -> Result<(), Failure> {
+pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -> Result<(), Failure> {
     let unit = unit_name(argument)?;
     let stored = registry::read_record(client, &unit).await?;
     let record = stored.ok_or_else(|| source::unknown_unit_error(&unit))?.record;
     let before = registry::read_text(client, &unit, &record.hash).await?;
-    let folder = PrivateTempDir::new()?;
-    let path = folder.write(&unit, &before)?;
+    let directory = PrivateTempDir::new()?;
+    let path = directory.write(&unit, &before)?;
     let text = loop {
         run_editor(&path)?;
         let read = std::fs::read_to_string(&path);
@@ -34,7 +34,7 @@ pub(super) async fn edit(client: &Client, argument: &str, how: WaitArgs) -> Resu
             return Ok(());
         }
         let checked = match registry::parse_unit(&unit, text) {
-            Ok(text) => verify(&[(unit.clone(), text.text.clone())]).await.map(|()| text),
+            Ok(text) => verify_unit_texts(&[(unit.clone(), text.text.clone())]).await.map(|()| text),
             Err(error) => Err(error.into()),
         };
         match checked {
@@ -48,7 +48,7 @@ pub(super) async fn edit(client: &Client, argument: &str, how: WaitArgs) -> Resu
     if record.desired != DesiredUnitState::Launched {
         return Ok(());
     }
-    wait_and_report(client, vec![(unit, UnitGoal::Started(generation))], Vec::new(), how).await
+    wait_and_report(client, vec![(unit, UnitGoal::Started(generation))], Vec::new(), wait_args).await
 }
 
 /// Prints `failure` and asks whether to reopen the editor.
@@ -60,10 +60,10 @@ fn prompt_retry(failure: &Failure) -> Result<bool, Failure> {
 }
 
 fn run_editor(path: &std::path::Path) -> Result<(), Failure> {
-    let named =
+    let configured =
         EDITOR_VARIABLES.iter().find_map(|name| env::var(name).ok().filter(|value| !value.trim().is_empty()));
-    let choices: Vec<String> = match named {
-        Some(named) => vec![named],
+    let choices: Vec<String> = match configured {
+        Some(configured) => vec![configured],
         None => FALLBACK_EDITORS.map(String::from).into(),
     };
     for editor in &choices {

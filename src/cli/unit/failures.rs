@@ -7,7 +7,7 @@ fn display_name(argument: &str) -> String {
     unit_name(argument).map_or_else(|_| argument.into(), |unit| unit.to_string())
 }
 
-/// Adds unit names to the failures that lack them, with one line for all units that share an error.
+/// Adds the unit's name to each error message that lacks it. Units with the same message are merged into one failure.
 pub(super) fn with_unit_names(failed: Vec<(String, Failure)>) -> Vec<Failure> {
     let (mut failures, mut groups) = (Vec::new(), Vec::<(Failure, Vec<String>)>::new());
     for (argument, failure) in failed {
@@ -30,8 +30,12 @@ pub(super) fn with_unit_names(failed: Vec<(String, Failure)>) -> Vec<Failure> {
     failures
 }
 
-/// Returns a function that adds "not `outcome`: units" to an error that aborts a command for several units.
-pub(super) fn aborted<T: ToString>(outcome: &str, arguments: &[T]) -> impl Fn(Failure) -> Failure + Copy {
+/// Returns an error mapper for a step that aborts a command on several units. It appends a line such as `not started:
+/// a.service b.service`, where `outcome` is the verb.
+pub(super) fn with_aborted_units<T: ToString>(
+    outcome: &str,
+    arguments: &[T],
+) -> impl Fn(Failure) -> Failure + Copy {
     move |failure| {
         if arguments.len() < 2 || failure.code == EX_USAGE {
             return failure;

@@ -1,7 +1,7 @@
 //! `muster unit restart`, `reload`, `load` and `unload`.
 
-use super::change::{create_if_new, run_all, split_results, wait_and_report};
-use super::failures::aborted;
+use super::change::{create_if_new, run_concurrently, split_results, wait_and_report};
+use super::failures::with_aborted_units;
 use super::progress::UnitGoal;
 use super::verify::verify_new_files;
 use super::view::ClusterView;
@@ -13,8 +13,12 @@ use crate::model::unit::{DesiredUnitState, UnitJobType, UnitRecord};
 use crate::registry::{self, change, change_all};
 
 /// Restarts units, or starts them if they do not run.
-pub(super) async fn restart(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
-    let abort = aborted("restarted", arguments);
+pub(super) async fn restart(
+    client: &Client,
+    arguments: &[String],
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    let abort = with_aborted_units("restarted", arguments);
     let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(abort)?;
     for unit in &units {
@@ -22,25 +26,29 @@ pub(super) async fn restart(client: &Client, arguments: &[String], how: WaitArgs
     }
     budget::reserve_slots(
         client,
-        &names::instances(client, &units).await.map_err(abort)?,
+        &names::expand_replicas(client, &units).await.map_err(abort)?,
         "restarted by hand",
-        how.force,
+        wait_args.force,
     )
     .await
     .map_err(abort)?;
-    let again = |record: &mut UnitRecord| {
+    let mark_restart = |record: &mut UnitRecord| {
         (record.desired, record.verb) = (DesiredUnitState::Launched, UnitJobType::Restart)
     };
-    let asked = change_all(client, &units, &records, again).await;
-    let (goals, failures) = split_results(asked, UnitGoal::Started);
-    wait_and_report(client, goals, failures, how).await
+    let results = change_all(client, &units, &records, mark_restart).await;
+    let (goals, failures) = split_results(results, UnitGoal::Started);
+    wait_and_report(client, goals, failures, wait_args).await
 }
 
 /// Reloads the configuration of started units.
-pub(super) async fn reload(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
-    let abort = aborted("reloaded", arguments);
-    let units = names::resolve(client, arguments).await.map_err(abort)?;
-    let ask = async |unit: &UnitName| {
+pub(super) async fn reload(
+    client: &Client,
+    arguments: &[String],
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    let abort = with_aborted_units("reloaded", arguments);
+    let units = names::resolve_units(client, arguments).await.map_err(abort)?;
+    let request = async |unit: &UnitName| {
         let stored = registry::read_record(client, unit).await?;
         if stored.is_some_and(|stored| stored.record.desired != DesiredUnitState::Launched) {
             return Err(Failure::new(format!("{unit} is not started, so it cannot reload anything")));
@@ -48,20 +56,20 @@ pub(super) async fn reload(client: &Client, arguments: &[String], how: WaitArgs)
         let reload = |record: &mut UnitRecord| record.verb = UnitJobType::Reload;
         Ok((unit.clone(), UnitGoal::Started(change(client, unit, reload).await?)))
     };
-    let (goals, failures) = run_all(&units, ask).await;
-    wait_and_report(client, goals, failures, how).await
+    let (goals, failures) = run_concurrently(&units, request).await;
+    wait_and_report(client, goals, failures, wait_args).await
 }
 
 /// Places units and loads them into systemd without starting them. Started units keep running.
-pub(super) async fn load(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
-    let abort = aborted("loaded", arguments);
+pub(super) async fn load(client: &Client, arguments: &[String], wait_args: WaitArgs) -> Result<(), Failure> {
+    let abort = with_aborted_units("loaded", arguments);
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(abort)?;
     for argument in arguments {
         source::parse_runnable(argument, &view)?;
     }
     verify_new_files(arguments, &view, false).await.map_err(abort)?;
-    let ask = async |argument: &String| {
+    let request = async |argument: &String| {
         let unit = create_if_new(client, argument).await?;
         if registry::read_record(client, &unit)
             .await?
@@ -73,27 +81,31 @@ pub(super) async fn load(client: &Client, arguments: &[String], how: WaitArgs) -
         let generation = change(client, &unit, load).await?;
         Ok((unit, UnitGoal::Loaded(generation)))
     };
-    let (goals, failures) = run_all(arguments, ask).await;
-    wait_and_report(client, goals, failures, how).await
+    let (goals, failures) = run_concurrently(arguments, request).await;
+    wait_and_report(client, goals, failures, wait_args).await
 }
 
 /// Stops units and removes them from their machines. Their records stay in the store.
-pub(super) async fn unload(client: &Client, arguments: &[String], how: WaitArgs) -> Result<(), Failure> {
-    let abort = aborted("unloaded", arguments);
-    let units = names::resolve(client, arguments).await.map_err(abort)?;
+pub(super) async fn unload(
+    client: &Client,
+    arguments: &[String],
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    let abort = with_aborted_units("unloaded", arguments);
+    let units = names::resolve_units(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
-        &names::instances(client, &units).await.map_err(abort)?,
+        &names::expand_replicas(client, &units).await.map_err(abort)?,
         "unloaded by hand",
-        how.force,
+        wait_args.force,
     )
     .await
     .map_err(abort)?;
-    let ask = async |unit: &UnitName| {
+    let request = async |unit: &UnitName| {
         let unload = |record: &mut UnitRecord| record.desired = DesiredUnitState::Inactive;
         change(client, unit, unload).await?;
         Ok((unit.clone(), UnitGoal::Removed("unloaded")))
     };
-    let (goals, failures) = run_all(&units, ask).await;
-    wait_and_report(client, goals, failures, how).await
+    let (goals, failures) = run_concurrently(&units, request).await;
+    wait_and_report(client, goals, failures, wait_args).await
 }

@@ -32,43 +32,44 @@ impl UnitRow {
     /// Whether the unit has failed, or should run but is neither running nor starting.
     pub fn needs_attention(&self, view: &ClusterView) -> bool {
         let record = view.units.get(&self.unit);
-        let is_wanted = self.desired == Some(DesiredUnitState::Launched)
+        let should_run = self.desired == Some(DesiredUnitState::Launched)
             && !self.unit.is_template()
             && !view.is_finished(&self.unit);
         let Some(state) = &self.state else {
             let has_reason = |record: &ScheduleRecord| record.machine.is_none() && !record.reason.is_empty();
             let is_lost = self.machine.as_ref().is_some_and(|id| !view.machines.contains_key(id));
-            let waits = view.schedule.get(&self.unit).is_some_and(has_reason);
-            return view.unreadable.contains_key(&self.unit) || is_wanted && (is_lost || waits);
+            let is_unplaced = view.schedule.get(&self.unit).is_some_and(has_reason);
+            return view.unreadable.contains_key(&self.unit) || should_run && (is_lost || is_unplaced);
         };
         let is_here = record.is_some_and(|record| record.options.global)
             || view.placed_on(&self.unit) == self.machine.as_ref();
         let has_ended = state.active == "inactive" && !state.finished;
-        let has_acted = record.is_some_and(|record| state.request >= record.generation);
+        let is_up_to_date = record.is_some_and(|record| state.request >= record.generation);
         state.active == "failed"
             || state.sub == "auto-restart"
             || !state.problem.is_empty()
-            || is_wanted && is_here && has_ended && has_acted
+            || should_run && is_here && has_ended && is_up_to_date
     }
 }
 
 pub(super) struct UnitFilter {
-    /// Patterns with their source text. An empty list matches all units.
+    /// Patterns to match, each with the argument that it was parsed from. An empty list matches all units.
     patterns: Vec<(String, UnitPatterns)>,
     /// Also list templates and units whose desired state is inactive.
     all: bool,
 }
 
 impl UnitFilter {
-    /// Builds a filter from names and patterns. Giving any name implies `all`.
+    /// Builds a filter from unit names and patterns. If `names` is not empty, matching templates and inactive units are
+    /// listed regardless of `all`.
     pub fn new(names: &[String], all: bool) -> Result<Self, Failure> {
-        let pattern = |name: &String| Ok((name.clone(), names::pattern(name)?));
+        let pattern = |name: &String| Ok((name.clone(), names::parse_pattern(name)?));
         let patterns: Vec<_> = names.iter().map(pattern).collect::<Result<_, Failure>>()?;
         Ok(Self { all: all || !patterns.is_empty(), patterns })
     }
 
     fn rows(&self, view: &ClusterView) -> Vec<UnitRow> {
-        let mut rows = rows(view, self.all);
+        let mut rows = unit_rows(view, self.all);
         if !self.patterns.is_empty() {
             rows.retain(|row| self.patterns.iter().any(|(_, pattern)| pattern.matches(&row.unit)));
         }
@@ -78,47 +79,47 @@ impl UnitFilter {
     /// Fails if a name or pattern matches no row.
     fn require_matches(&self, rows: &[UnitRow]) -> Result<(), Failure> {
         let is_empty = |pattern: &UnitPatterns| !rows.iter().any(|row| pattern.matches(&row.unit));
-        let in_vain = self.patterns.iter().filter(|(_, pattern)| is_empty(pattern));
+        let unmatched = self.patterns.iter().filter(|(_, pattern)| is_empty(pattern));
         combine_failures(
-            in_vain.map(|(name, _)| Failure::new(format!("no unit is called \"{name}\""))).collect(),
+            unmatched.map(|(name, _)| Failure::new(format!("no unit is called \"{name}\""))).collect(),
         )
     }
 }
 
-pub(super) async fn ls(
+pub(super) async fn list_units(
     client: &Client,
-    which: &UnitFilter,
+    filter: &UnitFilter,
     watch: bool,
     format: Format,
 ) -> Result<(), Failure> {
     if watch {
-        return follow(client, which, format).await;
+        return watch_unit_list(client, filter, format).await;
     }
     let view = ClusterView::load(client).await?;
-    let rows = which.rows(&view);
-    let unknown = which.require_matches(&rows);
-    if unknown.is_ok() || !rows.is_empty() {
-        say::formatted(format, &format_rows(&view, &rows, format)?)?;
+    let rows = filter.rows(&view);
+    let match_result = filter.require_matches(&rows);
+    if match_result.is_ok() || !rows.is_empty() {
+        say::print_formatted(format, &format_rows(&view, &rows, format)?)?;
     }
-    unknown
+    match_result
 }
 
 /// Returns the rows that match the filter.
 ///
 /// # Errors
 /// A name or pattern matches no unit.
-pub(super) fn matching_rows(view: &ClusterView, which: &UnitFilter) -> Result<Vec<UnitRow>, Failure> {
-    let rows = which.rows(view);
-    which.require_matches(&rows).map(|()| rows)
+pub(super) fn matching_rows(view: &ClusterView, filter: &UnitFilter) -> Result<Vec<UnitRow>, Failure> {
+    let rows = filter.rows(view);
+    filter.require_matches(&rows).map(|()| rows)
 }
 
 /// Prints the list after each change. On a terminal, redraws it in place.
-async fn follow(client: &Client, which: &UnitFilter, format: Format) -> Result<(), Failure> {
+async fn watch_unit_list(client: &Client, filter: &UnitFilter, format: Format) -> Result<(), Failure> {
     let mut live = LiveClusterView::open(client);
     let mut screen = RefreshingScreen::new(format);
     loop {
         if let Some(view) = live.view() {
-            screen.show(format_rows(&view, &which.rows(&view), format)?)?;
+            screen.show(format_rows(&view, &filter.rows(&view), format)?)?;
         }
         live.changed().await;
     }
@@ -135,30 +136,30 @@ fn format_rows(view: &ClusterView, rows: &[UnitRow], format: Format) -> Result<S
 pub(in crate::cli) const COLUMNS: [&str; 5] = ["UNIT", "MACHINE", "ACTIVE", "SUB", "NOTE"];
 
 pub(in crate::cli) fn simple_table(view: &ClusterView, rows: &[UnitRow]) -> String {
-    table::render(&COLUMNS, &rows.iter().map(|row| cells(view, row)).collect::<Vec<_>>())
+    table::render(&COLUMNS, &rows.iter().map(|row| row_cells(view, row)).collect::<Vec<_>>())
 }
 
 /// Formats a row for [`COLUMNS`].
-pub(in crate::cli) fn cells(view: &ClusterView, row: &UnitRow) -> Vec<String> {
+pub(in crate::cli) fn row_cells(view: &ClusterView, row: &UnitRow) -> Vec<String> {
     let (active, sub) = row.state.as_ref().map_or(("", ""), |state| (&state.active, &state.sub));
-    let machine = row.machine.as_ref().map(|id| view.name(id)).unwrap_or_default();
+    let machine = row.machine.as_ref().map(|id| view.machine_name(id)).unwrap_or_default();
     vec![row.unit.to_string(), machine, active.into(), sub.into(), row.note.clone()]
 }
 
 fn extended_table(rows: &[UnitRow]) -> String {
     let line = |row: &UnitRow| {
-        let of = |get: fn(&UnitState) -> String| row.state.as_ref().map(get).unwrap_or_default();
+        let state_field = |get: fn(&UnitState) -> String| row.state.as_ref().map(get).unwrap_or_default();
         vec![
             row.unit.to_string(),
             row.desired.map(|desired| desired.to_string()).unwrap_or_default(),
             row.machine.as_ref().map(MachineId::to_string).unwrap_or_default(),
             row.hostname.clone().unwrap_or_default(),
-            of(|state| state.load.clone()),
-            of(|state| state.active.clone()),
-            of(|state| state.sub.clone()),
-            of(|state| state.main_pid.map(|pid| pid.to_string()).unwrap_or_default()),
-            of(|state| state.since.clone()),
-            of(|state| state.hash.chars().take(7).collect()),
+            state_field(|state| state.load.clone()),
+            state_field(|state| state.active.clone()),
+            state_field(|state| state.sub.clone()),
+            state_field(|state| state.main_pid.map(|pid| pid.to_string()).unwrap_or_default()),
+            state_field(|state| state.since.clone()),
+            state_field(|state| state.hash.chars().take(7).collect()),
             row.note.clone(),
         ]
     };
@@ -167,9 +168,9 @@ fn extended_table(rows: &[UnitRow]) -> String {
     table::render_full(&header, &rows.iter().map(line).collect::<Vec<_>>())
 }
 
-/// Returns the rows sorted by unit and machine. Without `all`, omits inactive units and templates that no machine
-/// reports.
-pub(in crate::cli) fn rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
+/// Returns the rows of `muster unit ls`, sorted by unit and machine. Templates and units whose desired state is inactive
+/// appear only if `all` is set or a machine reports their state.
+pub(in crate::cli) fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
     let mut rows = Vec::new();
     for (unit, record) in &view.units {
         let before = rows.len();
@@ -214,22 +215,22 @@ fn reported_row(
         machine: Some(id.clone()),
         hostname: view.machines.get(id).map(|info| info.hostname.clone()),
         state: Some(state.clone()),
-        note: note(view, unit, record, id, state),
+        note: note_cell(view, unit, record, id, state),
     }
 }
 
-/// Returns the NOTE column: the state note and any drift.
-fn note(
+/// Returns the text of the NOTE column: an explanation of the unit's state, followed by any local modifications on the
+/// machine.
+fn note_cell(
     view: &ClusterView,
     unit: &UnitName,
     record: Option<&UnitRecord>,
     id: &MachineId,
     state: &UnitState,
 ) -> String {
-    let state_itself = state_note(view, unit, record, id, state);
+    let explanation = state_note(view, unit, record, id, state);
     let drift = (!state.drift.is_empty()).then(|| format!("drift: {}", state.drift.join(", ")));
-    let notes: Vec<String> =
-        [state_itself].into_iter().filter(|note| !note.is_empty()).chain(drift).collect();
+    let notes: Vec<String> = [explanation].into_iter().filter(|note| !note.is_empty()).chain(drift).collect();
     notes.join("; ")
 }
 
@@ -257,21 +258,21 @@ fn state_note(
     }
     if !record.options.global && view.placed_on(unit) != Some(id) {
         return match view.placed_on(unit) {
-            Some(other) => format!("placed on {} now", view.name(other)),
+            Some(other) => format!("placed on {} now", view.machine_name(other)),
             None if view.running_on(unit) == Some(id) && view.schedule.contains_key(unit) => {
                 format!("goes on here, and has no other place: {}", pending_reason(view, unit))
             }
             None => pending_reason(view, unit),
         };
     }
-    let acted = state.request >= record.generation;
+    let is_up_to_date = state.request >= record.generation;
     match state.active.as_str() {
         "failed" => format!("result: {}", state.result),
         "inactive" if state.finished || view.is_finished(unit) => "finished".into(),
-        "inactive" if record.desired == DesiredUnitState::Launched && acted => {
+        "inactive" if record.desired == DesiredUnitState::Launched && is_up_to_date => {
             "ended or stopped by hand".into()
         }
-        "active" if record.desired == DesiredUnitState::Loaded && acted => "started by hand".into(),
+        "active" if record.desired == DesiredUnitState::Loaded && is_up_to_date => "started by hand".into(),
         _ if !state.hash.is_empty() && state.hash != record.hash => "an older text".into(),
         _ => String::new(),
     }
@@ -289,7 +290,7 @@ fn unreported_row(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> U
         _ if view.is_finished(unit) => "finished".into(),
         Some(id) if !view.machines.contains_key(id) => "its machine is absent".into(),
         Some(id) => match view.blocked_by(unit, id) {
-            Some(other) => format!("waits until {} has stopped it for certain", view.name(other)),
+            Some(other) => format!("waits until {} has stopped it for certain", view.machine_name(other)),
             None => "the machine has not answered yet".into(),
         },
         None => pending_reason(view, unit),
@@ -324,10 +325,11 @@ mod tests {
 
     #[test]
     fn a_unit_without_a_machine_tells_why() {
-        let waits = r#"{"a.service":{"machine":null,"generation":1,"reason":"one is cordoned","since":""}}"#;
-        let view = view(LAUNCHED, waits, "{}");
+        let is_unplaced =
+            r#"{"a.service":{"machine":null,"generation":1,"reason":"one is cordoned","since":""}}"#;
+        let view = view(LAUNCHED, is_unplaced, "{}");
         assert_eq!(
-            simple_table(&view, &rows(&view, false)),
+            simple_table(&view, &unit_rows(&view, false)),
             "UNIT       MACHINE  ACTIVE  SUB  NOTE\na.service  -        -       -    one is cordoned\n"
         );
     }
@@ -338,7 +340,7 @@ mod tests {
         let state = r#"{"a.service":{"m1":{"load":"loaded","active":"active","sub":"running","hash":"h","generation":1,"request":3}}}"#;
         let view = view(LAUNCHED, placed, state);
         assert_eq!(
-            simple_table(&view, &rows(&view, false)),
+            simple_table(&view, &unit_rows(&view, false)),
             "UNIT       MACHINE  ACTIVE  SUB      NOTE\na.service  one/m1   active  running  -\n"
         );
     }
@@ -355,7 +357,7 @@ mod tests {
         };
         let notes = |on: &str, active: &str, hash: &str| {
             let view = view(LAUNCHED, &placed(on), &state(active, hash));
-            rows(&view, false).into_iter().map(|row| row.note).collect::<Vec<_>>()
+            unit_rows(&view, false).into_iter().map(|row| row.note).collect::<Vec<_>>()
         };
         assert_eq!(notes("m1", "failed", "h"), ["result: exit-code"]);
         assert_eq!(notes("m1", "inactive", "h"), ["ended or stopped by hand"]);
@@ -365,17 +367,18 @@ mod tests {
 
     #[test]
     fn a_unit_that_has_lost_its_place_and_runs_has_one_line() {
-        let waits = r#"{"a.service":{"machine":null,"generation":1,"reason":"one is drained","since":""}}"#;
+        let is_unplaced =
+            r#"{"a.service":{"machine":null,"generation":1,"reason":"one is drained","since":""}}"#;
         let state = r#"{"a.service":{"m1":{"load":"loaded","active":"active","sub":"running","hash":"h","generation":1,"request":3}}}"#;
-        let view = view(LAUNCHED, waits, state);
-        let notes: Vec<String> = rows(&view, false).into_iter().map(|row| row.note).collect();
+        let view = view(LAUNCHED, is_unplaced, state);
+        let notes: Vec<String> = unit_rows(&view, false).into_iter().map(|row| row.note).collect();
         assert_eq!(notes, ["goes on here, and has no other place: one is drained"]);
     }
 
     #[test]
     fn units_that_nobody_wants_are_listed_on_demand() {
         let view = view(&LAUNCHED.replace("launched", "inactive"), "{}", "{}");
-        assert!(rows(&view, false).is_empty());
-        assert_eq!(rows(&view, true)[0].note, "not started");
+        assert!(unit_rows(&view, false).is_empty());
+        assert_eq!(unit_rows(&view, true)[0].note, "not started");
     }
 }

@@ -68,53 +68,55 @@ fn parse_count(text: &str) -> Result<LineCount, String> {
     }
 }
 
-pub(super) async fn logs(
+pub(super) async fn print_logs(
     client: &Client,
     settings: &ClientSettings,
     args: &Args,
     format: Format,
 ) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
-    let named = names::resolve(client, &names::expand(&args.units)?).await?;
-    let question = build_query(args, with_instances(&view, &named))?;
-    let teller = EntryPrinter::new(&view, format);
-    let chosen = select_machines(&view, &args.machines)?;
-    let here = this_machine::or_local_id(None).ok();
-    let agents = AgentClient::new(settings, &view.machines, here).map_err(Failure::new)?;
+    let named = names::resolve_units(client, &names::expand_all_braces(&args.units)?).await?;
+    let query = build_query(args, with_instances(&view, &named))?;
+    let printer = EntryPrinter::new(&view, format);
+    let selected = select_machines(&view, &args.machines)?;
+    let local_id = this_machine::or_local_id(None).ok();
+    let agents = AgentClient::new(settings, &view.machines, local_id).map_err(Failure::new)?;
 
-    let (asked, silent): (Vec<MachineId>, Vec<MachineId>) =
-        chosen.iter().cloned().partition(|machine| agents.has_address(machine));
-    let (mut last, mut any) = (VecDeque::new(), false);
+    let (queried, without_api): (Vec<MachineId>, Vec<MachineId>) =
+        selected.iter().cloned().partition(|machine| agents.has_address(machine));
+    let (mut tail, mut has_entries) = (VecDeque::new(), false);
     let has_instances =
-        |unit: &UnitName| question.units.iter().any(|one| one.template().as_ref() == Some(unit));
+        |unit: &UnitName| query.units.iter().any(|instance| instance.template().as_ref() == Some(unit));
     let unknown = named.iter().filter(|unit| !is_known(&view, unit) && !has_instances(unit));
     let mut unseen: BTreeSet<UnitName> = unknown.cloned().collect();
-    let past = read_history(&agents, &asked, &question, |entry| {
-        any = true;
+    let history = read_history(&agents, &queried, &query, |entry| {
+        has_entries = true;
         unseen.retain(|unit| unit.as_str() != entry.unit);
-        let Some(lines) = question.lines else { return teller.print(&entry) };
-        last.push_back(entry);
-        if last.len() > lines as usize {
-            last.pop_front();
+        let Some(lines) = query.lines else { return printer.print(&entry) };
+        tail.push_back(entry);
+        if tail.len() > lines as usize {
+            tail.pop_front();
         }
         Ok(())
     });
-    let past = past.await?;
-    last.iter().try_for_each(|entry| teller.print(entry))?;
+    let history = history.await?;
+    tail.iter().try_for_each(|entry| printer.print(entry))?;
 
-    let mut reasons: Vec<&String> = past.errors.values().collect();
+    let mut reasons: Vec<&String> = history.errors.values().collect();
     reasons.dedup();
     // Report an error once if all machines return it, as for an invalid pattern.
-    if let ([reason], true) = (reasons.as_slice(), past.errors.len() == asked.len() && asked.len() > 1) {
+    if let ([reason], true) = (reasons.as_slice(), history.errors.len() == queried.len() && queried.len() > 1)
+    {
         return Err(Failure::new(reason));
     }
-    let complete = report_missing(&view, &question.units, &past.errors, &silent);
+    let complete = report_missing_journals(&view, &query.units, &history.errors, &without_api);
     if !args.follow {
         for unit in unseen {
-            require_entries(&agents, &asked, unit).await?;
+            require_entries(&agents, &queried, unit).await?;
         }
-        if !any && question.lines != Some(0) {
-            let absent: Vec<String> = view.absent.keys().take(3).map(|machine| view.name(machine)).collect();
+        if !has_entries && query.lines != Some(0) {
+            let absent: Vec<String> =
+                view.absent.keys().take(3).map(|machine| view.machine_name(machine)).collect();
             let more = if view.absent.len() > absent.len() { " and others" } else { "" };
             let absent = match absent.as_slice() {
                 [] => String::new(),
@@ -124,62 +126,64 @@ pub(super) async fn logs(
         }
         return complete;
     }
-    let followers = JournalFollowers::new(agents, question.clone(), past.positions, true);
-    let chosen = (!args.machines.is_empty()).then_some(chosen);
-    follow(client, settings, view, &question.units, chosen, followers, &teller).await
+    let followers = JournalFollowers::new(agents, query.clone(), history.positions, true);
+    let selected = (!args.machines.is_empty()).then_some(selected);
+    follow_logs(client, settings, view, &query.units, selected, followers, &printer).await
 }
 
-/// Fails if no machine has a journal entry for `unit`. Used for units that the cluster does not know.
+/// Fails with an "unknown unit" error unless some machine has a journal entry for `unit`. Called for units that have no
+/// record in the store.
 async fn require_entries(
     agents: &AgentClient,
     machines: &[MachineId],
     unit: UnitName,
 ) -> Result<(), Failure> {
-    let question = LogQuery { units: vec![unit.clone()], lines: Some(1), ..LogQuery::default() };
-    let mut any = false;
+    let query = LogQuery { units: vec![unit.clone()], lines: Some(1), ..LogQuery::default() };
+    let mut has_entries = false;
     let found = |_| {
-        any = true;
+        has_entries = true;
         Ok(())
     };
-    read_history(agents, machines, &question, found).await?;
-    if any { Ok(()) } else { Err(source::unknown_unit_error(&unit)) }
+    read_history(agents, machines, &query, found).await?;
+    if has_entries { Ok(()) } else { Err(source::unknown_unit_error(&unit)) }
 }
 
-/// Prints new entries, following the units as they move. `chosen` restricts the machines.
-async fn follow(
+/// Prints new entries, following the units as they move. `selected` restricts the machines.
+async fn follow_logs(
     client: &Client,
     settings: &ClientSettings,
     mut view: ClusterView,
     units: &[UnitName],
-    chosen: Option<BTreeSet<MachineId>>,
+    selected: Option<BTreeSet<MachineId>>,
     mut followers: JournalFollowers,
-    teller: &EntryPrinter,
+    printer: &EntryPrinter,
 ) -> Result<(), Failure> {
-    let here = this_machine::or_local_id(None).ok();
+    let local_id = this_machine::or_local_id(None).ok();
     let mut live = LiveClusterView::open(client);
     loop {
-        let mut where_now = machines_with(&view, units);
-        if where_now.is_empty() && !units.iter().any(|unit| is_known(&view, unit)) {
+        let mut hosts = machines_hosting(&view, units);
+        if hosts.is_empty() && !units.iter().any(|unit| is_known(&view, unit)) {
             // Units that the cluster does not manage may run on any machine.
-            where_now = view.machines.keys().cloned().collect();
+            hosts = view.machines.keys().cloned().collect();
         }
-        where_now.retain(|machine| chosen.as_ref().is_none_or(|chosen| chosen.contains(machine)));
-        followers.set_machines(&where_now);
+        hosts.retain(|machine| selected.as_ref().is_none_or(|selected| selected.contains(machine)));
+        followers.set_machines(&hosts);
         let changed = loop {
             tokio::select! {
-                heard = followers.next() => match heard {
-                    FollowEvent::Entry(entry) => teller.print(&entry)?,
-                    FollowEvent::Disconnected(machine, why) => errln!("muster: {}: {why}; it is called again", view.name(&machine)),
-                    FollowEvent::Refused(why) => return Err(Failure::new(why)),
+                event = followers.next() => match event {
+                    FollowEvent::Entry(entry) => printer.print(&entry)?,
+                    FollowEvent::Disconnected(machine, reason) => errln!("muster: {}: {reason}; it is called again", view.machine_name(&machine)),
+                    FollowEvent::Refused(reason) => return Err(Failure::new(reason)),
                 },
                 () = live.changed() => if let Some(view) = live.view() { break view },
             }
         };
-        let reached = |view: &ClusterView| {
+        let api_urls = |view: &ClusterView| {
             view.machines.iter().map(|(id, info)| (id.clone(), info.api.clone())).collect::<Vec<_>>()
         };
-        if reached(&changed) != reached(&view) {
-            let agents = AgentClient::new(settings, &changed.machines, here.clone()).map_err(Failure::new)?;
+        if api_urls(&changed) != api_urls(&view) {
+            let agents =
+                AgentClient::new(settings, &changed.machines, local_id.clone()).map_err(Failure::new)?;
             followers.set_agents(agents);
         }
         view = ClusterView { absent: std::mem::take(&mut view.absent), ..changed };
@@ -211,7 +215,11 @@ fn with_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitName> {
     let mut all = BTreeSet::new();
     for unit in named {
         let known = view.units.keys().chain(view.states.keys());
-        all.extend(known.filter(|one| unit.is_template() && one.template().as_ref() == Some(unit)).cloned());
+        all.extend(
+            known
+                .filter(|instance| unit.is_template() && instance.template().as_ref() == Some(unit))
+                .cloned(),
+        );
         all.insert(unit.clone());
     }
     all.into_iter().collect()
@@ -226,11 +234,11 @@ fn select_machines(view: &ClusterView, named: &[String]) -> Result<BTreeSet<Mach
     if named.is_empty() {
         return Ok(view.machines.keys().cloned().collect());
     }
-    named.iter().map(|name| view.find(name)).collect()
+    named.iter().map(|name| view.find_machine(name)).collect()
 }
 
 /// Returns the present machines on which any of `units` is placed, assigned or reported.
-fn machines_with(view: &ClusterView, units: &[UnitName]) -> BTreeSet<MachineId> {
+fn machines_hosting(view: &ClusterView, units: &[UnitName]) -> BTreeSet<MachineId> {
     let mut all = BTreeSet::new();
     for unit in units {
         all.extend(view.placed_on(unit).cloned());
@@ -245,32 +253,37 @@ fn machines_with(view: &ClusterView, units: &[UnitName]) -> BTreeSet<MachineId> 
 ///
 /// # Errors
 /// One of those machines hosts a requested unit.
-fn report_missing(
+fn report_missing_journals(
     view: &ClusterView,
     units: &[UnitName],
-    problems: &BTreeMap<MachineId, String>,
-    silent: &[MachineId],
+    errors: &BTreeMap<MachineId, String>,
+    without_api: &[MachineId],
 ) -> Result<(), Failure> {
-    let homes = machines_with(view, units);
+    let hosts = machines_hosting(view, units);
     let mut missing = None;
     let absent: BTreeSet<&MachineId> =
         units.iter().filter_map(|unit| view.absent_machine_with(unit)).collect();
     for machine in absent {
-        errln!("muster: {} is absent, and what the unit wrote there is missing", view.name(machine));
+        errln!("muster: {} is absent, and what the unit wrote there is missing", view.machine_name(machine));
         missing = Some(());
     }
-    for (machine, why) in problems {
-        errln!("muster: {}: {why}", view.name(machine));
-        missing = missing.or(homes.contains(machine).then_some(()));
+    for (machine, reason) in errors {
+        errln!("muster: {}: {reason}", view.machine_name(machine));
+        missing = missing.or(hosts.contains(machine).then_some(()));
     }
-    if !silent.is_empty() {
-        let names: Vec<String> = silent.iter().take(3).map(|machine| view.name(machine)).collect();
-        let more = if silent.len() > 3 { format!(" and {} more", silent.len() - 3) } else { String::new() };
+    if !without_api.is_empty() {
+        let names: Vec<String> =
+            without_api.iter().take(3).map(|machine| view.machine_name(machine)).collect();
+        let more = if without_api.len() > 3 {
+            format!(" and {} more", without_api.len() - 3)
+        } else {
+            String::new()
+        };
         errln!(
             "muster: not asked, because their agents do not answer over the network ([agent] listen in muster-agent(8)): {}{more}",
             names.join(", ")
         );
-        missing = missing.or(silent.iter().any(|machine| homes.contains(machine)).then_some(()));
+        missing = missing.or(without_api.iter().any(|machine| hosts.contains(machine)).then_some(()));
     }
     match missing {
         None => Ok(()),
@@ -285,7 +298,7 @@ struct EntryPrinter {
 
 impl EntryPrinter {
     fn new(view: &ClusterView, format: Format) -> Self {
-        Self { names: view.names(), format }
+        Self { names: view.log_prefixes(), format }
     }
 
     fn print(&self, entry: &JournalEntry) -> Result<(), Failure> {

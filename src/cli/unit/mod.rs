@@ -21,11 +21,11 @@ mod view;
 mod wait;
 
 pub(in crate::cli) use drain::{drain, set_leaving};
-pub(in crate::cli) use list::{COLUMNS, UnitRow, cells, rows, simple_table as table};
-pub(in crate::cli) use names::expand;
+pub(in crate::cli) use list::{COLUMNS, UnitRow, row_cells, simple_table as table, unit_rows};
+pub(in crate::cli) use names::expand_all_braces;
 pub(in crate::cli) use preview::DryRunArgs;
 pub(in crate::cli) use temp_dir::PrivateTempDir;
-pub(in crate::cli) use verify::verify;
+pub(in crate::cli) use verify::verify_unit_texts;
 pub(in crate::cli) use view::ClusterView;
 
 use std::time::Duration;
@@ -176,7 +176,7 @@ struct WaitArgs {
 
 impl UnitActionArgs {
     fn names(&self) -> Result<Vec<String>, Failure> {
-        names::expand(&self.units)
+        names::expand_all_braces(&self.units)
     }
 }
 
@@ -229,18 +229,18 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     block_on(async {
         match args.command {
             Command::Submit(args) => {
-                change::submit(&client, &names::expand(&args.units)?, args.replace).await
+                change::submit(&client, &names::expand_all_braces(&args.units)?, args.replace).await
             }
             Command::Start(args) => {
-                let how = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
-                let units = names::expand(&args.units)?;
+                let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
+                let units = names::expand_all_braces(&args.units)?;
                 if args.caution != DryRunArgs::default() {
                     let starts = preview::planned_starts(&client, &units, args.replace).await?;
                     if !args.caution.confirm_start(&client, &starts).await? {
                         return Ok(());
                     }
                 }
-                change::start(&client, &units, args.replace, how).await
+                change::start(&client, &units, args.replace, wait_args).await
             }
             Command::Stop(args) => change::stop(&client, &args.names()?, args.how).await,
             Command::Restart(args) => lifecycle::restart(&client, &args.names()?, args.how).await,
@@ -260,22 +260,28 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             Command::Destroy(args) => change::destroy(&client, &args.names()?, args.how).await,
             Command::Ls(args) => {
-                let which = list::UnitFilter::new(&names::expand(&args.units)?, args.all)?;
-                list::ls(&client, &which, args.watch, context.output).await
+                let filter = list::UnitFilter::new(&names::expand_all_braces(&args.units)?, args.all)?;
+                list::list_units(&client, &filter, args.watch, context.output).await
             }
             Command::Drift(args) => {
-                let which = list::UnitFilter::new(&names::expand(&args.units)?, true)?;
-                drift::drift(&client, &which, context.output).await
+                let filter = list::UnitFilter::new(&names::expand_all_braces(&args.units)?, true)?;
+                drift::list_drift(&client, &filter, context.output).await
             }
             Command::Rebalance(args) => {
-                let how = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
-                rebalance::rebalance(&client, &args.caution, how).await
+                let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
+                rebalance::rebalance(&client, &args.caution, wait_args).await
             }
-            Command::Cat(args) => show::cat(&client, &names::expand(&args.units)?).await,
+            Command::Cat(args) => show::cat(&client, &names::expand_all_braces(&args.units)?).await,
             Command::Status(args) => {
-                show::status(&client, &settings, &names::expand(&args.units)?, context.output).await
+                show::print_unit_status(
+                    &client,
+                    &settings,
+                    &names::expand_all_braces(&args.units)?,
+                    context.output,
+                )
+                .await
             }
-            Command::Logs(args) => logs::logs(&client, &settings, &args, context.output).await,
+            Command::Logs(args) => logs::print_logs(&client, &settings, &args, context.output).await,
         }
     })
 }

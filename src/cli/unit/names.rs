@@ -2,7 +2,7 @@
 
 use super::{unit_name, unit_names};
 use crate::cli::Failure;
-use crate::cli::terminal::tree::tree;
+use crate::cli::terminal::tree::read_tree;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::options::UnitPatterns;
@@ -16,7 +16,7 @@ const MAX_EXPANDED_NAMES: usize = 10_000;
 ///
 /// # Errors
 /// The expansion yields too many names.
-pub(in crate::cli) fn expand(arguments: &[String]) -> Result<Vec<String>, Failure> {
+pub(in crate::cli) fn expand_all_braces(arguments: &[String]) -> Result<Vec<String>, Failure> {
     let mut all = Vec::new();
     for argument in arguments {
         expand_braces(argument, &mut all)?;
@@ -24,23 +24,23 @@ pub(in crate::cli) fn expand(arguments: &[String]) -> Result<Vec<String>, Failur
     Ok(all)
 }
 
-fn expand_braces(text: &str, into: &mut Vec<String>) -> Result<(), Failure> {
+fn expand_braces(text: &str, output: &mut Vec<String>) -> Result<(), Failure> {
     let braces = text.find('{').and_then(|open| Some((open, open + text[open..].find('}')?)));
-    let choices = braces.and_then(|(open, close)| choices(&text[open + 1..close]));
+    let choices = braces.and_then(|(open, close)| brace_alternatives(&text[open + 1..close]));
     let (Some((open, close)), Some(choices)) = (braces, choices) else {
-        into.push(text.into());
+        output.push(text.into());
         return Ok(());
     };
-    if into.len() + choices.len() > MAX_EXPANDED_NAMES {
+    if output.len() + choices.len() > MAX_EXPANDED_NAMES {
         return Err(Failure::usage(format!("\"{text}\" stands for more than {MAX_EXPANDED_NAMES} names")));
     }
-    let (before, behind) = (&text[..open], &text[close + 1..]);
-    choices.iter().try_for_each(|choice| expand_braces(&format!("{before}{choice}{behind}"), into))
+    let (before, after) = (&text[..open], &text[close + 1..]);
+    choices.iter().try_for_each(|choice| expand_braces(&format!("{before}{choice}{after}"), output))
 }
 
 /// Expands the text between braces: a comma-separated list or a numeric range. A leading zero pads the numbers to equal
 /// width.
-fn choices(inner: &str) -> Option<Vec<String>> {
+fn brace_alternatives(inner: &str) -> Option<Vec<String>> {
     if inner.contains(',') {
         return Some(inner.split(',').map(str::to_string).collect());
     }
@@ -52,13 +52,13 @@ fn choices(inner: &str) -> Option<Vec<String>> {
     let padded = [first, last].iter().any(|text| text.len() > 1 && text.starts_with('0'));
     let width = if padded { first.len().max(last.len()) } else { 0 };
     let (from, to): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
-    let written = |number: u32| format!("{number:0width$}");
+    let format_number = |number: u32| format!("{number:0width$}");
     // One name beyond the limit is enough for the caller to report the error.
-    let all = MAX_EXPANDED_NAMES + 1;
+    let limit = MAX_EXPANDED_NAMES + 1;
     Some(if from <= to {
-        (from..=to).take(all).map(written).collect()
+        (from..=to).take(limit).map(format_number).collect()
     } else {
-        (to..=from).rev().take(all).map(written).collect()
+        (to..=from).rev().take(limit).map(format_number).collect()
     })
 }
 
@@ -66,37 +66,37 @@ fn choices(inner: &str) -> Option<Vec<String>> {
 ///
 /// # Errors
 /// A name is invalid, or a pattern matches nothing.
-pub(super) async fn resolve(client: &Client, arguments: &[String]) -> Result<Vec<UnitName>, Failure> {
+pub(super) async fn resolve_units(client: &Client, arguments: &[String]) -> Result<Vec<UnitName>, Failure> {
     if !arguments.iter().any(|argument| is_pattern(argument)) {
         return unit_names(arguments);
     }
-    let all = tree(client, UNITS).await?;
+    let all = read_tree(client, UNITS).await?;
     let all: Vec<UnitName> = all.files.keys().filter_map(|key| model::parse_unit_key(key)).collect();
-    let mut named: Vec<UnitName> = Vec::new();
+    let mut resolved: Vec<UnitName> = Vec::new();
     for argument in arguments {
-        let before = named.len();
+        let before = resolved.len();
         if is_pattern(argument) {
-            let pattern = pattern(argument)?;
-            named.extend(all.iter().filter(|unit| pattern.matches(unit)).cloned());
-            if named.len() == before {
+            let pattern = parse_pattern(argument)?;
+            resolved.extend(all.iter().filter(|unit| pattern.matches(unit)).cloned());
+            if resolved.len() == before {
                 return Err(Failure::new(format!("no unit matches \"{argument}\"")));
             }
         } else {
-            named.push(unit_name(argument)?);
+            resolved.push(unit_name(argument)?);
         }
     }
     let mut seen = std::collections::BTreeSet::new();
-    named.retain(|unit| seen.insert(unit.clone()));
-    Ok(named)
+    resolved.retain(|unit| seen.insert(unit.clone()));
+    Ok(resolved)
 }
 
-/// Like [`resolve`], but also prefetches all unit records if there is more than one unit.
+/// Like [`resolve_units`], but also prefetches all unit records if there is more than one unit.
 pub(super) async fn resolve_with_records(
     client: &Client,
     arguments: &[String],
 ) -> Result<(Vec<UnitName>, DirectoryTree), Failure> {
-    let units = resolve(client, arguments).await?;
-    let records = if units.len() > 1 { tree(client, UNITS).await? } else { DirectoryTree::default() };
+    let units = resolve_units(client, arguments).await?;
+    let records = if units.len() > 1 { read_tree(client, UNITS).await? } else { DirectoryTree::default() };
     Ok((units, records))
 }
 
@@ -108,7 +108,7 @@ pub(super) async fn expand_patterns(client: &Client, arguments: &[String]) -> Re
     let mut all = Vec::new();
     for argument in arguments {
         if is_pattern(argument) {
-            let units = resolve(client, std::slice::from_ref(argument)).await?;
+            let units = resolve_units(client, std::slice::from_ref(argument)).await?;
             // Skip templates, which cannot run.
             all.extend(units.iter().filter(|unit| !unit.is_template()).map(UnitName::to_string));
         } else {
@@ -119,7 +119,7 @@ pub(super) async fn expand_patterns(client: &Client, arguments: &[String]) -> Re
 }
 
 /// Replaces each replicated template with its replicas.
-pub(super) async fn instances(client: &Client, units: &[UnitName]) -> Result<Vec<UnitName>, Failure> {
+pub(super) async fn expand_replicas(client: &Client, units: &[UnitName]) -> Result<Vec<UnitName>, Failure> {
     let mut all = Vec::new();
     for unit in units {
         let count = match unit.is_template() {
@@ -132,7 +132,7 @@ pub(super) async fn instances(client: &Client, units: &[UnitName]) -> Result<Vec
             false => None,
         };
         match count {
-            Some(count) => all.extend(replicas::names(unit, count)),
+            Some(count) => all.extend(replicas::instance_names(unit, count)),
             None => all.push(unit.clone()),
         }
     }
@@ -144,7 +144,7 @@ fn is_pattern(text: &str) -> bool {
 }
 
 /// Compiles a pattern or unit name into a matcher.
-pub(super) fn pattern(text: &str) -> Result<UnitPatterns, Failure> {
+pub(super) fn parse_pattern(text: &str) -> Result<UnitPatterns, Failure> {
     // The `.service` suffix is optional, as in unit names.
     let texts = match is_pattern(text) {
         true => vec![text.to_string(), format!("{text}.service")],
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     fn expanded(text: &str) -> Vec<String> {
-        expand(&[text.to_string()]).unwrap()
+        expand_all_braces(&[text.to_string()]).unwrap()
     }
 
     #[test]
@@ -174,6 +174,6 @@ mod tests {
         for plain in ["web", "web@{", "web@{a..c}", "web@{1}", "}{"] {
             assert_eq!(expanded(plain), [plain]);
         }
-        assert!(expand(&["a@{1..4000000000}".to_string()]).is_err());
+        assert!(expand_all_braces(&["a@{1..4000000000}".to_string()]).is_err());
     }
 }

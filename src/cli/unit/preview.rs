@@ -1,4 +1,5 @@
-//! `--dry-run` and `--if-plan`: runs the engine's planner on a modified copy of the cluster state.
+//! Implements `--dry-run` and `--if-plan`. Applies the requested change to a copy of the cluster state and runs the
+//! scheduler's planner on that copy.
 
 use super::change::changed_text;
 use super::view::ClusterView;
@@ -68,46 +69,48 @@ pub(super) struct PlannedStart {
     unit: UnitName,
     record: UnitRecord,
     /// The start replaces the stored unit text.
-    replaces: bool,
+    replaces_text: bool,
     is_running: bool,
-    /// Where the unit would run without a new placement, for display.
+    /// Display text for where the unit is currently placed, or `None` if it needs a new placement.
     location: Option<String>,
 }
 
 impl PlannedStart {
     fn new(view: &ClusterView, unit: UnitName, record: UnitRecord) -> Self {
-        let replaces = view.units.get(&unit).is_some_and(|before| before.hash != record.hash);
+        let replaces_text = view.units.get(&unit).is_some_and(|before| before.hash != record.hash);
         let placed = view.placed_on(&unit).filter(|id| view.machines.contains_key(*id));
-        let at = match record.options.global {
+        let location = match record.options.global {
             true => Some("every machine that may run it".into()),
-            false => placed.map(|id| view.name(id)),
+            false => placed.map(|id| view.machine_name(id)),
         };
-        Self { replaces, is_running: view.running_on(&unit).is_some(), location: at, unit, record }
+        Self { replaces_text, is_running: view.running_on(&unit).is_some(), location, unit, record }
     }
 
-    /// Describes the effects on the unit that the engine's `actions` do not cover.
+    /// Returns a preview line that says whether the unit file is replaced, and whether the unit starts or restarts on
+    /// its current machine. The scheduler's `actions` show only placement changes.
     fn describe(&self, actions: &[PlacementAction]) -> Option<String> {
         let is_placed = |action: &PlacementAction| matches!(action, PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. } if *unit == self.unit);
         let start = match &self.location {
-            Some(at) if !actions.iter().any(is_placed) => match (self.is_running, self.replaces) {
-                (false, _) => Some(format!("started on {at}")),
-                (true, true) => Some(format!("restarted on {at}")),
+            Some(location) if !actions.iter().any(is_placed) => match (self.is_running, self.replaces_text) {
+                (false, _) => Some(format!("started on {location}")),
+                (true, true) => Some(format!("restarted on {location}")),
                 (true, false) => None,
             },
             _ => None,
         };
-        let text = self.replaces.then(|| "another text".to_string());
-        let told: Vec<String> = text.into_iter().chain(start).collect();
-        (!told.is_empty()).then(|| format!("{}: {}", self.unit, told.join(", ")))
+        let text = self.replaces_text.then(|| "another text".to_string());
+        let effects: Vec<String> = text.into_iter().chain(start).collect();
+        (!effects.is_empty()).then(|| format!("{}: {}", self.unit, effects.join(", ")))
     }
 }
 
 impl DryRunArgs {
-    /// Applies `--dry-run` or `--if-plan` to the effects of `change`. Returns whether the caller should proceed.
+    /// Computes the placements that `change` would cause. With `--dry-run`, prints them; with `--if-plan`, compares them
+    /// with the expected plan. Returns whether the caller should make the change.
     ///
     /// # Errors
-    /// The store does not respond, or the plan has changed. A dry run with changes also returns an error, which carries
-    /// the exit status.
+    /// Fails if the store does not respond or the plan has changed. A dry run that finds changes also returns an error,
+    /// which carries the exit status.
     pub async fn confirm(
         &self,
         client: &Client,
@@ -153,12 +156,12 @@ impl DryRunArgs {
             return Ok(true);
         }
         let preview = preview(&load_cluster(client).await?);
-        let number = preview.id();
+        let plan_id = preview.id();
         if let Some(expected) = &self.if_plan {
-            return match *expected == number {
+            return match *expected == plan_id {
                 true => Ok(true),
                 false => Err(Failure::new(format!(
-                    "nothing was done: plan {expected} is out of date, and would be {number} now; look at it with --dry-run"
+                    "nothing was done: plan {expected} is out of date, and would be {plan_id} now; look at it with --dry-run"
                 ))),
             };
         }
@@ -169,23 +172,23 @@ impl DryRunArgs {
         for line in &preview.lines {
             outln!("{line}");
         }
-        outln!("plan {number}: --if-plan {number} does this and nothing else");
+        outln!("plan {plan_id}: --if-plan {plan_id} does this and nothing else");
         Err(Failure::with_code(if preview.is_impossible { 1 } else { CHANGES_STATUS }, ""))
     }
 }
 
-/// Loads the cluster state as the engine sees it.
+/// Loads the cluster state that the scheduler plans with.
 pub(super) async fn load_cluster(client: &Client) -> Result<ClusterState, Failure> {
     let cluster = budget::read_cluster(client).await.map_err(Failure::new)?;
     Ok(ClusterState { may_declare_dead: true, ..cluster })
 }
 
-/// Returns the actions caused by `change`, excluding those that the engine would take anyway.
+/// Returns the placement actions that `change` causes. Omits actions that the scheduler would take anyway.
 fn plan_difference(cluster: &ClusterState, change: impl FnOnce(&mut ClusterState)) -> Vec<PlacementAction> {
-    let anyway = plan(cluster);
+    let baseline = plan(cluster);
     let mut cluster = cluster.clone();
     change(&mut cluster);
-    plan(&cluster).into_iter().filter(|action| !anyway.contains(action)).collect()
+    plan(&cluster).into_iter().filter(|action| !baseline.contains(action)).collect()
 }
 
 /// Returns the starts that `muster unit start` would perform for `arguments`.
@@ -200,7 +203,7 @@ pub(super) async fn planned_starts(
     for argument in arguments {
         let unit = unit_name(argument)?;
         let mut record = match registry::read_record(client, &unit).await? {
-            None => source::find(client, argument, &unit).await?.record,
+            None => source::find_unit_text(client, argument, &unit).await?.record,
             Some(stored) => match changed_text(client, argument, &unit, &stored, replace).await? {
                 Some(text) if replace => text.record,
                 _ => stored.record,
@@ -244,33 +247,36 @@ mod tests {
     fn only_what_the_change_brings_is_told_and_numbered() {
         let mut before = cluster();
         add(&mut before, "old.service", UnitOptions::default());
-        let told = compare(&before, |cluster| add(cluster, "web.service", UnitOptions::default()));
-        assert_eq!(told.lines, ["web.service: to m2/m2 (least loaded (0))"]);
-        assert!(!told.is_impossible);
+        let effects = compare(&before, |cluster| add(cluster, "web.service", UnitOptions::default()));
+        assert_eq!(effects.lines, ["web.service: to m2/m2 (least loaded (0))"]);
+        assert!(!effects.is_impossible);
         let other = compare(&before, |cluster| add(cluster, "db.service", UnitOptions::default()));
-        assert!(told.id().len() == PLAN_ID_DIGITS && told.id() != other.id());
+        assert!(effects.id().len() == PLAN_ID_DIGITS && effects.id() != other.id());
         assert_eq!(compare(&before, |_| {}).lines, Vec::<String>::new());
     }
 
     #[test]
     fn a_unit_that_has_its_machine_is_started_or_restarted_there() {
-        let told = |replaces: bool, runs: bool, actions: &[PlacementAction]| {
+        let effects = |replaces_text: bool, runs: bool, actions: &[PlacementAction]| {
             let text = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
             let (unit, record) = ("a.service".parse().unwrap(), serde_json::from_str(text).unwrap());
-            PlannedStart { unit, record, replaces, is_running: runs, location: Some("m1".into()) }
+            PlannedStart { unit, record, replaces_text, is_running: runs, location: Some("m1".into()) }
                 .describe(actions)
         };
-        assert_eq!(told(true, true, &[]).unwrap(), "a.service: another text, restarted on m1");
-        assert_eq!(told(false, false, &[]).unwrap(), "a.service: started on m1");
-        assert_eq!(told(false, true, &[]), None);
+        assert_eq!(effects(true, true, &[]).unwrap(), "a.service: another text, restarted on m1");
+        assert_eq!(effects(false, false, &[]).unwrap(), "a.service: started on m1");
+        assert_eq!(effects(false, true, &[]), None);
         let moves = PlacementAction::Wait { unit: "a.service".parse().unwrap(), reason: String::new() };
-        assert_eq!(told(true, true, &[moves]).unwrap(), "a.service: another text");
+        assert_eq!(effects(true, true, &[moves]).unwrap(), "a.service: another text");
     }
 
     #[test]
     fn what_finds_no_place_cannot_be_done() {
         let nowhere = UnitOptions { machine_id: Some("m9".into()), ..UnitOptions::default() };
-        let told = compare(&cluster(), |cluster| add(cluster, "web.service", nowhere));
-        assert!(told.is_impossible && told.lines[0].starts_with("web.service: to no machine"), "{told:?}");
+        let effects = compare(&cluster(), |cluster| add(cluster, "web.service", nowhere));
+        assert!(
+            effects.is_impossible && effects.lines[0].starts_with("web.service: to no machine"),
+            "{effects:?}"
+        );
     }
 }

@@ -10,13 +10,13 @@ use crate::model::unit::{DesiredUnitState, UnitJobType, UnitState};
 /// The unit state that a command waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UnitGoal {
-    /// The unit is active for this request generation or a later one.
+    /// The unit is active, and its machine has processed at least the given generation of the unit record.
     Started(u64),
-    /// The unit is loaded on a machine for this request generation or a later one.
+    /// The unit is loaded, and its machine has processed at least the given generation of the unit record.
     Loaded(u64),
-    /// The unit is inactive for this request generation or a later one.
+    /// The unit is inactive, and its machine has processed at least the given generation of the unit record.
     Stopped(u64),
-    /// The unit is gone from all machines. Holds the word to print.
+    /// The unit is gone from all machines. The string is the status to print then, such as `unloaded`.
     Removed(&'static str),
 }
 
@@ -25,7 +25,7 @@ pub(super) enum UnitGoal {
 pub(super) enum GoalProgress {
     Reached(String),
     Pending(String),
-    /// The unit failed and the engine will retry it.
+    /// The unit failed and the scheduler will retry it.
     Retrying(String),
     /// No progress is possible until the cluster changes.
     Blocked(String),
@@ -34,7 +34,7 @@ pub(super) enum GoalProgress {
 
 use GoalProgress::{Blocked, Failed, Pending, Reached, Retrying};
 
-pub(super) fn progress(view: &ClusterView, unit: &UnitName, goal: UnitGoal) -> GoalProgress {
+pub(super) fn goal_progress(view: &ClusterView, unit: &UnitName, goal: UnitGoal) -> GoalProgress {
     if let Some(progress) = replica_progress(view, unit, goal) {
         return progress;
     }
@@ -42,16 +42,16 @@ pub(super) fn progress(view: &ClusterView, unit: &UnitName, goal: UnitGoal) -> G
         unit.template().is_some() && view.units.contains_key(unit) && !view.indices.contains_key(unit);
     match goal {
         UnitGoal::Removed(_) if is_replica => Reached("one of its template's replicas now".into()),
-        UnitGoal::Started(request) => start_progress(view, unit, request),
-        UnitGoal::Loaded(request) => load_progress(view, unit, request),
-        UnitGoal::Stopped(request) => stop_progress(view, unit, request),
-        UnitGoal::Removed(word) => match view.states.get(unit).and_then(|states| states.iter().next()) {
+        UnitGoal::Started(generation) => start_progress(view, unit, generation),
+        UnitGoal::Loaded(generation) => load_progress(view, unit, generation),
+        UnitGoal::Stopped(generation) => stop_progress(view, unit, generation),
+        UnitGoal::Removed(label) => match view.states.get(unit).and_then(|states| states.iter().next()) {
             Some((id, state)) => {
-                Pending(format!("being removed from {}{}", view.name(id), error_suffix(state)))
+                Pending(format!("being removed from {}{}", view.machine_name(id), error_suffix(state)))
             }
             None => match view.assigned.get(unit).and_then(|machines| machines.iter().next()) {
                 Some(id) => Pending(removal_status(view, unit, id)),
-                None => Reached(word.into()),
+                None => Reached(label.into()),
             },
         },
     }
@@ -60,51 +60,51 @@ pub(super) fn progress(view: &ClusterView, unit: &UnitName, goal: UnitGoal) -> G
 /// Returns the combined progress of a template's replicas. Returns `None` for other units, or once all replicas are
 /// removed.
 fn replica_progress(view: &ClusterView, template: &UnitName, goal: UnitGoal) -> Option<GoalProgress> {
-    let is_one = |unit: &&UnitName| unit.template().as_ref() == Some(template);
+    let is_instance = |unit: &&UnitName| unit.template().as_ref() == Some(template);
     // Skip explicitly created instances, which have their own records.
     let instances: BTreeSet<&UnitName> = match goal {
         _ if !template.is_template() => return None,
         UnitGoal::Removed(_) => {
-            let left = view.states.keys().chain(view.assigned.keys()).filter(is_one);
-            left.filter(|unit| !view.units.contains_key(*unit)).collect()
+            let remaining = view.states.keys().chain(view.assigned.keys()).filter(is_instance);
+            remaining.filter(|unit| !view.units.contains_key(*unit)).collect()
         }
-        _ => view.units.keys().filter(is_one).filter(|unit| !view.indices.contains_key(*unit)).collect(),
+        _ => view.units.keys().filter(is_instance).filter(|unit| !view.indices.contains_key(*unit)).collect(),
     };
     let count = instances.len();
-    let (mut reached, mut under) = (0, None);
+    let (mut reached, mut first_pending) = (0, None);
     for unit in instances {
-        match progress(view, unit, goal) {
+        match goal_progress(view, unit, goal) {
             Reached(_) => reached += 1,
-            Pending(text) => drop(under.get_or_insert(format!("{unit} {text}"))),
+            Pending(text) => drop(first_pending.get_or_insert(format!("{unit} {text}"))),
             Retrying(text) => return Some(Retrying(format!("{unit} {text}"))),
             Blocked(text) => return Some(Blocked(format!("{unit}: {text}"))),
             Failed(text) => return Some(Failed(format!("{unit} {text}"))),
         }
     }
-    let word = match goal {
+    let label = match goal {
         UnitGoal::Started(_) => "active",
         UnitGoal::Loaded(_) => "loaded",
         UnitGoal::Stopped(_) => "inactive",
         UnitGoal::Removed(_) if count == 0 => return None,
-        UnitGoal::Removed(word) => word,
+        UnitGoal::Removed(label) => label,
     };
-    Some(match under {
-        Some(text) => Pending(format!("{reached} of {count} {word}; {text}")),
-        None => Reached(format!("{count} {word}")),
+    Some(match first_pending {
+        Some(text) => Pending(format!("{reached} of {count} {label}; {text}")),
+        None => Reached(format!("{count} {label}")),
     })
 }
 
-fn start_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProgress {
-    let reloads = match view.units.get(unit) {
+fn start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
+    let is_reload = match view.units.get(unit) {
         Some(record) if record.desired != DesiredUnitState::Launched => {
             return Failed(format!("somebody wants it {} now", record.desired));
         }
-        Some(record) if record.options.global => return global_start_progress(view, unit, request),
+        Some(record) if record.options.global => return global_start_progress(view, unit, generation),
         Some(record) => record.verb == UnitJobType::Reload,
         None => return Failed("somebody destroyed it".into()),
     };
-    let (name, state) = match state_after_request(view, unit, request) {
-        Ok(acted) => acted,
+    let (name, state) = match state_after_request(view, unit, generation) {
+        Ok(reported) => reported,
         Err(progress) => return progress,
     };
     if let Some(target) = awaited_target(view, unit, state) {
@@ -112,7 +112,7 @@ fn start_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProg
     }
     let (active, sub) = (&state.active, &state.sub);
     match active.as_str() {
-        "active" | "reloading" if reloads && !state.problem.is_empty() => {
+        "active" | "reloading" if is_reload && !state.problem.is_empty() => {
             Failed(format!("{active} ({sub}) on {name}, and not reloaded: {}", state.problem))
         }
         "active" | "reloading" => Reached(format!("active ({sub}) on {name}")),
@@ -130,7 +130,8 @@ fn start_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProg
     }
 }
 
-/// Returns the missing unit that `trigger` activates, if it is being placed on the same machine.
+/// Returns the unit that `trigger`, such as a socket or timer, is waiting for. That is the unit it activates, provided
+/// that unit is still missing from the trigger's machine but is expected to arrive there.
 fn awaited_target(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
     let target = missing_target(&state.problem).filter(|_| state.active != "active")?;
     let record = view
@@ -147,7 +148,7 @@ fn awaited_target(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> 
     is_coming.then_some(target)
 }
 
-/// Whether the engine will retry the failed unit.
+/// Returns whether the scheduler will retry the failed unit.
 fn will_retry(view: &ClusterView, unit: &UnitName) -> bool {
     let (Some(record), Some(placement)) = (view.units.get(unit), view.schedule.get(unit)) else {
         return false;
@@ -166,7 +167,7 @@ fn failure_text(state: &UnitState) -> String {
     state.log.iter().fold(status, |text, line| format!("{text}\n    {line}"))
 }
 
-fn load_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProgress {
+fn load_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
     match view.units.get(unit) {
         Some(record) if record.desired == DesiredUnitState::Inactive => {
             return Failed("somebody wants it inactive now".into());
@@ -175,55 +176,56 @@ fn load_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProgr
         Some(_) => {}
         None => return Failed("somebody destroyed it".into()),
     }
-    match state_after_request(view, unit, request) {
+    match state_after_request(view, unit, generation) {
         Ok((name, state)) if !state.problem.is_empty() => Failed(format!("on {name}: {}", state.problem)),
         Ok((name, _)) => Reached(format!("loaded on {name}")),
         Err(progress) => progress,
     }
 }
 
-/// Returns the machine's name and the unit's state once the machine has processed `request`. Until then, returns the
-/// progress as `Err`.
+/// Returns the name of the unit's machine and the state it reports, once that machine has processed generation `generation`
+/// of the unit record. Otherwise returns `Err` with the progress to report.
 fn state_after_request<'a>(
     view: &'a ClusterView,
     unit: &UnitName,
-    request: u64,
+    generation: u64,
 ) -> Result<(String, &'a UnitState), GoalProgress> {
     let Some(placement) = view.schedule.get(unit) else {
         return Err(Pending("waiting to be placed".into()));
     };
     let Some(id) = &placement.machine else {
-        let answered = placement.request >= request;
-        return Err(if answered {
+        let is_processed = placement.request >= generation;
+        return Err(if is_processed {
             Blocked(placement.reason.clone())
         } else {
             Pending("waiting to be placed".into())
         });
     };
-    let name = view.name(id);
+    let name = view.machine_name(id);
     if !view.machines.contains_key(id) {
         return Err(Pending(format!("placed on {name}, which is absent")));
     }
     let Some(state) = view.states.get(unit).and_then(|states| states.get(id)) else {
         if let Some(other) = view.blocked_by(unit, id) {
-            let other = view.name(other);
+            let other = view.machine_name(other);
             return Err(Pending(format!(
                 "placed on {name}, and waits until {other} has stopped it for certain"
             )));
         }
         return Err(Pending(format!("placed on {name}")));
     };
-    if state.request < request || state.generation < placement.generation {
+    if state.request < generation || state.generation < placement.generation {
         return Err(Pending(format!("{} ({}) on {name}{}", state.active, state.sub, error_suffix(state))));
     }
     if state.refused {
-        let says = view.rejection_text(id, state);
-        // The refusal is final once the engine has found no other machine and recorded the failure.
+        let message = view.rejection_text(id, state);
+        // The machine's rejection of the unit is final once the scheduler has found no other machine and has recorded
+        // the failure.
         let is_final = placement.failures.has_failed_on(state.request, id);
         return Err(if is_final {
-            Failed(says)
+            Failed(message)
         } else {
-            Pending(format!("{says}; another machine is looked for"))
+            Pending(format!("{message}; another machine is looked for"))
         });
     }
     Ok((name, state))
@@ -237,22 +239,27 @@ fn error_suffix(state: &UnitState) -> String {
 /// Describes a pending removal from a machine that reports no state for the unit.
 fn removal_status(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String {
     match view.absent_machine_with(unit) {
-        Some(absent) => format!("{} is absent, and stops it when it is back", view.name(absent)),
-        None => format!("being removed from {}", view.name(id)),
+        Some(absent) => format!("{} is absent, and stops it when it is back", view.machine_name(absent)),
+        None => format!("being removed from {}", view.machine_name(id)),
     }
 }
 
 /// Returns the progress of starting a global unit. Each machine decides whether to run it, so one success is enough.
-fn global_start_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProgress {
-    let waits =
-        view.schedule.get(unit).filter(|record| record.machine.is_none() && record.request >= request);
-    if let Some(record) = waits {
+fn global_start_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
+    let unplaced =
+        view.schedule.get(unit).filter(|record| record.machine.is_none() && record.request >= generation);
+    if let Some(record) = unplaced {
         return Blocked(record.reason.clone());
     }
-    let answers: Vec<_> =
-        view.states.get(unit).into_iter().flatten().filter(|(_, state)| state.request >= request).collect();
-    let on = |is_it: fn(&UnitState) -> bool| {
-        let names = answers.iter().filter(|(_, state)| is_it(state)).map(|(id, _)| view.name(id));
+    let reports: Vec<_> = view
+        .states
+        .get(unit)
+        .into_iter()
+        .flatten()
+        .filter(|(_, state)| state.request >= generation)
+        .collect();
+    let on = |predicate: fn(&UnitState) -> bool| {
+        let names = reports.iter().filter(|(_, state)| predicate(state)).map(|(id, _)| view.machine_name(id));
         Some(names.collect::<Vec<_>>().join(", ")).filter(|names| !names.is_empty())
     };
     if let Some(on) = on(|state| state.active == "active") {
@@ -261,32 +268,32 @@ fn global_start_progress(view: &ClusterView, unit: &UnitName, request: u64) -> G
     if let Some(on) = on(|state| state.finished) {
         return Reached(format!("finished on {on} and wherever else it may run"));
     }
-    let complaint = |id: &MachineId, state: &UnitState| match state.active.as_str() {
+    let error_text = |id: &MachineId, state: &UnitState| match state.active.as_str() {
         _ if state.refused => Some(view.rejection_text(id, state)),
         _ if missing_target(&state.problem).is_some() && awaited_target(view, unit, state).is_none() => {
-            Some(format!("inactive on {}: {}", view.name(id), state.problem))
+            Some(format!("inactive on {}: {}", view.machine_name(id), state.problem))
         }
-        "failed" => Some(format!("failed on {}: {}", view.name(id), failure_text(state))),
+        "failed" => Some(format!("failed on {}: {}", view.machine_name(id), failure_text(state))),
         _ => None,
     };
     let refused: BTreeMap<_, _> =
-        answers.iter().filter_map(|(id, state)| Some((*id, complaint(id, state)?))).collect();
-    let why = refused.values().map(String::as_str).collect::<Vec<_>>().join("; ");
-    if why.is_empty() {
+        reports.iter().filter_map(|(id, state)| Some((*id, error_text(id, state)?))).collect();
+    let reason = refused.values().map(String::as_str).collect::<Vec<_>>().join("; ");
+    if reason.is_empty() {
         Pending("waiting for the first machine".into())
     } else if view.machines.keys().all(|id| refused.contains_key(id)) {
-        Failed(why)
+        Failed(reason)
     } else {
-        Pending(format!("waiting for the first machine; {why}"))
+        Pending(format!("waiting for the first machine; {reason}"))
     }
 }
 
-fn stop_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProgress {
+fn stop_progress(view: &ClusterView, unit: &UnitName, generation: u64) -> GoalProgress {
     let empty = Default::default();
     let states = view.states.get(unit).unwrap_or(&empty);
-    let up = states.iter().find(|(_, state)| !matches!(state.active.as_str(), "inactive" | "failed"));
-    if let Some((id, state)) = up {
-        return Pending(format!("{} ({}) on {}", state.active, state.sub, view.name(id)));
+    let running = states.iter().find(|(_, state)| !matches!(state.active.as_str(), "inactive" | "failed"));
+    if let Some((id, state)) = running {
+        return Pending(format!("{} ({}) on {}", state.active, state.sub, view.machine_name(id)));
     }
     if let Some(id) = view.absent_machine_with(unit) {
         return Pending(removal_status(view, unit, id));
@@ -294,8 +301,8 @@ fn stop_progress(view: &ClusterView, unit: &UnitName, request: u64) -> GoalProgr
     let placed = view.placed_on(unit).filter(|id| view.machines.contains_key(*id));
     let global = view.units.get(unit).is_some_and(|record| record.options.global);
     match placed.filter(|_| !global) {
-        Some(id) if states.get(id).is_none_or(|state| state.request < request) => {
-            Pending(format!("waiting for {}", view.name(id)))
+        Some(id) if states.get(id).is_none_or(|state| state.request < generation) => {
+            Pending(format!("waiting for {}", view.machine_name(id)))
         }
         _ => Reached("inactive".into()),
     }
@@ -337,7 +344,8 @@ mod tests {
 
     #[test]
     fn a_start_is_over_when_the_machine_has_acted_on_it() {
-        let at = |state: String| progress(&view(LAUNCHED, PLACED, &state), &unit(), UnitGoal::Started(3));
+        let at =
+            |state: String| goal_progress(&view(LAUNCHED, PLACED, &state), &unit(), UnitGoal::Started(3));
         assert_eq!(at(state("active", 7, 3)), Reached("active (x) on one/m1".into()));
         assert_eq!(at(state("failed", 7, 2)), Pending("failed (x) on one/m1".into()));
         assert_eq!(at(state("active", 6, 3)), Pending("active (x) on one/m1".into()));
@@ -351,7 +359,7 @@ mod tests {
             let record = LAUNCHED.replace("{}", options);
             let failures = format!(r#""request":2,"failures":{{"request":3,"count":{count},"on":["m1"]}}"#);
             let placed = PLACED.replace(r#""request":2"#, &failures);
-            progress(&view(&record, &placed, &state("failed", 7, 3)), &unit(), UnitGoal::Started(3))
+            goal_progress(&view(&record, &placed, &state("failed", 7, 3)), &unit(), UnitGoal::Started(3))
         };
         assert!(matches!(at("{}", 0), Failed(_)));
         let restarts = r#"{"on_failure":"restart","failure_limit":2}"#;
@@ -361,11 +369,11 @@ mod tests {
 
     #[test]
     fn only_an_answer_to_this_request_blocks_it() {
-        let at = |request: u64| {
-            let waits = format!(
-                r#"{{"machine":null,"generation":7,"reason":"full","since":"","request":{request}}}"#
+        let at = |generation: u64| {
+            let unplaced = format!(
+                r#"{{"machine":null,"generation":7,"reason":"full","since":"","request":{generation}}}"#
             );
-            progress(&view(LAUNCHED, &waits, ""), &unit(), UnitGoal::Started(3))
+            goal_progress(&view(LAUNCHED, &unplaced, ""), &unit(), UnitGoal::Started(3))
         };
         assert_eq!(at(3), Blocked("full".into()));
         assert_eq!(at(2), Pending("waiting to be placed".into()));
@@ -373,12 +381,12 @@ mod tests {
 
     #[test]
     fn a_stop_is_over_when_nothing_is_up_and_the_machine_has_acted() {
-        let at = |state: String| progress(&view(LOADED, PLACED, &state), &unit(), UnitGoal::Stopped(4));
+        let at = |state: String| goal_progress(&view(LOADED, PLACED, &state), &unit(), UnitGoal::Stopped(4));
         assert_eq!(at(state("active", 7, 3)), Pending("active (x) on one/m1".into()));
         assert_eq!(at(state("inactive", 7, 3)), Pending("waiting for one/m1".into()));
         assert_eq!(at(state("inactive", 7, 4)), Reached("inactive".into()));
         assert_eq!(
-            progress(&view(LOADED, "", ""), &unit(), UnitGoal::Stopped(4)),
+            goal_progress(&view(LOADED, "", ""), &unit(), UnitGoal::Stopped(4)),
             Reached("inactive".into())
         );
     }
@@ -395,19 +403,19 @@ mod tests {
                 states.map(|(id, state)| (id.parse().unwrap(), serde_json::from_str(state).unwrap()));
             view.states.insert(unit(), states.collect());
             assert_eq!(view.name_conflict(&unit()), None, "it may be asked for again");
-            progress(&view, &unit(), UnitGoal::Started(3))
+            goal_progress(&view, &unit(), UnitGoal::Started(3))
         };
-        let refused = |request: u64| {
-            state("inactive", 3, request)
+        let refused = |generation: u64| {
+            state("inactive", 3, generation)
                 .replace("\"request\"", "\"refused\":true,\"problem\":\"it is taken\",\"request\"")
         };
         assert_eq!(
             at(&refused(3), &state("active", 3, 3)),
             Reached("active on two/m2 and wherever else it may run".into())
         );
-        let waits = Pending("waiting for the first machine; one/m1 says that it is taken".into());
-        assert_eq!(at(&refused(3), ""), waits);
-        assert_eq!(at(&refused(3), &refused(2)), waits);
+        let unplaced = Pending("waiting for the first machine; one/m1 says that it is taken".into());
+        assert_eq!(at(&refused(3), ""), unplaced);
+        assert_eq!(at(&refused(3), &refused(2)), unplaced);
         assert_eq!(at(&refused(2), &refused(2)), Pending("waiting for the first machine".into()));
         assert_eq!(
             at(&refused(3), &refused(4)),
@@ -417,8 +425,8 @@ mod tests {
 
     #[test]
     fn a_request_that_somebody_takes_back_fails() {
-        assert!(matches!(progress(&view(LOADED, PLACED, ""), &unit(), UnitGoal::Started(3)), Failed(_)));
-        assert!(matches!(progress(&view("", "", ""), &unit(), UnitGoal::Started(3)), Failed(_)));
+        assert!(matches!(goal_progress(&view(LOADED, PLACED, ""), &unit(), UnitGoal::Started(3)), Failed(_)));
+        assert!(matches!(goal_progress(&view("", "", ""), &unit(), UnitGoal::Started(3)), Failed(_)));
     }
 
     #[test]
@@ -431,11 +439,11 @@ mod tests {
             view.units.insert(timer.clone(), serde_json::from_str(LAUNCHED).unwrap());
             view.schedule.insert(timer.clone(), serde_json::from_str(PLACED).unwrap());
             view.states.insert(timer.clone(), [("m1".parse().unwrap(), state)].into());
-            progress(&view, &timer, UnitGoal::Started(3))
+            goal_progress(&view, &timer, UnitGoal::Started(3))
         };
         assert_eq!(at(LOADED, PLACED), Pending("waiting for a.service on one/m1".into()));
         for failed in [at("", ""), at(LOADED, &PLACED.replace("m1", "m2"))] {
-            assert!(matches!(&failed, Failed(why) if why.contains("MachineOf=a.timer")), "{failed:?}");
+            assert!(matches!(&failed, Failed(reason) if reason.contains("MachineOf=a.timer")), "{failed:?}");
         }
     }
 }

@@ -19,8 +19,8 @@ pub(super) async fn scale(
     client: &Client,
     argument: &str,
     count: u32,
-    caution: &DryRunArgs,
-    how: WaitArgs,
+    dry_run: &DryRunArgs,
+    wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     let template = unit_name(argument)?;
     if !template.is_template() {
@@ -33,16 +33,17 @@ pub(super) async fn scale(
         .await?
         .ok_or_else(|| source::unknown_unit_error(&template))?;
     let Some(before) = replicas::count(&template, &stored.record) else {
-        let why = "its text has no Replicas= below [X-Muster]: muster unit edit puts it in";
-        return Err(Failure::new(format!("{template}: {why}")));
+        let reason = "its text has no Replicas= below [X-Muster]: muster unit edit puts it in";
+        return Err(Failure::new(format!("{template}: {reason}")));
     };
-    // Explicitly started instances stay.
-    let own = ClusterView::load_units(client).await?.indices;
-    let leaving =
-        replicas::names(&template, before).skip(count as usize).filter(|unit| !own.contains_key(unit));
-    let leaving: Vec<UnitName> = leaving.collect();
-    let changed = |cluster: &mut ClusterState| {
-        for unit in &leaving {
+    // Scaling down keeps instances that were started explicitly, because they have their own records.
+    let stored_units = ClusterView::load_units(client).await?.indices;
+    let surplus = replicas::instance_names(&template, before)
+        .skip(count as usize)
+        .filter(|unit| !stored_units.contains_key(unit));
+    let surplus: Vec<UnitName> = surplus.collect();
+    let apply_scale = |cluster: &mut ClusterState| {
+        for unit in &surplus {
             cluster.units.remove(unit);
         }
         if let Some(record) = cluster.units.get_mut(&template) {
@@ -50,20 +51,20 @@ pub(super) async fn scale(
         }
         replicas::expand_templates(&mut cluster.units);
     };
-    if !caution.confirm(client, changed).await? {
+    if !dry_run.confirm(client, apply_scale).await? {
         return Ok(());
     }
-    let runs = stored.record.desired == DesiredUnitState::Launched;
-    if runs {
-        budget::reserve_slots(client, &leaving, "scaled by hand", how.force).await?;
+    let is_started = stored.record.desired == DesiredUnitState::Launched;
+    if is_started {
+        budget::reserve_slots(client, &surplus, "scaled by hand", wait_args.force).await?;
     }
     let generation = registry::scale(client, &template, count).await?;
     outln!("{template}: {count} replicas, {before} before");
-    if !runs || how.no_block {
+    if !is_started || wait_args.no_block {
         return Ok(());
     }
     let mut goals: BTreeMap<UnitName, UnitGoal> =
-        leaving.into_iter().map(|unit| (unit, UnitGoal::Removed("gone"))).collect();
+        surplus.into_iter().map(|unit| (unit, UnitGoal::Removed("gone"))).collect();
     goals.insert(template, UnitGoal::Started(generation));
-    wait::wait(client, goals, how).await
+    wait::wait_for_goals(client, goals, wait_args).await
 }

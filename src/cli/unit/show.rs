@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::view::ClusterView;
 use super::{combine_failures, names, source};
-use crate::cli::terminal::say::{self, printable};
+use crate::cli::terminal::say::{self, strip_controls};
 use crate::cli::terminal::this_machine;
 use crate::cli::{Failure, Format};
 use crate::client::{AgentClient, Client};
@@ -20,7 +20,7 @@ use crate::model::unit::{DesiredUnitState, PartitionPolicy, ScheduleRecord, Unit
 use crate::registry;
 
 pub(super) async fn cat(client: &Client, arguments: &[String]) -> Result<(), Failure> {
-    let units = names::resolve(client, arguments).await?;
+    let units = names::resolve_units(client, arguments).await?;
     let several = units.len() > 1;
     for unit in units {
         let stored = registry::read_record(client, &unit).await?;
@@ -42,21 +42,21 @@ const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// Exit status of `muster unit status` if a unit is not active, as in systemctl(1).
 const NOT_ACTIVE_STATUS: u8 = 3;
 
-pub(super) async fn status(
+pub(super) async fn print_unit_status(
     client: &Client,
     settings: &ClientSettings,
     arguments: &[String],
     format: Format,
 ) -> Result<(), Failure> {
-    let units = names::resolve(client, arguments).await?;
+    let units = names::resolve_units(client, arguments).await?;
     let view = ClusterView::load(client).await?;
     let (units, unknown): (Vec<UnitName>, Vec<UnitName>) =
         units.into_iter().partition(|unit| is_known(&view, unit));
     let unknown = unknown.iter().map(source::unknown_unit_error).collect();
     // Show a template together with its replicas.
     let with_replicas = |unit: UnitName| {
-        let instances =
-            replicas::names(&unit, replica_count(&view, &unit).unwrap_or_default()).collect::<Vec<_>>();
+        let instances = replicas::instance_names(&unit, replica_count(&view, &unit).unwrap_or_default())
+            .collect::<Vec<_>>();
         std::iter::once(unit).chain(instances)
     };
     let units: Vec<UnitName> = units.into_iter().flat_map(with_replicas).collect();
@@ -64,11 +64,12 @@ pub(super) async fn status(
         return combine_failures(unknown);
     }
     if format == Format::Json {
-        let all: Vec<_> = units.iter().map(|unit| document(&view, unit)).collect();
+        let all: Vec<_> = units.iter().map(|unit| status_document(&view, unit)).collect();
         jsonln!(serde_json::to_string_pretty(&all).map_err(Failure::new)?);
     } else {
-        let told = fetch_systemd_status(settings, &view, &units).await?;
-        let blocks: Vec<String> = units.iter().map(|unit| format_status(&view, unit, &told)).collect();
+        let systemd_texts = fetch_systemd_status(settings, &view, &units).await?;
+        let blocks: Vec<String> =
+            units.iter().map(|unit| format_status(&view, unit, &systemd_texts)).collect();
         out!("{}", blocks.join("\n"));
     }
     combine_failures(unknown)?;
@@ -82,33 +83,36 @@ pub(super) async fn status(
 /// systemd's status text per unit and machine.
 type SystemdStatusTexts = BTreeMap<(UnitName, MachineId), String>;
 
-/// Fetches systemd's status text from the agents that host the units and have an address.
+/// Fetches systemd's status text for each unit from the agents on its machines. Skips agents without a known API
+/// address.
 async fn fetch_systemd_status(
     settings: &ClientSettings,
     view: &ClusterView,
     units: &[UnitName],
 ) -> Result<SystemdStatusTexts, Failure> {
-    let here = this_machine::or_local_id(None).ok();
-    let agents = AgentClient::new(settings, &view.machines, here).map_err(Failure::new)?;
-    let homes = |unit: &UnitName| {
+    let local_id = this_machine::or_local_id(None).ok();
+    let agents = AgentClient::new(settings, &view.machines, local_id).map_err(Failure::new)?;
+    let locations = |unit: &UnitName| {
         let machines = view.states.get(unit).into_iter().flat_map(|states| states.keys().cloned());
         machines.map(|machine| (unit.clone(), machine)).collect::<Vec<_>>()
     };
-    let homes = units.iter().flat_map(homes).filter(|(_, machine)| agents.has_address(machine));
-    let ask = async |(unit, machine): (UnitName, MachineId)| {
-        let ask = async {
-            let answer =
+    let locations = units.iter().flat_map(locations).filter(|(_, machine)| agents.has_address(machine));
+    let fetch = async |(unit, machine): (UnitName, MachineId)| {
+        let fetch = async {
+            let response =
                 agents.get(&machine, "status", &[("unit", unit.to_string())]).await?.read_to_end().await?;
-            serde_json::from_str::<AgentStatusText>(&answer).map_err(|error| error.to_string())
+            serde_json::from_str::<AgentStatusText>(&response).map_err(|error| error.to_string())
         };
-        let text = match ask.await {
-            Ok(status) => status.text.lines().map(|line| printable(line) + "\n").collect(),
+        let text = match fetch.await {
+            Ok(status) => status.text.lines().map(|line| strip_controls(line) + "\n").collect(),
             // Not fatal: the state from the store is still printed.
-            Err(why) => printable(&format!("{} does not say more: {why}", view.name(&machine))) + "\n",
+            Err(reason) => {
+                strip_controls(&format!("{} does not say more: {reason}", view.machine_name(&machine))) + "\n"
+            }
         };
         ((unit, machine), text)
     };
-    Ok(stream::iter(homes).map(ask).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await)
+    Ok(stream::iter(locations).map(fetch).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await)
 }
 
 /// Response of an agent's `status` route.
@@ -132,7 +136,7 @@ fn is_known(view: &ClusterView, unit: &UnitName) -> bool {
     view.units.contains_key(unit) || view.states.contains_key(unit) || view.unreadable.contains_key(unit)
 }
 
-fn document(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
+fn status_document(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
     json!({
         "unit": unit,
         "record": view.units.get(unit),
@@ -142,82 +146,86 @@ fn document(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
     })
 }
 
-fn format_status(view: &ClusterView, unit: &UnitName, told: &SystemdStatusTexts) -> String {
+fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdStatusTexts) -> String {
     let mut lines = vec![unit.to_string()];
-    let mut say = |name: &str, text: String| lines.push(format!("  {name:<10}{}", printable(&text)));
+    let mut add_line =
+        |name: &str, text: String| lines.push(format!("  {name:<10}{}", strip_controls(&text)));
     if let Some(error) = view.unreadable.get(unit) {
-        say("Error:", error.clone());
+        add_line("Error:", error.clone());
     }
     match view.units.get(unit) {
         Some(record) => {
-            say("Desired:", format!("{} (request {})", record.desired, record.generation));
-            say("Text:", record.hash.chars().take(7).collect());
+            add_line("Desired:", format!("{} (request {})", record.desired, record.generation));
+            add_line("Text:", record.hash.chars().take(7).collect());
             let partition =
                 (record.partition == PartitionPolicy::Stop).then(|| "OnPartition=stop".to_string());
-            for (line, option) in record.options.lines().into_iter().chain(partition).enumerate() {
-                say(if line == 0 { "Options:" } else { "" }, option);
+            for (line, option) in record.options.to_unit_file_lines().into_iter().chain(partition).enumerate()
+            {
+                add_line(if line == 0 { "Options:" } else { "" }, option);
             }
             match view.schedule.get(unit) {
-                _ if record.options.global => say("Placed:", "on every machine that may run it".into()),
+                _ if record.options.global => add_line("Placed:", "on every machine that may run it".into()),
                 Some(placement) => {
-                    let at = placement.machine.as_ref().map_or("nowhere".into(), |id| view.name(id));
+                    let location =
+                        placement.machine.as_ref().map_or("nowhere".into(), |id| view.machine_name(id));
                     let (since, generation) = (&placement.since, placement.generation);
-                    say("Placed:", format!("{at} since {since} (generation {generation})"));
-                    say("Reason:", placement.reason.clone());
-                    let failures = failures(view, unit, record, placement);
+                    add_line("Placed:", format!("{location} since {since} (generation {generation})"));
+                    add_line("Reason:", placement.reason.clone());
+                    let failures = failure_history(view, unit, record, placement);
                     if failures.count > 1 || !placement.failures.is_none() {
-                        say("Failures:", format_failures(view, &failures));
+                        add_line("Failures:", format_failures(view, &failures));
                     }
                 }
                 None if unit.is_template() => {
                     if let Some(count) = replicas::count(unit, record) {
-                        say("Replicas:", count.to_string());
+                        add_line("Replicas:", count.to_string());
                     }
                 }
-                None if record.desired > DesiredUnitState::Inactive => say("Placed:", "not yet".into()),
+                None if record.desired > DesiredUnitState::Inactive => add_line("Placed:", "not yet".into()),
                 None => {}
             }
         }
-        None => say("Desired:", "nothing: it was destroyed".into()),
+        None => add_line("Desired:", "nothing: it was destroyed".into()),
     }
-    let mut more = Vec::new();
+    let mut status_texts = Vec::new();
     for (id, state) in view.states.get(unit).into_iter().flatten() {
-        say("Machine:", format!("{}: {}", view.name(id), format_state(state)));
-        state.drift.iter().for_each(|drift| say("Drift:", drift.clone()));
+        add_line("Machine:", format!("{}: {}", view.machine_name(id), format_state(state)));
+        state.drift.iter().for_each(|drift| add_line("Drift:", drift.clone()));
         if !state.problem.is_empty() {
-            say("Problem:", state.problem.clone());
+            add_line("Problem:", state.problem.clone());
         }
-        match told.get(&(unit.clone(), id.clone())) {
-            Some(text) => more.push(text.trim_end().to_string()),
-            None => state.log.iter().for_each(|line| say("", line.clone())),
+        match systemd_texts.get(&(unit.clone(), id.clone())) {
+            Some(text) => status_texts.push(text.trim_end().to_string()),
+            None => state.log.iter().for_each(|line| add_line("", line.clone())),
         }
     }
-    for text in more {
+    for text in status_texts {
         lines.extend([String::new(), text]);
     }
     lines.push(String::new());
     lines.join("\n")
 }
 
-/// Returns a unit's consecutive failures. The placement records only retried failures, so a current failure is added.
-fn failures(
+/// Returns a unit's consecutive failures, including the current one if the unit is failed now. The placement record
+/// lists only failures that were already retried.
+fn failure_history(
     view: &ClusterView,
     unit: &UnitName,
     record: &UnitRecord,
     placement: &ScheduleRecord,
 ) -> FailureHistory {
-    let known = placement.failures.clone();
+    let recorded = placement.failures.clone();
     let state = |id: &MachineId| view.states.get(unit)?.get(id);
     let is_last = |state: &UnitState| state.active == "failed" && state.generation == placement.generation;
     match placement.machine.as_ref().filter(|id| state(id).is_some_and(is_last)) {
-        Some(id) => known.with_failure_on(record.generation, id),
-        None => known,
+        Some(id) => recorded.with_failure_on(record.generation, id),
+        None => recorded,
     }
 }
 
 fn format_failures(view: &ClusterView, failures: &FailureHistory) -> String {
-    let on: Vec<String> = failures.on.iter().map(|id| view.name(id)).collect();
-    format!("{} in a row, on {}", failures.count, on.join(", "))
+    let machines: Vec<String> = failures.on.iter().map(|id| view.machine_name(id)).collect();
+    format!("{} in a row, on {}", failures.count, machines.join(", "))
 }
 
 fn format_state(state: &UnitState) -> String {

@@ -13,18 +13,22 @@ use crate::model::unitfile;
 use crate::registry::{ParsedUnit, RegistryError, parse_unit, read_record, read_text};
 
 /// Reads and validates the file that `argument` names, if it exists.
-pub(super) fn on_disk(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, Failure> {
+pub(super) fn read_local_unit(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, Failure> {
     let exact = PathBuf::from(argument);
     let named = exact.with_file_name(unit.as_str());
-    match read(&exact)? {
+    match read_unit_file(&exact)? {
         Some(text) => Ok(Some(parse_unit(unit, text)?)),
-        None => Ok(read(&named)?.map(|text| parse_unit(unit, text)).transpose()?),
+        None => Ok(read_unit_file(&named)?.map(|text| parse_unit(unit, text)).transpose()?),
     }
 }
 
 /// Returns the text for a new unit, from its file or its template.
-pub(super) async fn find(client: &Client, argument: &str, unit: &UnitName) -> Result<ParsedUnit, Failure> {
-    if let Some(found) = on_disk(argument, unit)? {
+pub(super) async fn find_unit_text(
+    client: &Client,
+    argument: &str,
+    unit: &UnitName,
+) -> Result<ParsedUnit, Failure> {
+    if let Some(found) = read_local_unit(argument, unit)? {
         return Ok(found);
     }
     if let Some(found) = from_template(client, argument, unit).await? {
@@ -45,20 +49,20 @@ pub(super) async fn from_template(
     if let Some(stored) = read_record(client, &template).await? {
         return Ok(Some(parse_unit(unit, read_text(client, &template, &stored.record.hash).await?)?));
     }
-    template_on_disk(argument, &template, unit)
+    read_local_template(argument, &template, unit)
 }
 
-/// Reads the file of `template` from the directory of `argument`, as the text of its instance `unit`.
-pub(super) fn template_on_disk(
+/// Reads the file of `template` from the directory of the path `argument`, and parses it for the instance `unit`.
+pub(super) fn read_local_template(
     argument: &str,
     template: &UnitName,
     unit: &UnitName,
 ) -> Result<Option<ParsedUnit>, Failure> {
     let file = PathBuf::from(argument).with_file_name(template.as_str());
-    Ok(read(&file)?.map(|text| parse_unit(unit, text)).transpose()?)
+    Ok(read_unit_file(&file)?.map(|text| parse_unit(unit, text)).transpose()?)
 }
 
-fn read(path: &Path) -> Result<Option<String>, Failure> {
+fn read_unit_file(path: &Path) -> Result<Option<String>, Failure> {
     if !path.is_file() {
         return Ok(None);
     }
@@ -75,10 +79,11 @@ pub(super) fn unknown_unit_error(unit: &UnitName) -> Failure {
 pub(super) fn parse_runnable(argument: &str, view: &ClusterView) -> Result<UnitName, Failure> {
     let unit = unit_name(argument)?;
     let has_replicas = |record: &UnitRecord| replicas::count(&unit, record).is_some();
-    let is_known = || view.units.get(&unit).is_some_and(has_replicas);
-    let is_here =
-        || on_disk(argument, &unit).is_ok_and(|text| text.is_some_and(|text| has_replicas(&text.record)));
-    if unit.is_template() && !is_known() && !is_here() {
+    let stored_has_replicas = || view.units.get(&unit).is_some_and(has_replicas);
+    let file_has_replicas = || {
+        read_local_unit(argument, &unit).is_ok_and(|text| text.is_some_and(|text| has_replicas(&text.record)))
+    };
+    if unit.is_template() && !stored_has_replicas() && !file_has_replicas() {
         let example = unit.as_str().replace('@', "@1");
         return Err(Failure::usage(format!(
             "{unit} is a template: name an instance, such as {example}, or give it Replicas="

@@ -12,13 +12,15 @@ use crate::cli::Failure;
 use crate::ids::UnitName;
 use crate::model::lint;
 
-/// After this timeout verification is skipped, and errors surface on the machines.
+/// Timeout for systemd-analyze. If it expires, the unit files are stored unverified, and any errors appear later on the
+/// machines.
 const ANALYZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// End of the line that systemd-analyze prints for a unit that systemd would not load.
 const BAD_SETTING_SUFFIX: &str = " has a bad unit file setting.";
 
-/// Verifies the local files that a command is about to store. A template file is verified once, as its first instance.
+/// Verifies the local unit files that a command is about to store. If several instances share a template file, only the
+/// first instance is verified.
 pub(super) async fn verify_new_files(
     arguments: &[String],
     view: &ClusterView,
@@ -31,26 +33,26 @@ pub(super) async fn verify_new_files(
         if stored.is_some() && !replace {
             continue;
         }
-        let mut text = source::on_disk(argument, &unit)?;
+        let mut text = source::read_local_unit(argument, &unit)?;
         if text.is_none()
             && let Some(template) = unit.template().filter(|template| !view.units.contains_key(template))
             && templates.insert(template.clone())
         {
-            text = source::template_on_disk(argument, &template, &unit)?;
+            text = source::read_local_template(argument, &template, &unit)?;
         }
         texts.extend(text.filter(|text| stored != Some(&text.record.hash)).map(|text| (unit, text.text)));
     }
-    verify(&texts).await
+    verify_unit_texts(&texts).await
 }
 
 /// Prints systemd's warnings and rejects texts that systemd would not load. Ignores missing executables, which may exist
 /// on other machines.
-pub(in crate::cli) async fn verify(texts: &[(UnitName, String)]) -> Result<(), Failure> {
+pub(in crate::cli) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> Result<(), Failure> {
     if texts.is_empty() {
         return Ok(());
     }
     for (unit, text) in texts {
-        lint::check(text).map_err(|error| Failure::new(format!("{unit}: {error}")))?;
+        lint::check_unit_file(text).map_err(|error| Failure::new(format!("{unit}: {error}")))?;
         print_warnings(unit, lint::warnings(text));
     }
     let folder = PrivateTempDir::new()?;
@@ -80,7 +82,7 @@ pub(in crate::cli) async fn verify(texts: &[(UnitName, String)]) -> Result<(), F
         let prefix = format!("{}:", file.display());
         match rejection_reason(unit, &output, &prefix) {
             Some(reason) => refusals.push(reason),
-            None => print_warnings(unit, warnings(unit, text, &output, &prefix)),
+            None => print_warnings(unit, extract_warnings(unit, text, &output, &prefix)),
         }
     }
     if refusals.is_empty() { Ok(()) } else { Err(Failure::new(refusals.join("\nmuster: "))) }
@@ -92,13 +94,14 @@ fn print_warnings(unit: &UnitName, warnings: Vec<String>) {
     }
 }
 
-/// Whether `name` in the output of systemd-analyze means `unit`. A template appears as a placeholder instance.
+/// Returns whether `name` in the output of systemd-analyze refers to `unit`. systemd-analyze reports a template under a
+/// placeholder instance name, such as `a@i.service`.
 fn refers_to(name: &str, unit: &UnitName) -> bool {
     name == unit.as_str() || name.parse::<UnitName>().is_ok_and(|name| name.template().as_ref() == Some(unit))
 }
 
 /// Extracts the warnings about a unit's `text`. Omits missing programs and dependencies, which other machines may have.
-fn warnings(unit: &UnitName, text: &str, output: &str, file_prefix: &str) -> Vec<String> {
+fn extract_warnings(unit: &UnitName, text: &str, output: &str, file_prefix: &str) -> Vec<String> {
     let warning = |line: &str| {
         let Some(rest) = line.strip_prefix(file_prefix) else {
             let (name, message) = line.split_once(": ")?;
@@ -107,7 +110,8 @@ fn warnings(unit: &UnitName, text: &str, output: &str, file_prefix: &str) -> Vec
         };
         let (number, message) = rest.split_once(": ")?;
         let source = text.lines().nth(number.parse::<usize>().ok()?.saturating_sub(1)).unwrap_or_default();
-        // The placeholder instance makes values such as a port number invalid.
+        // In a template, systemd-analyze replaces `%i` with a placeholder, which causes false warnings for values such
+        // as port numbers.
         let has_placeholder = unit.is_template() && source.to_lowercase().contains("%i");
         (!has_placeholder || message.starts_with("Unknown")).then(|| format!("line {rest}"))
     };
@@ -115,19 +119,20 @@ fn warnings(unit: &UnitName, text: &str, output: &str, file_prefix: &str) -> Vec
     output.lines().filter_map(warning).filter(|warning| seen.insert(warning.clone())).collect()
 }
 
-/// Extracts why `unit` was rejected from systemd-analyze's output `said`. `file` is the prefix of lines about its file.
-fn rejection_reason(unit: &UnitName, said: &str, file: &str) -> Option<String> {
+/// Returns the reason why systemd-analyze rejected `unit`, if it did. `output` is the program's output, in which lines
+/// about the unit's file start with `file_prefix`.
+fn rejection_reason(unit: &UnitName, output: &str, file_prefix: &str) -> Option<String> {
     let refused =
-        said.lines().filter_map(|line| line.strip_prefix("Unit ")?.strip_suffix(BAD_SETTING_SUFFIX));
+        output.lines().filter_map(|line| line.strip_prefix("Unit ")?.strip_suffix(BAD_SETTING_SUFFIX));
     let refused = refused.into_iter().find(|name| refers_to(name, unit))?;
-    let about = |line: &str| {
-        let line = line.strip_prefix(file).map(|rest| format!("line {rest}")).or_else(|| {
-            let why = line.strip_prefix(refused)?.strip_prefix(": ")?;
-            Some(why.strip_suffix(" Refusing.").unwrap_or(why).to_string())
+    let parse_reason = |line: &str| {
+        let line = line.strip_prefix(file_prefix).map(|rest| format!("line {rest}")).or_else(|| {
+            let reason = line.strip_prefix(refused)?.strip_prefix(": ")?;
+            Some(reason.strip_suffix(" Refusing.").unwrap_or(reason).to_string())
         });
         line.filter(|line| !line.contains("is not executable"))
     };
-    let reasons: Vec<String> = said.lines().filter_map(about).collect();
+    let reasons: Vec<String> = output.lines().filter_map(parse_reason).collect();
     let reasons = if reasons.is_empty() { "it has a bad setting".into() } else { reasons.join("; ") };
     Some(format!("{unit} is refused by systemd: {reasons}"))
 }
@@ -138,15 +143,15 @@ mod tests {
 
     #[test]
     fn what_systemd_refuses_is_told_and_nothing_else() {
-        // systemd-analyze of systemd 252.
-        let said = "/tmp/v/a@.service:3: Unknown key 'Typo' in section [Service], ignoring.\n\
+        // This output comes from systemd-analyze in systemd 252.
+        let output = "/tmp/v/a@.service:3: Unknown key 'Typo' in section [Service], ignoring.\n\
             a@i.service: Service has no ExecStart=, ExecStop=, or SuccessAction=. Refusing.\n\
             Unit a@i.service has a bad unit file setting.\n\
             /tmp/v/b.service:3: Missing '=', ignoring line.\n\
             d.timer: Timer unit lacks value setting. Refusing.\n\
             Unit d.timer has a bad unit file setting.\n\
             b.service: Command /nope is not executable: No such file or directory\n";
-        let told = |name: &str| rejection_reason(&name.parse().unwrap(), said, &format!("/tmp/v/{name}:"));
+        let told = |name: &str| rejection_reason(&name.parse().unwrap(), output, &format!("/tmp/v/{name}:"));
         let template = told("a@.service").unwrap();
         assert_eq!(
             template,
@@ -169,7 +174,7 @@ mod tests {
             a@i.service: Command /nope is not executable: No such file or directory\n";
         let text = "[Service]\nEnviroment=A=%i\nCPUAffinity=%i";
         assert_eq!(
-            warnings(&"a@.service".parse().unwrap(), text, &output.repeat(2), "/v/a@.service:"),
+            extract_warnings(&"a@.service".parse().unwrap(), text, &output.repeat(2), "/v/a@.service:"),
             ["line 2: Unknown key 'Enviroment'", "RuntimeMaxSec= has no effect. Ignoring."]
         );
     }

@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cli::Failure;
 use crate::cli::terminal::machines::{EnrolledMachines, MachineLookup};
-use crate::cli::terminal::tree::tree;
+use crate::cli::terminal::tree::read_tree;
 use crate::client::{Client, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::lookup::{self, KnownMachine};
@@ -22,21 +22,23 @@ use crate::registry::StoredUnit;
 #[derive(Debug, Default)]
 pub(in crate::cli) struct ClusterView {
     pub units: BTreeMap<UnitName, UnitRecord>,
-    /// Modified indexes of the stored unit records, for compare-and-swap. Replicas have none.
+    /// The store's modified index of each unit record, for compare-and-swap. Replicas have no entry, because they are
+    /// derived from their template's record.
     pub indices: BTreeMap<UnitName, u64>,
-    /// Placements chosen by the engine.
+    /// Placements chosen by the scheduler.
     pub schedule: BTreeMap<UnitName, ScheduleRecord>,
     /// The machines that are present.
     pub machines: BTreeMap<MachineId, MachineInfo>,
-    /// Enrolled machines that are not present, with their host names if known.
+    /// Machines that have joined the cluster but are currently offline, with their host names if known.
     pub absent: BTreeMap<MachineId, Option<String>>,
     /// Settings of present and absent machines.
     pub settings: BTreeMap<MachineId, MachineSettings>,
     /// Unit states reported by the machines.
     pub states: BTreeMap<UnitName, BTreeMap<MachineId, UnitState>>,
-    /// Machines that have an assignment for each unit and have not yet confirmed its removal.
+    /// For each unit, the machines that it is assigned to. A machine stays listed until it confirms that it has removed
+    /// the unit.
     pub assigned: BTreeMap<UnitName, BTreeSet<MachineId>>,
-    /// Machines refused for a duplicate id, keyed by that id.
+    /// Machines that were refused because another machine already uses their machine ID, keyed by that ID.
     pub duplicates: BTreeMap<MachineId, Vec<RefusedMachineRecord>>,
     /// Parse errors of unit and placement records.
     pub unreadable: BTreeMap<UnitName, String>,
@@ -45,25 +47,25 @@ pub(in crate::cli) struct ClusterView {
 impl ClusterView {
     /// Loads a partial view: only unit records, present machines and unit states.
     pub async fn load_units(client: &Client) -> Result<Self, Failure> {
-        let (units, machines) = tokio::try_join!(tree(client, UNITS), tree(client, MACHINES))?;
+        let (units, machines) = tokio::try_join!(read_tree(client, UNITS), read_tree(client, MACHINES))?;
         let none = DirectoryTree::default();
         Ok(Self::from_trees(&units, &none, &machines, &none, &none))
     }
 
     pub async fn load(client: &Client) -> Result<Self, Failure> {
         let (units, schedule, machines, settings, assignments, duplicates, enrolled) = tokio::try_join!(
-            tree(client, UNITS),
-            tree(client, SCHEDULE),
-            tree(client, MACHINES),
-            tree(client, MACHINE_SETTINGS),
-            tree(client, ASSIGNMENTS),
-            tree(client, REFUSED_MACHINES),
+            read_tree(client, UNITS),
+            read_tree(client, SCHEDULE),
+            read_tree(client, MACHINES),
+            read_tree(client, MACHINE_SETTINGS),
+            read_tree(client, ASSIGNMENTS),
+            read_tree(client, REFUSED_MACHINES),
             EnrolledMachines::load(client)
         )?;
         let mut view = Self::from_trees(&units, &schedule, &machines, &settings, &assignments);
         let present = view.machines.keys().cloned().collect();
         let name = |id: &MachineId| view.machines.get(id).map(|info| info.hostname.clone());
-        view.absent = enrolled.absent(&present, name);
+        view.absent = enrolled.absent_machines(&present, name);
         for (key, file) in &duplicates.files {
             if let (Some(id), Ok(note)) =
                 (model::parse_refused_machine_key(key), serde_json::from_str(&file.value))
@@ -118,12 +120,12 @@ impl ClusterView {
     }
 
     /// Returns a unit's record and its index for compare-and-swap.
-    pub(super) fn stored(&self, unit: &UnitName) -> Option<StoredUnit> {
+    pub(super) fn stored_unit(&self, unit: &UnitName) -> Option<StoredUnit> {
         Some(StoredUnit { record: self.units.get(unit)?.clone(), index: *self.indices.get(unit)? })
     }
 
     /// Returns a machine's display name: `hostname/short-id`.
-    pub fn name(&self, id: &MachineId) -> String {
+    pub fn machine_name(&self, id: &MachineId) -> String {
         let present = self.machines.get(id).map(|info| &info.hostname);
         match present.or_else(|| self.absent.get(id)?.as_ref()) {
             Some(hostname) => format!("{hostname}/{}", id.short()),
@@ -131,15 +133,16 @@ impl ClusterView {
         }
     }
 
-    /// Returns log prefixes for the present machines: the host name if unique, otherwise the display name.
-    pub fn names(&self) -> BTreeMap<MachineId, String> {
+    /// Returns the label that precedes each present machine's log lines: its host name if that is unique, otherwise
+    /// `hostname/short-id`.
+    pub fn log_prefixes(&self) -> BTreeMap<MachineId, String> {
         let mut count: BTreeMap<&str, usize> = BTreeMap::new();
         for info in self.machines.values() {
             *count.entry(&info.hostname).or_default() += 1;
         }
         let name = |(id, info): (&MachineId, &MachineInfo)| {
             let is_unique = count[info.hostname.as_str()] == 1;
-            (id.clone(), if is_unique { info.hostname.clone() } else { self.name(id) })
+            (id.clone(), if is_unique { info.hostname.clone() } else { self.machine_name(id) })
         };
         self.machines.iter().map(name).collect()
     }
@@ -148,21 +151,21 @@ impl ClusterView {
     ///
     /// # Errors
     /// The name is unknown or ambiguous, or the machine is absent.
-    pub fn find(&self, text: &str) -> Result<MachineId, Failure> {
-        let unknown = match MachineLookup::present(&self.machines).find(text) {
+    pub fn find_machine(&self, text: &str) -> Result<MachineId, Failure> {
+        let lookup_error = match MachineLookup::from_present(&self.machines).find(text) {
             Ok(machine) => return Ok(machine),
-            Err(unknown) => unknown,
+            Err(lookup_error) => lookup_error,
         };
         let absent =
             self.absent.iter().map(|(id, name)| KnownMachine { id: id.clone(), hostname: name.clone() });
         match lookup::find(&absent.collect::<Vec<_>>(), text) {
-            Ok(id) => Err(Failure::new(format!("{} is absent", self.name(id)))),
-            Err(_) => Err(unknown),
+            Ok(id) => Err(Failure::new(format!("{} is absent", self.machine_name(id)))),
+            Err(_) => Err(lookup_error),
         }
     }
 
-    /// Returns an error text if every reporting machine rejects the unit's name as one of its own. Always `None` for a
-    /// global unit.
+    /// Returns an error message if the unit's name conflicts with a local unit on every machine that reports a state for
+    /// it. Always returns `None` for a global unit.
     pub fn name_conflict(&self, unit: &UnitName) -> Option<String> {
         let states = self.states.get(unit)?;
         let global = self.units.get(unit).is_some_and(|record| record.options.global);
@@ -176,9 +179,9 @@ impl ClusterView {
     /// Formats a machine's reason for rejecting a unit.
     pub fn rejection_text(&self, id: &MachineId, state: &UnitState) -> String {
         if !state.is_name_refused() {
-            return format!("refused by {}: {}", self.name(id), state.problem);
+            return format!("refused by {}: {}", self.machine_name(id), state.problem);
         }
-        format!("{} says that {}", self.name(id), state.problem)
+        format!("{} says that {}", self.machine_name(id), state.problem)
     }
 
     /// Returns an absent machine that may still run the unit.
@@ -186,23 +189,25 @@ impl ClusterView {
         self.assigned.get(unit)?.iter().find(|id| !self.machines.contains_key(*id))
     }
 
-    /// For an `OnPartition=stop` unit, returns another machine that must stop it before `id` may start it.
+    /// Returns another machine that must stop the unit before machine `id` may start it. Applies only to units with
+    /// `OnPartition=stop`.
     pub fn blocked_by(&self, unit: &UnitName, id: &MachineId) -> Option<&MachineId> {
         let record = self.units.get(unit).filter(|record| record.partition == PartitionPolicy::Stop);
         record.and(self.assigned.get(unit))?.iter().find(|other| *other != id)
     }
 
-    /// Whether the unit has run to completion for its latest request.
+    /// Returns whether the unit has run to completion for the current generation of its record.
     pub fn is_finished(&self, unit: &UnitName) -> bool {
-        let asked = self.units.get(unit).map(|record| record.generation);
-        asked.is_some() && self.schedule.get(unit).is_some_and(|placement| placement.finished == asked)
+        let generation = self.units.get(unit).map(|record| record.generation);
+        generation.is_some()
+            && self.schedule.get(unit).is_some_and(|placement| placement.finished == generation)
     }
 
     /// A machine on which a unit runs.
     pub fn running_on(&self, unit: &UnitName) -> Option<&MachineId> {
-        let runs =
+        let is_running =
             |(_, state): &(&MachineId, &UnitState)| matches!(state.active.as_str(), "active" | "reloading");
-        self.states.get(unit)?.iter().find(runs).map(|(id, _)| id)
+        self.states.get(unit)?.iter().find(is_running).map(|(id, _)| id)
     }
 
     pub fn placed_on(&self, unit: &UnitName) -> Option<&MachineId> {
@@ -212,14 +217,14 @@ impl ClusterView {
 
 fn parse_records<T: DeserializeOwned>(
     tree: &DirectoryTree,
-    into: &mut BTreeMap<UnitName, T>,
+    records: &mut BTreeMap<UnitName, T>,
 ) -> BTreeMap<UnitName, String> {
     let mut unreadable = BTreeMap::new();
     for (key, file) in &tree.files {
         let Some(unit) = model::parse_unit_key(key) else { continue };
         match serde_json::from_str(&file.value) {
             Ok(record) => {
-                into.insert(unit, record);
+                records.insert(unit, record);
             }
             Err(error) => {
                 unreadable.insert(unit, format!("{key} cannot be read: {error}"));
@@ -229,7 +234,8 @@ fn parse_records<T: DeserializeOwned>(
     unreadable
 }
 
-/// A cluster view kept current by watches. Omits settings, absent machines and duplicates.
+/// Source of [`ClusterView`] snapshots that watches keep up to date. The snapshots leave `settings`, `absent` and
+/// `duplicates` empty.
 pub(super) struct LiveClusterView {
     units: Mirror,
     schedule: Mirror,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::progress::{GoalProgress, UnitGoal, progress};
+use super::progress::{GoalProgress, UnitGoal, goal_progress};
 use super::view::{ClusterView, LiveClusterView};
 use super::{WaitArgs, combine_failures};
 use crate::cli::Failure;
@@ -19,95 +19,96 @@ const INTERRUPTED_STATUS: u8 = 130;
 
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Waits until every unit has reached its goal, printing each as it does.
+/// Waits until every unit has reached its goal, and prints a line whenever one does.
 ///
 /// # Errors
-/// Has one line per unit that failed, is blocked or timed out.
-pub(super) async fn wait(
+/// Fails if a unit fails, cannot be placed or times out. The message has one line per such unit.
+pub(super) async fn wait_for_goals(
     client: &Client,
     goals: BTreeMap<UnitName, UnitGoal>,
-    how: WaitArgs,
+    wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     let mut live = LiveClusterView::open(client);
-    let deadline = Instant::now() + how.wait.unwrap_or(DEFAULT_TIMEOUT);
-    let mut open: BTreeMap<UnitName, (UnitGoal, String)> = goals
+    let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
+    let mut pending: BTreeMap<UnitName, (UnitGoal, String)> = goals
         .into_iter()
         .map(|(unit, goal)| (unit, (goal, "the store does not answer".to_string())))
         .collect();
     let mut failures = Vec::new();
     let mut lines = StatusLines::new();
-    while !open.is_empty() {
+    while !pending.is_empty() {
         tokio::select! {
             () = live.changed() => {}
             _ = tokio::signal::ctrl_c() => {
                 lines.clear();
-                let units: Vec<&str> = open.keys().map(UnitName::as_str).collect();
+                let units: Vec<&str> = pending.keys().map(UnitName::as_str).collect();
                 let units = units.join(" ");
-                let why = format!("interrupted; the cluster goes on with it: muster unit status {units}");
-                return Err(Failure::with_code(INTERRUPTED_STATUS, why));
+                let reason = format!("interrupted; the cluster goes on with it: muster unit status {units}");
+                return Err(Failure::with_code(INTERRUPTED_STATUS, reason));
             }
             () = sleep_until(deadline) => {
                 lines.clear();
                 let hint = no_engine_hint(client).await;
-                let late = open.iter().map(|(unit, (_, at))| Failure::new(format!("{unit}: {at}, and time is up{hint}")));
-                failures.extend(late);
+                let timed_out = pending.iter().map(|(unit, (_, status))| Failure::new(format!("{unit}: {status}, and time is up{hint}")));
+                failures.extend(timed_out);
                 break;
             }
         }
         let Some(view) = live.view() else { continue };
-        let (mut reached, mut complaints) = (Vec::new(), Vec::new());
-        open.retain(|unit, (goal, at)| match progress(&view, unit, *goal) {
-            GoalProgress::Reached(word) => {
-                reached.push(format!("{unit}: {word}"));
+        let (mut reached, mut retry_errors) = (Vec::new(), Vec::new());
+        pending.retain(|unit, (goal, status)| match goal_progress(&view, unit, *goal) {
+            GoalProgress::Reached(message) => {
+                reached.push(format!("{unit}: {message}"));
                 false
             }
-            GoalProgress::Failed(why) => {
-                failures.push(Failure::new(format!("{unit}: {why}")));
+            GoalProgress::Failed(reason) => {
+                failures.push(Failure::new(format!("{unit}: {reason}")));
                 false
             }
-            GoalProgress::Blocked(why) if how.wait.is_none() => {
-                failures.push(unplaceable_error(&view, unit, &why));
+            GoalProgress::Blocked(reason) if wait_args.wait.is_none() => {
+                failures.push(unplaceable_error(&view, unit, &reason));
                 false
             }
-            GoalProgress::Retrying(why) => {
-                complaints.extend(new_failure_text(unit, at, &why));
-                *at = why;
+            GoalProgress::Retrying(reason) => {
+                retry_errors.extend(new_failure_text(unit, status, &reason));
+                *status = reason;
                 true
             }
-            GoalProgress::Pending(where_it_is) | GoalProgress::Blocked(where_it_is) => {
-                *at = where_it_is;
+            GoalProgress::Pending(new_status) | GoalProgress::Blocked(new_status) => {
+                *status = new_status;
                 true
             }
         });
         lines.clear();
-        for sentence in complaints {
-            errln!("{sentence}");
+        for line in retry_errors {
+            errln!("{line}");
         }
-        for sentence in reached {
-            outln!("{sentence}");
+        for line in reached {
+            outln!("{line}");
         }
-        lines.show(open.iter().map(|(unit, (_, at))| format!("{unit}: {at}")));
+        lines.show(pending.iter().map(|(unit, (_, status))| format!("{unit}: {status}")));
     }
     lines.clear();
     combine_failures(failures)
 }
 
-fn unplaceable_error(view: &ClusterView, unit: &UnitName, why: &str) -> Failure {
-    let runs = view.running_on(unit).map(|id| format!("; it goes on as it was on {}", view.name(id)));
-    Failure::new(format!("{unit} cannot be placed: {why}{}", runs.unwrap_or_default()))
+fn unplaceable_error(view: &ClusterView, unit: &UnitName, reason: &str) -> Failure {
+    let running_note =
+        view.running_on(unit).map(|id| format!("; it goes on as it was on {}", view.machine_name(id)));
+    Failure::new(format!("{unit} cannot be placed: {reason}{}", running_note.unwrap_or_default()))
 }
 
-/// Returns the part of the failure message `why` that was not in `before`. Log lines can arrive after the failure
-/// itself.
-fn new_failure_text(unit: &UnitName, before: &str, why: &str) -> Option<String> {
-    match why.strip_prefix(before) {
+/// Returns the part of the failure message `reason` that has not been printed yet; `previous` is the previous message. A
+/// message can grow, because the unit's log lines may arrive after its failure.
+fn new_failure_text(unit: &UnitName, previous: &str, reason: &str) -> Option<String> {
+    match reason.strip_prefix(previous) {
         Some("") => None,
         Some(more) => Some(more.trim_start_matches('\n').into()),
-        None => Some(format!("{unit}: {why}")),
+        None => Some(format!("{unit}: {reason}")),
     }
 }
 
-/// Returns a suffix for the timeout message if no agent holds the engine lease.
+/// Returns a hint to append to a timeout message if no agent holds the scheduler's lease, and otherwise an empty string.
 async fn no_engine_hint(client: &Client) -> String {
     match client.get(ENGINE_LEASE, &GetOptions::linearizable()).await {
         Err(error) if error.is_not_found() => "; no agent decides where units run: is any running?".into(),
@@ -121,7 +122,8 @@ mod tests {
 
     #[test]
     fn nothing_is_said_twice() {
-        let told = |before: &str, why: &str| new_failure_text(&"a.service".parse().unwrap(), before, why);
+        let told =
+            |previous: &str, reason: &str| new_failure_text(&"a.service".parse().unwrap(), previous, reason);
         assert_eq!(told("placed on m1", "failed on m1").as_deref(), Some("a.service: failed on m1"));
         assert_eq!(told("failed on m1", "failed on m1"), None);
         assert_eq!(

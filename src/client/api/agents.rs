@@ -59,19 +59,19 @@ struct AgentErrorMessage {
 }
 
 impl AgentClient {
-    /// Creates a client for the agents of `machines`, using the store client's certificate. The agent of machine `here`
+    /// Creates a client for the agents of `machines`, using the store client's certificate. The agent of machine `local_id`
     /// is reached through its Unix socket if that is accessible.
     ///
     /// Passwords are never sent: each machine publishes its own URL and could be compromised.
     pub fn new<'a>(
         settings: &ClientSettings,
         machines: impl IntoIterator<Item = (&'a MachineId, &'a MachineInfo)>,
-        here: Option<MachineId>,
+        local_id: Option<MachineId>,
     ) -> Result<Self, ClientError> {
-        let setup = |problem: String| ClientError::Setup { problem };
+        let setup_error = |problem: String| ClientError::Setup { problem };
         // The store's server name does not apply to agents.
         let tls = ClientTls { server_name: None, ..settings.tls.clone() };
-        let tls = trust::TlsClient::new(&tls).map_err(|error| setup(error.to_string()))?;
+        let tls = trust::TlsClient::new(&tls).map_err(|error| setup_error(error.to_string()))?;
         let builder = || -> Result<ClientBuilder, ClientError> {
             let http = crate::client::http::builder(&tls, true);
             let http = http.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
@@ -80,9 +80,9 @@ impl AgentClient {
         let build = |builder: ClientBuilder| {
             builder.build().map_err(|error| ClientError::Setup { problem: error.to_string() })
         };
-        let trusted = settings.tls.trusted_ca_file.as_ref();
-        let is_own = settings.tls.server_name.as_deref() == Some(STORE_DNS_NAME)
-            || trusted
+        let ca_file = settings.tls.trusted_ca_file.as_ref();
+        let uses_builtin_ca = settings.tls.server_name.as_deref() == Some(STORE_DNS_NAME)
+            || ca_file
                 .is_some_and(|file| std::fs::read_to_string(file).is_ok_and(|text| is_cluster_ca(&text)));
         let (mut http, mut urls) = (builder()?, BTreeMap::new());
         for (id, info) in machines {
@@ -90,19 +90,19 @@ impl AgentClient {
             // Certificates from the built-in CA identify a machine by its id.
             let address =
                 url.host_str().and_then(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().ok());
-            if let Some(address) = address.filter(|_| is_own && url.scheme() == "https") {
+            if let Some(address) = address.filter(|_| uses_builtin_ca && url.scheme() == "https") {
                 let host = machine_dns_name(id);
                 http = http.resolve(&host, SocketAddr::new(address, 0));
-                url.set_host(Some(&host)).map_err(|error| setup(error.to_string()))?;
+                url.set_host(Some(&host)).map_err(|error| setup_error(error.to_string()))?;
             }
             urls.insert(id.clone(), url);
         }
         let may_open = access(SOCKET, AccessFlags::R_OK | AccessFlags::W_OK);
-        let here = match here.filter(|_| may_open.is_ok()) {
+        let local_id = match local_id.filter(|_| may_open.is_ok()) {
             Some(id) => Some((id, build(builder()?.unix_socket(Path::new(SOCKET)))?)),
             None => None,
         };
-        Ok(Self { http: build(http)?, local: here, urls })
+        Ok(Self { http: build(http)?, local: local_id, urls })
     }
 
     /// Returns whether a URL or a local socket is known for the machine's agent.
@@ -111,18 +111,18 @@ impl AgentClient {
     }
 
     fn is_local(&self, machine: &MachineId) -> bool {
-        self.local.as_ref().is_some_and(|(here, _)| here == machine)
+        self.local.as_ref().is_some_and(|(local_id, _)| local_id == machine)
     }
 
     /// Sends `GET /muster/v1/PAGE`, such as `journal`, to a machine's agent. Errors are human-readable.
     pub async fn get(
         &self,
         machine: &MachineId,
-        page: &str,
+        route: &str,
         parameters: &[(&str, String)],
     ) -> Result<ResponseLines, String> {
         let (http, mut url) = match (&self.local, self.urls.get(machine)) {
-            (Some((here, http)), _) if here == machine => {
+            (Some((local_id, http)), _) if local_id == machine => {
                 (http, Url::parse("http://agent").map_err(|error| error.to_string())?)
             }
             (_, Some(url)) => (&self.http, url.clone()),
@@ -133,21 +133,21 @@ impl AgentClient {
                 );
             }
         };
-        url.set_path(&format!("/muster/v1/{page}"));
+        url.set_path(&format!("/muster/v1/{route}"));
         url.query_pairs_mut().extend_pairs(parameters);
-        let failed = |error: reqwest::Error| {
-            let is_shut_out = trust::is_client_certificate_rejected(&error);
+        let describe_error = |error: reqwest::Error| {
+            let is_certificate_rejected = trust::is_client_certificate_rejected(&error);
             let advice = ": machines are told no password, and muster user cert makes a certificate";
-            RequestFailure::from_http(error).text + if is_shut_out { advice } else { "" }
+            RequestFailure::from_http(error).text + if is_certificate_rejected { advice } else { "" }
         };
-        let response = http.get(url).send().await.map_err(failed)?;
+        let response = http.get(url).send().await.map_err(describe_error)?;
         if response.status().is_success() {
             return Ok(ResponseLines { response, buffer: BytesMut::new() });
         }
         let status = response.status();
         let text = response.text().await.unwrap_or_default();
         Err(serde_json::from_str::<AgentErrorBody>(&text)
-            .map_or_else(|_| format!("status {status}"), |refusal| refusal.error.message))
+            .map_or_else(|_| format!("status {status}"), |body| body.error.message))
     }
 }
 
@@ -155,15 +155,15 @@ impl ResponseLines {
     /// Returns the next line without its newline, or `None` at the end of the body. Empty lines are keep-alives.
     /// Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
-        let mut looked = 0;
+        let mut scanned = 0;
         loop {
-            if let Some(end) = self.buffer[looked..].iter().position(|byte| *byte == b'\n') {
-                let line = self.buffer.split_to(looked + end).freeze();
+            if let Some(end) = self.buffer[scanned..].iter().position(|byte| *byte == b'\n') {
+                let line = self.buffer.split_to(scanned + end).freeze();
                 self.buffer.advance(1);
                 return Ok(Some(line));
             }
-            looked = self.buffer.len();
-            if looked > MAX_LINE_BYTES {
+            scanned = self.buffer.len();
+            if scanned > MAX_LINE_BYTES {
                 return Err(format!("it sends a line of more than {MAX_LINE_BYTES} bytes"));
             }
             match self.response.chunk().await.map_err(|error| RequestFailure::from_http(error).text)? {

@@ -35,15 +35,15 @@ impl Client {
     /// # Errors
     /// [`ClientError::AccessDenied`] if the caller lacks permission.
     pub async fn users(&self) -> Result<Vec<String>, ClientError> {
-        let (reply, from) = self.send_idempotent(&EndpointRequest::get("/v2/auth/users")).await?;
-        let users: UserListJson = reply.parse(&from)?;
+        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/auth/users")).await?;
+        let users: UserListJson = reply.parse(&endpoint)?;
         Ok(users.users.unwrap_or_default().into_iter().map(|user| user.user).collect())
     }
 
     /// Fetches a user. Fails with 404 if the user does not exist.
     pub async fn user(&self, name: &str) -> Result<UserInfo, ClientError> {
-        let (reply, from) = self.send_idempotent(&EndpointRequest::get(&user_path(name))).await?;
-        let UserJson { user, roles } = reply.parse(&from)?;
+        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get(&user_path(name))).await?;
+        let UserJson { user, roles } = reply.parse(&endpoint)?;
         let roles = roles.unwrap_or_default().into_iter().map(|role| role.role).collect();
         Ok(UserInfo { name: user, roles })
     }
@@ -51,7 +51,7 @@ impl Client {
     /// Creates a user or changes an existing user's password. Fails with 400 for a new user without a password.
     pub async fn put_user(&self, name: &str, password: &str) -> Result<(), ClientError> {
         let body = PutUserBody { password, ..PutUserBody::new(name) };
-        self.send_auth_change(Method::PUT, &user_path(name), Some(json(&body))).await
+        self.send_auth_change(Method::PUT, &user_path(name), Some(to_json(&body))).await
     }
 
     /// Creates a user with `roles`. Fails with 409 if the user exists.
@@ -62,20 +62,20 @@ impl Client {
         roles: &[String],
     ) -> Result<(), ClientError> {
         let body = PutUserBody { password, roles: Some(roles), ..PutUserBody::new(name) };
-        self.send_auth_change(Method::PUT, &user_path(name), Some(json(&body))).await
+        self.send_auth_change(Method::PUT, &user_path(name), Some(to_json(&body))).await
     }
 
     /// Grants roles to a user. Fails with 404 for an unknown user or role, and with 409 if the user already has one of
     /// the roles.
     pub async fn grant_roles(&self, name: &str, roles: &[String]) -> Result<(), ClientError> {
         let body = PutUserBody { grant: roles, ..PutUserBody::new(name) };
-        self.send_auth_change(Method::PUT, &user_path(name), Some(json(&body))).await
+        self.send_auth_change(Method::PUT, &user_path(name), Some(to_json(&body))).await
     }
 
     /// Revokes roles from a user. Fails with 404 for an unknown user, and with 409 if the user lacks one of the roles.
     pub async fn revoke_roles(&self, name: &str, roles: &[String]) -> Result<(), ClientError> {
         let body = PutUserBody { revoke: roles, ..PutUserBody::new(name) };
-        self.send_auth_change(Method::PUT, &user_path(name), Some(json(&body))).await
+        self.send_auth_change(Method::PUT, &user_path(name), Some(to_json(&body))).await
     }
 
     /// Removes a user. Fails with 404 for an unknown user, and with 403 for root while access control is enabled.
@@ -85,26 +85,30 @@ impl Client {
 
     /// Returns the names of all roles.
     pub async fn roles(&self) -> Result<Vec<String>, ClientError> {
-        let (reply, from) = self.send_idempotent(&EndpointRequest::get("/v2/auth/roles")).await?;
-        let roles: RoleListJson = reply.parse(&from)?;
+        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/auth/roles")).await?;
+        let roles: RoleListJson = reply.parse(&endpoint)?;
         Ok(roles.roles.unwrap_or_default().into_iter().map(|role| role.role).collect())
     }
 
     /// Fetches a role. Fails with 404 if the role does not exist.
     pub async fn role(&self, name: &str) -> Result<AuthRole, ClientError> {
-        let (reply, from) = self.send_idempotent(&EndpointRequest::get(&role_path(name))).await?;
-        Ok(reply.parse::<RoleJson>(&from)?.into())
+        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get(&role_path(name))).await?;
+        Ok(reply.parse::<RoleJson>(&endpoint)?.into())
     }
 
     /// Creates a role without permissions. Fails with 409 if the role exists.
     pub async fn add_role(&self, name: &str) -> Result<(), ClientError> {
-        self.send_auth_change(Method::PUT, &role_path(name), Some(json(&PutRoleBody::new(name)))).await
+        self.send_auth_change(Method::PUT, &role_path(name), Some(to_json(&PutRoleBody::new(name)))).await
     }
 
     /// Creates a role with the given permissions. Fails with 409 if the role exists.
-    pub(super) async fn create_role(&self, name: &str, rights: &RolePermissions) -> Result<(), ClientError> {
-        let body = PutRoleBody { permissions: rights.into(), ..PutRoleBody::new(name) };
-        self.send_auth_change(Method::PUT, &role_path(name), Some(json(&body))).await
+    pub(super) async fn create_role(
+        &self,
+        name: &str,
+        permissions: &RolePermissions,
+    ) -> Result<(), ClientError> {
+        let body = PutRoleBody { permissions: permissions.into(), ..PutRoleBody::new(name) };
+        self.send_auth_change(Method::PUT, &role_path(name), Some(to_json(&body))).await
     }
 
     /// Grants and revokes permissions in one request. Fails with 404 for an unknown role, and with 409 if a permission
@@ -115,8 +119,13 @@ impl Client {
         grant: &RolePermissions,
         revoke: &RolePermissions,
     ) -> Result<(), ClientError> {
-        let form = |rights: &RolePermissions| (!rights.is_empty()).then(|| rights.into());
-        let body = PutRoleBody { grant: form(grant), revoke: form(revoke), ..PutRoleBody::new(name) };
+        let json_if_nonempty =
+            |permissions: &RolePermissions| (!permissions.is_empty()).then(|| permissions.into());
+        let body = PutRoleBody {
+            grant: json_if_nonempty(grant),
+            revoke: json_if_nonempty(revoke),
+            ..PutRoleBody::new(name)
+        };
         self.change_role(name, &body).await.map(drop)
     }
 
@@ -126,10 +135,10 @@ impl Client {
         &self,
         name: &str,
         path: &str,
-        right: PermissionKind,
+        kind: PermissionKind,
     ) -> Result<AuthRole, ClientError> {
         let body =
-            PutRoleBody { grant: Some(PermissionsJson::for_path(path, right)), ..PutRoleBody::new(name) };
+            PutRoleBody { grant: Some(PermissionsJson::for_path(path, kind)), ..PutRoleBody::new(name) };
         self.change_role(name, &body).await
     }
 
@@ -139,10 +148,10 @@ impl Client {
         &self,
         name: &str,
         path: &str,
-        right: PermissionKind,
+        kind: PermissionKind,
     ) -> Result<AuthRole, ClientError> {
         let body =
-            PutRoleBody { revoke: Some(PermissionsJson::for_path(path, right)), ..PutRoleBody::new(name) };
+            PutRoleBody { revoke: Some(PermissionsJson::for_path(path, kind)), ..PutRoleBody::new(name) };
         self.change_role(name, &body).await
     }
 
@@ -153,21 +162,21 @@ impl Client {
 
     /// Returns whether access control is enabled. Needs no credentials.
     pub async fn is_auth_enabled(&self) -> Result<bool, ClientError> {
-        let (reply, from) = self.send_idempotent(&EndpointRequest::get("/v2/auth/enable")).await?;
-        Ok(reply.parse::<AuthEnabledJson>(&from)?.enabled)
+        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/auth/enable")).await?;
+        Ok(reply.parse::<AuthEnabledJson>(&endpoint)?.enabled)
     }
 
     /// Enables or disables access control. Fails with 409 if it is already in that state, or when enabling it without a
     /// root user.
-    pub async fn set_auth_enabled(&self, on: bool) -> Result<(), ClientError> {
-        let method = if on { Method::PUT } else { Method::DELETE };
+    pub async fn set_auth_enabled(&self, enabled: bool) -> Result<(), ClientError> {
+        let method = if enabled { Method::PUT } else { Method::DELETE };
         self.send_auth_change(method, "/v2/auth/enable", None).await
     }
 
     async fn change_role(&self, name: &str, body: &PutRoleBody<'_>) -> Result<AuthRole, ClientError> {
-        let request = EndpointRequest::json(Method::PUT, &role_path(name), json(body));
-        let (reply, from) = self.send_once(&request).await?;
-        Ok(reply.parse::<RoleJson>(&from)?.into())
+        let request = EndpointRequest::with_json(Method::PUT, &role_path(name), to_json(body));
+        let (reply, endpoint) = self.send_once(&request).await?;
+        Ok(reply.parse::<RoleJson>(&endpoint)?.into())
     }
 
     async fn send_auth_change(
@@ -177,11 +186,11 @@ impl Client {
         body: Option<String>,
     ) -> Result<(), ClientError> {
         let request = match body {
-            Some(body) => EndpointRequest::json(method, path, body),
-            None => EndpointRequest::bare(method, path),
+            Some(body) => EndpointRequest::with_json(method, path, body),
+            None => EndpointRequest::without_body(method, path),
         };
-        let (reply, from) = self.send_once(&request).await?;
-        let HttpReply { status: 200..300, .. } = reply else { return Err(reply.to_error(&from)) };
+        let (reply, endpoint) = self.send_once(&request).await?;
+        let HttpReply { status: 200..300, .. } = reply else { return Err(reply.to_error(&endpoint)) };
         Ok(())
     }
 }
@@ -194,7 +203,7 @@ fn role_path(name: &str) -> String {
     format!("/v2/auth/roles/{}", path_segment(name))
 }
 
-fn json(body: &impl Serialize) -> String {
+fn to_json(body: &impl Serialize) -> String {
     // Serializing a struct of strings cannot fail.
     serde_json::to_string(body).unwrap_or_default()
 }
@@ -233,7 +242,7 @@ struct PermissionsJson {
     kv: KvPermissionsJson,
 }
 
-/// Lists that were never set are `null`.
+/// Key patterns that a role may read and write, in etcd's JSON format. A list that was never set is `null`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct KvPermissionsJson {
     read: Option<Vec<String>>,
@@ -241,28 +250,34 @@ struct KvPermissionsJson {
 }
 
 impl PermissionsJson {
-    fn for_path(path: &str, right: PermissionKind) -> Self {
+    fn for_path(path: &str, kind: PermissionKind) -> Self {
         let list = |wanted: bool| wanted.then(|| vec![path.to_string()]);
         Self {
             kv: KvPermissionsJson {
-                read: list(right != PermissionKind::Write),
-                write: list(right != PermissionKind::Read),
+                read: list(kind != PermissionKind::Write),
+                write: list(kind != PermissionKind::Read),
             },
         }
     }
 }
 
 impl From<&RolePermissions> for PermissionsJson {
-    fn from(rights: &RolePermissions) -> Self {
-        Self { kv: KvPermissionsJson { read: Some(rights.read.clone()), write: Some(rights.write.clone()) } }
+    fn from(permissions: &RolePermissions) -> Self {
+        Self {
+            kv: KvPermissionsJson {
+                read: Some(permissions.read.clone()),
+                write: Some(permissions.write.clone()),
+            },
+        }
     }
 }
 
 impl From<RoleJson> for AuthRole {
-    fn from(form: RoleJson) -> Self {
-        let KvPermissionsJson { read, write } = form.permissions.kv;
-        let rights = RolePermissions { read: read.unwrap_or_default(), write: write.unwrap_or_default() };
-        Self { name: form.role, permissions: rights }
+    fn from(role: RoleJson) -> Self {
+        let KvPermissionsJson { read, write } = role.permissions.kv;
+        let permissions =
+            RolePermissions { read: read.unwrap_or_default(), write: write.unwrap_or_default() };
+        Self { name: role.role, permissions }
     }
 }
 
@@ -309,14 +324,14 @@ mod tests {
     fn users_are_sent_without_what_is_not_changed() {
         let roles = ["a,b".to_string()];
         assert_eq!(
-            json(&PutUserBody { grant: &roles, ..PutUserBody::new("u") }),
+            to_json(&PutUserBody { grant: &roles, ..PutUserBody::new("u") }),
             r#"{"user":"u","roles":null,"grant":["a,b"]}"#
         );
         assert_eq!(
-            json(&PutUserBody { password: "p", ..PutUserBody::new("u") }),
+            to_json(&PutUserBody { password: "p", ..PutUserBody::new("u") }),
             r#"{"user":"u","password":"p","roles":null}"#
         );
-        assert_eq!(json(&PutUserBody::new("u")), r#"{"user":"u","roles":null}"#);
+        assert_eq!(to_json(&PutUserBody::new("u")), r#"{"user":"u","roles":null}"#);
     }
 
     #[test]
@@ -326,7 +341,7 @@ mod tests {
             ..PutRoleBody::new("r")
         };
         assert_eq!(
-            json(&body),
+            to_json(&body),
             r#"{"role":"r","permissions":{"kv":{"read":null,"write":null}},"revoke":{"kv":{"read":["/a*"],"write":null}}}"#
         );
     }

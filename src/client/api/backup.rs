@@ -46,7 +46,7 @@ pub struct BackupDownload {
 pub struct RestoreUpload {
     client: Client,
     id: u64,
-    sent: u64,
+    chunks_sent: u64,
 }
 
 impl Client {
@@ -54,10 +54,10 @@ impl Client {
     pub async fn download_backup(&self) -> Result<BackupDownload, BackupTransferError> {
         let request = EndpointRequest::get("/muster/v1/backup");
         let mut attempts = Vec::new();
-        for position in self.endpoints.order() {
+        for position in self.endpoints.failover_order() {
             let endpoint = self.endpoints.url(position);
             let head = tokio::time::timeout(self.timeout, request.send(&self.http, endpoint)).await;
-            let problem = match head.unwrap_or_else(|_| Err(RequestFailure::timed_out(self.timeout))) {
+            let failure = match head.unwrap_or_else(|_| Err(RequestFailure::timed_out(self.timeout))) {
                 Ok(response) if response.status() == 200 => {
                     self.endpoints.record_success(position);
                     return Ok(BackupDownload { response, client: self.clone(), position });
@@ -65,24 +65,24 @@ impl Client {
                 Ok(response) => match HttpReply::read(response).await {
                     Ok(reply) if reply.status >= 500 => error_message(&reply).map_or_else(
                         || reply.to_failure(),
-                        |words| RequestFailure { text: words, sent: true, disconnected: false },
+                        |message| RequestFailure { text: message, sent: true, disconnected: false },
                     ),
-                    Ok(reply) => return Err(refused(&reply, endpoint)),
-                    Err(problem) => problem,
+                    Ok(reply) => return Err(rejection_error(&reply, endpoint)),
+                    Err(failure) => failure,
                 },
-                Err(problem) => problem,
+                Err(failure) => failure,
             };
             self.endpoints.record_failure(position);
-            attempts.push(problem.into_attempt(endpoint));
+            attempts.push(failure.into_attempt(endpoint));
         }
         Err(ClientError::Unavailable { attempts }.into())
     }
 
     /// Prepares a restore; nothing is sent yet.
-    pub fn restore(&self) -> RestoreUpload {
+    pub fn prepare_restore(&self) -> RestoreUpload {
         // The hasher's random seed gives each restore a unique id.
         let id = RandomState::new().build_hasher().finish();
-        RestoreUpload { client: self.clone(), id, sent: 0 }
+        RestoreUpload { client: self.clone(), id, chunks_sent: 0 }
     }
 }
 
@@ -96,13 +96,13 @@ impl BackupDownload {
     /// # Errors
     /// `Interrupted`; the client then prefers another endpoint.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BackupTransferError> {
-        let problem = match tokio::time::timeout(STALL_TIMEOUT, self.response.chunk()).await {
+        let failure = match tokio::time::timeout(STALL_TIMEOUT, self.response.chunk()).await {
             Ok(Ok(bytes)) => return Ok(bytes),
             Ok(Err(error)) => RequestFailure::from_http(error),
             Err(_) => RequestFailure::timed_out(STALL_TIMEOUT),
         };
         self.client.endpoints.record_failure(self.position);
-        Err(BackupTransferError::Interrupted(problem.into_attempt(self.endpoint())))
+        Err(BackupTransferError::Interrupted(failure.into_attempt(self.endpoint())))
     }
 
     /// Marks the downloaded data as unusable, so that the client prefers another endpoint.
@@ -117,14 +117,14 @@ impl RestoreUpload {
     /// # Errors
     /// The store refuses, has no backup API, or is unavailable for a minute.
     pub async fn begin(&self, version: &str) -> Result<(), BackupTransferError> {
-        self.step(Method::POST, "", format!("version={version}"), None).await.map(drop)
+        self.send_step(Method::POST, "", format!("version={version}"), None).await.map(drop)
     }
 
     /// Sends the next chunk of records. A failure leaves the store's contents unchanged.
-    pub async fn chunk(&mut self, records: Bytes) -> Result<(), BackupTransferError> {
-        let path = format!("/{}", self.sent);
-        self.step(Method::PUT, &path, String::new(), Some(records)).await?;
-        self.sent += 1;
+    pub async fn send_chunk(&mut self, records: Bytes) -> Result<(), BackupTransferError> {
+        let path = format!("/{}", self.chunks_sent);
+        self.send_step(Method::PUT, &path, String::new(), Some(records)).await?;
+        self.chunks_sent += 1;
         Ok(())
     }
 
@@ -134,23 +134,23 @@ impl RestoreUpload {
     /// After `Refused` nothing has changed. After any other error the restore may have been applied.
     pub async fn commit(&self, chain: &[u8; 32]) -> Result<u64, BackupTransferError> {
         let chain: String = chain.iter().map(|byte| format!("{byte:02x}")).collect();
-        let query = format!("chunks={}&chain={chain}", self.sent);
-        self.step(Method::POST, "/commit", query, None).await
+        let query = format!("chunks={}&chain={chain}", self.chunks_sent);
+        self.send_step(Method::POST, "/commit", query, None).await
     }
 
     /// Aborts the restore, best effort.
     pub async fn abort(&self) {
         // The server drops staged chunks after a minute anyway.
-        let request = EndpointRequest { method: Method::DELETE, ..self.request("") };
+        let request = EndpointRequest { method: Method::DELETE, ..self.build_request("") };
         let _ = self.client.send_idempotent(&request).await;
     }
 
-    fn request(&self, path: &str) -> EndpointRequest {
+    fn build_request(&self, path: &str) -> EndpointRequest {
         EndpointRequest::get(&format!("/muster/v1/restore/{:x}{path}", self.id))
     }
 
     /// Sends one restore step with retries and returns the store index.
-    async fn step(
+    async fn send_step(
         &self,
         method: Method,
         path: &str,
@@ -161,7 +161,7 @@ impl RestoreUpload {
         struct StepResponse {
             index: u64,
         }
-        let request = EndpointRequest { method, query, raw_body: body, ..self.request(path) };
+        let request = EndpointRequest { method, query, raw_body: body, ..self.build_request(path) };
         let until = Instant::now() + STEP_TIMEOUT;
         loop {
             match self.client.send_idempotent(&request).await {
@@ -171,7 +171,7 @@ impl RestoreUpload {
                         .map(|page| page.index)
                         .map_err(|e| BackupTransferError::Refused(e.to_string()));
                 }
-                Ok((reply, from)) => return Err(refused(&reply, &from)),
+                Ok((reply, from)) => return Err(rejection_error(&reply, &from)),
                 // Retrying does not help if access is denied.
                 Err(error) if error.is_denied() || Instant::now() >= until => return Err(error.into()),
                 Err(error) => tracing::debug!(%error, "restore step failed; retrying"),
@@ -190,10 +190,10 @@ fn error_message(reply: &HttpReply) -> Option<String> {
     serde_json::from_slice::<BackupErrorBody>(&reply.body).ok().map(|words| words.message)
 }
 
-fn refused(reply: &HttpReply, from: &Url) -> BackupTransferError {
+fn rejection_error(reply: &HttpReply, endpoint: &Url) -> BackupTransferError {
     match error_message(reply) {
-        Some(words) => BackupTransferError::Refused(words),
-        None if reply.status == 404 => BackupTransferError::Unsupported(from.clone()),
-        None => BackupTransferError::Client(reply.to_error(from)),
+        Some(message) => BackupTransferError::Refused(message),
+        None if reply.status == 404 => BackupTransferError::Unsupported(endpoint.clone()),
+        None => BackupTransferError::Client(reply.to_error(endpoint)),
     }
 }

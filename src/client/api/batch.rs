@@ -43,44 +43,44 @@ impl WriteOp {
     }
 
     /// Encodes the query and form parameters of this write as one string.
-    fn form(&self) -> String {
+    fn encode_parameters(&self) -> String {
         match self {
             Self::Put(_, options) => {
-                let parts = [options.query(), options.form()];
+                let parts = [options.query(), options.form_body()];
                 parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("&")
             }
             Self::Delete(_, options) => options.query(),
         }
     }
 
-    /// Converts this write's entry in a batch response. Batch responses omit values, so the value is copied from the
-    /// request.
-    fn outcome(
+    /// Converts this write's entry in a batch response to the result that a single request would give. Batch responses
+    /// omit values, so the value is copied from the request.
+    fn parse_batch_result(
         &self,
         client: &Client,
         result: &WriteOpResult,
-        from: &Url,
+        endpoint: &Url,
     ) -> Result<KeyResponse, ClientError> {
         let mut headers = HeaderMap::new();
         headers.insert("x-etcd-index", HeaderValue::from(result.index));
         let body = serde_json::to_vec(&result.body).unwrap_or_default();
         let reply = HttpReply { status: result.status, headers, body };
         if reply.status >= 500 {
-            let problem = reply.to_failure();
-            let sent = problem.sent;
-            let attempt = problem.into_attempt(from);
+            let failure = reply.to_failure();
+            let sent = failure.sent;
+            let attempt = failure.into_attempt(endpoint);
             return Err(match sent {
                 true => ClientError::UnknownOutcome { attempt },
                 false => ClientError::Unavailable { attempts: vec![attempt] },
             });
         }
-        let request = EndpointRequest::key(self.method(), self.key(), String::new(), None);
-        let (reply, from) = client.require_authorized(&request, reply, from)?;
-        let mut answer = reply.key_response(&from)?;
+        let request = EndpointRequest::for_key(self.method(), self.key(), String::new(), None);
+        let (reply, endpoint) = client.require_authorized(&request, reply, endpoint)?;
+        let mut response = reply.key_response(&endpoint)?;
         if let Self::Put(_, PutOptions { value: Some(value), dir: false, .. }) = self {
-            answer.node.value = Some(value.clone());
+            response.node.value = Some(value.clone());
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -100,15 +100,15 @@ impl Client {
     /// Applies `writes` in no particular order and returns one result per write. Results are like those of
     /// [`Client::put`] and [`Client::delete`], but may lack `prev_node`.
     pub async fn write_all(&self, writes: &[WriteOp]) -> Vec<Result<KeyResponse, ClientError>> {
-        let parts = split_batches(writes).into_iter().map(|part| async move {
-            match self.write_batch(part).await {
+        let batches = split_batches(writes).into_iter().map(|batch| async move {
+            match self.write_batch(batch).await {
                 Some(outcomes) => outcomes,
-                None => self.write_individually(part).await,
+                None => self.write_individually(batch).await,
             }
         });
         // Collected first because the compiler cannot prove that a stream holding the closure is `Send`.
-        let parts: Vec<_> = parts.collect();
-        let outcomes: Vec<Vec<_>> = stream::iter(parts).buffered(MAX_CONCURRENT_REQUESTS).collect().await;
+        let batches: Vec<_> = batches.collect();
+        let outcomes: Vec<Vec<_>> = stream::iter(batches).buffered(MAX_CONCURRENT_REQUESTS).collect().await;
         outcomes.into_iter().flatten().collect()
     }
 
@@ -118,67 +118,72 @@ impl Client {
         if writes.len() < 2 || self.batch_unsupported.load(Ordering::Relaxed) {
             return None;
         }
-        let all: Vec<Value> = writes
+        let operations: Vec<Value> = writes
             .iter()
-            .map(|write| json!({ "method": write.method().as_str(), "key": write.key(), "form": write.form() }))
+            .map(|write| json!({ "method": write.method().as_str(), "key": write.key(), "form": write.encode_parameters() }))
             .collect();
-        let request = EndpointRequest::json(Method::POST, BATCH_PATH, json!({ "writes": all }).to_string());
-        let same = |error: ClientError| writes.iter().map(|_| Err(error.clone())).collect();
+        let request =
+            EndpointRequest::with_json(Method::POST, BATCH_PATH, json!({ "writes": operations }).to_string());
+        let fail_all = |error: ClientError| writes.iter().map(|_| Err(error.clone())).collect();
         // After a lost response, only an idempotent batch may be resent to another member.
         let is_repeatable =
             |write: &WriteOp| matches!(write, WriteOp::Put(_, options) if options.is_idempotent());
-        let told = match writes.iter().all(is_repeatable) {
+        let send_result = match writes.iter().all(is_repeatable) {
             true => self.send_idempotent(&request).await,
             false => self.send_once(&request).await,
         };
-        let (reply, from) = match told {
+        let (reply, endpoint) = match send_result {
             Ok((reply, _)) if matches!(reply.status, 404 | 405) => {
                 self.batch_unsupported.store(true, Ordering::Relaxed);
                 return None;
             }
-            Ok(answered) => answered,
-            Err(error) => return Some(same(error)),
+            Ok(response) => response,
+            Err(error) => return Some(fail_all(error)),
         };
-        match reply.parse::<WriteOpResults>(&from) {
+        match reply.parse::<WriteOpResults>(&endpoint) {
             Ok(WriteOpResults { results }) if results.len() == writes.len() => {
                 let outcomes = writes.iter().zip(&results);
-                Some(outcomes.map(|(write, result)| write.outcome(self, result, &from)).collect())
+                Some(
+                    outcomes
+                        .map(|(write, result)| write.parse_batch_result(self, result, &endpoint))
+                        .collect(),
+                )
             }
-            Ok(_) => Some(same(reply.malformed(&from, "not an answer for each write"))),
-            Err(error) => Some(same(error)),
+            Ok(_) => Some(fail_all(reply.malformed_error(&endpoint, "not an answer for each write"))),
+            Err(error) => Some(fail_all(error)),
         }
     }
 
     async fn write_individually(&self, writes: &[WriteOp]) -> Vec<Result<KeyResponse, ClientError>> {
-        let all = writes.iter().map(|write| async move {
+        let operations = writes.iter().map(|write| async move {
             match write {
                 WriteOp::Put(key, options) => self.put(key, options).await,
                 WriteOp::Delete(key, options) => self.delete(key, options).await,
             }
         });
-        let all: Vec<_> = all.collect();
-        stream::iter(all).buffered(MAX_CONCURRENT_REQUESTS).collect().await
+        let operations: Vec<_> = operations.collect();
+        stream::iter(operations).buffered(MAX_CONCURRENT_REQUESTS).collect().await
     }
 }
 
 fn split_batches(writes: &[WriteOp]) -> Vec<&[WriteOp]> {
-    let mut parts = Vec::new();
-    let (mut from, mut bytes) = (0, 0);
-    for (at, write) in writes.iter().enumerate() {
+    let mut batches = Vec::new();
+    let (mut start, mut bytes) = (0, 0);
+    for (position, write) in writes.iter().enumerate() {
         let size = match write {
             WriteOp::Put(key, options) => key.len() + options.value.as_ref().map_or(0, String::len),
             WriteOp::Delete(key, _) => key.len(),
         };
-        if at > from && (at - from == MAX_BATCH_WRITES || bytes + size > MAX_BATCH_BYTES) {
-            parts.push(&writes[from..at]);
-            (from, bytes) = (at, 0);
+        if position > start && (position - start == MAX_BATCH_WRITES || bytes + size > MAX_BATCH_BYTES) {
+            batches.push(&writes[start..position]);
+            (start, bytes) = (position, 0);
         }
         bytes += size;
     }
-    if from < writes.len() {
-        parts.push(&writes[from..]);
+    if start < writes.len() {
+        batches.push(&writes[start..]);
     }
-    parts
+    batches
 }
 
 #[cfg(test)]
@@ -201,10 +206,10 @@ mod tests {
 
     #[test]
     fn a_write_has_the_parameters_of_a_request_for_it_alone() {
-        assert_eq!(put(1).form(), "prevIndex=7&value=x");
+        assert_eq!(put(1).encode_parameters(), "prevIndex=7&value=x");
         let delete =
             WriteOp::Delete("/k".into(), DeleteOptions { prev_index: Some(7), ..Default::default() });
-        assert_eq!(delete.form(), "prevIndex=7");
-        assert_eq!(WriteOp::Put("/k".into(), PutOptions::default()).form(), "value=");
+        assert_eq!(delete.encode_parameters(), "prevIndex=7");
+        assert_eq!(WriteOp::Put("/k".into(), PutOptions::default()).encode_parameters(), "value=");
     }
 }

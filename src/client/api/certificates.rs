@@ -15,7 +15,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Http`] if the store has no built-in CA.
     pub async fn trusted_certificates(&self) -> Result<String, ClientError> {
-        self.pem("/muster/v1/authority").await
+        self.fetch_pem("/muster/v1/authority").await
     }
 
     /// Returns the CA's private key as PEM; two keys during a CA rotation.
@@ -23,53 +23,55 @@ impl Client {
     /// # Errors
     /// 401 or 403 unless the client presents the certificate of a store node.
     pub async fn authority_key(&self) -> Result<String, ClientError> {
-        self.pem("/muster/v1/authority/key").await
+        self.fetch_pem("/muster/v1/authority/key").await
     }
 
     /// Exchanges a join token for certificates. Idempotent.
     ///
     /// # Errors
     /// 403 if the token is rejected, 409 if a live machine has the same id, 400 if the clocks differ.
-    pub async fn join(&self, asked: &JoinRequest) -> Result<JoinResponse, ClientError> {
-        let (reply, from) =
-            self.send_idempotent(&secret_request(Method::POST, "/muster/v1/join", asked)).await?;
-        reply.parse(&from)
+    pub async fn join(&self, request: &JoinRequest) -> Result<JoinResponse, ClientError> {
+        let (reply, endpoint) =
+            self.send_idempotent(&secret_request(Method::POST, "/muster/v1/join", request)).await?;
+        reply.parse(&endpoint)
     }
 
     /// Requests a replacement for the client's certificate. Idempotent.
     ///
     /// # Errors
     /// 403 if the certificate is revoked.
-    pub async fn renew(&self, asked: &RenewRequest) -> Result<RenewResponse, ClientError> {
-        let (reply, from) =
-            self.send_idempotent(&secret_request(Method::POST, "/muster/v1/renew", asked)).await?;
-        reply.parse(&from)
+    pub async fn renew(&self, request: &RenewRequest) -> Result<RenewResponse, ClientError> {
+        let (reply, endpoint) =
+            self.send_idempotent(&secret_request(Method::POST, "/muster/v1/renew", request)).await?;
+        reply.parse(&endpoint)
     }
 
-    /// Reports the CA state of the machine that the client's certificate identifies. Idempotent.
+    /// Reports to the store which CAs this machine trusts, has certificates from, or has keys for. The client
+    /// certificate identifies the machine. Idempotent.
     ///
     /// # Errors
     /// 403 if the certificate is revoked.
-    pub async fn report_authorities(&self, holds: &HeldAuthorities) -> Result<(), ClientError> {
-        let (reply, from) =
-            self.send_idempotent(&secret_request(Method::POST, "/muster/v1/certificates", holds)).await?;
-        if reply.status < 300 { Ok(()) } else { Err(reply.to_error(&from)) }
+    pub async fn report_authorities(&self, authorities: &HeldAuthorities) -> Result<(), ClientError> {
+        let (reply, endpoint) = self
+            .send_idempotent(&secret_request(Method::POST, "/muster/v1/certificates", authorities))
+            .await?;
+        if reply.status < 300 { Ok(()) } else { Err(reply.to_error(&endpoint)) }
     }
 
-    /// Revokes the client's certificate and all others of the same admission. Safe to retry.
+    /// Revokes the client's certificate and all other certificates that stem from the same join. Safe to retry.
     ///
     /// # Errors
     /// 403 if the certificate is revoked.
     pub async fn leave(&self) -> Result<(), ClientError> {
-        let (reply, from) =
-            self.send_idempotent(&EndpointRequest::bare(Method::POST, "/muster/v1/leave")).await?;
-        if reply.status < 300 { Ok(()) } else { Err(reply.to_error(&from)) }
+        let (reply, endpoint) =
+            self.send_idempotent(&EndpointRequest::without_body(Method::POST, "/muster/v1/leave")).await?;
+        if reply.status < 300 { Ok(()) } else { Err(reply.to_error(&endpoint)) }
     }
 
-    async fn pem(&self, path: &str) -> Result<String, ClientError> {
-        let (reply, from) = self.send_idempotent(&EndpointRequest::get(path)).await?;
+    async fn fetch_pem(&self, path: &str) -> Result<String, ClientError> {
+        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get(path)).await?;
         if reply.status >= 300 {
-            return Err(reply.to_error(&from));
+            return Err(reply.to_error(&endpoint));
         }
         Ok(String::from_utf8_lossy(&reply.body).into_owned())
     }
@@ -78,6 +80,6 @@ impl Client {
 /// Builds a request whose body never appears in the curl debug log.
 fn secret_request(method: Method, path: &str, body: &impl Serialize) -> EndpointRequest {
     // Serializing a struct of strings cannot fail.
-    let octets = Some(serde_json::to_vec(body).unwrap_or_default().into());
-    EndpointRequest { raw_body: octets, ..EndpointRequest::bare(method, path) }
+    let raw_body = Some(serde_json::to_vec(body).unwrap_or_default().into());
+    EndpointRequest { raw_body, ..EndpointRequest::without_body(method, path) }
 }

@@ -12,13 +12,13 @@ use crate::client::{
 use crate::config::ClientTls;
 use crate::trust;
 
-/// Same value as in etcd's client. Does not apply to `wait`.
+/// Timeout of all requests except `wait`. etcd's client uses the same value.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parameters that etcd's own client sends with every read.
 const DEFAULT_QUERY: &str = "quorum=false&recursive=false&sorted=false";
 
-/// A directory of an etcd v2 store, addressed by URL. The methods' `below` parameter is a relative path such as
+/// A directory of an etcd v2 store, addressed by URL. The methods' `subpath` parameter is a relative path such as
 /// `_config/size`, or empty for the directory itself. It must not need percent-encoding.
 #[derive(Clone, Debug)]
 pub struct RemoteDirectory {
@@ -31,7 +31,7 @@ impl RemoteDirectory {
     pub fn new(url: Url, proxy: Option<&Url>, tls: &ClientTls) -> Result<Self, ClientError> {
         let tls =
             trust::TlsClient::new(tls).map_err(|error| ClientError::Setup { problem: error.to_string() })?;
-        let setup = |error: reqwest::Error| ClientError::Setup { problem: error.to_string() };
+        let setup_error = |error: reqwest::Error| ClientError::Setup { problem: error.to_string() };
         let builder = crate::client::http::builder(&tls, url.scheme() == "https")
             .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(CONNECT_TIMEOUT.max(REQUEST_TIMEOUT / 2))
@@ -40,10 +40,10 @@ impl RemoteDirectory {
             .tcp_keepalive_retries(3)
             .tcp_user_timeout(TCP_USER_TIMEOUT);
         let builder = match proxy {
-            Some(proxy) => builder.proxy(Proxy::all(proxy.as_str()).map_err(setup)?),
+            Some(proxy) => builder.proxy(Proxy::all(proxy.as_str()).map_err(setup_error)?),
             None => builder,
         };
-        Ok(Self { http: builder.build().map_err(setup)?, url })
+        Ok(Self { http: builder.build().map_err(setup_error)?, url })
     }
 
     pub fn url(&self) -> &Url {
@@ -51,8 +51,8 @@ impl RemoteDirectory {
     }
 
     /// Reads a key, or lists the directory's non-hidden children.
-    pub async fn get(&self, below: &str) -> Result<KeyResponse, ClientError> {
-        let reply = self.exchange(self.request(Method::GET, below, DEFAULT_QUERY, None)).await?;
+    pub async fn get(&self, subpath: &str) -> Result<KeyResponse, ClientError> {
+        let reply = self.send_request(self.build_request(Method::GET, subpath, DEFAULT_QUERY, None)).await?;
         self.parse_response(&reply)
     }
 
@@ -61,18 +61,18 @@ impl RemoteDirectory {
     /// # Errors
     /// [`ClientError::Api`] with code 105 if the key exists. After [`ClientError::Unavailable`] the key may still have
     /// been created.
-    pub async fn create(&self, below: &str, value: &str) -> Result<KeyResponse, ClientError> {
-        self.put(below, "prevExist=false", value).await
+    pub async fn create(&self, subpath: &str, value: &str) -> Result<KeyResponse, ClientError> {
+        self.put(subpath, "prevExist=false", value).await
     }
 
     /// Writes a key unconditionally. After [`ClientError::Unavailable`] the write may still have been applied.
-    pub async fn set(&self, below: &str, value: &str) -> Result<KeyResponse, ClientError> {
-        self.put(below, "", value).await
+    pub async fn set(&self, subpath: &str, value: &str) -> Result<KeyResponse, ClientError> {
+        self.put(subpath, "", value).await
     }
 
-    async fn put(&self, below: &str, query: &str, value: &str) -> Result<KeyResponse, ClientError> {
-        let form = crate::client::options::form(Some(value), None);
-        let reply = self.exchange(self.request(Method::PUT, below, query, Some(form))).await?;
+    async fn put(&self, subpath: &str, query: &str, value: &str) -> Result<KeyResponse, ClientError> {
+        let form = crate::client::options::encode_form(Some(value), None);
+        let reply = self.send_request(self.build_request(Method::PUT, subpath, query, Some(form))).await?;
         self.parse_response(&reply)
     }
 
@@ -82,14 +82,14 @@ impl RemoteDirectory {
     /// # Errors
     /// [`ClientError::HistoryCleared`] if `index` is older than the event history; [`ClientError::Unavailable`] if the
     /// connection is lost.
-    pub async fn wait(&self, below: &str, recursive: bool, index: u64) -> Result<WatchEvent, ClientError> {
+    pub async fn wait(&self, subpath: &str, recursive: bool, index: u64) -> Result<WatchEvent, ClientError> {
         let query = format!("recursive={recursive}&wait=true&waitIndex={index}");
-        let request = self.request(Method::GET, below, &query, None);
+        let request = self.build_request(Method::GET, subpath, &query, None);
         loop {
-            let whole = async { HttpReply::read(request.send(&self.http, &self.url).await?).await };
-            let reply = whole.await.map_err(|problem| self.unavailable(problem))?;
+            let read_reply = async { HttpReply::read(request.send(&self.http, &self.url).await?).await };
+            let reply = read_reply.await.map_err(|failure| self.unavailable_error(failure))?;
             if reply.status >= 500 {
-                return Err(self.unavailable(reply.to_failure()));
+                return Err(self.unavailable_error(reply.to_failure()));
             }
             if !reply.body.iter().all(u8::is_ascii_whitespace) {
                 return reply.parse(&self.url);
@@ -99,20 +99,26 @@ impl RemoteDirectory {
         }
     }
 
-    fn request(&self, method: Method, below: &str, query: &str, form: Option<String>) -> EndpointRequest {
-        let path = if below.is_empty() { String::new() } else { format!("/{below}") };
-        EndpointRequest { method, path, query: query.into(), form, json: None, raw_body: None }
+    fn build_request(
+        &self,
+        method: Method,
+        subpath: &str,
+        query: &str,
+        form: Option<String>,
+    ) -> EndpointRequest {
+        let path = if subpath.is_empty() { String::new() } else { format!("/{subpath}") };
+        EndpointRequest { method, path, query: query.into(), form, with_json: None, raw_body: None }
     }
 
-    async fn exchange(&self, request: EndpointRequest) -> Result<HttpReply, ClientError> {
+    async fn send_request(&self, request: EndpointRequest) -> Result<HttpReply, ClientError> {
         request
-            .exchange(&self.http, &self.url, REQUEST_TIMEOUT)
+            .send_and_read(&self.http, &self.url, REQUEST_TIMEOUT)
             .await
-            .map_err(|problem| self.unavailable(problem))
+            .map_err(|failure| self.unavailable_error(failure))
     }
 
-    fn unavailable(&self, problem: RequestFailure) -> ClientError {
-        ClientError::Unavailable { attempts: vec![problem.into_attempt(&self.url)] }
+    fn unavailable_error(&self, failure: RequestFailure) -> ClientError {
+        ClientError::Unavailable { attempts: vec![failure.into_attempt(&self.url)] }
     }
 
     fn parse_response(&self, reply: &HttpReply) -> Result<KeyResponse, ClientError> {

@@ -10,7 +10,7 @@ use crate::model::builtin_roles::{self, BuiltinRole, UnitPermissions};
 /// Limit on attempts when a change conflicts with a concurrent one.
 const MAX_ATTEMPTS: u32 = 8;
 
-/// Length of a random password. In hex, it is just below bcrypt's input limit.
+/// Number of random bytes in a generated password. Their hex encoding stays just below bcrypt's input limit.
 const PASSWORD_BYTES: usize = 32;
 
 impl Client {
@@ -24,10 +24,10 @@ impl Client {
             .append_pair("user", user)
             .append_pair("unit", unit.as_str())
             .finish();
-        let (reply, from) = self
+        let (reply, endpoint) = self
             .send_idempotent(&EndpointRequest { query, ..EndpointRequest::get("/muster/v1/rights") })
             .await?;
-        if reply.status == 404 { Ok(None) } else { reply.parse(&from).map(Some) }
+        if reply.status == 404 { Ok(None) } else { reply.parse(&endpoint).map(Some) }
     }
 
     /// Creates or repairs the roles `machine`, `operator` and `viewer`. Returns the names of the roles that changed.
@@ -61,17 +61,17 @@ impl Client {
     }
 
     /// Ensures that a role exists with exactly the wanted permissions. Returns whether anything changed.
-    pub async fn ensure_role(&self, wanted: &BuiltinRole) -> Result<bool, ClientError> {
-        let BuiltinRole { name, permissions: rights } = wanted;
+    pub async fn ensure_role(&self, desired: &BuiltinRole) -> Result<bool, ClientError> {
+        let BuiltinRole { name, permissions } = desired;
         retry_on_conflict(async || {
-            let present = match self.role(name).await {
+            let current = match self.role(name).await {
                 Ok(role) => role.permissions,
                 Err(ClientError::Http { status: 404, .. }) => {
-                    return self.create_role(name, rights).await.map(|()| true);
+                    return self.create_role(name, permissions).await.map(|()| true);
                 }
                 Err(error) => return Err(error),
             };
-            let (grant, revoke) = (rights.without(&present), present.without(rights));
+            let (grant, revoke) = (permissions.without(&current), current.without(permissions));
             if grant.is_empty() && revoke.is_empty() {
                 return Ok(false);
             }
@@ -84,14 +84,14 @@ impl Client {
     /// whether anything changed.
     pub async fn ensure_user(&self, name: &str, roles: &[String]) -> Result<bool, ClientError> {
         retry_on_conflict(async || {
-            let present = match self.user(name).await {
+            let current = match self.user(name).await {
                 Ok(user) => user.roles,
                 Err(ClientError::Http { status: 404, .. }) => {
                     return self.create_user(name, &random_password()?, roles).await.map(|()| true);
                 }
                 Err(error) => return Err(error),
             };
-            let missing: Vec<String> = roles.iter().filter(|role| !present.contains(role)).cloned().collect();
+            let missing: Vec<String> = roles.iter().filter(|role| !current.contains(role)).cloned().collect();
             if missing.is_empty() {
                 return Ok(false);
             }
@@ -103,10 +103,10 @@ impl Client {
 
 /// Repeats a read-modify-write `step` while a concurrent change makes it fail with 404 or 409.
 async fn retry_on_conflict(step: impl AsyncFn() -> Result<bool, ClientError>) -> Result<bool, ClientError> {
-    let mut tries = 1;
+    let mut attempts = 1;
     loop {
         match step().await {
-            Err(ClientError::Http { status: 404 | 409, .. }) if tries < MAX_ATTEMPTS => tries += 1,
+            Err(ClientError::Http { status: 404 | 409, .. }) if attempts < MAX_ATTEMPTS => attempts += 1,
             outcome => return outcome,
         }
     }

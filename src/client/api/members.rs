@@ -32,15 +32,15 @@ fn is_local(url: &Url) -> bool {
 struct MemberChangeBody<'a> {
     #[serde(rename = "peerURLs")]
     peer_urls: &'a [String],
-    /// Muster extension; etcd's v2 API ignores the field.
+    /// Adds the member as a read replica. This is a Muster extension, which etcd's v2 API ignores.
     #[serde(rename = "isLearner", skip_serializing_if = "std::ops::Not::not")]
     is_learner: bool,
 }
 
 impl Client {
     pub async fn members(&self) -> Result<Vec<MemberInfo>, ClientError> {
-        let (reply, from) = self.send_idempotent(&EndpointRequest::get("/v2/members")).await?;
-        Ok(reply.parse::<MembersResponse>(&from)?.members)
+        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/members")).await?;
+        Ok(reply.parse::<MembersResponse>(&endpoint)?.members)
     }
 
     /// Refreshes the endpoint list periodically until the returned handle is dropped, so that a daemon still finds the
@@ -61,28 +61,29 @@ impl Client {
     /// A URL must have the scheme of the first configured endpoint, which prevents a downgrade from TLS. Loopback URLs
     /// are added only if that endpoint is local too.
     pub async fn refresh_endpoints(&self) -> Result<Vec<MemberInfo>, ClientError> {
-        let given = self.endpoints.url(0).clone();
+        let configured = self.endpoints.url(0).clone();
         let members = self.members().await?;
         let urls =
             members.iter().flat_map(|member| &member.client_urls).filter_map(|url| Url::parse(url).ok());
-        let is_good = |url: &Url| url.scheme() == given.scheme() && (!is_local(url) || is_local(&given));
-        self.endpoints.add_missing(urls.filter(is_good));
+        let is_usable =
+            |url: &Url| url.scheme() == configured.scheme() && (!is_local(url) || is_local(&configured));
+        self.endpoints.add_missing(urls.filter(is_usable));
         Ok(members)
     }
 
     /// Returns the leader. Fails with [`ClientError::Unavailable`] if there is none.
     pub async fn leader(&self) -> Result<MemberInfo, ClientError> {
-        let (reply, from) = self.send_idempotent(&EndpointRequest::get("/v2/members/leader")).await?;
-        reply.parse(&from)
+        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/members/leader")).await?;
+        reply.parse(&endpoint)
     }
 
     /// Returns the members with their replication status, or `None` if the server is not Muster.
     pub async fn member_statuses(&self) -> Result<Option<MemberStatuses>, ClientError> {
-        let (reply, from) = self.send_idempotent(&EndpointRequest::get("/muster/v1/members")).await?;
+        let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/muster/v1/members")).await?;
         if reply.status == 404 {
             return Ok(None);
         }
-        reply.parse(&from).map(Some)
+        reply.parse(&endpoint).map(Some)
     }
 
     /// Adds a member, which must be started afterwards. A read replica (Muster only) receives the log and serves clients
@@ -96,9 +97,10 @@ impl Client {
         peer_urls: &[String],
         read_replica: bool,
     ) -> Result<MemberInfo, ClientError> {
-        let body = json(&MemberChangeBody { peer_urls, is_learner: read_replica });
-        let (reply, from) = self.send_once(&EndpointRequest::json(Method::POST, "/v2/members", body)).await?;
-        reply.parse(&from)
+        let body = to_json(&MemberChangeBody { peer_urls, is_learner: read_replica });
+        let (reply, endpoint) =
+            self.send_once(&EndpointRequest::with_json(Method::POST, "/v2/members", body)).await?;
+        reply.parse(&endpoint)
     }
 
     /// Removes a member by its hexadecimal id. Muster refuses a removal that would lose quorum unless `force` is
@@ -108,7 +110,7 @@ impl Client {
     /// # Errors
     /// 404 for an unknown member, 410 if it was already removed, 409 if quorum would be lost.
     pub async fn remove_member(&self, id: &str, force: Option<bool>) -> Result<(), ClientError> {
-        let mut request = EndpointRequest::bare(Method::DELETE, &format!("/v2/members/{id}"));
+        let mut request = EndpointRequest::without_body(Method::DELETE, &format!("/v2/members/{id}"));
         if let Some(force) = force {
             request.query = format!("force={force}");
         }
@@ -120,9 +122,12 @@ impl Client {
     /// # Errors
     /// 400 for an invalid URL, 404 for an unknown member, 409 if another member uses one of the URLs.
     pub async fn update_member(&self, id: &str, peer_urls: &[String]) -> Result<(), ClientError> {
-        let body = json(&MemberChangeBody { peer_urls, is_learner: false });
-        self.send_member_change(&EndpointRequest::json(Method::PUT, &format!("/v2/members/{id}"), body), true)
-            .await
+        let body = to_json(&MemberChangeBody { peer_urls, is_learner: false });
+        self.send_member_change(
+            &EndpointRequest::with_json(Method::PUT, &format!("/v2/members/{id}"), body),
+            true,
+        )
+        .await
     }
 
     /// Promotes a read replica to a voter once it has caught up.
@@ -130,8 +135,9 @@ impl Client {
     /// # Errors
     /// 404 if the member is unknown or the server is not Muster; 409 if the member is already a voter.
     pub async fn promote_member(&self, id: &str) -> Result<(), ClientError> {
-        let request = EndpointRequest::bare(Method::POST, &format!("/muster/v1/members/{id}/promote"));
-        self.send_member_change(&request, false).await.map_err(or_not_muster)
+        let request =
+            EndpointRequest::without_body(Method::POST, &format!("/muster/v1/members/{id}/promote"));
+        self.send_member_change(&request, false).await.map_err(explain_unsupported_route)
     }
 
     /// Transfers leadership to member `to`, or to the most up-to-date voter if `None`. Returns the new leader.
@@ -139,26 +145,29 @@ impl Client {
     /// # Errors
     /// 404 if the member is unknown or the server is not Muster; 409 if the member cannot lead.
     pub async fn move_leader(&self, to: Option<&str>) -> Result<MemberInfo, ClientError> {
-        let mut request = EndpointRequest::bare(Method::POST, "/muster/v1/leader");
+        let mut request = EndpointRequest::without_body(Method::POST, "/muster/v1/leader");
         request.query = to.map_or_else(String::new, |id| format!("to={id}"));
-        let (reply, from) = self.send_once(&request).await?;
-        reply.parse(&from).map_err(or_not_muster)
+        let (reply, endpoint) = self.send_once(&request).await?;
+        reply.parse(&endpoint).map_err(explain_unsupported_route)
     }
 
     async fn send_member_change(
         &self,
         request: &EndpointRequest,
-        repeatable: bool,
+        is_idempotent: bool,
     ) -> Result<(), ClientError> {
-        let (reply, from) =
-            if repeatable { self.send_idempotent(request).await? } else { self.send_once(request).await? };
-        let HttpReply { status: 200..300, .. } = reply else { return Err(reply.to_error(&from)) };
+        let (reply, endpoint) = if is_idempotent {
+            self.send_idempotent(request).await?
+        } else {
+            self.send_once(request).await?
+        };
+        let HttpReply { status: 200..300, .. } = reply else { return Err(reply.to_error(&endpoint)) };
         Ok(())
     }
 }
 
 /// Turns a non-JSON response from a Muster-only route into a 404 error that says the server is not Muster.
-fn or_not_muster(error: ClientError) -> ClientError {
+fn explain_unsupported_route(error: ClientError) -> ClientError {
     match error {
         ClientError::Malformed { attempt } => {
             let message = format!("the server at {} cannot do that: it is not Muster", attempt.endpoint);
@@ -168,7 +177,7 @@ fn or_not_muster(error: ClientError) -> ClientError {
     }
 }
 
-fn json(body: &MemberChangeBody<'_>) -> String {
+fn to_json(body: &MemberChangeBody<'_>) -> String {
     // Serializing a struct of strings cannot fail.
     serde_json::to_string(body).unwrap_or_default()
 }
@@ -190,17 +199,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_member_is_added_as_etcd_wants_it_and_a_replica_says_so() {
-        let answer = r#"{"id":"a1","name":"","peerURLs":["http://h:1"],"clientURLs":[]}"#;
+        let response = r#"{"id":"a1","name":"","peerURLs":["http://h:1"],"clientURLs":[]}"#;
         let (client, server) = client([
-            ScriptedReply::Answer(201, 0, answer.into()),
-            ScriptedReply::Answer(201, 0, answer.into()),
+            ScriptedReply::Answer(201, 0, response.into()),
+            ScriptedReply::Answer(201, 0, response.into()),
         ])
         .await;
         let urls = ["http://h:1".to_string()];
         assert_eq!(client.add_member(&urls, false).await.expect("added").id, "a1");
         client.add_member(&urls, true).await.expect("added");
         assert_eq!(
-            server.seen(),
+            server.requests(),
             [
                 r#"POST /v2/members {"peerURLs":["http://h:1"]}"#,
                 r#"POST /v2/members {"peerURLs":["http://h:1"],"isLearner":true}"#,
@@ -215,7 +224,7 @@ mod tests {
         let error = client.remove_member("b2", None).await.expect_err("a refusal");
         assert!(matches!(&error, ClientError::Http { status: 404, .. }), "{error:?}");
         assert_eq!(error.to_string(), "No such member: b2");
-        assert_eq!(server.seen(), ["DELETE /v2/members/b2"]);
+        assert_eq!(server.requests(), ["DELETE /v2/members/b2"]);
     }
 
     #[tokio::test]

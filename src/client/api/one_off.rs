@@ -15,7 +15,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends one request with a JSON body, through the Unix `socket` if given. Returns the status and body, or a
 /// human-readable error.
-pub async fn exchange(
+pub async fn send_json_request(
     method: Method,
     url: &Url,
     socket: Option<&Path>,
@@ -27,14 +27,14 @@ pub async fn exchange(
     if let Some(socket) = socket {
         client = client.unix_socket(socket);
     }
-    let told = |error: reqwest::Error| {
-        let at = socket.map_or(url.to_string(), |socket| socket.display().to_string());
-        format!("{at}: {}", RequestFailure::from_http(error).text)
+    let describe_error = |error: reqwest::Error| {
+        let address = socket.map_or(url.to_string(), |socket| socket.display().to_string());
+        format!("{address}: {}", RequestFailure::from_http(error).text)
     };
-    let mut request = client.build().map_err(told)?.request(method, url.clone());
+    let mut request = client.build().map_err(describe_error)?.request(method, url.clone());
     if !body.is_empty() {
         request = request.header(CONTENT_TYPE, "application/json").body(body);
     }
-    let answer = request.send().await.map_err(told)?;
-    Ok((answer.status().as_u16(), answer.text().await.map_err(told)?))
+    let response = request.send().await.map_err(describe_error)?;
+    Ok((response.status().as_u16(), response.text().await.map_err(describe_error)?))
 }

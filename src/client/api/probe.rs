@@ -11,7 +11,7 @@ pub async fn get(url: Url) -> Result<(), String> {
     let tls = trust::TlsClient::new(&ClientTls::default()).map_err(|error| error.to_string())?;
     let http = crate::client::http::builder(&tls, url.scheme() == "https");
     let http = http.redirect(Policy::none()).build().map_err(|error| error.to_string())?;
-    let answer = http.get(url).send().await.map_err(|error| error.without_url().to_string())?;
-    let status = answer.status();
+    let response = http.get(url).send().await.map_err(|error| error.without_url().to_string())?;
+    let status = response.status();
     if status.is_success() || status.is_redirection() { Ok(()) } else { Err(format!("status {status}")) }
 }

@@ -35,6 +35,6 @@ pub async fn count_series(server: &Url, query: &str) -> Result<usize, String> {
     url.query_pairs_mut().clear().append_pair("query", query);
     let failed = |error: reqwest::Error| error.without_url().to_string();
     let body = http.get(url).send().await.map_err(failed)?.bytes().await.map_err(failed)?;
-    let answer: PrometheusResponse = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-    if answer.status == "success" { Ok(answer.data.result.len()) } else { Err(answer.error) }
+    let response: PrometheusResponse = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+    if response.status == "success" { Ok(response.data.result.len()) } else { Err(response.error) }
 }

@@ -16,9 +16,9 @@ impl Backoff {
     /// Counts a failure and returns the delay before the next attempt. The delay doubles up to `MAX_DELAY`; jitter
     /// removes up to half of it.
     pub fn next_delay(&mut self) -> Duration {
-        let full = INITIAL_DELAY.saturating_mul(2_u32.saturating_pow(self.failures)).min(MAX_DELAY);
+        let max_delay = INITIAL_DELAY.saturating_mul(2_u32.saturating_pow(self.failures)).min(MAX_DELAY);
         self.failures = self.failures.saturating_add(1);
-        jitter(full)
+        jitter(max_delay)
     }
 
     pub fn reset(&mut self) {

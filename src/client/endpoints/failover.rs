@@ -27,14 +27,14 @@ impl Client {
         request: &EndpointRequest,
     ) -> Result<(HttpReply, Url), ClientError> {
         let deadline = Instant::now() + self.timeout;
-        let mut waiting = self.endpoints.order().into_iter();
+        let mut waiting = self.endpoints.failover_order().into_iter();
         let patience = HEDGE_DELAY.min(self.timeout / u32::try_from(waiting.len()).unwrap_or(u32::MAX));
         let try_at = |position: usize| async move {
             let left = deadline.saturating_duration_since(Instant::now());
             (
                 position,
                 request
-                    .exchange(&self.http, self.endpoints.url(position), left.min(self.attempt_timeout))
+                    .send_and_read(&self.http, self.endpoints.url(position), left.min(self.attempt_timeout))
                     .await,
             )
         };
@@ -74,13 +74,13 @@ impl Client {
     ) -> Result<(HttpReply, Url), ClientError> {
         let deadline = Instant::now() + self.timeout;
         let mut attempts = Vec::new();
-        for position in self.endpoints.order() {
+        for position in self.endpoints.failover_order() {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 break;
             }
             let endpoint = self.endpoints.url(position);
-            match request.exchange(&self.http, endpoint, left.min(self.attempt_timeout)).await {
+            match request.send_and_read(&self.http, endpoint, left.min(self.attempt_timeout)).await {
                 Ok(reply) => {
                     self.endpoints.record_success(position);
                     return self.require_authorized(request, reply, endpoint);
@@ -96,8 +96,8 @@ impl Client {
         Err(ClientError::Unavailable { attempts })
     }
 
-    fn record_failure(&self, position: usize, problem: RequestFailure) -> FailedAttempt {
+    fn record_failure(&self, position: usize, failure: RequestFailure) -> FailedAttempt {
         self.endpoints.record_failure(position);
-        problem.into_attempt(self.endpoints.url(position))
+        failure.into_attempt(self.endpoints.url(position))
     }
 }

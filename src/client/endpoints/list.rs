@@ -6,18 +6,19 @@ use std::sync::{Mutex, OnceLock};
 use tokio::sync::watch;
 use url::Url;
 
-/// Capacity for endpoints beyond the configured ones; larger than any store's member count.
+/// Maximum number of endpoints learned from the member list, in addition to the configured ones. No store is expected to
+/// have this many members.
 const MAX_LEARNED_ENDPOINTS: usize = 32;
 
 /// Known endpoints, shared by all clones of a client so that every request benefits from a failover.
 #[derive(Debug)]
 pub struct Endpoints {
-    /// Filled from the front. Entries are never removed or moved.
+    /// Fixed-size storage for the endpoints, filled from the front. Entries are never removed or moved.
     slots: Box<[OnceLock<EndpointState>]>,
     /// Number of filled slots.
-    known: AtomicUsize,
+    count: AtomicUsize,
     /// Serializes additions.
-    adding: Mutex<()>,
+    add_lock: Mutex<()>,
     /// Position of the endpoint that answered last.
     preferred: AtomicUsize,
 }
@@ -33,8 +34,8 @@ impl Endpoints {
     pub fn new(urls: Vec<Url>) -> Self {
         let this = Self {
             slots: (0..urls.len() + MAX_LEARNED_ENDPOINTS).map(|_| OnceLock::new()).collect(),
-            known: AtomicUsize::new(0),
-            adding: Mutex::new(()),
+            count: AtomicUsize::new(0),
+            add_lock: Mutex::new(()),
             preferred: AtomicUsize::new(0),
         };
         urls.into_iter().for_each(|url| this.add(url));
@@ -51,11 +52,11 @@ impl Endpoints {
     }
 
     fn add(&self, url: Url) {
-        let _adding = self.adding.lock().expect("endpoints lock poisoned");
-        let place = EndpointState { url, failures: watch::Sender::new(0) };
+        let _adding = self.add_lock.lock().expect("endpoints lock poisoned");
+        let state = EndpointState { url, failures: watch::Sender::new(0) };
         // A full list has enough endpoints, so the URL is dropped.
-        if self.slots.get(self.len()).is_some_and(|free| free.set(place).is_ok()) {
-            self.known.fetch_add(1, Ordering::Release);
+        if self.slots.get(self.len()).is_some_and(|free| free.set(state).is_ok()) {
+            self.count.fetch_add(1, Ordering::Release);
         }
     }
 
@@ -64,7 +65,7 @@ impl Endpoints {
     }
 
     pub fn len(&self) -> usize {
-        self.known.load(Ordering::Acquire)
+        self.count.load(Ordering::Acquire)
     }
 
     pub fn urls(&self) -> Vec<Url> {
@@ -81,7 +82,7 @@ impl Endpoints {
     }
 
     /// Returns all positions in round-robin order, starting with the preferred endpoint.
-    pub fn order(&self) -> Vec<usize> {
+    pub fn failover_order(&self) -> Vec<usize> {
         let (first, count) = (self.preferred(), self.len());
         (0..count).map(|step| (first + step) % count).collect()
     }
@@ -100,7 +101,7 @@ impl Endpoints {
     }
 
     /// Subscribes to future failures of the endpoint at `position`.
-    pub fn failures(&self, position: usize) -> watch::Receiver<u64> {
+    pub fn subscribe_to_failures(&self, position: usize) -> watch::Receiver<u64> {
         self.state(position).failures.subscribe()
     }
 }
@@ -118,9 +119,9 @@ mod tests {
     #[test]
     fn the_endpoint_that_answered_last_is_asked_first_and_the_others_follow_around_the_list() {
         let endpoints = three();
-        assert_eq!(endpoints.order(), [0, 1, 2]);
+        assert_eq!(endpoints.failover_order(), [0, 1, 2]);
         endpoints.record_success(2);
-        assert_eq!(endpoints.order(), [2, 0, 1]);
+        assert_eq!(endpoints.failover_order(), [2, 0, 1]);
     }
 
     #[test]
@@ -128,7 +129,7 @@ mod tests {
         let endpoints = three();
         let url = |n: usize| Url::parse(&format!("http://127.0.0.{n}:1/")).expect("a URL");
         endpoints.add_missing([url(2), url(4), url(4)]);
-        assert_eq!((endpoints.order(), endpoints.url(3)), (vec![0, 1, 2, 3], &url(4)));
+        assert_eq!((endpoints.failover_order(), endpoints.url(3)), (vec![0, 1, 2, 3], &url(4)));
         endpoints.add_missing((5..200).map(url));
         assert_eq!(endpoints.len(), 3 + MAX_LEARNED_ENDPOINTS);
     }
@@ -137,15 +138,15 @@ mod tests {
     fn only_the_failure_of_the_first_choice_changes_the_order() {
         let endpoints = three();
         endpoints.record_failure(1);
-        assert_eq!(endpoints.order(), [0, 1, 2]);
+        assert_eq!(endpoints.failover_order(), [0, 1, 2]);
         endpoints.record_failure(0);
-        assert_eq!(endpoints.order(), [1, 2, 0]);
+        assert_eq!(endpoints.failover_order(), [1, 2, 0]);
     }
 
     #[test]
     fn whoever_waits_on_an_endpoint_hears_of_its_failures_alone() {
         let endpoints = three();
-        let (first, second) = (endpoints.failures(0), endpoints.failures(1));
+        let (first, second) = (endpoints.subscribe_to_failures(0), endpoints.subscribe_to_failures(1));
         endpoints.record_failure(0);
         assert!(first.has_changed().expect("the sender lives"));
         assert!(!second.has_changed().expect("the sender lives"));

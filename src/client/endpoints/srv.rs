@@ -55,17 +55,18 @@ pub async fn lookup(
 ) -> Result<Vec<SrvTarget>, SrvError> {
     // As in Go, search domains apply unless the name ends in a dot.
     let name = format!("_{service}._tcp.{}", domain.trim_start_matches('.'));
-    let failed = |problem: &dyn std::fmt::Display| SrvError::Lookup {
+    let lookup_error = |problem: &dyn std::fmt::Display| SrvError::Lookup {
         name: name.trim_end_matches('.').to_string(),
         problem: problem.to_string(),
     };
-    let answer = self::resolver(resolver)?.srv_lookup(name.as_str()).await.map_err(|e| failed(&e))?;
-    let found = targets(&name, answer.answers())?;
-    if found.is_empty() { Err(failed(&"the answer holds none")) } else { Ok(found) }
+    let answer =
+        self::build_resolver(resolver)?.srv_lookup(name.as_str()).await.map_err(|e| lookup_error(&e))?;
+    let found = parse_targets(&name, answer.answers())?;
+    if found.is_empty() { Err(lookup_error(&"the answer holds none")) } else { Ok(found) }
 }
 
 /// Extracts and sorts the SRV targets. Hosts are validated because DNS names may contain bytes that URLs may not.
-fn targets(name: &str, records: &[Record]) -> Result<Vec<SrvTarget>, SrvError> {
+fn parse_targets(name: &str, records: &[Record]) -> Result<Vec<SrvTarget>, SrvError> {
     let mut found = Vec::new();
     for record in records {
         if let RData::SRV(srv) = &record.data {
@@ -75,11 +76,11 @@ fn targets(name: &str, records: &[Record]) -> Result<Vec<SrvTarget>, SrvError> {
     }
     found.sort();
     found.dedup();
-    let checked = |(_, _, target): (u16, u16, SrvTarget)| match Host::parse(&target.host_in_url()) {
+    let validate = |(_, _, target): (u16, u16, SrvTarget)| match Host::parse(&target.host_in_url()) {
         Ok(_) => Ok(target),
         Err(_) => Err(SrvError::Host { name: name.trim_end_matches('.').into(), host: target.host }),
     };
-    found.into_iter().map(checked).collect()
+    found.into_iter().map(validate).collect()
 }
 
 /// Returns the client URLs in a domain's `_etcd-client-ssl._tcp` and `_etcd-client._tcp` records, `https` first, like
@@ -91,8 +92,8 @@ pub async fn client_urls(
 ) -> Result<Vec<Url>, SrvError> {
     let kinds = [("etcd-client-ssl", "https"), ("etcd-client", "http")];
     let [secure, plain] = kinds.map(|(base, scheme)| {
-        let service = service(base, name);
-        async move { urls(scheme, &service, domain, lookup(&service, domain, resolver).await?) }
+        let service = service_name(base, name);
+        async move { target_urls(scheme, &service, domain, lookup(&service, domain, resolver).await?) }
     });
     match tokio::join!(secure, plain) {
         (Ok(secure), Ok(plain)) => Ok([secure, plain].concat()),
@@ -101,7 +102,12 @@ pub async fn client_urls(
     }
 }
 
-fn urls(scheme: &str, service: &str, domain: &str, targets: Vec<SrvTarget>) -> Result<Vec<Url>, SrvError> {
+fn target_urls(
+    scheme: &str,
+    service: &str,
+    domain: &str,
+    targets: Vec<SrvTarget>,
+) -> Result<Vec<Url>, SrvError> {
     let url = |target: SrvTarget| {
         let text = target.url(scheme);
         let name = format!("_{service}._tcp.{domain}");
@@ -111,17 +117,17 @@ fn urls(scheme: &str, service: &str, domain: &str, targets: Vec<SrvTarget>) -> R
 }
 
 /// Appends the suffix from etcd's `--discovery-srv-name` to a service name.
-pub fn service(base: &str, suffix: Option<&str>) -> String {
+pub fn service_name(base: &str, suffix: Option<&str>) -> String {
     match suffix {
         Some(suffix) if !suffix.is_empty() => format!("{base}-{suffix}"),
         _ => base.to_string(),
     }
 }
 
-fn resolver(server: Option<SocketAddr>) -> Result<TokioResolver, SrvError> {
-    let settings = |error: &dyn std::fmt::Display| SrvError::Settings(error.to_string());
+fn build_resolver(server: Option<SocketAddr>) -> Result<TokioResolver, SrvError> {
+    let settings_error = |error: &dyn std::fmt::Display| SrvError::Settings(error.to_string());
     let mut builder = match server {
-        None => TokioResolver::builder_tokio().map_err(|e| settings(&e))?,
+        None => TokioResolver::builder_tokio().map_err(|e| settings_error(&e))?,
         Some(address) => {
             let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(|mut connection| {
                 connection.port = address.port();
@@ -135,7 +141,7 @@ fn resolver(server: Option<SocketAddr>) -> Result<TokioResolver, SrvError> {
     let options = builder.options_mut();
     options.attempts = 2;
     options.timeout = QUERY_TIMEOUT;
-    builder.build().map_err(|e| settings(&e))
+    builder.build().map_err(|e| settings_error(&e))
 }
 
 #[cfg(any(test, fuzzing))]
@@ -207,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_suffix_goes_into_the_service() {
-        assert_eq!(service("etcd-client", Some("blue")), "etcd-client-blue");
-        assert_eq!(service("etcd-client", Some("")), "etcd-client");
+        assert_eq!(service_name("etcd-client", Some("blue")), "etcd-client-blue");
+        assert_eq!(service_name("etcd-client", Some("")), "etcd-client");
     }
 }

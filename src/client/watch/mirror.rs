@@ -15,8 +15,8 @@ use crate::client::endpoints::backoff::Backoff;
 use crate::client::{Client, ClientError, GetOptions, KeyNode, KeyResponse, WatchEvent};
 use crate::model::tree::{DirectoryTree, KeyChange, KeyState, VersionedValue};
 
-/// A watch that fails sooner than this without an event does not reset the backoff. This prevents a busy loop against a
-/// server that allows reads but rejects watches.
+/// Time for which a watch without events must stay open before the retry backoff is reset. This prevents a busy loop
+/// against a server that allows reads but rejects watches.
 const MIN_STABLE_DURATION: Duration = Duration::from_secs(5);
 
 /// Changed files of a mirror, for consumers that update derived state incrementally.
@@ -77,27 +77,28 @@ impl MirrorState {
         self.tree.lock().expect("mirror lock poisoned")
     }
 
-    fn replace(&self, with: DirectoryTree) {
+    fn replace(&self, new_tree: DirectoryTree) {
         let mut tree = self.tree();
-        *tree = Some(with);
+        *tree = Some(new_tree);
         self.update_feeds(|changed| *changed = ChangedFiles::Everything);
         drop(tree);
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Applies one change. `all` means that every earlier change has been applied too, so the copy's index may advance.
-    fn apply(&self, news: &KeyChange<'_>, all: bool) {
+    /// Applies one change. `is_in_order` means that every earlier change has been applied too, so the copy's index may advance.
+    fn apply(&self, change: &KeyChange<'_>, is_in_order: bool) {
         let mut copy = self.tree();
         let Some(tree) = &mut *copy else { return };
-        if all {
-            tree.index = tree.index.max(news.index);
+        if is_in_order {
+            tree.index = tree.index.max(change.index);
         }
         let mut files = Vec::new();
-        let differs = tree.apply_with(&self.dir, news, |file| files.push(file));
-        // Update the feeds under the lock, so that no reader sees a change that its feed lacks.
+        let differs = tree.apply_with(&self.dir, change, |file| files.push(file));
+        // Update the change feeds while the tree is locked, so that every change a reader sees in the tree is already in
+        // its feed.
         self.update_feeds(|changed| {
-            if let ChangedFiles::Files(known) = changed {
-                known.extend(files.iter().cloned());
+            if let ChangedFiles::Files(keys) = changed {
+                keys.extend(files.iter().cloned());
             }
         });
         drop(copy);
@@ -106,11 +107,11 @@ impl MirrorState {
         }
     }
 
-    fn update_feeds(&self, how: impl Fn(&mut ChangedFiles)) {
+    fn update_feeds(&self, update: impl Fn(&mut ChangedFiles)) {
         let mut feeds = self.feeds.lock().expect("feeds lock poisoned");
         feeds.retain(|feed| feed.strong_count() > 0);
         for feed in feeds.iter().filter_map(Weak::upgrade) {
-            how(&mut feed.lock().expect("feed lock poisoned"));
+            update(&mut feed.lock().expect("feed lock poisoned"));
         }
     }
 }
@@ -126,8 +127,8 @@ impl Mirror {
             changes,
             feeds: Mutex::default(),
         });
-        let copying = tokio::spawn(mirror_directory(client.clone(), Arc::clone(&shared)));
-        Self { shared, seen, _copying: Arc::new(AbortOnDropHandle::new(copying)) }
+        let task = tokio::spawn(mirror_directory(client.clone(), Arc::clone(&shared)));
+        Self { shared, seen, _copying: Arc::new(AbortOnDropHandle::new(task)) }
     }
 
     /// Waits for a change that this handle has not seen. Cancel-safe.
@@ -138,9 +139,9 @@ impl Mirror {
         }
     }
 
-    /// Calls `look` with the contents. Returns `None` before the first successful read.
-    pub fn read<T>(&self, look: impl FnOnce(&DirectoryTree) -> T) -> Option<T> {
-        self.shared.tree().as_ref().map(look)
+    /// Calls `reader` with the contents. Returns `None` before the first successful read.
+    pub fn read<T>(&self, reader: impl FnOnce(&DirectoryTree) -> T) -> Option<T> {
+        self.shared.tree().as_ref().map(reader)
     }
 
     /// Locks the contents. The guard blocks updates, so hold it only briefly.
@@ -149,15 +150,15 @@ impl Mirror {
     }
 
     /// Subscribes to the keys of changed files. A change reaches the feed before [`Mirror::read`] shows it.
-    pub fn feed(&self) -> ChangeFeed {
+    pub fn change_feed(&self) -> ChangeFeed {
         let feed = ChangeFeed::new();
         self.shared.feeds.lock().expect("feeds lock poisoned").push(Arc::downgrade(&feed.0));
         feed
     }
 
     /// Applies the result of the caller's own write without waiting for the watch event.
-    pub fn apply_response(&self, answer: &KeyResponse) {
-        self.shared.apply(&key_change(&answer.action, &answer.node), false);
+    pub fn apply_response(&self, response: &KeyResponse) {
+        self.shared.apply(&key_change(&response.action, &response.node), false);
     }
 }
 
@@ -165,13 +166,13 @@ impl Mirror {
 async fn mirror_directory(client: Client, shared: Arc<MirrorState>) {
     let mut backoff = Backoff::default();
     loop {
-        match list(&client, &shared.dir).await {
+        match read_directory(&client, &shared.dir).await {
             Ok(tree) => {
                 let after = tree.index;
                 shared.replace(tree);
                 let since = Instant::now();
-                let (heard, error) = apply_events(&client, &shared, after).await;
-                if heard || since.elapsed() >= MIN_STABLE_DURATION {
+                let (received_event, error) = apply_events(&client, &shared, after).await;
+                if received_event || since.elapsed() >= MIN_STABLE_DURATION {
                     backoff.reset();
                 }
                 tracing::debug!(dir = shared.dir, %error, "watch of a mirrored directory failed; reloading");
@@ -184,12 +185,12 @@ async fn mirror_directory(client: Client, shared: Arc<MirrorState>) {
     }
 }
 
-async fn list(client: &Client, dir: &str) -> Result<DirectoryTree, ClientError> {
+async fn read_directory(client: &Client, dir: &str) -> Result<DirectoryTree, ClientError> {
     let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
     match client.get(dir, &options).await {
-        Ok(answer) => Ok(tree(&answer)),
+        Ok(response) => Ok(tree_from_response(&response)),
         Err(error) if error.is_not_found() => {
-            let index = error.api().map_or(0, |api| api.index);
+            let index = error.etcd_error().map_or(0, |api| api.index);
             Ok(DirectoryTree { index, ..DirectoryTree::default() })
         }
         Err(error) => Err(error),
@@ -199,20 +200,20 @@ async fn list(client: &Client, dir: &str) -> Result<DirectoryTree, ClientError> 
 /// Applies events until the watch fails. Returns whether any event arrived, and the error.
 async fn apply_events(client: &Client, shared: &MirrorState, after: u64) -> (bool, ClientError) {
     let mut watch = client.watch(&shared.dir, true, Some(after));
-    let mut heard = false;
+    let mut received_event = false;
     loop {
         match watch.next().await {
             Ok(WatchEvent { action, node, .. }) => {
-                heard = true;
+                received_event = true;
                 shared.apply(&key_change(&action, &node), true);
             }
-            Err(error) => return (heard, error),
+            Err(error) => return (received_event, error),
         }
     }
 }
 
 /// Collects the files in the response to a recursive read.
-pub(in crate::client) fn tree(answer: &KeyResponse) -> DirectoryTree {
+pub(in crate::client) fn tree_from_response(answer: &KeyResponse) -> DirectoryTree {
     let mut tree = DirectoryTree { exists: answer.node.dir, files: BTreeMap::new(), index: answer.index };
     let mut open = vec![&answer.node];
     while let Some(node) = open.pop() {
@@ -227,10 +228,10 @@ pub(in crate::client) fn tree(answer: &KeyResponse) -> DirectoryTree {
 }
 
 fn key_change<'a>(action: &str, node: &'a KeyNode) -> KeyChange<'a> {
-    let what = match action {
+    let state = match action {
         "delete" | "compareAndDelete" | "expire" => KeyState::Deleted,
         _ if node.dir => KeyState::Directory,
         _ => KeyState::File(node.value.as_deref().unwrap_or_default()),
     };
-    KeyChange { key: &node.key, index: node.modified_index, state: what }
+    KeyChange { key: &node.key, index: node.modified_index, state }
 }

@@ -3,6 +3,6 @@
 mod mirror;
 mod stream;
 
-pub(super) use mirror::tree;
+pub(super) use mirror::tree_from_response;
 pub use mirror::{ChangeFeed, ChangedFiles, Mirror};
 pub use stream::{KeyWatch, POLL_RENEWAL_INTERVAL};

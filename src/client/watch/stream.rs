@@ -28,7 +28,7 @@ use crate::client::response::WatchEvent;
 
 /// Idle time after which a long poll is replaced.
 pub const POLL_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
-/// A poll that fails sooner than this does not reset the backoff.
+/// Time for which a long poll must stay open before the retry backoff is reset.
 const MIN_STABLE_DURATION: Duration = Duration::from_secs(1);
 
 /// A watch on a key; made by [`Client::watch`].
@@ -80,9 +80,9 @@ impl KeyWatch {
     pub async fn start(&mut self) -> Result<(), ClientError> {
         let endpoints = self.spec.client.endpoints.clone();
         let mut attempts = Vec::new();
-        for position in endpoints.order() {
+        for position in endpoints.failover_order() {
             let endpoint = endpoints.url(position);
-            match self.spec.open(self.position.after, &mut self.position.cluster, position).await {
+            match self.spec.open_poll(self.position.after, &mut self.position.cluster, position).await {
                 Ok(poll) => {
                     endpoints.record_success(position);
                     self.position.after = self.position.after.or(Some(poll.accepted_at));
@@ -90,9 +90,9 @@ impl KeyWatch {
                     return Ok(());
                 }
                 Err(PollError::Fatal(error)) => return Err(error),
-                Err(PollError::Transient(problem)) => {
+                Err(PollError::Transient(failure)) => {
                     endpoints.record_failure(position);
-                    attempts.push(problem.into_attempt(endpoint));
+                    attempts.push(failure.into_attempt(endpoint));
                 }
             }
         }
@@ -117,12 +117,12 @@ impl KeyWatch {
 
     /// Waits for at least one event.
     async fn poll(&mut self) -> Result<VecDeque<WatchEvent>, ClientError> {
-        let (spec, place, begun) = (&self.spec, &self.position, &mut self.accepted_poll);
-        let pending = self
-            .pending
-            .get_or_insert_with(|| Box::pin(next_events(spec.clone(), place.clone(), begun.take())));
-        let (place, outcome) = Pin::new(pending).await;
-        (self.pending, self.position) = (None, place);
+        let (spec, watch_position, accepted_poll) = (&self.spec, &self.position, &mut self.accepted_poll);
+        let pending = self.pending.get_or_insert_with(|| {
+            Box::pin(next_events(spec.clone(), watch_position.clone(), accepted_poll.take()))
+        });
+        let (watch_position, outcome) = Pin::new(pending).await;
+        (self.pending, self.position) = (None, watch_position);
         outcome
     }
 
@@ -140,8 +140,8 @@ enum PollError {
 }
 
 impl From<RequestFailure> for PollError {
-    fn from(problem: RequestFailure) -> Self {
-        Self::Transient(problem)
+    fn from(failure: RequestFailure) -> Self {
+        Self::Transient(failure)
     }
 }
 
@@ -165,21 +165,21 @@ impl From<ClientError> for PollError {
 /// Polls the endpoints in turn until one returns events or a fatal error.
 async fn next_events(
     spec: WatchSpec,
-    mut place: WatchPosition,
-    mut begun: Option<AcceptedPoll>,
+    mut watch_position: WatchPosition,
+    mut accepted_poll: Option<AcceptedPoll>,
 ) -> PollResult {
     let endpoints = &spec.client.endpoints;
     let mut backoff = Backoff::default();
-    let mut position = begun.as_ref().map_or_else(|| endpoints.preferred(), |poll| poll.position);
+    let mut position = accepted_poll.as_ref().map_or_else(|| endpoints.preferred(), |poll| poll.position);
     let mut failed_in_a_row = 0;
     loop {
         let since = Instant::now();
-        match spec.poll(&mut place, position, begun.take()).await {
-            Ok(events) => return (place, Ok(events)),
-            Err(PollError::Fatal(error)) => return (place, Err(error)),
-            Err(PollError::Transient(problem)) => {
-                tracing::debug!(key = spec.key, endpoint = %endpoints.url(position), after = place.after,
-                    error = %problem.text, "watch interrupted; trying the next endpoint");
+        match spec.poll(&mut watch_position, position, accepted_poll.take()).await {
+            Ok(events) => return (watch_position, Ok(events)),
+            Err(PollError::Fatal(error)) => return (watch_position, Err(error)),
+            Err(PollError::Transient(failure)) => {
+                tracing::debug!(key = spec.key, endpoint = %endpoints.url(position), after = watch_position.after,
+                    error = %failure.text, "watch interrupted; trying the next endpoint");
                 if since.elapsed() >= MIN_STABLE_DURATION {
                     backoff.reset();
                     failed_in_a_row = 0;
@@ -205,59 +205,59 @@ struct AcceptedPoll {
 }
 
 impl WatchSpec {
-    /// Polls one endpoint until it returns events or fails. Advances `place` whenever an idle poll is renewed.
+    /// Polls one endpoint until it returns events or fails. Advances `watch_position` whenever an idle poll is renewed.
     async fn poll(
         &self,
-        place: &mut WatchPosition,
+        watch_position: &mut WatchPosition,
         position: usize,
-        begun: Option<AcceptedPoll>,
+        accepted_poll: Option<AcceptedPoll>,
     ) -> Result<VecDeque<WatchEvent>, PollError> {
         let endpoint = self.client.endpoints.url(position);
-        let mut failures = self.client.endpoints.failures(position);
-        let mut after = match place.after {
+        let mut failures = self.client.endpoints.subscribe_to_failures(position);
+        let mut after = match watch_position.after {
             Some(after) => after,
-            None => self.index_now().await?,
+            None => self.current_index().await?,
         };
-        place.after = Some(after);
-        let mut poll = match begun {
+        watch_position.after = Some(after);
+        let mut poll = match accepted_poll {
             Some(poll) => poll,
-            None => self.open(Some(after), &mut place.cluster, position).await?,
+            None => self.open_poll(Some(after), &mut watch_position.cluster, position).await?,
         };
         loop {
             let accepted_at = poll.accepted_at;
-            let mut told = Box::pin(read_events(poll.response, endpoint));
+            let mut events = Box::pin(read_events(poll.response, endpoint));
             poll = loop {
                 tokio::select! {
-                    outcome = &mut told => return outcome,
+                    outcome = &mut events => return outcome,
                     // Another request failed at this endpoint, so it may never deliver the event.
                     _ = failures.changed() => return Err(RequestFailure::poll_ended().into()),
                     () = sleep(jitter(self.client.poll_renewal_interval)) => {}
                 }
-                let further = after.max(accepted_at);
+                let next_index = after.max(accepted_at);
                 let renewed = tokio::select! {
                     biased;
-                    outcome = &mut told => return outcome,
-                    renewed = self.open(Some(further), &mut place.cluster, position) => renewed,
+                    outcome = &mut events => return outcome,
+                    renewed = self.open_poll(Some(next_index), &mut watch_position.cluster, position) => renewed,
                 };
                 match renewed {
                     Ok(renewed) => {
-                        after = further;
-                        place.after = Some(after);
+                        after = next_index;
+                        watch_position.after = Some(after);
                         break renewed;
                     }
-                    // The history no longer reaches back to `further`, so keep the old poll.
+                    // The history no longer reaches back to `next_index`, so keep the old poll.
                     Err(PollError::Fatal(ClientError::HistoryCleared { .. })) => {}
-                    Err(setback) => return Err(setback),
+                    Err(error) => return Err(error),
                 }
             };
         }
     }
 
     /// Returns the current store index, using a linearizable read.
-    async fn index_now(&self) -> Result<u64, PollError> {
+    async fn current_index(&self) -> Result<u64, PollError> {
         match self.client.get(&self.key, &GetOptions::linearizable()).await {
-            Ok(answer) => Ok(answer.index),
-            Err(error) => match error.api() {
+            Ok(response) => Ok(response.index),
+            Err(error) => match error.etcd_error() {
                 Some(api) if error.is_not_found() => Ok(api.index),
                 _ => Err(error.into()),
             },
@@ -266,21 +266,21 @@ impl WatchSpec {
 
     /// Opens a long poll for the events after index `after`, or for future events if `None`. Returns once the headers
     /// arrive.
-    async fn open(
+    async fn open_poll(
         &self,
         after: Option<u64>,
         cluster: &mut Option<String>,
         position: usize,
     ) -> Result<AcceptedPoll, PollError> {
         let endpoint = self.client.endpoints.url(position);
-        let from = after.map_or(0, |after| after.saturating_add(1));
+        let wait_index = after.map_or(0, |after| after.saturating_add(1));
         // With `burst`, Muster returns all available events at once. etcd ignores the parameter.
-        let query = format!("burst=true&recursive={}&wait=true&waitIndex={from}", self.recursive);
-        let request = EndpointRequest::key(Method::GET, &self.key, query, None);
-        let limit = self.client.timeout;
-        let response = tokio::time::timeout(limit, request.send(&self.client.watch_http, endpoint))
+        let query = format!("burst=true&recursive={}&wait=true&waitIndex={wait_index}", self.recursive);
+        let request = EndpointRequest::for_key(Method::GET, &self.key, query, None);
+        let timeout = self.client.timeout;
+        let response = tokio::time::timeout(timeout, request.send(&self.client.watch_http, endpoint))
             .await
-            .unwrap_or_else(|_| Err(RequestFailure::timed_out(limit)))?;
+            .unwrap_or_else(|_| Err(RequestFailure::timed_out(timeout)))?;
         if !response.status().is_success() {
             let reply = HttpReply::read(response).await?;
             if reply.status >= 500 {
@@ -292,19 +292,22 @@ impl WatchSpec {
         let accepted_at = header_number(response.headers(), "x-etcd-index");
         let id =
             response.headers().get("x-etcd-cluster-id").and_then(|id| id.to_str().ok()).map(str::to_string);
-        if let (Some(known), Some(id)) = (&cluster, &id)
-            && known != id
+        if let (Some(known_id), Some(id)) = (&cluster, &id)
+            && known_id != id
         {
-            return Err(history_cleared(format!("cluster {id} answers instead of {known}"), accepted_at));
+            return Err(history_cleared_error(
+                format!("cluster {id} answers instead of {known_id}"),
+                accepted_at,
+            ));
         }
         *cluster = id.or(cluster.take());
-        // A lagging server can catch up. If a linearizable read is also behind `after`, the store was recreated, and
-        // waiting for that index would skip all events before it.
+        // The server's index may be below `after` because it is lagging, in which case it catches up. If a linearizable
+        // read also returns a lower index, the store was recreated, and waiting for `after` would skip events.
         if let Some(after) = after
             && accepted_at < after
-            && self.index_now().await? < after
+            && self.current_index().await? < after
         {
-            return Err(history_cleared(
+            return Err(history_cleared_error(
                 format!("the store's index went back from {after} to {accepted_at}"),
                 accepted_at,
             ));
@@ -314,7 +317,7 @@ impl WatchSpec {
 }
 
 /// Builds etcd's "history cleared" error for other cases in which events are lost.
-fn history_cleared(cause: String, index: u64) -> PollError {
+fn history_cleared_error(cause: String, index: u64) -> PollError {
     let message = "The event in requested index is outdated and cleared".into();
     PollError::Fatal(ClientError::HistoryCleared {
         refusal: EtcdError { code: EVENT_INDEX_CLEARED, message, cause, index },

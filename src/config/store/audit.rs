@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// Selects the requests that are logged with their user while access control is enabled.
+/// Selects which requests are written to the audit log while access control is enabled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AuditScope {

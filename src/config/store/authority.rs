@@ -7,7 +7,7 @@ use serde::Deserialize;
 /// Path at which `muster init` and `muster join` write the CA certificates.
 const CERT_FILE: &str = "/etc/muster/tls/ca.crt";
 
-/// Path of the CA key if systemd cannot seal it.
+/// Path of the CA's private key on machines where systemd cannot store it as an encrypted credential.
 const KEY_FILE: &str = "/etc/muster/tls/authority.key";
 
 /// Unvalidated `[store.authority]` settings.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use url::Url;
 
 use super::StoreFragment;
-use super::urls::invalid;
+use super::urls::setting_error;
 use crate::config::ConfigError;
 
 /// Source from which a node without data learns the initial members.
@@ -28,7 +28,7 @@ pub struct UrlDiscovery {
     pub proxy: Option<Url>,
 }
 
-/// Action of a node that finds the discovered cluster full.
+/// Action that a node takes if discovery finds that the cluster already has all its initial members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiscoveryFallback {
     /// Join as a read replica.
@@ -47,7 +47,7 @@ pub struct SrvDiscovery {
     pub resolver: Option<SocketAddr>,
 }
 
-pub(super) fn parse(f: &StoreFragment) -> Result<BootstrapMethod, ConfigError> {
+pub(super) fn parse_method(f: &StoreFragment) -> Result<BootstrapMethod, ConfigError> {
     let given: Vec<&str> = [
         ("discovery", f.discovery.is_some()),
         ("discovery_srv", f.discovery_srv.is_some()),
@@ -57,7 +57,7 @@ pub(super) fn parse(f: &StoreFragment) -> Result<BootstrapMethod, ConfigError> {
     .filter_map(|(key, given)| given.then_some(*key))
     .collect();
     if let [first, second, ..] = given[..] {
-        return Err(invalid(
+        return Err(setting_error(
             first,
             format!("store.{second} is set as well: only one of them can name the members"),
         ));
@@ -66,7 +66,7 @@ pub(super) fn parse(f: &StoreFragment) -> Result<BootstrapMethod, ConfigError> {
     if let [key @ ("discovery" | "discovery_srv")] = given[..]
         && existing
     {
-        return Err(invalid(
+        return Err(setting_error(
             key,
             "store.initial_cluster_state is \"existing\": only a new cluster is discovered",
         ));
@@ -80,10 +80,10 @@ pub(super) fn parse(f: &StoreFragment) -> Result<BootstrapMethod, ConfigError> {
         // `proxy` is etcd's default, so it is accepted even without a discovery URL.
         let harmless = key == "discovery_fallback" && f.discovery_fallback.as_deref() == Some("proxy");
         if set && !harmless && !given.contains(&needs) {
-            return Err(invalid(key, format!("store.{needs} is not set, to which it belongs")));
+            return Err(setting_error(key, format!("store.{needs} is not set, to which it belongs")));
         }
     }
-    let registry = f.discovery.as_ref().map(|url| url_discovery(f, url)).transpose()?;
+    let registry = f.discovery.as_ref().map(|url| parse_url_discovery(f, url)).transpose()?;
     if f.join.is_some() {
         // `join` overrides discovery, so that a machine that was bootstrapped by discovery can rejoin.
         return Ok(BootstrapMethod::Static);
@@ -92,53 +92,56 @@ pub(super) fn parse(f: &StoreFragment) -> Result<BootstrapMethod, ConfigError> {
         return Ok(BootstrapMethod::DiscoveryUrl(registry));
     }
     match &f.discovery_srv {
-        Some(domain) => Ok(BootstrapMethod::Srv(srv_discovery(f, domain)?)),
+        Some(domain) => Ok(BootstrapMethod::Srv(parse_srv_discovery(f, domain)?)),
         None => Ok(BootstrapMethod::Static),
     }
 }
 
-fn url_discovery(f: &StoreFragment, text: &str) -> Result<UrlDiscovery, ConfigError> {
-    let mut url = http_url("discovery", text, "http://host:2379/v2/keys/_etcd/registry/TOKEN")?;
+fn parse_url_discovery(f: &StoreFragment, text: &str) -> Result<UrlDiscovery, ConfigError> {
+    let mut url = parse_http_url("discovery", text, "http://host:2379/v2/keys/_etcd/registry/TOKEN")?;
     let path = url.path().trim_end_matches('/').to_string();
     if path.is_empty() {
-        return Err(invalid("discovery", format!("\"{text}\" names no directory behind the host")));
+        return Err(setting_error("discovery", format!("\"{text}\" names no directory behind the host")));
     }
     url.set_path(&path);
     url.set_query(None);
     url.set_fragment(None);
-    let surplus = match f.discovery_fallback.as_deref() {
+    let fallback = match f.discovery_fallback.as_deref() {
         None | Some("learner" | "proxy") => DiscoveryFallback::Learner,
         Some("exit") => DiscoveryFallback::Exit,
         Some(other) => {
             let message =
                 format!("\"{other}\" must be \"learner\" (etcd's \"proxy\" means the same) or \"exit\"");
-            return Err(invalid("discovery_fallback", message));
+            return Err(setting_error("discovery_fallback", message));
         }
     };
     let proxy = f.discovery_proxy.as_deref();
-    let proxy = proxy.map(|text| http_url("discovery_proxy", text, "http://proxy:3128")).transpose()?;
-    Ok(UrlDiscovery { url, fallback: surplus, proxy })
+    let proxy = proxy.map(|text| parse_http_url("discovery_proxy", text, "http://proxy:3128")).transpose()?;
+    Ok(UrlDiscovery { url, fallback, proxy })
 }
 
-fn http_url(key: &str, text: &str, example: &str) -> Result<Url, ConfigError> {
+fn parse_http_url(key: &str, text: &str, example: &str) -> Result<Url, ConfigError> {
     let url = super::urls::parse_url(text)
-        .map_err(|e| invalid(key, format!("\"{text}\" is not a URL such as {example}: {e}")))?;
+        .map_err(|e| setting_error(key, format!("\"{text}\" is not a URL such as {example}: {e}")))?;
     match url.scheme() {
         "http" | "https" if url.host().is_some() => Ok(url),
-        "http" | "https" => Err(invalid(key, format!("\"{text}\" names no host"))),
-        _ => Err(invalid(key, format!("\"{text}\" must start with http:// or https://"))),
+        "http" | "https" => Err(setting_error(key, format!("\"{text}\" names no host"))),
+        _ => Err(setting_error(key, format!("\"{text}\" must start with http:// or https://"))),
     }
 }
 
-fn srv_discovery(f: &StoreFragment, domain: &str) -> Result<SrvDiscovery, ConfigError> {
-    let wrong = domain.is_empty() || domain.contains(|c: char| c.is_whitespace() || ":/".contains(c));
-    if wrong {
-        return Err(invalid("discovery_srv", format!("\"{domain}\" is not a domain such as example.org")));
+fn parse_srv_discovery(f: &StoreFragment, domain: &str) -> Result<SrvDiscovery, ConfigError> {
+    let is_invalid = domain.is_empty() || domain.contains(|c: char| c.is_whitespace() || ":/".contains(c));
+    if is_invalid {
+        return Err(setting_error(
+            "discovery_srv",
+            format!("\"{domain}\" is not a domain such as example.org"),
+        ));
     }
     let resolver = f.discovery_srv_resolver.as_deref().map(|text| {
         let address = text.parse::<SocketAddr>();
         address.map_err(|_| {
-            invalid(
+            setting_error(
                 "discovery_srv_resolver",
                 format!("\"{text}\" is not an address and port such as 10.0.0.1:53"),
             )
@@ -158,7 +161,7 @@ mod tests {
     fn of(change: impl FnOnce(&mut StoreFragment)) -> Result<BootstrapMethod, String> {
         let mut fragment = StoreFragment::default();
         change(&mut fragment);
-        parse(&fragment).map_err(|e| e.to_string())
+        parse_method(&fragment).map_err(|e| e.to_string())
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub struct StoreFragment {
     pub initial_advertise_peer_urls: Option<Vec<String>>,
     /// Initial members, as `name=url,name=url`.
     pub initial_cluster: Option<String>,
-    /// `new` or `existing`.
+    /// Whether this node bootstraps a `new` cluster or joins an `existing` one.
     pub initial_cluster_state: Option<String>,
     /// Initial members required to bootstrap the cluster: `majority` or `all`.
     pub found_with: Option<String>,

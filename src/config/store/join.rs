@@ -2,7 +2,7 @@
 
 use url::{Url, form_urlencoded};
 
-use super::urls::{invalid, parse_urls};
+use super::urls::{parse_urls, setting_error};
 use crate::config::{ConfigError, Credentials};
 
 /// Parses the URLs and extracts their `user:password@`. All URLs that contain credentials must contain the same ones.
@@ -10,25 +10,25 @@ pub(super) fn parse(given: Vec<String>) -> Result<(Vec<Url>, Option<Credentials>
     let mut urls = parse_urls("join", given)?;
     let mut found: Option<Credentials> = None;
     for url in &mut urls {
-        let Some(here) = credentials(url)? else { continue };
-        if found.as_ref().is_some_and(|earlier| *earlier != here) {
-            return Err(invalid("join", "the URLs hold different users or passwords: one user joins"));
+        let Some(current) = parse_credentials(url)? else { continue };
+        if found.as_ref().is_some_and(|earlier| *earlier != current) {
+            return Err(setting_error("join", "the URLs hold different users or passwords: one user joins"));
         }
-        found = Some(here);
+        found = Some(current);
         // Strip the credentials because URLs are displayed. This cannot fail for a URL with a host.
         let removed = url.set_username("").and_then(|()| url.set_password(None));
-        removed.map_err(|()| invalid("join", "a user can only stand in front of a host"))?;
+        removed.map_err(|()| setting_error("join", "a user can only stand in front of a host"))?;
     }
     Ok((urls, found))
 }
 
-fn credentials(url: &Url) -> Result<Option<Credentials>, ConfigError> {
+fn parse_credentials(url: &Url) -> Result<Option<Credentials>, ConfigError> {
     if url.username().is_empty() && url.password().is_none() {
         return Ok(None);
     }
     let username = percent_decode(url.username());
     if username.is_empty() || username.contains(':') {
-        return Err(invalid("join", "the user in front of the host must be a name without a colon"));
+        return Err(setting_error("join", "the user in front of the host must be a name without a colon"));
     }
     Ok(Some(Credentials { username, password: percent_decode(url.password().unwrap_or_default()) }))
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use url::{Host, Url};
 
 use super::StoreFragment;
-use super::urls::{invalid, same_urls};
+use super::urls::{same_urls, setting_error};
 use crate::config::{ConfigError, ListenerTlsFragment};
 
 /// Default ports of etcd before 2.0.
@@ -17,14 +17,14 @@ const PEER_PORT: u16 = 7001;
 ///
 /// # Errors
 /// An address is invalid or contradicts a current setting.
-pub(super) fn translate(mut f: StoreFragment) -> Result<StoreFragment, ConfigError> {
+pub(super) fn translate_settings(mut f: StoreFragment) -> Result<StoreFragment, ConfigError> {
     let has_tls =
         |tls: &Option<ListenerTlsFragment>| tls.as_ref().is_some_and(ListenerTlsFragment::has_identity);
     let scheme = |tls| if has_tls(tls) && f.insecure != Some(true) { "https" } else { "http" };
     let (client_scheme, peer_scheme) = (scheme(&f.tls), scheme(&f.peer_tls));
-    let old = f.addr.is_some() || f.peer_addr.is_some();
+    let uses_legacy = f.addr.is_some() || f.peer_addr.is_some();
     // Cloud machines share one configuration template but need distinct names.
-    if f.name.is_none() && (old || f.discovery.is_some() || f.discovery_srv.is_some()) {
+    if f.name.is_none() && (uses_legacy || f.discovery.is_some() || f.discovery_srv.is_some()) {
         f.name = machine_name();
     }
     translate_address(
@@ -47,84 +47,92 @@ pub(super) fn translate(mut f: StoreFragment) -> Result<StoreFragment, ConfigErr
 type LegacySetting = (&'static str, Option<String>);
 type CurrentSetting<'a> = (&'static str, &'a mut Option<Vec<String>>);
 
-/// Sets the advertised URL from `told` and the listen URL from `bound`. Without `bound`, the node listens on the
+/// Sets the advertised URL from `addr` and the listen URL from `bind_addr`. Without `bind_addr`, the node listens on the
 /// advertised port on all interfaces.
 fn translate_address(
-    told: LegacySetting,
-    bound: LegacySetting,
+    addr: LegacySetting,
+    bind_addr: LegacySetting,
     advertised: CurrentSetting<'_>,
     listening: CurrentSetting<'_>,
     scheme: &str,
 ) -> Result<(), ConfigError> {
     let listens = listening.1.is_some();
-    let told_at = told.1.map(|text| host_and_port(told.0, &text)).transpose()?;
-    if let Some((host, port)) = &told_at {
-        set(told.0, advertised, format!("{scheme}://{host}:{port}"))?;
+    let advertised_address = addr.1.map(|text| parse_host_and_port(addr.0, &text)).transpose()?;
+    if let Some((host, port)) = &advertised_address {
+        set_translated_url(addr.0, advertised, format!("{scheme}://{host}:{port}"))?;
     }
-    let bound_at = match (bound.1, &told_at) {
-        (Some(text), told_at) => {
-            let port = told_at.as_ref().map(|(_, port)| *port);
-            Some((bound.0, host_and_maybe_port(bound.0, &text, port, told.0)?))
+    let listen_address = match (bind_addr.1, &advertised_address) {
+        (Some(text), advertised_address) => {
+            let port = advertised_address.as_ref().map(|(_, port)| *port);
+            Some((bind_addr.0, parse_bind_address(bind_addr.0, &text, port, addr.0)?))
         }
-        // The current listen setting is already given.
+        // An explicit listen URL takes precedence over one derived from the advertised address.
         (None, Some(_)) if listens => None,
         (None, Some((host, port))) => {
-            let everywhere = if host.starts_with('[') { "[::]" } else { "0.0.0.0" };
-            Some((told.0, (everywhere.to_string(), *port)))
+            let wildcard = if host.starts_with('[') { "[::]" } else { "0.0.0.0" };
+            Some((addr.0, (wildcard.to_string(), *port)))
         }
         (None, None) => None,
     };
-    match bound_at {
-        Some((key, (host, port))) => set(key, listening, format!("{scheme}://{host}:{port}")),
+    match listen_address {
+        Some((key, (host, port))) => set_translated_url(key, listening, format!("{scheme}://{host}:{port}")),
         None => Ok(()),
     }
 }
 
-fn set(old: &str, (key, today): CurrentSetting<'_>, url: String) -> Result<(), ConfigError> {
+fn set_translated_url(
+    legacy_key: &str,
+    (key, current): CurrentSetting<'_>,
+    url: String,
+) -> Result<(), ConfigError> {
     let url = vec![url];
-    match today {
-        Some(there) if !same_urls(there, &url) => {
-            let (there, url) = (there.join(","), url.join(","));
-            Err(invalid(old, format!("means {url}, but store.{key} is {there}: give one of them")))
+    match current {
+        Some(existing) if !same_urls(existing, &url) => {
+            let (existing, url) = (existing.join(","), url.join(","));
+            Err(setting_error(
+                legacy_key,
+                format!("means {url}, but store.{key} is {existing}: give one of them"),
+            ))
         }
-        today => {
-            *today = Some(url);
+        current => {
+            *current = Some(url);
             Ok(())
         }
     }
 }
 
-fn host_and_port(key: &str, text: &str) -> Result<(String, u16), ConfigError> {
-    if let Some(advice) = super::urls::missing_brackets(text) {
-        return Err(invalid(key, advice));
+fn parse_host_and_port(key: &str, text: &str) -> Result<(String, u16), ConfigError> {
+    if let Some(advice) = super::urls::ipv6_syntax_hint(text) {
+        return Err(setting_error(key, advice));
     }
-    let wrong =
-        || invalid(key, format!("\"{text}\" is not an address and port such as 10.0.0.1:{CLIENT_PORT}"));
+    let syntax_error = || {
+        setting_error(key, format!("\"{text}\" is not an address and port such as 10.0.0.1:{CLIENT_PORT}"))
+    };
     let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
     let bare = bare.trim_end_matches('/');
-    let (host, port) = bare.rsplit_once(':').ok_or_else(wrong)?;
-    let port = port.parse().map_err(|_| wrong())?;
-    let host = Host::parse(host).map_err(|_| wrong())?;
+    let (host, port) = bare.rsplit_once(':').ok_or_else(syntax_error)?;
+    let port = port.parse().map_err(|_| syntax_error())?;
+    let host = Host::parse(host).map_err(|_| syntax_error())?;
     Ok((host.to_string(), port))
 }
 
 /// Parses a bind address. Its port defaults to the advertised `port`.
-fn host_and_maybe_port(
+fn parse_bind_address(
     key: &str,
     text: &str,
     port: Option<u16>,
-    told: &str,
+    addr_key: &str,
 ) -> Result<(String, u16), ConfigError> {
     let host = match text.parse::<IpAddr>() {
         Ok(IpAddr::V6(address)) => format!("[{address}]"),
         Ok(IpAddr::V4(_)) => text.to_string(),
-        Err(_) if text.contains(':') => return host_and_port(key, text),
+        Err(_) if text.contains(':') => return parse_host_and_port(key, text),
         Err(_) => text.to_string(),
     };
     let Some(port) = port else {
-        return Err(invalid(
+        return Err(setting_error(
             key,
-            format!("\"{text}\" has no port, and store.{told}, which would have one, is not set"),
+            format!("\"{text}\" has no port, and store.{addr_key}, which would have one, is not set"),
         ));
     };
     Ok((host, port))
@@ -163,7 +171,7 @@ mod tests {
     fn translated(change: impl FnOnce(&mut StoreFragment)) -> Result<StoreFragment, String> {
         let mut fragment = StoreFragment::default();
         change(&mut fragment);
-        translate(fragment).map_err(|e| e.to_string())
+        translate_settings(fragment).map_err(|e| e.to_string())
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use url::Url;
 
 use super::bootstrap::{self, BootstrapMethod};
-use super::urls::{invalid, parse_urls, same_urls, to_strings};
+use super::urls::{parse_urls, same_urls, setting_error, to_strings};
 use super::{AuditScope, AuthorityFiles, StoreFragment, join, legacy};
 use crate::config::{
     ClientTls, ConfigError, Credentials, ListenerKind, ListenerTls, ListenerTlsFragment, MillisDuration,
@@ -46,7 +46,8 @@ pub struct StoreSettings {
     pub join: Option<Vec<Url>>,
     /// Credentials for the join request.
     pub join_credentials: Option<Credentials>,
-    /// TLS settings for the join request. Derived from `peer_tls` unless client settings exist.
+    /// TLS settings for the request to join a cluster. They come from the client settings if those exist, and otherwise
+    /// from `peer_tls`.
     pub join_tls: ClientTls,
     /// Join as a read replica.
     pub read_replica: bool,
@@ -60,7 +61,7 @@ pub struct StoreSettings {
     pub authority: AuthorityFiles,
 }
 
-/// The defaults match etcd's for settings that etcd has.
+/// Default member name. This and the following defaults match etcd's, if etcd has the setting.
 const DEFAULT_NAME: &str = "default";
 const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
@@ -73,18 +74,18 @@ const DEFAULT_HISTORY_BYTES: u64 = 256 << 20;
 const DEFAULT_MAX_CONNECTIONS: u64 = 20_000;
 const DEFAULT_MAX_WATCHERS: u64 = 100_000;
 
-/// The election timeout must span several heartbeats, or one late packet would start an election.
+/// Minimum election timeout, in heartbeat intervals. With a shorter timeout, one late packet could start an election.
 const MIN_HEARTBEATS_PER_ELECTION: u32 = 5;
 
 impl TryFrom<StoreFragment> for StoreSettings {
     type Error = ConfigError;
 
     fn try_from(f: StoreFragment) -> Result<Self, ConfigError> {
-        let f = legacy::translate(f)?;
-        let bootstrap = bootstrap::parse(&f)?;
+        let f = legacy::translate_settings(f)?;
+        let bootstrap = bootstrap::parse_method(&f)?;
         let name = f.name.unwrap_or_else(|| DEFAULT_NAME.into());
         if name.is_empty() || name.contains(['=', ',']) {
-            return Err(invalid("name", "must not be empty nor contain '=' or ','"));
+            return Err(setting_error("name", "must not be empty nor contain '=' or ','"));
         }
         let data_dir = f.data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.muster")));
         let urls = |key, given: Option<Vec<String>>, default: &str| {
@@ -101,22 +102,22 @@ impl TryFrom<StoreFragment> for StoreSettings {
             f.initial_advertise_peer_urls,
             DEFAULT_PEER_URL,
         )?);
-        let found_cluster = parse_cluster_state(f.initial_cluster_state.as_deref())?;
+        let is_new_cluster = parse_cluster_state(f.initial_cluster_state.as_deref())?;
         let initial_cluster = match f.initial_cluster {
-            Some(text) => parse_cluster(&text, !found_cluster)?,
+            Some(text) => parse_cluster(&text, !is_new_cluster)?,
             None => BTreeMap::from([(name.clone(), advertise_peer.clone())]),
         };
         check_own_entry(&name, &advertise_peer, &initial_cluster)?;
-        let (join, join_as) = f.join.map(join::parse).transpose()?.unzip();
+        let (join, credentials) = f.join.map(join::parse).transpose()?.unzip();
         let read_replica = f.read_replica.unwrap_or_default();
         if read_replica && join.is_none() {
-            let why = "only a node that joins a cluster can be a read replica: set join";
-            return Err(invalid("read_replica", why));
+            let reason = "only a node that joins a cluster can be a read replica: set join";
+            return Err(setting_error("read_replica", reason));
         }
         let tls = listener_tls(f.tls, ListenerKind::Clients, &data_dir, &listen_client)?;
         let peer_tls = listener_tls(f.peer_tls, ListenerKind::Peers, &data_dir, &listen_peer)?;
-        let peer_tls = peer_tls.map(|tls| for_domain(tls, f.discovery_srv));
-        let (heartbeat, election) = timing(f.heartbeat_interval, f.election_timeout)?;
+        let peer_tls = peer_tls.map(|tls| require_srv_domain(tls, f.discovery_srv));
+        let (heartbeat, election) = validate_timing(f.heartbeat_interval, f.election_timeout)?;
         Ok(Self {
             name,
             data_dir,
@@ -126,20 +127,20 @@ impl TryFrom<StoreFragment> for StoreSettings {
             advertise_peer,
             initial_cluster,
             bootstrap,
-            is_new_cluster: found_cluster,
+            is_new_cluster,
             wait_for_all_members: parse_found_with(f.found_with.as_deref())?,
             cluster_token: f.initial_cluster_token.unwrap_or_else(|| DEFAULT_CLUSTER_TOKEN.into()),
-            snapshot_count: positive("snapshot_count", f.snapshot_count, DEFAULT_SNAPSHOT_COUNT)?,
+            snapshot_count: nonzero_or("snapshot_count", f.snapshot_count, DEFAULT_SNAPSHOT_COUNT)?,
             heartbeat_interval: heartbeat,
             election_timeout: election,
-            history_events: positive("history_events", f.history_events, DEFAULT_HISTORY_EVENTS)?,
-            history_bytes: positive("history_bytes", f.history_bytes, DEFAULT_HISTORY_BYTES)?,
-            max_connections: positive("max_connections", f.max_connections, DEFAULT_MAX_CONNECTIONS)?
+            history_events: nonzero_or("history_events", f.history_events, DEFAULT_HISTORY_EVENTS)?,
+            history_bytes: nonzero_or("history_bytes", f.history_bytes, DEFAULT_HISTORY_BYTES)?,
+            max_connections: nonzero_or("max_connections", f.max_connections, DEFAULT_MAX_CONNECTIONS)?
                 .try_into()
-                .map_err(|_| invalid("max_connections", "is more than this machine can count"))?,
-            max_watchers: positive("max_watchers", f.max_watchers, DEFAULT_MAX_WATCHERS)?,
+                .map_err(|_| setting_error("max_connections", "is more than this machine can count"))?,
+            max_watchers: nonzero_or("max_watchers", f.max_watchers, DEFAULT_MAX_WATCHERS)?,
             join,
-            join_credentials: join_as.flatten(),
+            join_credentials: credentials.flatten(),
             join_tls: peer_tls.as_ref().map(join_tls).unwrap_or_default(),
             read_replica,
             force_new_cluster: f.force_new_cluster.unwrap_or_default(),
@@ -153,21 +154,21 @@ impl TryFrom<StoreFragment> for StoreSettings {
 
 /// Requires peers found by SRV discovery to have a certificate for the domain, unless a CA is configured. As in etcd,
 /// this protects against forged DNS records.
-fn for_domain(tls: ListenerTls, domain: Option<String>) -> ListenerTls {
+fn require_srv_domain(tls: ListenerTls, domain: Option<String>) -> ListenerTls {
     let domain = domain.filter(|_| tls.trusted_ca_file.is_none());
     ListenerTls { server_name: tls.server_name.or(domain), ..tls }
 }
 
-/// Derives the TLS settings for discovery servers and other members' client ports, whose certificates need not match the
-/// allowed peer name.
+/// Derives the TLS settings for connecting to discovery servers and to other members' client ports. The allowed peer
+/// name is dropped, because it does not apply to those certificates.
 fn join_tls(tls: &ListenerTls) -> ClientTls {
     ClientTls { allowed: None, ..tls.client_tls() }
 }
 
 /// Returns the value or its default, rejecting 0.
-fn positive(key: &str, given: Option<u64>, default: u64) -> Result<u64, ConfigError> {
+fn nonzero_or(key: &str, given: Option<u64>, default: u64) -> Result<u64, ConfigError> {
     match given {
-        Some(0) => Err(invalid(key, "must be at least 1")),
+        Some(0) => Err(setting_error(key, "must be at least 1")),
         given => Ok(given.unwrap_or(default)),
     }
 }
@@ -179,21 +180,21 @@ fn listener_tls(
     data_dir: &Path,
     urls: &[Url],
 ) -> Result<Option<ListenerTls>, ConfigError> {
-    let (keys, folder) = match listener {
+    let (keys, directory) = match listener {
         // `FleetLock` and `Agent` never occur for the store.
         ListenerKind::Clients | ListenerKind::FleetLock | ListenerKind::Agent => {
             ("listen_client_urls", "client")
         }
         ListenerKind::Peers => ("listen_peer_urls", "peer"),
     };
-    let tls = fragment.unwrap_or_default().check(listener, data_dir.join("fixtures").join(folder))?;
+    let tls = fragment.unwrap_or_default().validate(listener, data_dir.join("fixtures").join(directory))?;
     match urls.iter().find(|url| url.scheme() == "https") {
         Some(url) if tls.is_none() => {
             let table = listener.table();
             let message = format!(
                 "{url} needs a certificate: set {table}.cert_file and {table}.key_file, or {table}.auto_tls"
             );
-            Err(invalid(keys, message))
+            Err(setting_error(keys, message))
         }
         _ => Ok(tls),
     }
@@ -204,9 +205,10 @@ fn parse_cluster_state(state: Option<&str>) -> Result<bool, ConfigError> {
     match state {
         None | Some("new") => Ok(true),
         Some("existing") => Ok(false),
-        Some(other) => {
-            Err(invalid("initial_cluster_state", format!("\"{other}\" must be \"new\" or \"existing\"")))
-        }
+        Some(other) => Err(setting_error(
+            "initial_cluster_state",
+            format!("\"{other}\" must be \"new\" or \"existing\""),
+        )),
     }
 }
 
@@ -215,19 +217,21 @@ fn parse_found_with(with: Option<&str>) -> Result<bool, ConfigError> {
     match with {
         None | Some("majority") => Ok(false),
         Some("all") => Ok(true),
-        Some(other) => Err(invalid("found_with", format!("\"{other}\" must be \"majority\" or \"all\""))),
+        Some(other) => {
+            Err(setting_error("found_with", format!("\"{other}\" must be \"majority\" or \"all\"")))
+        }
     }
 }
 
 /// Returns the validated heartbeat interval and election timeout.
-fn timing(
+fn validate_timing(
     heartbeat: Option<MillisDuration>,
     election: Option<MillisDuration>,
 ) -> Result<(Duration, Duration), ConfigError> {
     let heartbeat = heartbeat.map_or(DEFAULT_HEARTBEAT_INTERVAL, |m| m.0);
     let election = election.map_or(DEFAULT_ELECTION_TIMEOUT, |m| m.0);
     if heartbeat.is_zero() || election < heartbeat * MIN_HEARTBEATS_PER_ELECTION {
-        return Err(invalid(
+        return Err(setting_error(
             "election_timeout",
             format!(
                 "{election:?} must be at least {MIN_HEARTBEATS_PER_ELECTION} times the heartbeat_interval of {heartbeat:?}"
@@ -245,11 +249,11 @@ fn check_own_entry(
     cluster: &BTreeMap<String, Vec<String>>,
 ) -> Result<(), ConfigError> {
     let Some(listed) = cluster.get(name) else {
-        return Err(invalid("initial_cluster", format!("does not list this member's name \"{name}\"")));
+        return Err(setting_error("initial_cluster", format!("does not list this member's name \"{name}\"")));
     };
     if !same_urls(listed, advertised) {
         let (listed, advertised) = (listed.join(","), advertised.join(","));
-        return Err(invalid(
+        return Err(setting_error(
             "initial_cluster",
             format!("lists {listed} for \"{name}\" but initial_advertise_peer_urls is {advertised}"),
         ));
@@ -257,13 +261,14 @@ fn check_own_entry(
     Ok(())
 }
 
-/// Parses `initial_cluster`. `nameless` allows empty names, which members of an existing cluster have until their first
-/// start.
-fn parse_cluster(text: &str, nameless: bool) -> Result<BTreeMap<String, Vec<String>>, ConfigError> {
+/// Parses the `initial_cluster` setting. `allow_unnamed` permits empty member names: a member added to an existing
+/// cluster has no name until it first starts.
+fn parse_cluster(text: &str, allow_unnamed: bool) -> Result<BTreeMap<String, Vec<String>>, ConfigError> {
     let mut cluster: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let Some((name, url)) = part.split_once('=').filter(|(name, _)| nameless || !name.is_empty()) else {
-            return Err(invalid(
+        let Some((name, url)) = part.split_once('=').filter(|(name, _)| allow_unnamed || !name.is_empty())
+        else {
+            return Err(setting_error(
                 "initial_cluster",
                 format!("\"{part}\" is not of the form name=http://host:port"),
             ));

@@ -7,30 +7,30 @@ use url::Url;
 use crate::config::ConfigError;
 
 /// Builds an error for an invalid value of a `[store]` key.
-pub(super) fn invalid(key: &str, message: impl std::fmt::Display) -> ConfigError {
-    ConfigError::key("store", key, message)
+pub(super) fn setting_error(key: &str, message: impl std::fmt::Display) -> ConfigError {
+    ConfigError::for_key("store", key, message)
 }
 
 /// Parses a non-empty list of `http://host:port` or `https://host:port` URLs without paths.
 pub(super) fn parse_urls(key: &str, given: Vec<String>) -> Result<Vec<Url>, ConfigError> {
     let parse = |text: &String| {
-        let shown = redact_userinfo(text);
+        let redacted = redact_userinfo(text);
         let url = parse_url(text).map_err(|e| {
-            invalid(key, format!("\"{shown}\" is not a URL such as http://10.0.0.1:2379: {e}"))
+            setting_error(key, format!("\"{redacted}\" is not a URL such as http://10.0.0.1:2379: {e}"))
         })?;
         if !matches!(url.scheme(), "http" | "https") {
-            return Err(invalid(key, format!("\"{shown}\" must start with http:// or https://")));
+            return Err(setting_error(key, format!("\"{redacted}\" must start with http:// or https://")));
         }
         if url.host().is_none() || url.port_or_known_default().is_none() {
-            return Err(invalid(key, format!("\"{shown}\" must name a host and a port")));
+            return Err(setting_error(key, format!("\"{redacted}\" must name a host and a port")));
         }
         if !matches!(url.path(), "" | "/") {
-            return Err(invalid(key, format!("\"{shown}\" must not contain a path")));
+            return Err(setting_error(key, format!("\"{redacted}\" must not contain a path")));
         }
         Ok(url)
     };
     let urls = given.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-    if urls.is_empty() { Err(invalid(key, "at least one URL is needed")) } else { Ok(urls) }
+    if urls.is_empty() { Err(setting_error(key, "at least one URL is needed")) } else { Ok(urls) }
 }
 
 /// Parses a URL that a user typed.
@@ -38,12 +38,12 @@ pub(super) fn parse_urls(key: &str, given: Vec<String>) -> Result<Vec<Url>, Conf
 /// # Errors
 /// Says why the URL is invalid, without repeating a password in it.
 pub fn parse_url(text: &str) -> Result<Url, String> {
-    Url::parse(text).map_err(|error| missing_brackets(text).unwrap_or_else(|| error.to_string()))
+    Url::parse(text).map_err(|error| ipv6_syntax_hint(text).unwrap_or_else(|| error.to_string()))
 }
 
 /// Returns advice if the host in `text` is an IPv6 address with a zone or without brackets. Brackets are not added
 /// automatically, because `fd00::1:2379` is valid both as an address and as an address with a port.
-pub fn missing_brackets(text: &str) -> Option<String> {
+pub fn ipv6_syntax_hint(text: &str) -> Option<String> {
     let authority = host_and_port(text);
     let is_address = |host: &str| host.parse::<Ipv6Addr>().is_ok();
     if authority.split_once('%').is_some_and(|(host, _)| is_address(host.trim_start_matches('['))) {

@@ -19,13 +19,14 @@ use crate::trust::fingerprint::Fingerprint;
 #[derive(Debug)]
 pub struct CaRotation {
     client: Client,
-    folder: EnrollmentDir,
+    directory: EnrollmentDir,
 }
 
 impl CaRotation {
-    /// `client` must have the root role, and `folder` must belong to a store member.
-    pub fn new(client: Client, folder: EnrollmentDir) -> Self {
-        Self { client, folder }
+    /// Creates the rotation driver. `client` must have the root role, and `directory` must be the enrollment directory
+    /// of a store member.
+    pub fn new(client: Client, directory: EnrollmentDir) -> Self {
+        Self { client, directory }
     }
 
     /// Reads the rotation status. Fails if the cluster has no built-in CA.
@@ -33,41 +34,43 @@ impl CaRotation {
         RotationStatus::read(&self.client, now).await?.ok_or(EnrollmentError::NoAuthority)
     }
 
-    /// Creates a new CA, or resumes the rotation in progress. The new key is saved locally before the CA is published.
-    /// The rotation does not wait for the common names in `without`.
+    /// Starts a rotation by creating a new CA, or resumes the rotation in progress. The new key is saved locally before
+    /// the CA is published. `without` lists the common names of machines and users that the rotation should not wait
+    /// for.
     pub async fn begin(&self, without: &[String], now: Timestamp) -> Result<(), EnrollmentError> {
-        let _alone = self.folder.lock_keys()?;
-        let scene = self.status(now).await?;
-        let mut left_out = without.to_vec();
-        if let Some(mut change) = scene.trusted.change.clone() {
-            left_out.retain(|name| !change.without.contains(name));
-            let is_more = !left_out.is_empty();
-            change.without.append(&mut left_out);
-            left_out.clone_from(&change.without);
-            if change.stage != RotationStage::Trust || self.try_fetch_new_key(&scene).await? {
-                let trusted = AuthorityRecord { change: Some(change), ..scene.trusted.clone() };
-                return if is_more { self.write(&scene, &trusted).await } else { Ok(()) };
+        let _lock = self.directory.lock_keys()?;
+        let status = self.status(now).await?;
+        let mut skipped = without.to_vec();
+        if let Some(mut change) = status.trusted.change.clone() {
+            skipped.retain(|name| !change.without.contains(name));
+            let skips_more = !skipped.is_empty();
+            change.without.append(&mut skipped);
+            skipped.clone_from(&change.without);
+            if change.stage != RotationStage::Trust || self.try_fetch_new_key(&status).await? {
+                let record = AuthorityRecord { change: Some(change), ..status.trusted.clone() };
+                return if skips_more { self.write_ca_record(&status, &record).await } else { Ok(()) };
             }
             // The new key was lost with the machine that created it. It has signed nothing, so start over.
         }
-        let certificates = &scene.trusted.certificates;
-        let old = Fingerprint::first(certificates).and_then(|first| first.find(certificates));
+        let certificates = &status.trusted.certificates;
+        let old =
+            Fingerprint::first_in_pem(certificates).and_then(|first| first.find_certificate(certificates));
         let old = old.ok_or(AuthorityError::Certificate)?;
         let new = CertificateAuthority::create(now)?;
         // The old key is not required as long as the certificates that it signed are valid.
-        let mut keys = self.folder.authority_keys().unwrap_or_default();
+        let mut keys = self.directory.authority_keys().unwrap_or_default();
         keys.retain(|key| is_key_of(key, &old));
-        keys.push(PrivateKey::read(&new.key_pem())?);
-        self.folder.save_authority_keys(&keys)?;
+        keys.push(PrivateKey::from_pem(&new.key_pem())?);
+        self.directory.save_authority_keys(&keys)?;
         let change = certificate::RotationRecord {
             stage: RotationStage::Trust,
             made: Some(RecordTime::new(now)),
-            without: left_out,
+            without: skipped,
         };
         let certificates = format!("{old}{}", new.pem());
-        self.write(
-            &scene,
-            &AuthorityRecord { certificates, since: scene.trusted.since, change: Some(change) },
+        self.write_ca_record(
+            &status,
+            &AuthorityRecord { certificates, since: status.trusted.since, change: Some(change) },
         )
         .await
     }
@@ -75,54 +78,58 @@ impl CaRotation {
     /// Returns the progress of the current stage, and starts the next stage if all holders are ready. Returns `None` if
     /// no rotation is in progress.
     pub async fn step(&self, now: Timestamp) -> Result<Option<RotationProgress>, EnrollmentError> {
-        let scene = self.status(now).await?;
-        let Some(change) = RotationProgress::from_status(&scene) else { return Ok(None) };
-        if change.pending.is_empty() {
-            if change.stage == RotationStage::Renew {
-                self.revoke_skipped(&scene, now).await?;
+        let status = self.status(now).await?;
+        let Some(progress) = RotationProgress::from_status(&status) else { return Ok(None) };
+        if progress.pending.is_empty() {
+            if progress.stage == RotationStage::Renew {
+                self.revoke_skipped(&status, now).await?;
             }
-            self.write(&scene, &next_record(&scene.trusted, change.stage)?).await?;
+            self.write_ca_record(&status, &next_record(&status.trusted, progress.stage)?).await?;
         }
-        Ok(Some(change))
+        Ok(Some(progress))
     }
 
-    /// Revokes the skipped holders that have no new certificate. Their certificates become invalid, so the cluster must
-    /// stop expecting them.
-    async fn revoke_skipped(&self, scene: &RotationStatus, now: Timestamp) -> Result<(), EnrollmentError> {
-        let without = scene.trusted.change.as_ref().map(|change| change.without.clone()).unwrap_or_default();
-        let is_left_out = |bearer: &&CertificateHolder| {
-            without.contains(&bearer.name) && !scene.has_completed(bearer, RotationStage::Renew)
+    /// Revokes the certificates of machines and users that the rotation skipped and that have no certificate from the
+    /// new CA. They are about to lose access, so the cluster must stop expecting them.
+    async fn revoke_skipped(&self, status: &RotationStatus, now: Timestamp) -> Result<(), EnrollmentError> {
+        let without = status.trusted.change.as_ref().map(|change| change.without.clone()).unwrap_or_default();
+        let is_skipped = |holder: &&CertificateHolder| {
+            without.contains(&holder.name) && !status.has_completed(holder, RotationStage::Renew)
         };
-        let new = scene.authorities.first();
-        for bearer in scene.holders.iter().filter(is_left_out) {
-            let mut names = vec![bearer.name.clone()];
-            // Record a holder that may have the new CA key as a store member, which signals that another rotation is
-            // needed.
-            let keys = bearer.authorities.keys.as_ref().zip(new);
-            if bearer.is_store_member && keys.is_none_or(|(keys, new)| keys.contains(new)) {
-                names.extend(bearer.machine.as_ref().map(store_user_name));
+        let new = status.authorities.first();
+        for holder in status.holders.iter().filter(is_skipped) {
+            let mut names = vec![holder.name.clone()];
+            // If this store member may have the new CA key, list its store user in the revocation. That signals that
+            // another rotation is needed.
+            let keys = holder.authorities.keys.as_ref().zip(new);
+            if holder.is_store_member && keys.is_none_or(|(keys, new)| keys.contains(new)) {
+                names.extend(holder.machine.as_ref().map(store_user_name));
             }
-            let (hostname, since) = (bearer.display_name.clone(), RecordTime::new(now));
-            let barred = RevocationRecord { names, hostname, reason: REASON_NOT_ROTATED.into(), since };
-            let value = Some(serde_json::to_string(&barred).map_err(EnrollmentError::Record)?);
+            let (hostname, since) = (holder.display_name.clone(), RecordTime::new(now));
+            let revocation = RevocationRecord { names, hostname, reason: REASON_NOT_ROTATED.into(), since };
+            let value = Some(serde_json::to_string(&revocation).map_err(EnrollmentError::Record)?);
             let options = PutOptions { value, ttl: Some(ADMISSION_TTL_SECONDS), ..PutOptions::default() };
-            self.client.put(&certificate::revocation_key(&bearer.admission), &options).await?;
+            self.client.put(&certificate::revocation_key(&holder.admission), &options).await?;
         }
         Ok(())
     }
 
     /// Tries to fetch the new CA's key from the members. Returns whether this machine now has it.
-    async fn try_fetch_new_key(&self, scene: &RotationStatus) -> Result<bool, EnrollmentError> {
+    async fn try_fetch_new_key(&self, status: &RotationStatus) -> Result<bool, EnrollmentError> {
         let members = self.client.members().await?;
-        let (here, _) = fetch_ca_keys(&self.folder, &scene.trusted.certificates, &members).await?;
-        Ok(here.iter().any(|authority| scene.authorities.get(1) == Some(&authority.to_string())))
+        let (held_keys, _) = fetch_ca_keys(&self.directory, &status.trusted.certificates, &members).await?;
+        Ok(held_keys.iter().any(|authority| status.authorities.get(1) == Some(&authority.to_string())))
     }
 
     /// Updates the CA record by compare-and-swap. A conflict or an unknown outcome is not an error, because the next
     /// status read shows the result.
-    async fn write(&self, seen: &RotationStatus, trusted: &AuthorityRecord) -> Result<(), EnrollmentError> {
-        let value = Some(serde_json::to_string(trusted).map_err(EnrollmentError::Record)?);
-        let options = PutOptions { value, prev_index: Some(seen.index), ..PutOptions::default() };
+    async fn write_ca_record(
+        &self,
+        status: &RotationStatus,
+        record: &AuthorityRecord,
+    ) -> Result<(), EnrollmentError> {
+        let value = Some(serde_json::to_string(record).map_err(EnrollmentError::Record)?);
+        let options = PutOptions { value, prev_index: Some(status.index), ..PutOptions::default() };
         match self.client.put(AUTHORITY, &options).await {
             Err(ClientError::UnknownOutcome { .. }) => Ok(()),
             Err(error) if !error.is_compare_failed() => Err(error.into()),
@@ -137,24 +144,24 @@ fn is_key_of(key: &PrivateKey, text: &str) -> bool {
 }
 
 /// Returns the CA record to write once `stage` is complete.
-fn next_record(trusted: &AuthorityRecord, stage: RotationStage) -> Result<AuthorityRecord, EnrollmentError> {
-    let certificates = &trusted.certificates;
-    let all = Fingerprint::all(certificates);
-    let text = |place: usize| {
-        let found = all.get(place).and_then(|authority| authority.find(certificates));
+fn next_record(record: &AuthorityRecord, stage: RotationStage) -> Result<AuthorityRecord, EnrollmentError> {
+    let certificates = &record.certificates;
+    let all = Fingerprint::all_in_pem(certificates);
+    let text = |position: usize| {
+        let found = all.get(position).and_then(|authority| authority.find_certificate(certificates));
         found.ok_or(EnrollmentError::Authority(AuthorityError::Certificate))
     };
-    let change = |stage| trusted.change.clone().map(|change| certificate::RotationRecord { stage, ..change });
-    let since = trusted.since;
+    let change = |stage| record.change.clone().map(|change| certificate::RotationRecord { stage, ..change });
+    let since = record.since;
     Ok(match stage {
         RotationStage::Trust => AuthorityRecord {
             certificates: format!("{}{}", text(1)?, text(0)?),
-            since: trusted.change.as_ref().and_then(|change| change.made).unwrap_or(since),
+            since: record.change.as_ref().and_then(|change| change.made).unwrap_or(since),
             change: change(RotationStage::Renew),
         },
         RotationStage::Renew => {
             AuthorityRecord { certificates: text(0)?, since, change: change(RotationStage::Forget) }
         }
-        RotationStage::Forget => AuthorityRecord { change: None, ..trusted.clone() },
+        RotationStage::Forget => AuthorityRecord { change: None, ..record.clone() },
     })
 }

@@ -23,12 +23,12 @@ const MAX_LISTED_HOLDERS: usize = 10;
 /// A machine or user with certificates from the built-in CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateHolder {
-    /// The holder's most recent admission.
+    /// Id under which the machine or user was most recently admitted to the cluster and issued certificates.
     pub admission: AdmissionId,
     /// Common name, which identifies the holder in a rotation's skip list.
     pub name: String,
     pub display_name: String,
-    /// `None` for a user.
+    /// Id of the machine that holds the certificates; `None` if the holder is a user.
     pub machine: Option<MachineId>,
     pub is_store_member: bool,
     /// Whether the machine's agent is running and connected to the store.
@@ -44,79 +44,91 @@ pub struct RotationStatus {
     pub index: u64,
     /// SHA-256 fingerprints of the trusted CAs, the signing CA first.
     pub authorities: Vec<String>,
-    /// Machines first, then users.
+    /// All certificate holders: machines first, then users.
     pub holders: Vec<CertificateHolder>,
-    /// Host names of store members removed since the signing CA was created. They may still have its key.
-    pub removed: Vec<String>,
+    /// Host names of the store members that were removed after the signing CA was created. These machines may still have
+    /// the CA's private key.
+    pub removed_members: Vec<String>,
 }
 
 impl RotationStatus {
     /// Reads the status from the store. Returns `None` if the cluster has no built-in CA.
     pub async fn read(client: &Client, now: Timestamp) -> Result<Option<Self>, EnrollmentError> {
-        let answer = match client.get(AUTHORITY, &GetOptions::linearizable()).await {
+        let response = match client.get(AUTHORITY, &GetOptions::linearizable()).await {
             Err(error) if error.is_not_found() => return Ok(None),
-            answer => answer?,
+            response => response?,
         };
-        let text = answer.node.value.unwrap_or_default();
+        let text = response.node.value.unwrap_or_default();
         let trusted: AuthorityRecord = serde_json::from_str(&text).map_err(EnrollmentError::Record)?;
-        let barred = client.tree(REVOCATIONS).await?.files;
-        let barred: BTreeMap<String, RevocationRecord> =
-            barred.into_iter().filter_map(|(key, file)| Some((key, read(&file.value)?))).collect();
-        let admitted = client.tree(ADMISSIONS).await?.files;
-        let is_barred =
-            |key: &str| certificate::revocation_key_for(key).is_some_and(|place| barred.contains_key(&place));
-        let good = admitted.iter().filter(|(key, _)| !is_barred(key));
-        let good =
-            good.filter_map(|(key, file)| Some((parse_admission_key(key)?, read(&file.value)?))).collect();
-        let machines = client.tree(MACHINES).await?.files;
-        let here = |key: &String, value: &str| {
-            let (id, what) = parse_machine_key(key)?;
-            let info: MachineInfo = (what == MachineKey::Info).then(|| read(value))??;
+        let revoked = client.read_tree(REVOCATIONS).await?.files;
+        let revoked: BTreeMap<String, RevocationRecord> =
+            revoked.into_iter().filter_map(|(key, file)| Some((key, parse_json(&file.value)?))).collect();
+        let admitted = client.read_tree(ADMISSIONS).await?.files;
+        let is_revoked = |key: &str| {
+            certificate::revocation_key_for(key)
+                .is_some_and(|revocation_key| revoked.contains_key(&revocation_key))
+        };
+        let valid = admitted.iter().filter(|(key, _)| !is_revoked(key));
+        let valid = valid
+            .filter_map(|(key, file)| Some((parse_admission_key(key)?, parse_json(&file.value)?)))
+            .collect();
+        let machines = client.read_tree(MACHINES).await?.files;
+        let present_machine = |key: &String, value: &str| {
+            let (id, kind) = parse_machine_key(key)?;
+            let info: MachineInfo = (kind == MachineKey::Info).then(|| parse_json(value))??;
             (!info.agent_stopped).then_some(id)
         };
-        let present = machines.iter().filter_map(|(key, file)| here(key, &file.value)).collect();
-        let taken = |barred: &&RevocationRecord| {
-            let had_key = barred.names.iter().any(|name| name.starts_with(builtin_roles::STORE_USER_PREFIX));
+        let present = machines.iter().filter_map(|(key, file)| present_machine(key, &file.value)).collect();
+        let may_have_ca_key = |revoked: &&RevocationRecord| {
+            let had_key = revoked.names.iter().any(|name| name.starts_with(builtin_roles::STORE_USER_PREFIX));
             had_key
-                && [REASON_REMOVED, REASON_NOT_ROTATED].contains(&barred.reason.as_str())
-                && barred.since > trusted.since
+                && [REASON_REMOVED, REASON_NOT_ROTATED].contains(&revoked.reason.as_str())
+                && revoked.since > trusted.since
         };
         Ok(Some(Self {
-            index: answer.node.modified_index,
-            authorities: fingerprint_strings(&Fingerprint::all(&trusted.certificates)),
-            holders: certificate_holders(good, &present, now),
-            removed: barred.values().filter(taken).map(|barred| barred.hostname.clone()).collect(),
+            index: response.node.modified_index,
+            authorities: fingerprint_strings(&Fingerprint::all_in_pem(&trusted.certificates)),
+            holders: certificate_holders(valid, &present, now),
+            removed_members: revoked
+                .values()
+                .filter(may_have_ca_key)
+                .map(|revoked| revoked.hostname.clone())
+                .collect(),
             trusted,
         }))
     }
 
-    /// Returns the present store members that report lacking the signing CA's key.
+    /// Returns the online store members that report that they do not have the signing CA's private key.
     pub fn members_without_key(&self) -> impl Iterator<Item = &CertificateHolder> {
-        let signs = self.authorities.first();
-        self.holders.iter().filter(move |bearer| {
+        let signing_ca = self.authorities.first();
+        self.holders.iter().filter(move |holder| {
             let keys =
-                bearer.authorities.keys.as_ref().filter(|_| bearer.is_store_member && bearer.is_present);
-            keys.is_some_and(|keys| signs.is_some_and(|signs| !keys.contains(signs)))
+                holder.authorities.keys.as_ref().filter(|_| holder.is_store_member && holder.is_present);
+            keys.is_some_and(|keys| signing_ca.is_some_and(|signing_ca| !keys.contains(signing_ca)))
         })
     }
 
-    pub(super) fn has_completed(&self, bearer: &CertificateHolder, stage: RotationStage) -> bool {
-        let HeldAuthorities { trusts, signed_by, keys } = &bearer.authorities;
+    pub(super) fn has_completed(&self, holder: &CertificateHolder, stage: RotationStage) -> bool {
+        let HeldAuthorities { trusts, signed_by, keys } = &holder.authorities;
         // The new CA is listed second while the old one still signs.
         let new =
             if stage == RotationStage::Trust { self.authorities.get(1) } else { self.authorities.first() };
         let Some(new) = new else { return false };
-        let includes = |known: &Option<Vec<String>>| known.as_ref().is_some_and(|known| known.contains(new));
-        let is_alone = |known: &Option<Vec<String>>| known.as_deref() == Some(std::slice::from_ref(new));
-        let is_machine = bearer.machine.is_some();
+        let includes = |fingerprints: &Option<Vec<String>>| {
+            fingerprints.as_ref().is_some_and(|fingerprints| fingerprints.contains(new))
+        };
+        let is_only_new_ca =
+            |fingerprints: &Option<Vec<String>>| fingerprints.as_deref() == Some(std::slice::from_ref(new));
+        let is_machine = holder.machine.is_some();
         match stage {
             RotationStage::Trust => {
-                !is_machine || (includes(trusts) && (!bearer.is_store_member || includes(keys)))
+                !is_machine || (includes(trusts) && (!holder.is_store_member || includes(keys)))
             }
-            RotationStage::Renew => is_alone(signed_by),
+            RotationStage::Renew => is_only_new_ca(signed_by),
             // The old CA is no longer accepted, so absent machines can drop it later.
             RotationStage::Forget => {
-                !bearer.is_present || (is_alone(trusts) && (!bearer.is_store_member || is_alone(keys)))
+                !holder.is_present
+                    || (is_only_new_ca(trusts) && (!holder.is_store_member || is_only_new_ca(keys)))
             }
         }
     }
@@ -133,15 +145,15 @@ pub struct RotationProgress {
 
 impl RotationProgress {
     /// Returns the progress of the current rotation, if there is one.
-    pub fn from_status(scene: &RotationStatus) -> Option<Self> {
-        let certificate::RotationRecord { stage, without, .. } = scene.trusted.change.as_ref()?;
-        let concerned = |bearer: &&CertificateHolder| {
-            !without.contains(&bearer.name) && (bearer.machine.is_some() || *stage == RotationStage::Renew)
+    pub fn from_status(status: &RotationStatus) -> Option<Self> {
+        let certificate::RotationRecord { stage, without, .. } = status.trusted.change.as_ref()?;
+        let is_affected = |holder: &&CertificateHolder| {
+            !without.contains(&holder.name) && (holder.machine.is_some() || *stage == RotationStage::Renew)
         };
-        let all: Vec<&CertificateHolder> = scene.holders.iter().filter(concerned).collect();
-        let missing =
-            all.iter().filter(|bearer| !scene.has_completed(bearer, *stage)).map(|b| (*b).clone()).collect();
-        Some(Self { stage: *stage, total: all.len(), pending: missing })
+        let all: Vec<&CertificateHolder> = status.holders.iter().filter(is_affected).collect();
+        let pending =
+            all.iter().filter(|holder| !status.has_completed(holder, *stage)).map(|b| (*b).clone()).collect();
+        Some(Self { stage: *stage, total: all.len(), pending })
     }
 
     /// Returns a human-readable description of the stage.
@@ -157,9 +169,9 @@ impl RotationProgress {
 impl fmt::Display for RotationProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} of {}", self.title(), self.total - self.pending.len(), self.total)?;
-        let name = |bearer: &CertificateHolder| match (&bearer.machine, bearer.is_present) {
-            (Some(_), false) => format!("{} (away)", bearer.display_name),
-            _ => bearer.display_name.clone(),
+        let name = |holder: &CertificateHolder| match (&holder.machine, holder.is_present) {
+            (Some(_), false) => format!("{} (away)", holder.display_name),
+            _ => holder.display_name.clone(),
         };
         let mut names: Vec<String> = self.pending.iter().take(MAX_LISTED_HOLDERS).map(name).collect();
         if self.pending.len() > MAX_LISTED_HOLDERS {
@@ -169,13 +181,14 @@ impl fmt::Display for RotationProgress {
     }
 }
 
-/// Builds one holder per name from its latest admission. Omits users whose certificates have expired.
+/// Builds one entry per machine or user from its most recent `AdmissionRecord`. Omits users whose certificates have
+/// expired.
 fn certificate_holders(
     admitted: Vec<(AdmissionId, AdmissionRecord)>,
     present: &BTreeSet<MachineId>,
     now: Timestamp,
 ) -> Vec<CertificateHolder> {
-    let mut last: BTreeMap<(bool, String), (AdmissionId, AdmissionRecord)> = BTreeMap::new();
+    let mut latest: BTreeMap<(bool, String), (AdmissionId, AdmissionRecord)> = BTreeMap::new();
     for (admission, admitted) in admitted {
         let name = match &admitted.machine {
             Some(id) => builtin_roles::machine_user_name(id),
@@ -184,13 +197,13 @@ fn certificate_holders(
         if admitted.machine.is_none() && admitted.until.seconds_until(now) > 0 {
             continue;
         }
-        let place = (admitted.machine.is_none(), name);
-        if last.get(&place).is_none_or(|(_, known)| known.since <= admitted.since) {
-            last.insert(place, (admission, admitted));
+        let key = (admitted.machine.is_none(), name);
+        if latest.get(&key).is_none_or(|(_, known)| known.since <= admitted.since) {
+            latest.insert(key, (admission, admitted));
         }
     }
-    let bearer = |((_, name), (admission, admitted)): ((bool, String), (AdmissionId, AdmissionRecord))| {
-        let AdmissionRecord { machine, hostname, names, holds, .. } = admitted;
+    let holder = |((_, name), (admission, admitted)): ((bool, String), (AdmissionId, AdmissionRecord))| {
+        let AdmissionRecord { machine, hostname, names, holds: authorities, .. } = admitted;
         let hostname = Some(hostname).filter(|name| !name.is_empty());
         let known = machine.clone().map(|id| KnownMachine { id, hostname });
         CertificateHolder {
@@ -200,13 +213,13 @@ fn certificate_holders(
             is_present: machine.as_ref().is_some_and(|id| present.contains(id)),
             name,
             machine,
-            authorities: holds,
+            authorities,
         }
     };
-    last.into_iter().map(bearer).collect()
+    latest.into_iter().map(holder).collect()
 }
 
-fn read<T: serde::de::DeserializeOwned>(text: &str) -> Option<T> {
+fn parse_json<T: serde::de::DeserializeOwned>(text: &str) -> Option<T> {
     serde_json::from_str(text).ok()
 }
 
@@ -261,16 +274,16 @@ mod tests {
             index: 1,
             authorities: vec!["old".into(), "new".into()],
             holders: certificate_holders(numbered(all), &present, "2026-12-17T00:00:00Z".parse().unwrap()),
-            removed: vec![],
+            removed_members: vec![],
         }
     }
 
-    fn missing(scene: &RotationStatus) -> Vec<String> {
-        RotationProgress::from_status(scene)
+    fn missing(status: &RotationStatus) -> Vec<String> {
+        RotationProgress::from_status(status)
             .unwrap()
             .pending
             .into_iter()
-            .map(|bearer| bearer.display_name)
+            .map(|holder| holder.display_name)
             .collect()
     }
 
@@ -295,12 +308,12 @@ mod tests {
         let without = vec![format!("machine:{M2}")];
         scene.trusted.change =
             Some(certificate::RotationRecord { stage: RotationStage::Renew, made: None, without });
-        for bearer in &mut scene.holders {
-            bearer.authorities.signed_by = known(&["new", "old"]);
+        for holder in &mut scene.holders {
+            holder.authorities.signed_by = known(&["new", "old"]);
         }
         assert_eq!(missing(&scene), ["host-8/8cd4acaf", "ann"], "who is left out is not waited for");
-        for bearer in &mut scene.holders {
-            bearer.authorities.signed_by = known(&["new"]);
+        for holder in &mut scene.holders {
+            holder.authorities.signed_by = known(&["new"]);
         }
         assert_eq!(missing(&scene), [""; 0]);
     }

@@ -23,38 +23,38 @@ pub struct DnsReply {
     pub soa: Option<Record>,
 }
 
-/// Answers a query for `name`, which is `path` relative to `domain`. `ttl` is in seconds; `turn` rotates the order of
-/// instances.
-pub fn reply(
+/// Answers a DNS query for `name`. `path` is that name without the `domain` suffix, `ttl` is in seconds, and `rotation` is
+/// the number of positions by which the instances are rotated.
+pub fn build_reply(
     zone: &Zone,
     domain: &Name,
     name: &Name,
     path: &str,
-    kind: RecordType,
+    query_type: RecordType,
     ttl: u32,
-    turn: usize,
+    rotation: usize,
 ) -> DnsReply {
     let mut reply = DnsReply::default();
     let record = |data: RData| Record::from_rdata(name.clone(), ttl, data);
-    let is_wanted = |own: RecordType| kind == own || kind == RecordType::ANY;
-    match zone.find(path) {
+    let is_wanted = |own: RecordType| query_type == own || query_type == RecordType::ANY;
+    match zone.lookup(path) {
         ZoneLookup::NxDomain => reply.code = ResponseCode::NXDomain,
         ZoneLookup::Machine(addresses) => {
-            reply.answers = address_rdata(addresses, kind).map(record).collect();
+            reply.answers = address_rdata(addresses, query_type).map(record).collect();
         }
         ZoneLookup::Address(address) => {
-            reply.answers = address_rdata(&[address], kind).map(record).collect();
+            reply.answers = address_rdata(&[address], query_type).map(record).collect();
         }
         ZoneLookup::EmptyNonTerminal if path.is_empty() => {
-            let own = [(RecordType::SOA, soa(domain)), (RecordType::NS, RData::NS(NS(domain.clone())))];
+            let own = [(RecordType::SOA, soa_rdata(domain)), (RecordType::NS, RData::NS(NS(domain.clone())))];
             reply.answers =
                 own.into_iter().filter(|(own, _)| is_wanted(*own)).map(|(_, data)| record(data)).collect();
         }
         ZoneLookup::EmptyNonTerminal => {}
         ZoneLookup::Service(mut targets) => {
-            let first = turn % targets.len();
+            let first = rotation % targets.len();
             targets.rotate_left(first);
-            let addresses = targets.iter().flat_map(|target| address_rdata(&target.addresses, kind));
+            let addresses = targets.iter().flat_map(|target| address_rdata(&target.addresses, query_type));
             reply.answers = addresses.map(record).collect();
             for target in &targets {
                 if is_wanted(RecordType::SRV)
@@ -73,23 +73,24 @@ pub fn reply(
             }
         }
     }
-    deduplicate(&mut reply.answers);
-    deduplicate(&mut reply.additionals);
+    deduplicate_records(&mut reply.answers);
+    deduplicate_records(&mut reply.additionals);
     if reply.answers.is_empty() {
-        reply.soa = Some(Record::from_rdata(domain.clone(), NEGATIVE_TTL, soa(domain)));
+        reply.soa = Some(Record::from_rdata(domain.clone(), NEGATIVE_TTL, soa_rdata(domain)));
     }
     reply
 }
 
-/// Instances on one machine share an address, but an RRset must not have duplicates (RFC 2181, section 5).
-fn deduplicate(records: &mut Vec<Record>) {
+/// Removes duplicate records, which RFC 2181, section 5 forbids. They arise because instances on one machine share an
+/// address.
+fn deduplicate_records(records: &mut Vec<Record>) {
     let mut seen = HashSet::new();
     records.retain(|record| seen.insert((record.name.clone(), record.data.clone())));
 }
 
 /// Returns A and AAAA data for the addresses that match the query type.
-fn address_rdata(addresses: &[IpAddr], kind: RecordType) -> impl Iterator<Item = RData> + '_ {
-    addresses.iter().filter_map(move |address| match (address, kind) {
+fn address_rdata(addresses: &[IpAddr], query_type: RecordType) -> impl Iterator<Item = RData> + '_ {
+    addresses.iter().filter_map(move |address| match (address, query_type) {
         (IpAddr::V4(address), RecordType::A | RecordType::ANY) => Some(RData::A(A(*address))),
         (IpAddr::V6(address), RecordType::AAAA | RecordType::ANY) => Some(RData::AAAA(AAAA(*address))),
         _ => None,
@@ -105,7 +106,7 @@ fn srv_target(domain: &Name, target: &ServiceTarget) -> Option<Name> {
     Name::from_str(&name).ok()?.append_domain(domain).ok()
 }
 
-fn soa(domain: &Name) -> RData {
+fn soa_rdata(domain: &Name) -> RData {
     let admin = Name::from_str("hostmaster").and_then(|name| name.append_domain(domain));
     let admin = admin.unwrap_or_else(|_| domain.clone());
     RData::SOA(SOA::new(domain.clone(), admin, 1, 3600, 600, 86_400, NEGATIVE_TTL))
@@ -120,8 +121,8 @@ mod tests {
     fn two_of_a_service_on_one_machine_have_one_address_and_two_ports() {
         let domain = Name::from_str("muster.").unwrap();
         let name = Name::from_str("many.service.muster.").unwrap();
-        let ask = |kind| {
-            let reply = reply(&zone(), &domain, &name, "many.service", kind, 5, 0);
+        let ask = |query_type| {
+            let reply = build_reply(&zone(), &domain, &name, "many.service", query_type, 5, 0);
             (reply.answers.len(), reply.additionals.len())
         };
         assert_eq!(ask(RecordType::A), (1, 0));

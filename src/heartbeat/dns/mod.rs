@@ -29,7 +29,7 @@ use wildcard::WildcardSocket;
 use zone::Zone;
 
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit per TCP connection.
+/// Maximum number of DNS responses queued on one TCP connection.
 const MAX_QUEUED_RESPONSES: usize = 32;
 /// Largest EDNS payload, as recommended by dnsflagday.net/2020.
 const MAX_UDP_PAYLOAD_BYTES: u16 = 1232;
@@ -59,22 +59,22 @@ pub async fn serve(
     ready: impl FnOnce(),
 ) -> io::Result<Infallible> {
     let domain = Name::from_ascii(&settings.domain).map_err(io::Error::other)?;
-    let names = Arc::new(ZoneMirror { zone: RwLock::default(), last_contact: Mutex::default() });
-    let answerer = DnsHandler {
-        names: names.clone(),
+    let zone_mirror = Arc::new(ZoneMirror { zone: RwLock::default(), last_contact: Mutex::default() });
+    let handler = DnsHandler {
+        zone_mirror: zone_mirror.clone(),
         domain: domain.to_lowercase().append_domain(&Name::root()).map_err(io::Error::other)?,
         ttl: settings.ttl,
-        stale: settings.max_staleness,
+        max_staleness: settings.max_staleness,
         query_counter: Arc::default(),
     };
-    let mut server = Server::new(answerer.clone());
+    let mut server = Server::new(handler.clone());
     let mut wildcard_servers = JoinSet::new();
     for address in &settings.listen {
         let failed =
             |error: io::Error| io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"));
         let socket = UdpSocket::bind(address).await.map_err(failed)?;
         if address.ip().to_canonical().is_unspecified() {
-            wildcard_servers.spawn(WildcardSocket::new(socket).map_err(failed)?.serve(answerer.clone()));
+            wildcard_servers.spawn(WildcardSocket::new(socket).map_err(failed)?.serve(handler.clone()));
         } else {
             server.register_socket(socket);
         }
@@ -85,7 +85,7 @@ pub async fn serve(
         );
     }
     ready();
-    tokio::join!(names.follow(client), names.probe_store(client)).0
+    tokio::join!(zone_mirror.rebuild_on_changes(client), zone_mirror.probe_store(client)).0
 }
 
 struct ZoneMirror {
@@ -95,11 +95,11 @@ struct ZoneMirror {
 }
 
 impl ZoneMirror {
-    async fn follow(&self, client: &Client) -> io::Result<Infallible> {
-        let mut copy = HeartbeatMirror::open(client);
+    async fn rebuild_on_changes(&self, client: &Client) -> io::Result<Infallible> {
+        let mut mirror = HeartbeatMirror::open(client);
         loop {
-            copy.changed().await;
-            if let Some(zone) = copy.read(Zone::new) {
+            mirror.changed().await;
+            if let Some(zone) = mirror.read(Zone::new) {
                 *self.zone.write().expect("nobody panics with it") = Some(Arc::new(zone));
             }
             tokio::time::sleep(CHANGE_BATCH_DELAY).await;
@@ -107,31 +107,34 @@ impl ZoneMirror {
     }
 
     async fn probe_store(&self, client: &Client) -> Infallible {
-        let mut was_there = true;
+        let mut was_reachable = true;
         loop {
-            let said = client.get(ENGINE_LEASE, &GetOptions::linearizable()).await;
+            let response = client.get(ENGINE_LEASE, &GetOptions::linearizable()).await;
             // An API error also proves that the store is reachable.
-            let away = said.err().filter(|error| error.api().is_none());
-            if away.is_none() {
+            let outage = response.err().filter(|error| error.etcd_error().is_none());
+            if outage.is_none() {
                 *self.last_contact.lock().expect("nobody panics with it") = Some(Instant::now());
             }
-            match &away {
-                Some(error) if was_there => {
+            match &outage {
+                Some(error) if was_reachable => {
                     tracing::warn!(%error, "store unreachable; answering DNS queries from cached data")
                 }
-                None if !was_there => tracing::info!("store reachable again; DNS data is being updated"),
+                None if !was_reachable => tracing::info!("store reachable again; DNS data is being updated"),
                 _ => {}
             }
-            was_there = away.is_none();
+            was_reachable = outage.is_none();
             tokio::time::sleep(STORE_PROBE_INTERVAL).await;
         }
     }
 
-    /// Returns the zone, unless the store has been unreachable for longer than `stale`.
-    fn current_zone(&self, stale: Duration) -> Option<Arc<Zone>> {
-        let seen = *self.last_contact.lock().expect("nobody panics with it");
+    /// Returns the zone, unless the store has been unreachable for longer than `max_staleness`.
+    fn current_zone(&self, max_staleness: Duration) -> Option<Arc<Zone>> {
+        let last_contact = *self.last_contact.lock().expect("nobody panics with it");
         let zone = self.zone.read().expect("nobody panics with it").clone();
-        zone.filter(|_| seen.is_some_and(|seen| seen.elapsed() <= stale + STORE_PROBE_INTERVAL))
+        zone.filter(|_| {
+            last_contact
+                .is_some_and(|last_contact| last_contact.elapsed() <= max_staleness + STORE_PROBE_INTERVAL)
+        })
     }
 }
 
@@ -140,16 +143,16 @@ const ROTATION_MULTIPLIER: usize = 0x9E37_79B9_7F4A_7C15;
 
 #[derive(Clone)]
 struct DnsHandler {
-    names: Arc<ZoneMirror>,
+    zone_mirror: Arc<ZoneMirror>,
     domain: Name,
     ttl: u32,
-    stale: Duration,
+    max_staleness: Duration,
     query_counter: Arc<AtomicUsize>,
 }
 
 impl DnsHandler {
     /// Returns the reply, or an error code if the request cannot be answered from the zone.
-    fn reply(&self, request: &Request) -> Result<answer::DnsReply, ResponseCode> {
+    fn answer_request(&self, request: &Request) -> Result<answer::DnsReply, ResponseCode> {
         if request.metadata.op_code != OpCode::Query {
             return Err(ResponseCode::NotImp);
         }
@@ -158,21 +161,22 @@ impl DnsHandler {
         if !self.domain.zone_of(&name) {
             return Err(ResponseCode::Refused);
         }
-        let zone = self.names.current_zone(self.stale).ok_or(ResponseCode::ServFail)?;
+        let zone = self.zone_mirror.current_zone(self.max_staleness).ok_or(ResponseCode::ServFail)?;
         let depth = usize::from(name.num_labels() - self.domain.num_labels());
         let labels: Vec<String> =
             name.iter().take(depth).map(|label| String::from_utf8_lossy(label).to_lowercase()).collect();
         // Hash the counter: resolvers query A and AAAA in pairs, so plain rotation could give each type a fixed order.
-        let turn = self.query_counter.fetch_add(1, Ordering::Relaxed).wrapping_mul(ROTATION_MULTIPLIER) >> 16;
-        let asked = info.query.original().name();
-        Ok(answer::reply(
+        let rotation =
+            self.query_counter.fetch_add(1, Ordering::Relaxed).wrapping_mul(ROTATION_MULTIPLIER) >> 16;
+        let query_name = info.query.original().name();
+        Ok(answer::build_reply(
             &zone,
             &self.domain,
-            asked,
+            query_name,
             &labels.join("."),
             info.query.query_type(),
             self.ttl,
-            turn,
+            rotation,
         ))
     }
 }
@@ -185,9 +189,9 @@ impl RequestHandler for DnsHandler {
         mut handle: R,
     ) -> ResponseInfo {
         let mut metadata = Metadata::response_from_request(&request.metadata);
-        // RFC 6891, section 6.1.3.
+        // An unsupported EDNS version must be answered with BADVERS (RFC 6891, section 6.1.3).
         let is_newer = request.edns.as_ref().is_some_and(|edns| edns.version() > 0);
-        let reply = if is_newer { Err(ResponseCode::BADVERS) } else { self.reply(request) };
+        let reply = if is_newer { Err(ResponseCode::BADVERS) } else { self.answer_request(request) };
         let reply = reply.unwrap_or_else(|code| answer::DnsReply { code, ..answer::DnsReply::default() });
         metadata.response_code = reply.code;
         metadata.authoritative = !matches!(
@@ -196,8 +200,8 @@ impl RequestHandler for DnsHandler {
         );
         let mut edns = Edns::new();
         let mut builder = MessageResponseBuilder::from_message_request(request);
-        if let Some(theirs) = &request.edns {
-            edns.set_max_payload(theirs.max_payload().clamp(512, MAX_UDP_PAYLOAD_BYTES));
+        if let Some(client_edns) = &request.edns {
+            edns.set_max_payload(client_edns.max_payload().clamp(512, MAX_UDP_PAYLOAD_BYTES));
             builder.edns(&edns);
         }
         let response = builder.build(metadata, &reply.answers, [], reply.soa.as_ref(), &reply.additionals);

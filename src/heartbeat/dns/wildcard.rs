@@ -31,7 +31,8 @@ enum ReplySource {
 }
 
 impl ReplySource {
-    /// Clears the interface index, so that the routing table chooses the interface. Only a link-local address needs it.
+    /// Takes the reply's source address from the query's packet info. The interface index is kept only for a link-local
+    /// IPv6 address; otherwise the routing table chooses the interface.
     fn from_control(message: ControlMessageOwned) -> Option<Self> {
         match message {
             ControlMessageOwned::Ipv4PacketInfo(info) => {
@@ -68,12 +69,12 @@ impl WildcardSocket {
     }
 
     async fn answer_next(&self, handler: &impl RequestHandler) -> io::Result<()> {
-        let (query, client, source) = self.0.async_io(Interest::READABLE, || self.receive()).await?;
-        let Some(reply) = reply(handler, query, client).await else { return Ok(()) };
-        self.0.async_io(Interest::WRITABLE, || self.send(&reply, client, &source)).await
+        let (query, client, source) = self.0.async_io(Interest::READABLE, || self.receive_query()).await?;
+        let Some(reply) = answer_datagram(handler, query, client).await else { return Ok(()) };
+        self.0.async_io(Interest::WRITABLE, || self.send_reply(&reply, client, &source)).await
     }
 
-    fn receive(&self) -> io::Result<(Vec<u8>, SocketAddr, ReplySource)> {
+    fn receive_query(&self) -> io::Result<(Vec<u8>, SocketAddr, ReplySource)> {
         let mut query = [0; MAX_QUERY_BYTES];
         let mut control = nix::cmsg_space!(in6_pktinfo);
         let mut buffers = [IoSliceMut::new(&mut query)];
@@ -94,7 +95,7 @@ impl WildcardSocket {
         Ok((query[..length].to_vec(), client, source))
     }
 
-    fn send(&self, reply: &[u8], client: SocketAddr, source: &ReplySource) -> io::Result<()> {
+    fn send_reply(&self, reply: &[u8], client: SocketAddr, source: &ReplySource) -> io::Result<()> {
         let control = match source {
             ReplySource::V4(info) => ControlMessage::Ipv4PacketInfo(info),
             ReplySource::V6(info) => ControlMessage::Ipv6PacketInfo(info),
@@ -105,8 +106,13 @@ impl WildcardSocket {
     }
 }
 
-/// Returns `None` if the datagram is not a query: answering a response could start a loop between two servers.
-async fn reply(handler: &impl RequestHandler, query: Vec<u8>, client: SocketAddr) -> Option<Vec<u8>> {
+/// Returns the encoded response to a datagram. Anything other than a query is ignored, because answering a response
+/// could start a loop between two servers.
+async fn answer_datagram(
+    handler: &impl RequestHandler,
+    query: Vec<u8>,
+    client: SocketAddr,
+) -> Option<Vec<u8>> {
     let header = Header::from_bytes(&query).ok()?.metadata;
     if header.message_type != MessageType::Query || client.ip().to_canonical().is_unspecified() {
         return None;

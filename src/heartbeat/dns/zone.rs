@@ -26,7 +26,7 @@ pub struct ServiceTarget {
     pub tags: Vec<String>,
 }
 
-/// Limit of a DNS label. A Linux host name may be one byte longer.
+/// Maximum length of a DNS label. A Linux host name may be one byte longer.
 const MAX_LABEL_BYTES: usize = 63;
 
 /// Snapshot of all service and machine names.
@@ -40,7 +40,7 @@ pub struct Zone {
 pub enum ZoneLookup<'a> {
     Service(Vec<&'a ServiceTarget>),
     Machine(&'a [IpAddr]),
-    /// An address encoded in the name, under `addr`.
+    /// The name is in the `addr` subdomain and encodes this address.
     Address(IpAddr),
     /// The name has no records, but names exist below it.
     EmptyNonTerminal,
@@ -49,10 +49,10 @@ pub enum ZoneLookup<'a> {
 
 impl Zone {
     /// Builds the zone from the heartbeats directory and the machines directory.
-    pub fn new(own: &DirectoryTree, machines: &DirectoryTree) -> Self {
+    pub fn new(heartbeats: &DirectoryTree, machines: &DirectoryTree) -> Self {
         let mut zone = Self::default();
         let mut hosts: BTreeMap<MachineId, (String, Vec<IpAddr>)> = BTreeMap::new();
-        let mut namesakes: BTreeMap<String, usize> = BTreeMap::new();
+        let mut hostname_counts: BTreeMap<String, usize> = BTreeMap::new();
         for (key, file) in &machines.files {
             let Some((id, MachineKey::Info)) = model::parse_machine_key(key) else { continue };
             let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value) else { continue };
@@ -65,24 +65,24 @@ impl Zone {
                 zone.machines.entry(name.clone()).or_default().extend(&addresses);
             }
             zone.machines.entry(own_id).or_default().extend(&addresses);
-            *namesakes.entry(name.clone()).or_default() += 1;
+            *hostname_counts.entry(name.clone()).or_default() += 1;
             hosts.insert(id, (name, addresses));
         }
         // Use the id as SRV target if the host name is shared or too long (RFC 1035).
         for (id, (name, _)) in &mut hosts {
             let is_long = name.split('.').any(|label| label.len() > MAX_LABEL_BYTES);
-            if is_long || namesakes.get(name).is_some_and(|count| *count > 1) {
+            if is_long || hostname_counts.get(name).is_some_and(|count| *count > 1) {
                 *name = id.as_str().to_lowercase();
             }
         }
-        for (key, file) in own.files.iter().chain(&machines.files) {
+        for (key, file) in heartbeats.files.iter().chain(&machines.files) {
             let Some((name, id)) = parse_heartbeat_key(key) else { continue };
-            let place = serde_json::from_str::<HeartbeatRecord>(&file.value)
+            let service_info = serde_json::from_str::<HeartbeatRecord>(&file.value)
                 .map(|beat| beat.place)
                 .unwrap_or_default();
             let (machine, addresses) =
                 hosts.get(&id).cloned().unwrap_or_else(|| (id.as_str().to_lowercase(), Vec::new()));
-            let own_address = place.address.as_deref().and_then(|text| text.parse().ok());
+            let own_address = service_info.address.as_deref().and_then(|text| text.parse().ok());
             let addresses = own_address.map_or(addresses, |address| vec![address]);
             if addresses.is_empty() {
                 continue;
@@ -91,15 +91,15 @@ impl Zone {
                 machine,
                 addresses,
                 has_own_address: own_address.is_some(),
-                port: place.port,
-                tags: place.tags,
+                port: service_info.port,
+                tags: service_info.tags,
             };
             let short = name.as_str().strip_suffix(".service").unwrap_or(name.as_str());
-            let service = place.service.as_deref().unwrap_or(name.service());
-            let mut called = vec![short.to_lowercase(), service.to_lowercase()];
-            called.dedup();
-            for called in called {
-                let targets = zone.services.entry(called).or_default();
+            let service = service_info.service.as_deref().unwrap_or(name.service());
+            let mut dns_name = vec![short.to_lowercase(), service.to_lowercase()];
+            dns_name.dedup();
+            for dns_name in dns_name {
+                let targets = zone.services.entry(dns_name).or_default();
                 if !targets.contains(&target) {
                     targets.push(target.clone());
                 }
@@ -110,7 +110,7 @@ impl Zone {
 
     /// Looks up a lower-case name relative to the zone, such as `web.service`, `primary.web.service`,
     /// `_web._tcp.service` or `m1.machine`.
-    pub fn find(&self, path: &str) -> ZoneLookup<'_> {
+    pub fn lookup(&self, path: &str) -> ZoneLookup<'_> {
         if ["", "service", "machine", "addr"].contains(&path) {
             return ZoneLookup::EmptyNonTerminal;
         }
@@ -126,15 +126,15 @@ impl Zone {
             return ZoneLookup::Service(targets.iter().collect());
         }
         // Try the RFC 2782 form and `TAG.SERVICE`. Tags and service names may contain dots.
-        let whole = name.strip_suffix("._tcp").or_else(|| name.strip_suffix("._udp"));
-        let whole = whole.and_then(|name| self.services.get(name.strip_prefix('_')?));
+        let untagged = name.strip_suffix("._tcp").or_else(|| name.strip_suffix("._udp"));
+        let untagged = untagged.and_then(|name| self.services.get(name.strip_prefix('_')?));
         let tagged = name.match_indices('.').flat_map(|(dot, _)| {
             let (tag, service) = (&name[..dot], &name[dot + 1..]);
             let has_tag =
                 move |target: &&ServiceTarget| target.tags.iter().any(|own| own.to_lowercase() == tag);
             self.services.get(service).into_iter().flatten().filter(has_tag)
         });
-        let targets: Vec<&ServiceTarget> = whole.into_iter().flatten().chain(tagged).collect();
+        let targets: Vec<&ServiceTarget> = untagged.into_iter().flatten().chain(tagged).collect();
         match targets.is_empty() {
             true if ["_tcp", "_udp"].contains(&name) && !self.services.is_empty() => {
                 ZoneLookup::EmptyNonTerminal
@@ -145,7 +145,8 @@ impl Zone {
     }
 }
 
-/// Distinguishes an empty non-terminal from a name that does not exist (RFC 8020).
+/// Returns the result for a name without records: an empty non-terminal if other names exist below it, otherwise
+/// NXDOMAIN (RFC 8020).
 fn negative_lookup<'a>(mut names: impl Iterator<Item = &'a String>, name: &str) -> ZoneLookup<'a> {
     let is_below = |known: &String| known.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
     if names.any(is_below) { ZoneLookup::EmptyNonTerminal } else { ZoneLookup::NxDomain }
@@ -213,7 +214,7 @@ pub(super) mod tests {
 
     /// Returns the machines or addresses that a name resolves to.
     fn found(path: &str) -> Vec<String> {
-        match zone().find(path) {
+        match zone().lookup(path) {
             ZoneLookup::Service(targets) => targets.iter().map(|target| target.machine.clone()).collect(),
             ZoneLookup::Machine(addresses) => addresses.iter().map(ToString::to_string).collect(),
             ZoneLookup::Address(address) => vec![address.to_string()],
@@ -235,7 +236,7 @@ pub(super) mod tests {
             (vec!["m2.example.org".to_string()], vec!["m2.example.org".to_string()])
         );
         assert!(
-            matches!(zone().find("backup.service"), ZoneLookup::Service(all) if all[0].addresses == ["10.9.9.9".parse::<IpAddr>().unwrap()])
+            matches!(zone().lookup("backup.service"), ZoneLookup::Service(all) if all[0].addresses == ["10.9.9.9".parse::<IpAddr>().unwrap()])
         );
         for unknown in ["we.service", "secondary.web.service", "web", "web.machine", "_x._tcp.service"] {
             assert_eq!(found(unknown), Vec::<String>::new(), "{unknown}");
@@ -249,8 +250,8 @@ pub(super) mod tests {
             (vec!["10.0.0.1".to_string()], vec!["10.0.0.1".to_string()])
         );
         assert_eq!(found("m2.example.org.machine"), ["fd00::2"]);
-        for folder in ["service", "_tcp.service", "example.org.machine"] {
-            assert_eq!(found(folder), ["folder"], "{folder}");
+        for directory in ["service", "_tcp.service", "example.org.machine"] {
+            assert_eq!(found(directory), ["folder"], "{directory}");
         }
         for text in ["10.9.9.9", "fd00::2"] {
             assert_eq!(found(&format!("{}.addr", address_label(&text.parse().unwrap()))), [text]);

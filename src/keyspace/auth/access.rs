@@ -20,12 +20,12 @@ pub struct KeyAccess<'a> {
 }
 
 impl AuthState {
-    /// Whether a role of `who` allows `access`, even if auth is disabled. Adds each role lookup to `lookups`, because
-    /// etcd counts them as store reads.
+    /// Whether a role of `principal` allows `access`. Does not check whether auth is enabled. Adds each role lookup to
+    /// `lookups`, because etcd counts role lookups as store reads.
     ///
     /// Recursive access needs a pattern that ends in `*`. As in etcd, guests are exempt from this rule.
-    pub fn allows(&self, who: Principal, access: KeyAccess, lookups: &mut OperationCount) -> bool {
-        match who {
+    pub fn allows(&self, principal: Principal, access: KeyAccess, lookups: &mut OperationCount) -> bool {
+        match principal {
             Principal::Guest => self.role_allows(GUEST, KeyAccess { recursive: false, ..access }, lookups),
             Principal::User(name) => {
                 let Some((name, user)) = self.user(name.as_bytes()) else { return false };
@@ -46,7 +46,7 @@ impl AuthState {
         lookups.count(role.is_some());
         let Some(role) = role else { return false };
         let list = if access.write { &role.permissions.write } else { &role.permissions.read };
-        list.iter().flatten().any(|pattern| matches(pattern, access))
+        list.iter().flatten().any(|pattern| pattern_matches(pattern, access))
     }
 }
 
@@ -58,11 +58,12 @@ const MUSTER_PREFIX: &str = "/muster/";
 ///
 /// In etcd `/a/*` also matches `/a/`, the directory itself. Below [`MUSTER_PREFIX`] this holds only for reads, so that
 /// write access to a directory's contents does not allow replacing the directory with a file.
-fn matches(pattern: &str, KeyAccess { path, recursive, write }: KeyAccess) -> bool {
+fn pattern_matches(pattern: &str, KeyAccess { path, recursive, write }: KeyAccess) -> bool {
     match pattern.strip_suffix('*') {
-        Some(begin) => {
-            let is_inside = !write || !begin.ends_with('/') || !begin.starts_with(MUSTER_PREFIX);
-            strip_pattern(begin, path).is_some_and(|rest| is_inside || has_component(rest))
+        Some(prefix) => {
+            let allows_directory_itself =
+                !write || !prefix.ends_with('/') || !prefix.starts_with(MUSTER_PREFIX);
+            strip_pattern(prefix, path).is_some_and(|rest| allows_directory_itself || has_component(rest))
         }
         None => {
             !recursive && !pattern.is_empty() && strip_pattern(pattern, path).is_some_and(<[u8]>::is_empty)
@@ -77,8 +78,8 @@ fn has_component(rest: &[u8]) -> bool {
 
 /// Returns the rest of `path` after the prefix that matches `pattern`, or `None` if no prefix matches.
 fn strip_pattern<'a>(mut pattern: &str, mut path: &'a [u8]) -> Option<&'a [u8]> {
-    let is_own = pattern.starts_with(MUSTER_PREFIX);
-    while let Some(slash) = pattern.find("/*/").filter(|_| is_own) {
+    let is_muster_pattern = pattern.starts_with(MUSTER_PREFIX);
+    while let Some(slash) = pattern.find("/*/").filter(|_| is_muster_pattern) {
         path = path.strip_prefix(&pattern.as_bytes()[..=slash])?;
         let name = path.iter().position(|byte| *byte == b'/').filter(|length| *length > 0)?;
         (pattern, path) = (&pattern[slash + "/*".len()..], &path[name..]);

@@ -36,14 +36,15 @@ pub enum AuthCommand {
     CreateUser {
         name: String,
         hash: Option<PasswordHash>,
-        /// At least one role.
+        /// Roles of the new user; never empty.
         roles: Vec<String>,
     },
     /// Creates a user, or changes the password of an existing one.
     PutUser {
         name: String,
         hash: Option<PasswordHash>,
-        /// Either empty or `None`; etcd's response distinguishes the two.
+        /// Roles given in the request: an empty list, or `None` if the field was missing. etcd's response shows the
+        /// difference.
         roles: Option<Vec<String>>,
     },
     UpdateUser {
@@ -55,7 +56,7 @@ pub enum AuthCommand {
         revoke: Vec<String>,
     },
     DeleteUser {
-        /// Arbitrary bytes, because the name comes from a URL path.
+        /// Name of the user. It comes from a URL path and may be invalid UTF-8.
         name: Blob,
     },
     CreateRole {
@@ -68,7 +69,7 @@ pub enum AuthCommand {
         revoke: Option<Permissions>,
     },
     DeleteRole {
-        /// Arbitrary bytes, because the name comes from a URL path.
+        /// Name of the role. It comes from a URL path and may be invalid UTF-8.
         name: Blob,
     },
     Enable,
@@ -77,7 +78,7 @@ pub enum AuthCommand {
 
 impl AuthCommand {
     pub fn approx_bytes(&self) -> usize {
-        let some = |p: &Option<Permissions>| p.as_ref().map_or(0, Permissions::approx_bytes);
+        let optional_bytes = |p: &Option<Permissions>| p.as_ref().map_or(0, Permissions::approx_bytes);
         128 + match self {
             Self::CreateUser { name, roles, .. } => name.len() + approx_bytes(roles),
             Self::PutUser { name, .. } => name.len(),
@@ -86,7 +87,9 @@ impl AuthCommand {
             }
             Self::DeleteUser { name } | Self::DeleteRole { name } => name.len(),
             Self::CreateRole { name, role } => name.len() + role.permissions.approx_bytes(),
-            Self::UpdateRole { name, grant, revoke } => name.len() + some(grant) + some(revoke),
+            Self::UpdateRole { name, grant, revoke } => {
+                name.len() + optional_bytes(grant) + optional_bytes(revoke)
+            }
             Self::Enable | Self::Disable => 0,
         }
     }

@@ -20,7 +20,7 @@ pub enum AuthError {
     RoleGranted { user: String, role: String },
     #[error("user {user} does not have role {role}")]
     RoleNotGranted { user: String, role: String },
-    /// The root user is needed to disable auth again.
+    /// The root user cannot be deleted while auth is enabled, because root is needed to disable auth again.
     #[error("root cannot be removed while auth is enabled")]
     RootNeeded,
     #[error("role {name} already exists")]

@@ -39,7 +39,8 @@ const INIT_INDEXES: u64 = 4;
 /// them.
 pub const MAX_AUTH_BYTES: usize = 10 << 20;
 
-/// Size of a user or role without its strings. Both overheads are upper bounds on the encoded size.
+/// Size of a user or role without its strings. This constant and [`STRING_OVERHEAD_BYTES`] are upper bounds on the
+/// encoded size.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 const STRING_OVERHEAD_BYTES: usize = 8;
 
@@ -71,7 +72,8 @@ pub enum AuthChange {
 }
 
 pub(super) struct AuthCommandResult {
-    /// Can be nonzero for a rejected command, if it initialized the auth state.
+    /// Number of store indexes that the command used up. A rejected command also uses some if it initialized the auth
+    /// state.
     pub consumed_indexes: u64,
     pub result: Result<AuthChange, AuthError>,
 }
@@ -91,7 +93,8 @@ impl AuthState {
         self.enabled
     }
 
-    /// Whether an auth write has ever been applied. Until then etcd's lookup of the enabled flag fails.
+    /// Whether an auth write has ever been applied. Before the first one, etcd's statistics count each lookup of the
+    /// enabled flag as a failed read.
     pub fn is_initialized(&self) -> bool {
         self.used
     }
@@ -118,26 +121,27 @@ impl AuthState {
     pub fn role_names(&self) -> Vec<&str> {
         let mut names: Vec<&str> =
             self.roles.keys().map(String::as_str).filter(|name| !name.starts_with('_')).collect();
-        let place = names.partition_point(|name| *name < ROOT);
-        names.insert(place, ROOT);
+        let position = names.partition_point(|name| *name < ROOT);
+        names.insert(position, ROOT);
         names
     }
 
-    /// Merges this state, taken from a backup, into `now`, the current state of a cluster with its own CA.
+    /// Returns the users and roles that apply after a restore, in a cluster with its own CA. `self` comes from the
+    /// backup, and `current` is the live state.
     ///
-    /// No current user or role is removed, and those of machines are not overwritten. If auth is enabled now, it stays
-    /// enabled and keeps its guest role.
-    pub(super) fn merged_into(&self, now: &Self) -> Self {
-        let is_machine = |name: &str| MACHINE_NAME_PREFIXES.iter().any(|begin| name.starts_with(begin));
-        let mut all = now.clone();
+    /// The backup adds and overwrites entries, except for the users and roles of machines. If auth is currently enabled,
+    /// it stays enabled and keeps the current guest role.
+    pub(super) fn merged_into(&self, current: &Self) -> Self {
+        let is_machine = |name: &str| MACHINE_NAME_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        let mut merged = current.clone();
         let users = self.users.iter().filter(|(name, _)| !is_machine(name));
-        all.users.extend(users.map(|(name, user)| (name.clone(), user.clone())));
-        let stays = |name: &str| is_machine(name) || (name == GUEST && now.enabled);
-        let roles = self.roles.iter().filter(|(name, _)| !stays(name));
-        all.roles.extend(roles.map(|(name, role)| (name.clone(), role.clone())));
-        all.used |= self.used;
-        all.enabled |= self.enabled;
-        all
+        merged.users.extend(users.map(|(name, user)| (name.clone(), user.clone())));
+        let is_preserved = |name: &str| is_machine(name) || (name == GUEST && current.enabled);
+        let roles = self.roles.iter().filter(|(name, _)| !is_preserved(name));
+        merged.roles.extend(roles.map(|(name, role)| (name.clone(), role.clone())));
+        merged.used |= self.used;
+        merged.enabled |= self.enabled;
+        merged
     }
 
     fn approx_bytes(&self) -> usize {
@@ -151,9 +155,9 @@ impl AuthState {
         command: &AuthCommand,
         counters: &mut OperationCounters,
     ) -> AuthCommandResult {
-        let mut work = AuthExecutor { auth: self, counters, consumed_indexes: 0 };
-        let result = work.run(command);
-        AuthCommandResult { consumed_indexes: work.consumed_indexes, result }
+        let mut executor = AuthExecutor { auth: self, counters, consumed_indexes: 0 };
+        let result = executor.run(command);
+        AuthCommandResult { consumed_indexes: executor.consumed_indexes, result }
     }
 }
 
@@ -187,7 +191,8 @@ impl AuthExecutor<'_> {
         }
     }
 
-    /// Accounts for the keys that etcd creates before its first auth write. Not undone if the command is then rejected.
+    /// On the first auth write, advances the store index and the statistics as etcd does when it creates its auth keys.
+    /// This effect remains even if the command is then rejected.
     fn ensure_initialized(&mut self) {
         if !self.auth.used {
             self.auth.used = true;
@@ -229,9 +234,9 @@ impl AuthExecutor<'_> {
         if self.auth.enabled { self.set_enabled(false) } else { Err(AuthError::AlreadyDisabled) }
     }
 
-    fn set_enabled(&mut self, on: bool) -> Result<AuthChange, AuthError> {
+    fn set_enabled(&mut self, enabled: bool) -> Result<AuthChange, AuthError> {
         self.ensure_initialized();
-        self.auth.enabled = on;
+        self.auth.enabled = enabled;
         self.counters.updates.success += 1;
         self.consume_index();
         Ok(AuthChange::Done)

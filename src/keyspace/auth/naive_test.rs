@@ -210,8 +210,8 @@ impl AuthModel {
         done
     }
 
-    /// Updates a role and deduplicates its patterns. Only the real keyspace decides whether that is a change, because
-    /// only it knows their original order.
+    /// Updates a role and deduplicates its patterns. The model does not know the patterns' original order, so the real
+    /// keyspace decides whether the update counts as a change.
     fn update_role(&mut self, command: &AuthCommand) -> bool {
         let AuthCommand::UpdateRole { name, grant, revoke } = command else { return false };
         let Some(old) = self.roles.get(name).cloned() else { return false };

@@ -20,11 +20,14 @@ crate::format::extendable!(Permissions);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct StoredRole {
-    /// Patterns keep their original order until the first update, which sorts and deduplicates them.
+    /// Key patterns that the role grants. They keep their original order until the first update, which sorts and
+    /// deduplicates them.
     pub permissions: Permissions,
-    /// Empty `grant` from the request that created the role. etcd keeps it until the next update.
+    /// The `grant` field of the request that created the role. It holds no patterns and is stored only because etcd
+    /// echoes it until the next update.
     pub grant: Option<Permissions>,
-    /// Empty `revoke` from the request that created the role. etcd keeps it until the next update.
+    /// The `revoke` field of the request that created the role. It holds no patterns and is stored only because etcd
+    /// echoes it until the next update.
     pub revoke: Option<Permissions>,
 }
 
@@ -39,27 +42,27 @@ impl Permissions {
         approx_bytes([&self.read, &self.write].into_iter().flatten().flatten())
     }
 
-    /// Returns a copy with the patterns of `more` added. Fails on a duplicate.
-    fn with(&self, more: &Self) -> Result<Self, AuthError> {
+    /// Returns a copy with the patterns of `granted` added. Fails on a duplicate.
+    fn with_granted(&self, granted: &Self) -> Result<Self, AuthError> {
         let read =
-            add_patterns(&self.read, &more.read).map_err(|pattern| AuthError::ReadGranted { pattern })?;
-        let write =
-            add_patterns(&self.write, &more.write).map_err(|pattern| AuthError::WriteGranted { pattern })?;
+            add_patterns(&self.read, &granted.read).map_err(|pattern| AuthError::ReadGranted { pattern })?;
+        let write = add_patterns(&self.write, &granted.write)
+            .map_err(|pattern| AuthError::WriteGranted { pattern })?;
         Ok(Self { read: Some(read), write: Some(write) })
     }
 
-    /// Returns a copy without the patterns of `fewer`. Ignores patterns that are not present.
-    fn without(&self, fewer: &Self) -> Self {
+    /// Returns a copy without the patterns of `revoked`. Ignores patterns that are not present.
+    fn without_revoked(&self, revoked: &Self) -> Self {
         Self {
-            read: Some(remove_patterns(&self.read, &fewer.read)),
-            write: Some(remove_patterns(&self.write, &fewer.write)),
+            read: Some(remove_patterns(&self.read, &revoked.read)),
+            write: Some(remove_patterns(&self.write, &revoked.write)),
         }
     }
 }
 
-fn add_patterns(list: &Option<Vec<String>>, more: &Option<Vec<String>>) -> Result<Vec<String>, String> {
+fn add_patterns(list: &Option<Vec<String>>, granted: &Option<Vec<String>>) -> Result<Vec<String>, String> {
     let mut set: BTreeSet<&String> = list.iter().flatten().collect();
-    for pattern in more.iter().flatten() {
+    for pattern in granted.iter().flatten() {
         if !set.insert(pattern) {
             return Err(pattern.clone());
         }
@@ -67,9 +70,9 @@ fn add_patterns(list: &Option<Vec<String>>, more: &Option<Vec<String>>) -> Resul
     Ok(set.into_iter().cloned().collect())
 }
 
-fn remove_patterns(list: &Option<Vec<String>>, fewer: &Option<Vec<String>>) -> Vec<String> {
+fn remove_patterns(list: &Option<Vec<String>>, revoked: &Option<Vec<String>>) -> Vec<String> {
     let mut set: BTreeSet<&String> = list.iter().flatten().collect();
-    for pattern in fewer.iter().flatten() {
+    for pattern in revoked.iter().flatten() {
         set.remove(pattern);
     }
     set.into_iter().cloned().collect()
@@ -119,10 +122,10 @@ impl AuthExecutor<'_> {
         let old = old.ok_or_else(|| AuthError::NoRole { name: name.into() })?;
         let mut permissions = old.permissions.clone();
         if let Some(grant) = grant {
-            permissions = permissions.with(grant)?;
+            permissions = permissions.with_granted(grant)?;
         }
         if let Some(revoke) = revoke {
-            permissions = permissions.without(revoke);
+            permissions = permissions.without_revoked(revoke);
         }
         let role = StoredRole { permissions, grant: None, revoke: None };
         if role == *old {

@@ -29,9 +29,9 @@ impl StoredUser {
 
     /// Returns the user's role names. The root user always has the root role.
     pub fn roles<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-        let given = self.roles.as_deref().unwrap_or_default();
-        let attached = name == ROOT && !given.iter().any(|role| role == ROOT);
-        given.iter().map(String::as_str).chain(attached.then_some(ROOT))
+        let assigned = self.roles.as_deref().unwrap_or_default();
+        let needs_root_role = name == ROOT && !assigned.iter().any(|role| role == ROOT);
+        assigned.iter().map(String::as_str).chain(needs_root_role.then_some(ROOT))
     }
 }
 
@@ -102,9 +102,9 @@ impl AuthExecutor<'_> {
         }
         // etcd distinguishes unset roles from an empty list, so the first empty update of a user with unset roles counts
         // as a change.
-        let same =
+        let is_unchanged =
             hash.is_none() && roles.iter().eq(before.iter()) && (old.roles.is_some() || !before.is_empty());
-        if same {
+        if is_unchanged {
             return Err(AuthError::UserUnchanged);
         }
         let roles: Vec<String> = roles.into_iter().map(str::to_string).collect();

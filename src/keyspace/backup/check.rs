@@ -24,7 +24,7 @@ pub struct BackupValidator {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct KeyCounts {
-    /// Number of files.
+    /// Number of keys that hold a value, as opposed to directories.
     pub keys: u64,
     /// Number of directories, excluding the root.
     pub directories: u64,

@@ -24,7 +24,7 @@ fn keyspace() -> impl Strategy<Value = Keyspace> {
 }
 
 fn records(keyspace: &Keyspace) -> Vec<KeyspaceRecord> {
-    keyspace.snapshot().backup(7 * NANOS_PER_SECOND).collect()
+    keyspace.snapshot().backup_records(7 * NANOS_PER_SECOND).collect()
 }
 
 fn check(records: &[KeyspaceRecord]) -> Result<KeyCounts, InvalidRecordError> {

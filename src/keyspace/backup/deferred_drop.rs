@@ -7,10 +7,10 @@ use crate::keyspace::history::EventChunks;
 use crate::keyspace::tree::Deadlines;
 use crate::keyspace::{KeyTree, TreeNode};
 
-/// Removals of fewer nodes are freed immediately.
+/// Minimum number of removed nodes for which freeing is deferred. Fewer nodes are freed immediately.
 const MIN_DEFERRED_NODES: usize = 256;
 
-/// Unused parts of a keyspace that wait to be freed off the apply path.
+/// Discarded keyspace data that another thread will free, so that applying the log is not delayed.
 #[derive(Debug, Default)]
 pub struct DeferredDrops {
     keys: Vec<(KeyTree, Deadlines, EventChunks)>,

@@ -1,6 +1,6 @@
-//! Converts the records of a form 1 backup, written before version 0.1, to those of version 0.1.
+//! Converts backup records from file format 1, written before Muster 0.1, to the encoding of Muster 0.1.
 //!
-//! Frames and checksums are the same in both forms. Version 0.1 adds a length before each record and each extendable
+//! Frames and checksums are the same in both formats. Muster 0.1 adds a length before each record and each extendable
 //! struct, and a version to each member. The types here deserialize the old layout and serialize the new one.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ pub const FIRST_LINE: &[u8] = b"muster backup 1\n";
 /// Version of the converted records.
 pub const VERSION: Version = Version::new(0, 1);
 
-pub fn convert(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {
+pub fn convert_chunk(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {
     let mut converted = Vec::with_capacity(chunk.len());
     while !chunk.is_empty() {
         let (old, rest) = postcard::take_from_bytes::<OldRecord>(chunk)?;
@@ -44,7 +44,7 @@ enum OldRecord {
         members: BTreeMap<u64, AddLength<OldMember>>,
     },
     Node(AddLength<OldNode>),
-    /// Never in a backup; keeps the variant number of `Auth`.
+    /// Placeholder that keeps the variant number of `Auth` correct. Backups contain no events.
     Event,
     Auth {
         used: bool,

@@ -1,7 +1,7 @@
 //! The backup file format. A backup holds a whole keyspace and consists of:
 //!
 //! 1. A text line with the version needed to read the records.
-//! 2. A frame (see [`crate::keyspace::backup::frame`]) with the [`BackupInfo`].
+//! 2. A frame (see [`crate::keyspace::backup_records::frame`]) with the [`BackupInfo`].
 //! 3. Frames with consecutive records (see [`crate::format`]), then an empty frame.
 //! 4. The number of records (64 bits, little endian).
 //! 5. The SHA-256 of all preceding bytes.
@@ -76,14 +76,14 @@ pub enum BackupError {
 }
 
 impl From<InvalidRecordError> for BackupError {
-    fn from(misplaced: InvalidRecordError) -> Self {
-        Self::damaged(misplaced)
+    fn from(error: InvalidRecordError) -> Self {
+        Self::corruption_error(error)
     }
 }
 
 impl From<FileFormatError> for BackupError {
-    fn from(unusable: FileFormatError) -> Self {
-        match unusable {
+    fn from(error: FileFormatError) -> Self {
+        match error {
             FileFormatError::WrongKind { .. } => Self::NotABackup,
             other => Self::OtherVersion(other),
         }
@@ -91,8 +91,8 @@ impl From<FileFormatError> for BackupError {
 }
 
 impl BackupError {
-    fn damaged(what: impl ToString) -> Self {
-        Self::Damaged { what: what.to_string() }
+    fn corruption_error(detail: impl ToString) -> Self {
+        Self::Damaged { what: detail.to_string() }
     }
 }
 
@@ -101,20 +101,21 @@ pub fn chain_checksum(before: &Digest, chunk: &[u8]) -> Digest {
     Sha256::new().chain_update(before).chain_update(chunk).finalize().into()
 }
 
-/// Decodes the records of a chunk and calls `each` on them in order.
+/// Decodes the records of a chunk and calls `visit` on them in order.
 ///
 /// # Errors
-/// `Damaged` if a record cannot be decoded, or the error of `each`.
+/// `Damaged` if a record cannot be decoded, or the error of `visit`.
 pub fn for_each_record<E: From<BackupError>>(
     chunk: &[u8],
-    mut each: impl FnMut(KeyspaceRecord) -> Result<(), E>,
+    mut visit: impl FnMut(KeyspaceRecord) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut rest = chunk;
     while !rest.is_empty() {
-        let unreadable =
-            |why: &dyn std::fmt::Display| BackupError::damaged(format!("a record cannot be read: {why}"));
+        let unreadable = |reason: &dyn std::fmt::Display| {
+            BackupError::corruption_error(format!("a record cannot be read: {reason}"))
+        };
         let (record, after) = record::split(rest).ok_or_else(|| unreadable(&"it is cut off"))?;
-        each(format::decode(record).map_err(|error| unreadable(&error))?)?;
+        visit(format::decode(record).map_err(|error| unreadable(&error))?)?;
         rest = after;
     }
     Ok(())
@@ -136,11 +137,12 @@ impl BackupEncoder {
     /// `info` does not fit in a frame.
     pub fn begin(info: &BackupInfo, version: Version) -> Result<(Self, Bytes), BackupError> {
         let mut writer = Self { hash: Sha256::new(), records: 0, open_frame: Vec::new(), version };
-        let mut piece = FileHeader { kind: FILE_KIND, form: FORMAT_VERSION, version }.to_bytes();
-        let info = with_encoding_version(version, || format::encode(info)).map_err(BackupError::damaged)?;
-        append_frame(&mut piece, &info)?;
-        writer.hash.update(&piece);
-        Ok((writer, piece.into()))
+        let mut output = FileHeader { kind: FILE_KIND, format_version: FORMAT_VERSION, version }.to_bytes();
+        let info =
+            with_encoding_version(version, || format::encode(info)).map_err(BackupError::corruption_error)?;
+        append_frame(&mut output, &info)?;
+        writer.hash.update(&output);
+        Ok((writer, output.into()))
     }
 
     /// Adds a record. Returns a frame to write if one is full.
@@ -150,37 +152,37 @@ impl BackupEncoder {
     pub fn push(&mut self, record: &KeyspaceRecord) -> Result<Option<Bytes>, BackupError> {
         let open = std::mem::take(&mut self.open_frame);
         let pushed = with_encoding_version(self.version, || record::push(open, record));
-        self.open_frame = pushed.map_err(BackupError::damaged)?;
+        self.open_frame = pushed.map_err(BackupError::corruption_error)?;
         self.records += 1;
         if self.open_frame.len() < TARGET_FRAME_BYTES {
             return Ok(None);
         }
-        let mut piece = Vec::with_capacity(FRAME_HEADER_BYTES + self.open_frame.len());
-        append_frame(&mut piece, &self.open_frame)?;
+        let mut output = Vec::with_capacity(FRAME_HEADER_BYTES + self.open_frame.len());
+        append_frame(&mut output, &self.open_frame)?;
         self.open_frame.clear();
-        self.hash.update(&piece);
-        Ok(Some(piece.into()))
+        self.hash.update(&output);
+        Ok(Some(output.into()))
     }
 
     /// Returns the remaining frames and the trailer.
     pub fn end(mut self) -> Result<Bytes, BackupError> {
-        let mut piece = Vec::new();
+        let mut output = Vec::new();
         if !self.open_frame.is_empty() {
-            append_frame(&mut piece, &self.open_frame)?;
+            append_frame(&mut output, &self.open_frame)?;
         }
-        append_frame(&mut piece, &[])?;
-        piece.extend_from_slice(&self.records.to_le_bytes());
-        self.hash.update(&piece);
-        piece.extend_from_slice(&self.hash.finalize());
-        Ok(piece.into())
+        append_frame(&mut output, &[])?;
+        output.extend_from_slice(&self.records.to_le_bytes());
+        self.hash.update(&output);
+        output.extend_from_slice(&self.hash.finalize());
+        Ok(output.into())
     }
 }
 
-fn append_frame(piece: &mut Vec<u8>, bytes: &[u8]) -> Result<(), BackupError> {
+fn append_frame(output: &mut Vec<u8>, bytes: &[u8]) -> Result<(), BackupError> {
     let head = FrameHeader::encode(bytes).filter(|_| bytes.len() <= MAX_FRAME_BYTES);
-    let head = head.ok_or_else(|| BackupError::damaged("a record is too large"))?;
-    piece.extend_from_slice(&head);
-    piece.extend_from_slice(bytes);
+    let head = head.ok_or_else(|| BackupError::corruption_error("a record is too large"))?;
+    output.extend_from_slice(&head);
+    output.extend_from_slice(bytes);
     Ok(())
 }
 
@@ -193,7 +195,7 @@ pub struct BackupReader {
     hash: Sha256,
     bytes: u64,
     required_version: Option<Version>,
-    /// Chunks of form 1 are converted here, so callers and servers see only the current form.
+    /// Whether the file has the old format 1. The reader converts such chunks, so callers see only the current format.
     is_form1: bool,
     info: Option<BackupInfo>,
     validator: BackupValidator,
@@ -230,28 +232,28 @@ impl BackupReader {
         loop {
             match self.next_section {
                 BackupSection::FirstLine => {
-                    if !self.first_line()? {
+                    if !self.read_first_line()? {
                         return Ok(None);
                     }
                 }
                 BackupSection::Info => {
-                    let Some(frame) = self.frame()? else { return Ok(None) };
-                    self.info = Some(format::decode(&frame).map_err(BackupError::damaged)?);
+                    let Some(frame) = self.read_frame()? else { return Ok(None) };
+                    self.info = Some(format::decode(&frame).map_err(BackupError::corruption_error)?);
                     self.next_section = BackupSection::Chunk;
                 }
-                BackupSection::Chunk => match self.frame()? {
+                BackupSection::Chunk => match self.read_frame()? {
                     None => return Ok(None),
                     Some(frame) if frame.is_empty() => self.next_section = BackupSection::Trailer,
-                    Some(frame) => return self.take_chunk(frame).map(Some),
+                    Some(frame) => return self.validate_chunk(frame).map(Some),
                 },
                 BackupSection::Trailer => {
                     if self.buffer.len() < TRAILER_BYTES {
                         return Ok(None);
                     }
-                    self.trailer()?;
+                    self.verify_trailer()?;
                 }
                 BackupSection::End if self.buffer.is_empty() => return Ok(None),
-                BackupSection::End => return Err(BackupError::damaged("something follows its end")),
+                BackupSection::End => return Err(BackupError::corruption_error("something follows its end")),
             }
         }
     }
@@ -262,26 +264,26 @@ impl BackupReader {
         if self.next_section != BackupSection::End {
             return Err(truncated);
         }
-        let (Some(info), Some(needs), Some(index)) =
+        let (Some(info), Some(required_version), Some(index)) =
             (self.info, self.required_version, self.validator.index())
         else {
-            return Err(BackupError::damaged("it holds nothing"));
+            return Err(BackupError::corruption_error("it holds nothing"));
         };
-        let Self { validator: check, bytes, sha256, chunks, chunks_checksum: chain, .. } = self;
+        let Self { validator, bytes, sha256, chunks, chunks_checksum, .. } = self;
         Ok(BackupSummary {
             info,
-            required_version: needs,
+            required_version,
             index,
-            counts: check.counts(),
+            counts: validator.counts(),
             bytes,
             sha256,
             chunks,
-            chunks_checksum: chain,
+            chunks_checksum,
         })
     }
 
     /// Parses the first line. Returns false if more input is needed.
-    fn first_line(&mut self) -> Result<bool, BackupError> {
+    fn read_first_line(&mut self) -> Result<bool, BackupError> {
         self.is_form1 = self.buffer.starts_with(form1::FIRST_LINE);
         let (version, length) = if self.is_form1 {
             (form1::VERSION, form1::FIRST_LINE.len())
@@ -298,25 +300,25 @@ impl BackupReader {
     }
 
     /// Returns the next frame's payload; `None` if more input is needed.
-    fn frame(&mut self) -> Result<Option<Bytes>, BackupError> {
+    fn read_frame(&mut self) -> Result<Option<Bytes>, BackupError> {
         let Some(head) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() else { return Ok(None) };
         let head = FrameHeader::parse(*head);
         if head.length > MAX_FRAME_BYTES {
-            return Err(BackupError::damaged("a frame is too long"));
+            return Err(BackupError::corruption_error("a frame is too long"));
         }
         let Some(frame) = self.buffer.get(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + head.length) else {
             return Ok(None);
         };
         if !head.matches(frame) {
-            return Err(BackupError::damaged("a checksum does not match"));
+            return Err(BackupError::corruption_error("a checksum does not match"));
         }
         self.consume(FRAME_HEADER_BYTES);
         Ok(Some(self.consume(head.length)))
     }
 
-    fn take_chunk(&mut self, mut frame: Bytes) -> Result<Bytes, BackupError> {
+    fn validate_chunk(&mut self, mut frame: Bytes) -> Result<Bytes, BackupError> {
         if self.is_form1 {
-            frame = form1::convert(&frame).map_err(BackupError::damaged)?.into();
+            frame = form1::convert_chunk(&frame).map_err(BackupError::corruption_error)?.into();
         }
         for_each_record(&frame, |record| {
             self.records += 1;
@@ -327,11 +329,11 @@ impl BackupReader {
         Ok(frame)
     }
 
-    fn trailer(&mut self) -> Result<(), BackupError> {
+    fn verify_trailer(&mut self) -> Result<(), BackupError> {
         let count = self.consume(8).get_u64_le();
         let sum: Digest = self.hash.clone().finalize().into();
         if *self.consume(32) != sum || count != self.records {
-            return Err(BackupError::damaged("the checksum of the whole does not match"));
+            return Err(BackupError::corruption_error("the checksum of the whole does not match"));
         }
         self.sha256 = self.hash.clone().finalize().into();
         self.next_section = BackupSection::End;
@@ -340,9 +342,9 @@ impl BackupReader {
 
     /// Removes `length` bytes from the buffer and adds them to the file checksum.
     fn consume(&mut self, length: usize) -> Bytes {
-        let eaten = self.buffer.split_to(length).freeze();
-        self.hash.update(&eaten);
-        eaten
+        let consumed = self.buffer.split_to(length).freeze();
+        self.hash.update(&consumed);
+        consumed
     }
 }
 
@@ -367,10 +369,10 @@ mod tests {
 
     fn write(keyspace: &Keyspace) -> Vec<u8> {
         let info = BackupInfo { cluster: 1, member: 2, wall: 3, version: "4".into() };
-        let (mut writer, piece) = BackupEncoder::begin(&info, CURRENT_VERSION).unwrap();
-        let mut bytes = piece.to_vec();
+        let (mut writer, output) = BackupEncoder::begin(&info, CURRENT_VERSION).unwrap();
+        let mut bytes = output.to_vec();
         let frozen = keyspace.snapshot();
-        for record in frozen.backup(2 * NANOS_PER_SECOND) {
+        for record in frozen.backup_records(2 * NANOS_PER_SECOND) {
             bytes.extend(writer.push(&record).unwrap().unwrap_or_default());
         }
         bytes.extend(writer.end().unwrap());
@@ -379,8 +381,8 @@ mod tests {
 
     fn read(bytes: &[u8], step: usize) -> Result<BackupSummary, BackupError> {
         let mut reader = BackupReader::default();
-        for piece in bytes.chunks(step) {
-            reader.push(piece);
+        for output in bytes.chunks(step) {
+            reader.push(output);
             while reader.next_chunk()?.is_some() {}
         }
         reader.finish()

@@ -1,7 +1,7 @@
 //! Preserves certificate records and access control across a restore, in a cluster with its own CA.
 //!
-//! A backup is stale or comes from another cluster. Its records would readmit removed machines, lock out newer ones, and
-//! could disable auth.
+//! A backup may be outdated or come from another cluster. Restoring its access records would readmit removed machines,
+//! lock out machines that joined later, and could disable auth.
 
 use std::sync::Arc;
 
@@ -12,28 +12,29 @@ const MUSTER_DIR: &[u8] = b"/muster";
 /// Holds the records of issued certificates, revocations and trusted CAs.
 const CERTIFICATES_DIR: &[u8] = b"/muster/certificates";
 
-/// This key exists only if the cluster has its own CA.
+/// Key of the CA record, which exists only if the cluster has its own CA.
 const CA_KEY_PATH: &[u8] = b"/muster/certificates/authority";
 
 /// Holds join tokens. A restore drops them, because they may have been used or revoked since the backup.
 const TOKENS_DIR: &[u8] = b"/muster/tokens";
 
 impl Keyspace {
-    /// Copies the current certificate records into `restored`, merges users and roles, and drops its join tokens. `base`
+    /// Copies the current certificate records into `restored`, merges users and roles, and drops its join tokens. `backup_clock`
     /// is the cluster clock of `restored`.
-    pub(super) fn preserve_access_state(&self, restored: &mut Self, base: i64) {
+    pub(super) fn preserve_access_state(&self, restored: &mut Self, backup_clock: i64) {
         if self.tree.get(CA_KEY_PATH).is_none() {
             return;
         }
         for path in [CERTIFICATES_DIR, TOKENS_DIR] {
-            let gone = restored.tree.remove_descendants(path).into_iter().chain(restored.tree.remove(path));
-            gone.for_each(|node| restored.deadlines.remove(&node));
+            let removed =
+                restored.tree.remove_descendants(path).into_iter().chain(restored.tree.remove(path));
+            removed.for_each(|node| restored.deadlines.remove(&node));
         }
-        let above = [MUSTER_DIR, CERTIFICATES_DIR].into_iter().filter_map(|path| self.tree.get(path));
-        for node in above.chain(self.tree.below(CERTIFICATES_DIR)) {
+        let ancestors = [MUSTER_DIR, CERTIFICATES_DIR].into_iter().filter_map(|path| self.tree.get(path));
+        for node in ancestors.chain(self.tree.descendants(CERTIFICATES_DIR)) {
             let deadline = node.deadline.as_ref().map(|deadline| {
-                let left = deadline.clock.saturating_sub(self.now.clock);
-                Box::new(Deadline { clock: base.saturating_add(left), wall: deadline.wall })
+                let remaining = deadline.clock.saturating_sub(self.now.clock);
+                Box::new(Deadline { clock: backup_clock.saturating_add(remaining), wall: deadline.wall })
             });
             let node = Arc::new(TreeNode { deadline, ..TreeNode::clone(node) });
             restored.deadlines.insert(&node);

@@ -34,7 +34,7 @@ pub struct StagedRestore {
 }
 
 impl StagedRestore {
-    /// Creates a restore with no records. When a snapshot is loaded, its staged records are added next.
+    /// Creates a staged restore that has no records yet. Also used when a Raft snapshot contains a restore in progress.
     pub(in crate::keyspace) fn new(head: StagingHeader) -> Self {
         Self { head, validator: BackupValidator::default(), keyspace: Box::new(Keyspace::new(1)) }
     }
@@ -42,7 +42,7 @@ impl StagedRestore {
     pub(in crate::keyspace) fn add_record(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
         self.validator.accept(&record)?;
         self.validator.require_spare_indexes()?;
-        self.keyspace.restore(record)
+        self.keyspace.load_record(record)
     }
 
     fn add_chunk(&mut self, chunk: &[u8], now: i64) -> Result<(), RestoreError> {
@@ -64,10 +64,11 @@ impl StagedRestore {
 }
 
 impl Keyspace {
-    /// Builds a new cluster's initial keyspace from a backup. `fill` must pass every chunk to its argument.
+    /// Builds a new cluster's initial keyspace from a backup. `fill` receives a callback and must call it with every
+    /// chunk of the backup.
     ///
-    /// Remaining TTLs start to run with the first applied entry. `version`, which the backup requires, becomes the
-    /// cluster version.
+    /// The remaining TTLs start to run when the first log entry is applied. `version` is the version needed to read the
+    /// backup, and becomes the cluster version.
     pub fn from_backup<E: From<BackupError>>(
         history: u64,
         version: Version,
@@ -81,12 +82,12 @@ impl Keyspace {
             touched: 0,
         });
         fill(&mut |chunk| for_each_record(chunk, |record| staging.add_record(record)))?;
-        let base =
+        let backup_clock =
             staging.validator.clock().ok_or(BackupError::Damaged { what: "it holds nothing".into() })?;
         let mut keyspace = Self::new(history);
-        keyspace.replace(*staging.keyspace);
-        keyspace.now.clock = base;
-        keyspace.ttl_base = Some(base);
+        keyspace.replace_contents(*staging.keyspace);
+        keyspace.now.clock = backup_clock;
+        keyspace.ttl_base = Some(backup_clock);
         keyspace.version = version;
         Ok(keyspace)
     }
@@ -97,7 +98,7 @@ impl Keyspace {
     }
 
     /// Returns the number of keys staged by the restore in progress, if any.
-    pub fn staged(&self) -> Option<KeyCounts> {
+    pub fn staged_key_counts(&self) -> Option<KeyCounts> {
         self.staging.as_ref().map(|staging| staging.validator.counts())
     }
 
@@ -110,14 +111,14 @@ impl Keyspace {
                 return Err(RestoreError::ClusterVersionTooLow { needed: *version, cluster: self.version });
             }
             RestoreStep::Begin { id, .. } => self.begin_restore(*id),
-            RestoreStep::Chunk { id, number, records } => self.stage(*id, *number, records)?,
+            RestoreStep::Chunk { id, number, records } => self.stage_chunk(*id, *number, records)?,
             RestoreStep::Commit { id, chunks, chain } => self.commit_restore(*id, *chunks, chain)?,
             RestoreStep::Abort { id } => {
                 let aborted = self.staging.take_if(|staging| staging.head.id == *id);
                 self.deferred_drops.staged(aborted);
             }
         }
-        Ok(self.applied(None))
+        Ok(self.command_result(None))
     }
 
     fn is_restored(&self, id: u64) -> bool {
@@ -125,8 +126,8 @@ impl Keyspace {
     }
 
     fn begin_restore(&mut self, id: u64) {
-        let begun = self.staging.as_ref().is_some_and(|staging| staging.head.id == id);
-        if !begun && !self.is_restored(id) {
+        let is_staged = self.staging.as_ref().is_some_and(|staging| staging.head.id == id);
+        if !is_staged && !self.is_restored(id) {
             let touched = self.now.clock;
             let head = StagingHeader { id, chunks: 0, chain: Digest::default(), bytes: 0, touched };
             let earlier = self.staging.replace(StagedRestore::new(head));
@@ -134,7 +135,7 @@ impl Keyspace {
         }
     }
 
-    fn stage(&mut self, id: u64, number: u64, chunk: &[u8]) -> Result<(), RestoreError> {
+    fn stage_chunk(&mut self, id: u64, number: u64, chunk: &[u8]) -> Result<(), RestoreError> {
         if self.is_restored(id) {
             return Ok(());
         }
@@ -161,34 +162,34 @@ impl Keyspace {
         let mut staging =
             self.staging.take_if(|staging| staging.head.id == id).ok_or(RestoreError::Abandoned)?;
         let damaged = |what: &str| RestoreError::Damaged { what: what.into() };
-        let whole = staging.head.chunks == chunks && staging.head.chain == *chain;
-        let Some(base) = staging.validator.clock().filter(|_| whole) else {
+        let is_complete = staging.head.chunks == chunks && staging.head.chain == *chain;
+        let Some(backup_clock) = staging.validator.clock().filter(|_| is_complete) else {
             self.deferred_drops.staged(Some(staging));
-            return Err(damaged(if whole {
+            return Err(damaged(if is_complete {
                 "it holds nothing"
             } else {
                 "the checksum of the whole does not match"
             }));
         };
-        self.preserve_access_state(&mut staging.keyspace, base);
-        self.replace(*staging.keyspace);
+        self.preserve_access_state(&mut staging.keyspace, backup_clock);
+        self.replace_contents(*staging.keyspace);
         self.restored = Some(CompletedRestore { id, index: self.index });
-        self.rebase_ttls(base);
+        self.rebase_ttls(backup_clock);
         Ok(())
     }
 
-    /// Replaces all keys, users and roles with those of `other`. The new index exceeds both old ones. The history is
-    /// cleared, because no events describe the replacement.
-    fn replace(&mut self, other: Self) {
+    /// Replaces all keys, users and roles with those of `other`. The store index moves past the indexes of both
+    /// keyspaces. The history is cleared, because no events describe the replacement.
+    fn replace_contents(&mut self, other: Self) {
         self.index = self.index.max(other.index) + 1;
         let tree = mem::replace(&mut self.tree, other.tree);
-        self.overwritten.count_tree(&tree);
+        self.overwritten_bytes.count_tree(&tree);
         let deadlines = mem::replace(&mut self.deadlines, other.deadlines);
         self.auth = other.auth;
         self.deferred_drops.keys(tree, deadlines, self.history.clear(self.index));
     }
 
-    /// Shifts all deadlines so that the TTL that remained at cluster time `base` starts now.
+    /// Restarts TTLs after a restore: counting from now, each key gets the time that it had left at cluster time `base`.
     pub(in crate::keyspace) fn rebase_ttls(&mut self, base: i64) {
         for key in self.deadlines.take() {
             let Some(node) = self.tree.get(key.as_bytes()) else { continue };
@@ -202,7 +203,7 @@ impl Keyspace {
             self.deadlines.insert(&node);
             let node = Arc::new(node);
             if let Some(old) = self.tree.insert(node.clone()) {
-                self.overwritten.count_node(&old, Some(&node));
+                self.overwritten_bytes.count_node(&old, Some(&node));
             }
         }
     }

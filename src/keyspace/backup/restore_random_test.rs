@@ -28,7 +28,7 @@ fn contents(keyspace: &Keyspace, seconds: i64) -> Vec<(Key, usize, Option<i64>)>
     let left =
         |node: &TreeNode| node.deadline.as_ref().map(|deadline| deadline.clock - seconds * NANOS_PER_SECOND);
     let frozen = keyspace.snapshot();
-    let nodes = frozen.backup(0).filter_map(|record| match record {
+    let nodes = frozen.backup_records(0).filter_map(|record| match record {
         KeyspaceRecord::Node(node) => Some((node.key.clone(), node.value().len(), left(&node))),
         _ => None,
     });

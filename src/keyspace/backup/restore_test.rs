@@ -55,7 +55,7 @@ fn backup(keyspace: &Keyspace, seconds: i64) -> (Vec<Vec<u8>>, Digest) {
         }
     };
     feed(&first);
-    for record in keyspace.snapshot().backup(seconds * NANOS_PER_SECOND) {
+    for record in keyspace.snapshot().backup_records(seconds * NANOS_PER_SECOND) {
         if let Some(piece) = writer.push(&record).unwrap() {
             feed(&piece);
         }
@@ -96,7 +96,7 @@ fn through_a_snapshot(keyspace: &Keyspace) -> Keyspace {
     let mut copy = Keyspace::new(100);
     for record in keyspace.snapshot().records() {
         let bytes = format::encode(&record).unwrap();
-        copy.restore(format::decode(&bytes).unwrap()).unwrap();
+        copy.load_record(format::decode(&bytes).unwrap()).unwrap();
     }
     assert!(copy.snapshot().records().eq(keyspace.snapshot().records()));
     copy
@@ -113,10 +113,10 @@ fn everything_is_replaced_at_once_and_not_before() {
         assert_eq!((value(&now, "/a/x").as_deref(), value(&now, "/b")), (Some("new"), None));
         assert_eq!(now.index(), 2);
     }
-    assert_eq!(now.staged().unwrap().keys, 2);
+    assert_eq!(now.staged_key_counts().unwrap().keys, 2);
     apply(&mut now, commit, 2).unwrap();
     assert_eq!((value(&now, "/a/x").as_deref(), value(&now, "/b").as_deref()), (Some("old"), Some("old")));
-    assert_eq!((value(&now, "/c"), now.staged()), (None, None));
+    assert_eq!((value(&now, "/c"), now.staged_key_counts()), (None, None));
 }
 
 #[test]
@@ -172,7 +172,10 @@ fn a_step_that_is_repeated_takes_effect_once() {
         assert_eq!(apply(&mut now, step, 4).unwrap().index, index);
     }
     assert_eq!(value(&now, "/later").as_deref(), Some("kept"));
-    assert_eq!((now.restored(), now.staged()), (Some(CompletedRestore { id: 3, index: index - 1 }), None));
+    assert_eq!(
+        (now.restored(), now.staged_key_counts()),
+        (Some(CompletedRestore { id: 3, index: index - 1 }), None)
+    );
 }
 
 #[test]
@@ -202,7 +205,7 @@ fn nothing_is_restored_unless_every_chunk_is_there_as_it_was() {
         let step = Command::Restore(RestoreStep::Chunk { id: 3, number: 0, records });
         let refused = apply(&mut now, &step, 2).unwrap_err();
         assert!(matches!(refused, KeyError::Restore(RestoreError::Damaged { .. })), "{refused:?}");
-        assert_eq!(now.staged(), None);
+        assert_eq!(now.staged_key_counts(), None);
     }
     assert_eq!((value(&now, "/a").as_deref(), now.index()), (Some("kept"), 1));
 }
@@ -230,7 +233,7 @@ fn a_backup_of_a_version_that_the_cluster_has_not_reached_is_refused_before_anyt
         refused,
         RestoreError::ClusterVersionTooLow { needed: later, cluster: CURRENT_VERSION }.into()
     );
-    assert_eq!(now.staged(), None);
+    assert_eq!(now.staged_key_counts(), None);
 }
 
 #[test]
@@ -259,15 +262,15 @@ fn what_nobody_adds_to_any_more_is_dropped_in_time_or_when_asked() {
     apply(&mut now, &steps[1], 30).unwrap();
     assert_eq!(now.next_expiry(), Some(at(90).clock));
     apply(&mut now, &Command::Expire, 89).unwrap();
-    assert!(now.staged().is_some());
+    assert!(now.staged_key_counts().is_some());
     apply(&mut now, &Command::Expire, 90).unwrap();
-    assert_eq!((now.staged(), now.next_expiry()), (None, None));
+    assert_eq!((now.staged_key_counts(), now.next_expiry()), (None, None));
 
     apply(&mut now, &steps[0], 100).unwrap();
     apply(&mut now, &Command::Restore(RestoreStep::Abort { id: 9 }), 100).unwrap();
-    assert!(now.staged().is_some());
+    assert!(now.staged_key_counts().is_some());
     apply(&mut now, &Command::Restore(RestoreStep::Abort { id: 1 }), 100).unwrap();
-    assert_eq!(now.staged(), None);
+    assert_eq!(now.staged_key_counts(), None);
 }
 
 #[test]
@@ -296,7 +299,7 @@ fn a_new_cluster_starts_with_the_keys_and_lets_lifetimes_count_from_its_first_en
         |take: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>| chunks.iter().try_for_each(|c| take(c));
     let founded = Keyspace::from_backup::<BackupError>(100, CURRENT_VERSION, fill).unwrap();
     let mut founded = through_a_snapshot(&founded);
-    assert_eq!((founded.index(), founded.history().dropped()), (3, 3));
+    assert_eq!((founded.index(), founded.history().last_dropped_index()), (3, 3));
     // The new cluster clock continues from the backup's; the wall clock is unrelated.
     let first = Stamp { clock: 11 * NANOS_PER_SECOND, wall: 1_800_000_000 * NANOS_PER_SECOND };
     founded.apply(&Command::Expire, first, &mut Vec::new()).unwrap();

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::format::Version;
 use crate::keyspace::Blob;
 
-/// Keeps a restore from exhausting the memory of all members.
+/// Maximum size of a backup that is being restored. Keeps a restore from exhausting the memory of all members.
 pub(super) const MAX_STAGED_BYTES: u64 = 8 << 30;
 
 /// A SHA-256 checksum.

@@ -13,7 +13,7 @@ pub struct MemberAttributes {
     pub client_urls: Vec<String>,
     /// Highest version that the member supports.
     pub version: Version,
-    /// Field of the simulated next version, for upgrade tests.
+    /// Dummy field that upgrade tests use to simulate a newer Muster version.
     #[cfg(debug_assertions)]
     #[serde(default, skip_serializing_if = "crate::format::is_before_next")]
     pub remark: Option<String>,
@@ -38,9 +38,9 @@ impl MemberAttributeMap {
         self.0.insert(id, attributes);
     }
 
-    /// Applies the simulated next version's command, for upgrade tests.
+    /// Sets the dummy field that upgrade tests use to simulate a newer Muster version.
     #[cfg(debug_assertions)]
-    pub(in crate::keyspace) fn remark(&mut self, id: u64, text: &str) {
+    pub(in crate::keyspace) fn set_remark(&mut self, id: u64, text: &str) {
         if let Some(attributes) = self.0.get_mut(&id) {
             attributes.remark = Some(text.into());
         }

@@ -19,7 +19,8 @@ pub struct MemberEntry {
     pub replica: bool,
     /// Id of the data directory bound to the member; 0 if none is bound yet.
     pub folder: u64,
-    /// Highest start epoch that the member has reported; 0 before its first start.
+    /// Highest start epoch (a counter that grows with each start) that the member has reported; 0 before its first
+    /// start.
     pub run: u64,
 }
 
@@ -97,11 +98,12 @@ impl MemberList {
 
     /// Returns the data directory ids by member id, omitting members with no bound directory.
     pub fn data_dir_ids(&self) -> BTreeMap<u64, u64> {
-        let introduced = self.members.iter().filter(|(_, seat)| seat.folder != 0);
-        introduced.map(|(id, seat)| (*id, seat.folder)).collect()
+        let bound = self.members.iter().filter(|(_, entry)| entry.folder != 0);
+        bound.map(|(id, entry)| (*id, entry.folder)).collect()
     }
 
-    /// Fills an empty list with the initial members, or with the members of data that predates the list.
+    /// Fills an empty list with the initial members. Also used for data written before the keyspace stored a member
+    /// list.
     pub(in crate::keyspace) fn seed(&mut self, members: impl IntoIterator<Item = (u64, Vec<String>)>) {
         assert!(self.members.is_empty(), "only an empty roster is seeded");
         let seat = |(id, peer_urls)| (id, MemberEntry::unstarted(peer_urls, false));
@@ -173,7 +175,7 @@ impl MemberList {
         gone
     }
 
-    /// Records a new bootstrap id and replaces all data directory bindings. Keeps the list version, because pending
+    /// Records a new bootstrap id and the data directory of each member. The list version is unchanged, because pending
     /// membership changes stay valid.
     pub(in crate::keyspace) fn record_bootstrap(&mut self, incarnation: u64, folders: &BTreeMap<u64, u64>) {
         self.incarnation = incarnation;
@@ -212,7 +214,7 @@ impl MemberList {
 
     fn check_urls(&self, id: u64, peer_urls: &[String]) -> Result<(), MemberError> {
         let others = self.members.iter().filter(|(other, _)| **other != id);
-        let mut others = others.flat_map(|(_, seat)| &seat.peer_urls);
+        let mut others = others.flat_map(|(_, entry)| &entry.peer_urls);
         if others.clone().chain(peer_urls).map(String::len).sum::<usize>() > MAX_PEER_URLS_BYTES {
             return Err(MemberError::TooLarge);
         }
@@ -286,9 +288,9 @@ mod tests {
     fn a_removal_that_rests_on_an_older_list_is_refused() {
         let mut roster = two();
         roster.add(3, &urls(3), false).unwrap();
-        let seen = roster.version();
-        roster.remove(1, Some(seen)).unwrap();
-        assert_eq!(roster.remove(2, Some(seen)), Err(MemberError::ListChanged));
+        let expected_version = roster.version();
+        roster.remove(1, Some(expected_version)).unwrap();
+        assert_eq!(roster.remove(2, Some(expected_version)), Err(MemberError::ListChanged));
         assert!(roster.get(2).is_some());
     }
 
@@ -301,7 +303,7 @@ mod tests {
         roster.bind_data_dir(2, 22, 9).unwrap();
         roster.bind_data_dir(2, 22, 7).unwrap();
         assert_eq!(
-            roster.get(2).map(|seat| (seat.folder, seat.run)),
+            roster.get(2).map(|entry| (entry.folder, entry.run)),
             Some((22, 9)),
             "said late, it counts for nothing"
         );
@@ -321,7 +323,7 @@ mod tests {
         roster.bind_data_dir(1, 11, 4).unwrap();
         roster.keep_only(1, &urls(1));
         roster.record_bootstrap(78, &BTreeMap::from([(1, 11)]));
-        assert_eq!(roster.get(1).map(|seat| (seat.folder, seat.run)), Some((11, 0)));
+        assert_eq!(roster.get(1).map(|entry| (entry.folder, entry.run)), Some((11, 0)));
         assert_eq!(roster.incarnation(), 78);
     }
 

@@ -31,7 +31,7 @@ impl Deadlines {
     }
 
     /// Returns the earliest key that is due at cluster time `clock`.
-    pub fn due(&self, clock: i64) -> Option<&Key> {
+    pub fn next_due_key(&self, clock: i64) -> Option<&Key> {
         self.0.first().filter(|(deadline, _)| *deadline <= clock).map(|(_, key)| key)
     }
 

@@ -57,9 +57,9 @@ impl Key {
         self.0.len() > dir.len() && self.0.starts_with(dir) && self.0[dir.len()] == b'/'
     }
 
-    /// Whether a component after the prefix `above` starts with `_`. Listings and watches of `above` skip such keys.
-    pub fn is_hidden_from(&self, above: &[u8]) -> bool {
-        self.0[above.len().min(self.0.len())..].windows(2).any(|pair| pair == b"/_")
+    /// Whether a component after the prefix `ancestor` starts with `_`. Listings and watches of `ancestor` skip such keys.
+    pub fn is_hidden_from(&self, ancestor: &[u8]) -> bool {
+        self.0[ancestor.len().min(self.0.len())..].windows(2).any(|pair| pair == b"/_")
     }
 }
 

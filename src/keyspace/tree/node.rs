@@ -39,8 +39,8 @@ impl Deadline {
 
     /// Seconds left at `clock`, rounded up.
     pub fn seconds_left(&self, clock: i64) -> i64 {
-        let left = self.clock.saturating_sub(clock);
-        left / NANOS_PER_SECOND + i64::from(left % NANOS_PER_SECOND > 0)
+        let remaining = self.clock.saturating_sub(clock);
+        remaining / NANOS_PER_SECOND + i64::from(remaining % NANOS_PER_SECOND > 0)
     }
 }
 
@@ -54,7 +54,7 @@ pub struct TreeNode {
     pub created: u64,
     /// Store index at which the node was last modified.
     pub modified: u64,
-    /// Boxed because most nodes have no TTL.
+    /// Expiry time, if the node has a TTL. Boxed because most nodes have none.
     pub deadline: Option<Box<Deadline>>,
 }
 
@@ -83,7 +83,7 @@ impl TreeNode {
         self.deadline.as_ref().map_or(0, |deadline| deadline.seconds_left(clock))
     }
 
-    /// The `node` of the event that removes this node.
+    /// Returns the form in which this node appears in the event that removes it at `index`: without value or TTL.
     pub fn tombstone(&self, index: u64) -> Self {
         debug_assert!(index > self.modified, "{self:?} was to go at index {index}");
         let kind = if self.is_dir() { NodeKind::GoneDir } else { NodeKind::GoneFile };

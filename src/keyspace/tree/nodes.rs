@@ -31,17 +31,21 @@ pub struct TreeSize {
 impl TreeSize {
     fn add(&mut self, node: &TreeNode) {
         self.directories += usize::from(node.is_dir());
-        self.bytes += size(node);
+        self.bytes += node_bytes(node);
     }
 
     fn subtract(&mut self, node: &TreeNode) {
-        debug_assert!(self.bytes >= size(node), "{} bytes are left of a tree that held {node:?}", self.bytes);
+        debug_assert!(
+            self.bytes >= node_bytes(node),
+            "{} bytes are left of a tree that held {node:?}",
+            self.bytes
+        );
         self.directories -= usize::from(node.is_dir());
-        self.bytes -= size(node);
+        self.bytes -= node_bytes(node);
     }
 }
 
-fn size(node: &TreeNode) -> u64 {
+fn node_bytes(node: &TreeNode) -> u64 {
     (node.key.as_bytes().len() + node.value().len()) as u64
 }
 
@@ -68,7 +72,7 @@ impl Eq for TreeEntry {}
 
 impl Ord for TreeEntry {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.sibling.order(&other.sibling).unwrap_or_else(|| self.node.key.cmp(&other.node.key))
+        self.sibling.try_compare(&other.sibling).unwrap_or_else(|| self.node.key.cmp(&other.node.key))
     }
 }
 
@@ -83,16 +87,16 @@ impl PartialOrd for TreeEntry {
 struct TreePosition<'a> {
     sibling: SiblingKey,
     path: &'a [u8],
-    behind: bool,
+    after_subtree: bool,
 }
 
 impl<'a> TreePosition<'a> {
     fn at(path: &'a [u8]) -> Self {
-        Self { sibling: SiblingKey::new(path), path, behind: false }
+        Self { sibling: SiblingKey::new(path), path, after_subtree: false }
     }
 
-    fn behind(path: &'a [u8]) -> Self {
-        Self { behind: true, ..Self::at(path) }
+    fn after_subtree(path: &'a [u8]) -> Self {
+        Self { after_subtree: true, ..Self::at(path) }
     }
 }
 
@@ -105,11 +109,11 @@ impl Equivalent<TreeEntry> for TreePosition<'_> {
 impl Comparable<TreeEntry> for TreePosition<'_> {
     fn compare(&self, entry: &TreeEntry) -> Ordering {
         // The entry is a sibling of the path, so it is outside the path's subtree.
-        if let Some(order) = self.sibling.order(&entry.sibling) {
+        if let Some(order) = self.sibling.try_compare(&entry.sibling) {
             return order;
         }
         let key = &entry.node.key;
-        if self.behind && (key.as_bytes() == self.path || key.is_below(self.path)) {
+        if self.after_subtree && (key.as_bytes() == self.path || key.is_below(self.path)) {
             return Ordering::Greater;
         }
         tree_order(self.path, key.as_bytes())
@@ -138,14 +142,14 @@ impl KeyTree {
         if let Some(node) = self.get(key.as_bytes()) {
             return Ok(node);
         }
-        for above in key.ancestors() {
-            match self.get(above) {
+        for ancestor in key.ancestors() {
+            match self.get(ancestor) {
                 Some(node) if !node.is_dir() => {
                     return Err(KeyError::NotDirectory { file: node.key.clone() });
                 }
                 Some(_) => {}
                 None => {
-                    let missing = Key::parse(above).expect("what lies above a key is a key");
+                    let missing = Key::parse(ancestor).expect("what lies above a key is a key");
                     return Err(KeyError::NotFound { missing });
                 }
             }
@@ -172,40 +176,44 @@ impl KeyTree {
         old
     }
 
-    /// Removes and returns the descendants of `path`, parents first. If they are more than half of the tree, it rebuilds
-    /// the rest, which is faster.
+    /// Removes and returns the descendants of `path`, parents first. If they make up more than half of the tree, the
+    /// tree is rebuilt from the remaining nodes, which is faster.
     pub fn remove_descendants(&mut self, path: &[u8]) -> Vec<Arc<TreeNode>> {
-        let below: Vec<Arc<TreeNode>> = self.below(path).cloned().collect();
-        below.iter().for_each(|node| self.size.subtract(node));
-        if below.len() > self.nodes.len() / 2 {
+        let descendants: Vec<Arc<TreeNode>> = self.descendants(path).cloned().collect();
+        descendants.iter().for_each(|node| self.size.subtract(node));
+        if descendants.len() > self.nodes.len() / 2 {
             let upto = (Bound::Unbounded, Bound::Included(TreePosition::at(path)));
             let before = self.nodes.range::<_, TreePosition<'_>>(upto).cloned();
-            self.nodes = before.chain(self.following(path, true).cloned().map(TreeEntry::new)).collect();
+            self.nodes = before.chain(self.nodes_after(path, true).cloned().map(TreeEntry::new)).collect();
         } else {
-            for node in &below {
+            for node in &descendants {
                 self.nodes.remove(&TreePosition::at(node.key.as_bytes()));
             }
         }
-        below
+        descendants
     }
 
     /// Returns the descendants of `path`, parents first.
-    pub fn below<'a>(&'a self, path: &'a [u8]) -> impl Iterator<Item = &'a Arc<TreeNode>> + use<'a> {
-        self.following(path, false).take_while(move |node| node.key.is_below(path))
+    pub fn descendants<'a>(&'a self, path: &'a [u8]) -> impl Iterator<Item = &'a Arc<TreeNode>> + use<'a> {
+        self.nodes_after(path, false).take_while(move |node| node.key.is_below(path))
     }
 
-    /// Returns all nodes after `path` in tree order. Skips the descendants of `path` if `behind` is set.
-    pub fn following<'a>(
+    /// Returns all nodes after `path` in tree order. Skips the descendants of `path` if `skip_subtree` is set.
+    pub fn nodes_after<'a>(
         &'a self,
         path: &'a [u8],
-        behind: bool,
+        skip_subtree: bool,
     ) -> impl Iterator<Item = &'a Arc<TreeNode>> + use<'a> {
-        let from = Bound::Excluded(if behind { TreePosition::behind(path) } else { TreePosition::at(path) });
+        let from = Bound::Excluded(if skip_subtree {
+            TreePosition::after_subtree(path)
+        } else {
+            TreePosition::at(path)
+        });
         self.nodes.range::<_, TreePosition<'a>>((from, Bound::Unbounded)).map(|entry| &entry.node)
     }
 
     pub fn has_children(&self, path: &[u8]) -> bool {
-        self.below(path).next().is_some()
+        self.descendants(path).next().is_some()
     }
 
     /// All nodes, parents before children.

@@ -77,11 +77,11 @@ proptest! {
         prop_assert_eq!(tree.get(path), map.get(&look));
         let is_below = |other: &PathComponents| other.len() > look.len() && other.starts_with(&look);
         let below = map.iter().filter(|(other, _)| is_below(other)).map(|(_, node)| node);
-        prop_assert_eq!(keys(tree.below(path)), keys(below));
+        prop_assert_eq!(keys(tree.descendants(path)), keys(below));
         prop_assert_eq!(tree.has_children(path), map.keys().any(is_below));
         let mut behind = map.iter().filter(|(other, _)| **other > look && !is_below(other));
-        prop_assert_eq!(tree.following(path, true).next(), behind.next().map(|(_, node)| node));
-        prop_assert_eq!(keys(tree.below(b"")), keys(map.values()), "everything is below the root");
+        prop_assert_eq!(tree.nodes_after(path, true).next(), behind.next().map(|(_, node)| node));
+        prop_assert_eq!(keys(tree.descendants(b"")), keys(map.values()), "everything is below the root");
     }
 
     #[test]
@@ -151,7 +151,7 @@ proptest! {
         prop_assert_eq!(deadlines.count(), list.len());
         prop_assert_eq!(deadlines.soonest(), list.first().map(|(clock, _)| *clock));
         let due = list.first().filter(|(deadline, _)| *deadline <= clock).map(|(_, parts)| key(parts));
-        prop_assert_eq!(deadlines.due(clock), due.as_ref());
+        prop_assert_eq!(deadlines.next_due_key(clock), due.as_ref());
         let all: Vec<Key> = list.iter().map(|(_, parts)| key(parts)).collect();
         prop_assert_eq!(deadlines.take().collect::<Vec<_>>(), all);
         prop_assert_eq!(deadlines.count(), 0);
@@ -169,7 +169,7 @@ fn a_key_is_found_by_its_bytes_whatever_they_are() {
         );
         assert!(tree.get(bytes).is_some(), "{bytes:?}");
     }
-    assert_eq!(tree.below(b"/\xff").count(), 1);
-    assert_eq!(tree.following(b"/\xff", true).next(), None);
-    assert_eq!(tree.following(b"/ ", true).next().map(|node| node.key.as_bytes()), Some(&b"/\xc3\xa4"[..]));
+    assert_eq!(tree.descendants(b"/\xff").count(), 1);
+    assert_eq!(tree.nodes_after(b"/\xff", true).next(), None);
+    assert_eq!(tree.nodes_after(b"/ ", true).next().map(|node| node.key.as_bytes()), Some(&b"/\xc3\xa4"[..]));
 }

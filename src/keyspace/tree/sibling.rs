@@ -5,7 +5,8 @@ use std::cmp::Ordering;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::LazyLock;
 
-/// Shared by all trees of the process. Randomly seeded, so that clients cannot craft collisions.
+/// Hasher for directory paths, shared by all trees of the process. Randomly seeded, so that clients cannot craft
+/// collisions.
 static DIRECTORY_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// Inline sort key: a hash of the parent directory and a prefix of the name.
@@ -31,7 +32,7 @@ impl SiblingKey {
     }
 
     /// Returns the order of the two paths; `None` if the full paths must be compared.
-    pub fn order(&self, other: &Self) -> Option<Ordering> {
+    pub fn try_compare(&self, other: &Self) -> Option<Ordering> {
         (self.directory == other.directory && self.name != other.name).then(|| self.name.cmp(&other.name))
     }
 }
@@ -53,14 +54,15 @@ mod tests {
     proptest! {
         #[test]
         fn what_it_tells_is_what_the_paths_tell(a in path(), b in path()) {
-            let told = SiblingKey::new(&a).order(&SiblingKey::new(&b));
+            let told = SiblingKey::new(&a).try_compare(&SiblingKey::new(&b));
             prop_assert!(told.is_none_or(|told| told == tree_order(&a, &b)), "{told:?}");
         }
     }
 
     #[test]
     fn it_tells_of_two_names_in_one_directory_and_of_nothing_else() {
-        let told = |a: &str, b: &str| SiblingKey::new(a.as_bytes()).order(&SiblingKey::new(b.as_bytes()));
+        let told =
+            |a: &str, b: &str| SiblingKey::new(a.as_bytes()).try_compare(&SiblingKey::new(b.as_bytes()));
         assert_eq!(told("/a/b", "/a/c"), Some(Ordering::Less));
         assert_eq!(told("/b", "/a"), Some(Ordering::Greater));
         assert_eq!(told("/a/b", "/b/a"), None);

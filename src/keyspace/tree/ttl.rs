@@ -6,7 +6,7 @@ use crate::clock::NANOS_PER_SECOND;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ttl {
-    /// Offset from the log entry's timestamp. May be zero or negative, as in etcd.
+    /// Time until expiry, counted from the log entry's timestamp. May be zero or negative, as in etcd.
     pub nanos: i64,
 }
 

@@ -71,7 +71,7 @@ pub struct RebootRecord {
     /// as handled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub signs: Vec<TriggerFingerprint>,
-    /// Stored here because the machine's own record expires while it is down.
+    /// Host name of the machine. It is stored here because the machine's info record expires while the machine is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
     /// Whether rebootd has acquired the lock or is about to. It releases only a lock that it acquired itself.
@@ -80,7 +80,7 @@ pub struct RebootRecord {
     /// Human-readable description of what blocks the reboot, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
-    /// `None` until the method is chosen.
+    /// Method used to reboot the machine; `None` until it is chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<RebootMethod>,
     /// systemd's userspace start time when the record was written. Detects a soft-reboot, which keeps the boot id.
@@ -89,22 +89,25 @@ pub struct RebootRecord {
     /// Time at which the shutdown began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left: Option<RecordTime>,
-    /// Store index of the write that entered `leaving`; the lowest leaves first. Absent in that write and in records of older versions.
+    /// Store index at which the machine entered the `leaving` phase. The machine with the lowest index shuts down first.
+    /// The field is filled in by the following write, and older versions never set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving_index: Option<u64>,
     /// A FleetLock client requested the reboot and performs it once `ready` is set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fleetlock: bool,
-    /// The reboot ignores windows.
+    /// Whether the reboot may start outside the reboot windows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub now: bool,
     /// Units move to other machines before the shutdown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drains: bool,
-    /// The machine did not become healthy in time. It blocks further reboots in its group until it does.
+    /// Whether the machine failed to become healthy in time. No other machine in the group reboots until this one
+    /// recovers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stuck: bool,
-    /// The machine waits only for the lock or, in phase `leaving`, only for the FleetLock client to reboot it.
+    /// Whether the machine is ready to proceed. It then waits only for the lock or, in the `leaving` phase, for the
+    /// FleetLock client to reboot it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ready: bool,
     /// `pre-reboot.d` has started in this boot, so `post-reboot.d` must run even if the reboot is aborted.
@@ -176,7 +179,8 @@ pub struct RebootPause {
     pub since: RecordTime,
     /// Human-readable reason.
     pub reason: String,
-    /// Planned end. The TTL of the key ends the pause, so older versions honor it too.
+    /// Time at which the pause ends, if any. The key's TTL enforces it, so the pause also ends for versions that do not
+    /// know this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<RecordTime>,
 }
@@ -189,7 +193,7 @@ pub struct RebootRequest {
     pub since: Option<RecordTime>,
     /// Human-readable reason.
     pub reason: String,
-    /// The reboot ignores windows.
+    /// Whether the reboot may start outside the reboot windows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub now: bool,
     /// The request comes from a FleetLock client, which performs the reboot itself.
@@ -358,8 +362,8 @@ pub fn parse_rebootd_info_key(key: &str) -> Option<MachineId> {
 
 fn parse_machine_id(key: &str, kind: &str) -> Option<MachineId> {
     let mut parts = key.strip_prefix(REBOOT)?.strip_prefix('/')?.split('/');
-    let (_, folder, id) = (parts.next()?, parts.next()?, parts.next()?);
-    if folder != kind || parts.next().is_some() {
+    let (_, directory, id) = (parts.next()?, parts.next()?, parts.next()?);
+    if directory != kind || parts.next().is_some() {
         return None;
     }
     id.parse().ok()

@@ -14,7 +14,7 @@ use crate::model::window::TimeWindow;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebootdInfo {
     pub hostname: String,
-    /// `off`, `lock` or `reboot`.
+    /// Configured reboot strategy: `off`, `lock` or `reboot`.
     pub strategy: String,
     /// Times at which reboots are allowed; empty means always.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -27,16 +27,17 @@ pub struct RebootdInfo {
     /// Duration of the last reboot until the machine was healthy, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took: Option<u64>,
-    /// Dates without reboots: calendar expressions that end in their time zone.
+    /// Dates on which the machine must not reboot, as calendar expressions with an explicit time zone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blackout_dates: Vec<String>,
     /// The setting `keep_quorum`; false in records of older versions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_quorum: bool,
-    /// The machine's agent was present when this was published. Otherwise a missing agent does not imply a machine that is down.
+    /// Whether the machine's agent was running when this record was published. Only then does a missing agent indicate
+    /// that the machine is down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_agent: bool,
-    /// Set while a trigger asks for a reboot that `strategy = "off"` does not start.
+    /// Reboot that the machine needs but that rebootd does not start, because `strategy` is `off`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub required: Option<RequiredReboot>,
 }
@@ -67,12 +68,12 @@ impl RebootSchedule {
 
     /// Returns the first occurrence after `after`.
     pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
-        calendar(&self.calendar, &self.time_zone)?.next(after.max(self.since.into()))
+        parse_calendar(&self.calendar, &self.time_zone)?.next(after.max(self.since.into()))
     }
 }
 
 /// Parses another machine's calendar expression. An unknown `time_zone` falls back to UTC.
-fn calendar(text: &str, time_zone: &str) -> Option<CalendarSpec> {
+fn parse_calendar(text: &str, time_zone: &str) -> Option<CalendarSpec> {
     let zone = TimeZone::get(time_zone).unwrap_or(TimeZone::UTC);
     CalendarSpec::parse(text, zone, |name| TimeZone::get(name).ok()).ok()
 }
@@ -89,13 +90,13 @@ pub struct RebootWindowRecord {
 impl RebootdInfo {
     /// Parses `blackout_dates`, skipping entries that this version or machine cannot read.
     pub fn blackouts(&self) -> Vec<CalendarSpec> {
-        self.blackout_dates.iter().filter_map(|text| calendar(text, "UTC")).collect()
+        self.blackout_dates.iter().filter_map(|text| parse_calendar(text, "UTC")).collect()
     }
 
     /// Parses the windows, skipping entries that this version or machine cannot read.
     pub fn windows(&self) -> Vec<TimeWindow> {
         let window = |window: &RebootWindowRecord| {
-            let start = calendar(&window.start, &window.time_zone)?;
+            let start = parse_calendar(&window.start, &window.time_zone)?;
             Some(TimeWindow { start, length: Duration::from_secs(window.length) })
         };
         self.windows.iter().filter_map(window).collect()

@@ -18,11 +18,11 @@ pub enum VoteRound {
     Vote,
 }
 
-/// Campaigns whenever no leader was heard for too long. Runs until Raft ends.
+/// Starts an election whenever the leader has been silent for too long. Runs until Raft stops.
 pub async fn run_election_timer(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     let (mut reset_at, mut jitter) = (Instant::now(), random_fraction());
-    // The terms since the last one that had a leader are failed elections.
+    // Each term after the last term with a leader counts as one failed election.
     let mut vote = node.vote();
     let mut last_led_term = vote.leader_id.term;
     if node.voters() == [node.identity.member].into() && campaign(&node).await.is_err() {
@@ -35,12 +35,12 @@ pub async fn run_election_timer(node: Arc<RaftNode>) {
         if vote.committed {
             last_led_term = vote.leader_id.term;
         }
-        let heard_at = node.statistics().last_leader_contact();
+        let last_contact = node.statistics().last_leader_contact();
         let failed = u32::try_from(vote.leader_id.term.saturating_sub(last_led_term)).unwrap_or(u32::MAX);
         let timeouts = node.timeouts();
-        let mut due = reset_at + timeouts.campaign_retry(failed, jitter);
+        let mut due = reset_at + timeouts.campaign_retry_delay(failed, jitter);
         if vote.committed {
-            due = due.max(heard_at + timeouts.leader_lost(jitter));
+            due = due.max(last_contact + timeouts.leader_loss_timeout(jitter));
         }
         tokio::select! {
             changed = metrics.changed() => match changed {
@@ -49,12 +49,13 @@ pub async fn run_election_timer(node: Arc<RaftNode>) {
             },
             () = tokio::time::sleep_until(due.into()), if !node.is_leader() => {}
         }
-        if node.statistics().last_leader_contact() > heard_at {
+        if node.statistics().last_leader_contact() > last_contact {
             continue;
         }
         (reset_at, jitter) = (Instant::now(), random_fraction());
-        // After a suspension of this process the leader's messages are still in the socket.
-        let was_suspended = vote.committed && reset_at > due + timeouts.quorum_lost();
+        // If this process was suspended, the leader's messages may still be unread in the socket, so do not campaign
+        // yet.
+        let was_suspended = vote.committed && reset_at > due + timeouts.quorum_loss_timeout();
         if !was_suspended && campaign(&node).await.is_err() {
             return;
         }
@@ -77,16 +78,17 @@ pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration) {
     }
 }
 
-/// Answers a candidate. A follower that hears its leader refuses, unless that leader asked for the election.
-pub async fn answer_candidate(
+/// Handles a vote or Pre-Vote request. A follower that has recently heard from its leader refuses, unless the election
+/// is part of a leadership transfer.
+pub async fn handle_vote_request(
     node: &RaftNode,
     round: VoteRound,
     request: VoteRequest<TypeConfig>,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
     let vote = node.vote();
-    let hears_leader =
+    let has_live_leader =
         vote.committed && node.statistics().leader_contact_age() < node.timeouts().vote_lease();
-    if hears_leader && !request.leadership_transfer {
+    if has_live_leader && !request.leadership_transfer {
         return Ok(VoteResponse::new(vote, None, false));
     }
     end_openraft_lease(node).await?;
@@ -102,8 +104,9 @@ async fn campaign(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
     node.raft().trigger().elect(true).await
 }
 
-/// Ends openraft's own follower lease, which lasts as long as its RPC timeout. Its one way to do so is the notice of a
-/// leadership transfer to another member; the notice has no other effect.
+/// Ends the leader lease that openraft keeps on a follower, which would otherwise last as long as the RPC timeout. The
+/// only way to end the lease is to tell openraft of a leadership transfer to another member. That notice has no other
+/// effect.
 async fn end_openraft_lease(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
     let vote = node.vote();
     let leader = vote.leader_id.voted_for;

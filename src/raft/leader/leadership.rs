@@ -15,24 +15,25 @@ impl RaftNode {
         self.raft().server_metrics().borrow_watched().current_leader
     }
 
-    /// Returns the leader if this node has heard from it recently or, on the leader, if it still has a quorum.
+    /// Returns the leader's id only if the leader appears to be working. A follower must have heard from the leader
+    /// recently; the leader itself must still have a quorum.
     pub fn acting_leader(&self) -> Option<u64> {
-        let is_in_touch = if self.is_leader() {
+        let has_contact = if self.is_leader() {
             !self.has_lost_quorum()
         } else {
             // With Pre-Vote, a partitioned member keeps reporting its last leader.
-            self.statistics().leader_contact_age() <= self.timeouts().member_lost()
+            self.statistics().leader_contact_age() <= self.timeouts().member_loss_timeout()
         };
-        self.leader().filter(|_| is_in_touch)
+        self.leader().filter(|_| has_contact)
     }
 
-    /// Whether this node leads and no quorum has acknowledged it for too long.
+    /// Whether this node is the leader and its last acknowledgement from a quorum is too old.
     pub(in crate::raft) fn has_lost_quorum(&self) -> bool {
-        self.quorum_ack_age() > self.timeouts().quorum_lost()
+        self.quorum_ack_age() > self.timeouts().quorum_loss_timeout()
     }
 
-    /// Age of the newest message that a quorum has acknowledged; before the first one, the time since the election. Zero on
-    /// a follower and on the only voter.
+    /// Returns the age of the newest message that a quorum has acknowledged, or the time since the election if there is
+    /// none yet. Returns zero if this node is a follower or the only voter.
     pub(in crate::raft) fn quorum_ack_age(&self) -> Duration {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -50,23 +51,23 @@ impl RaftNode {
         self.raft().server_metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// Waits until the leader differs from `known`, for at most `limit`.
-    pub async fn wait_for_leader_change(&self, known: Option<u64>, limit: Duration) {
+    /// Waits until the leader differs from `known_leader`, for at most `timeout`.
+    pub async fn wait_for_leader_change(&self, known_leader: Option<u64>, timeout: Duration) {
         let mut metrics = self.raft().server_metrics();
         let changed = async {
-            while metrics.borrow_watched().current_leader == known {
+            while metrics.borrow_watched().current_leader == known_leader {
                 if metrics.changed().await.is_err() {
                     return;
                 }
             }
         };
         // A timeout is fine: the caller checks again.
-        let _ = tokio::time::timeout(limit, changed).await;
+        let _ = tokio::time::timeout(timeout, changed).await;
     }
 
-    /// Transfers leadership to another voter, waiting about `limit`. Returns whether another member now leads.
-    pub async fn hand_over(&self, limit: Duration) -> bool {
-        self.hand_over_to(&self.members().into_keys().collect(), limit).await
+    /// Transfers leadership to another voter, waiting about `timeout`. Returns whether another member now leads.
+    pub async fn hand_over_leadership(&self, timeout: Duration) -> bool {
+        self.hand_over_to(&self.members().into_keys().collect(), timeout).await
     }
 
     /// Transfers leadership to one of `heirs`, waiting about `limit`. Returns whether another member now leads.
@@ -89,12 +90,13 @@ impl RaftNode {
         self.leader().is_some_and(|leader| leader != me)
     }
 
-    /// Returns the other voter in `heirs` with the longest log. The most recent reply breaks ties.
-    fn best_successor(&self, heirs: &BTreeSet<u64>) -> Option<u64> {
+    /// Picks the next leader from `candidates`: the voter with the longest log, excluding this node. The most recent
+    /// reply breaks ties.
+    fn best_successor(&self, candidates: &BTreeSet<u64>) -> Option<u64> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let mut voters: BTreeSet<u64> = metrics.membership_config.membership().voter_ids().collect();
-        voters.retain(|id| *id != self.identity.member && heirs.contains(id));
+        voters.retain(|id| *id != self.identity.member && candidates.contains(id));
         let progress = metrics.replication.as_ref()?;
         let others = progress.iter().filter(|(id, _)| voters.contains(id));
         let replied_at = |id: &u64| metrics.heartbeat.as_ref()?.get(id)?.map(|at| *at);

@@ -1,8 +1,9 @@
-//! Leadership: elections, heartbeats, hand-over, and the quorum check before a read.
+//! Leadership: elections, heartbeats, leadership transfer, and the quorum check before a read.
 //!
-//! Openraft's timeouts are fixed at start and tied to each other: it drops the reply to a heartbeat after one heartbeat
-//! interval. Its timers are therefore off. [`election`] runs them instead, with [`timeouts`] that grow with the round trip
-//! that [`ping`] measures. No timeout decides about safety: every read is confirmed by a quorum ([`read_index`]).
+//! Openraft's timers are disabled, because its timeouts are fixed at startup and depend on each other. For example, it
+//! drops a heartbeat reply that takes longer than one heartbeat interval. Instead, [`election`] runs the timers, with
+//! [`timeouts`] that grow with the round-trip time that [`ping`] measures. Safety never depends on a timeout: a quorum
+//! confirms every read ([`read_index`]).
 
 pub mod election;
 mod leadership;

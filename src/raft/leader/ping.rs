@@ -17,7 +17,7 @@ use crate::raft::types::Peer;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Round trip from which a member is logged as distant.
+/// A member is logged as distant if its round-trip time is at least this long.
 const LOGGED_ROUND_TRIP: Duration = Duration::from_millis(50);
 
 /// State of the link to a member. Its changes are logged.
@@ -30,29 +30,31 @@ enum LinkState {
 }
 
 impl RaftNode {
-    /// The usual round trip to member `id`, or why its latest ping failed; `None` before the first ping.
+    /// Returns the median round-trip time to member `id`, or an error if the latest ping failed. Returns `None` before
+    /// the first ping.
     pub fn ping_result(&self, id: u64) -> Option<PingResult> {
-        self.peers.round_trips().latest(id)
+        self.peers.round_trips().ping_result(id)
     }
 
-    /// Pings those of `members` again whose latest ping failed: they may have started since.
+    /// Repeats the ping for each of `members` whose latest ping failed, because the member may have started since then.
     pub async fn retry_failed_pings(&self, members: &BTreeSet<u64>) {
         let mut failed = self.members();
         failed.retain(|id, _| {
             members.contains(id) && self.ping_result(*id).is_some_and(|result| result.is_err())
         });
         let pings = join_all(failed.iter().map(|(id, peer)| ping_and_record(self, *id, peer)));
-        // After a timeout the earlier failure stands.
+        // If the retry times out, the earlier failure remains recorded.
         let _ = tokio::time::timeout(PING_INTERVAL, pings).await;
     }
 }
 
-/// Runs until Raft ends.
+/// Pings all other members periodically until Raft stops.
 pub async fn run(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     loop {
         let members = node.members();
-        // A new member first replays memberships from before it joined; their addresses may have been reused.
+        // Ping only if this node is in the membership. A new member first replays old memberships, whose addresses may
+        // now belong to other nodes.
         let me = node.identity.member;
         let others = members.iter().filter(|(id, _)| **id != me && members.contains_key(&me));
         let pinging = join_all(others.map(|(id, peer)| keep_pinging(&node, *id, peer)));
@@ -65,18 +67,18 @@ pub async fn run(node: Arc<RaftNode>) {
         };
         tokio::select! {
             changed = members_changed => if changed.is_none() { return },
-            // Completes only if there is no other member.
+            // `pinging` completes only if there is no member to ping. In that case, wait for a membership change.
             () = async { pinging.await; std::future::pending().await } => {}
         }
     }
 }
 
 async fn keep_pinging(node: &RaftNode, id: u64, peer: &Peer) {
-    let mut state = node.ping_result(id).map(|result| link_state(result, None, node.election));
+    let mut state = node.ping_result(id).map(|result| link_state(result, None, node.election_timeout));
     loop {
         let error = ping_and_record(node, id, peer).await;
         if let Some(result) = node.ping_result(id) {
-            let next = link_state(result, state, node.election);
+            let next = link_state(result, state, node.election_timeout);
             if state != Some(next) {
                 log_change(node, id, (state, next), result, error);
             }
@@ -87,7 +89,7 @@ async fn keep_pinging(node: &RaftNode, id: u64, peer: &Peer) {
 }
 
 fn link_state(result: PingResult, before: Option<LinkState>, election: Duration) -> LinkState {
-    // A round trip near the threshold must not fill the log.
+    // Use hysteresis, so that a round-trip time near the threshold does not flood the log.
     let distant = if before == Some(LinkState::Distant) { LOGGED_ROUND_TRIP / 2 } else { LOGGED_ROUND_TRIP };
     match result {
         Err(_) => LinkState::Down,
@@ -104,7 +106,7 @@ fn log_change(
     result: PingResult,
     error: Option<io::Error>,
 ) {
-    let (member, name) = (format!("{id:x}"), node.state().read().name_of(id));
+    let (member, name) = (format!("{id:x}"), node.state().read().member_name(id));
     let round_trip_ms = result.ok().map(|round_trip| round_trip.as_millis());
     let error = error.map(|error| error.to_string());
     match change {
@@ -124,7 +126,7 @@ fn log_change(
     }
 }
 
-/// Returns the full error of a failed ping; only its kind is recorded.
+/// Pings member `id` and records the result. Returns the full error on failure, because only the error kind is recorded.
 async fn ping_and_record(node: &RaftNode, id: u64, peer: &Peer) -> Option<io::Error> {
     let result = ping(node, id, peer).await;
     node.peers.round_trips().record(id, result.as_ref().copied().map_err(io::Error::kind));
@@ -133,7 +135,7 @@ async fn ping_and_record(node: &RaftNode, id: u64, peer: &Peer) -> Option<io::Er
 
 async fn ping(node: &RaftNode, id: u64, peer: &Peer) -> io::Result<Duration> {
     let control = node.peers.channel(id, peer, TrafficClass::Control);
-    control.connection().await?;
+    control.get_or_connect().await?;
     node.peers.channel(id, peer, TrafficClass::Log).connect_in_background();
     let sent_at = Instant::now();
     control.call(&PeerRequest::Belong, CONNECT_TIMEOUT).await?;

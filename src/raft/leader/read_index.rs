@@ -1,8 +1,9 @@
-//! ReadIndex (Raft dissertation, 6.4): the leader notes its commit index, then has a quorum confirm that it still leads.
+//! Implements ReadIndex (Raft dissertation, 6.4): the leader records its commit index, then asks a quorum to confirm its
+//! leadership.
 //!
-//! Openraft's own ReadIndex must not be used. It credits a reply to every open AppendEntries that ends at the same entry,
-//! so with pipelining an old reply could confirm a new read. It also waits for the heartbeat under way, which doubles the
-//! latency between distant members.
+//! Do not use openraft's own ReadIndex. It counts one reply for every pending AppendEntries that ends at the same entry,
+//! so with pipelining an old reply could confirm a new read. It also waits for the heartbeat in flight, which doubles
+//! the latency between distant members.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use crate::raft::peer::network::{PeerNetwork, TrafficClass};
 use crate::raft::peer::wire::{PeerRequest, PeerResponse};
 use crate::raft::types::{RaftMembership, RaftVote, TypeConfig};
 
-/// Unanswered requests from which a voter is left out of a confirmation, if the other voters are a quorum.
+/// A voter with this many unanswered requests is not asked to confirm reads, provided that the other voters form a
+/// quorum.
 const BACKLOG_REQUESTS: usize = 128;
 
 /// A leader's read index that no quorum has confirmed yet.
@@ -34,7 +36,8 @@ impl UnconfirmedRead {
             return None;
         }
         let vote = *state.vote_ref();
-        // Until a new leader has committed an entry, it knows only that its log holds everything that was committed.
+        // A new leader does not know the commit index until it commits an entry of its own term. Until then, use its
+        // last log index, which covers every committed entry.
         let committed =
             state.local_committed().filter(|id| **id.committed_leader_id() == vote.leader_id.term);
         let index = committed.or(state.log_ids.last())?.index;
@@ -55,16 +58,21 @@ impl UnconfirmedRead {
         let heartbeat = PeerRequest::Append { clock, entries };
         let is_quorum =
             |ids: &BTreeSet<u64>| membership.get_joint_config().iter().all(|voters| has_quorum(voters, ids));
-        // The periodic heartbeats reconnect; reads would try it thousands of times a second.
+        // Use only open connections and leave reconnecting to the periodic heartbeats. Reads would retry thousands of
+        // times a second.
         let connected = |id| {
-            Some((id, peers.channel(id, membership.get_node(&id)?, TrafficClass::Control).open_connection()?))
+            Some((
+                id,
+                peers.channel(id, membership.get_node(&id)?, TrafficClass::Control).current_connection()?,
+            ))
         };
         let mut voters: Vec<_> =
             membership.voter_ids().filter(|id| *id != me).filter_map(connected).collect();
-        let prompt = voters.iter().filter(|(_, connection)| connection.unanswered() < BACKLOG_REQUESTS);
-        let prompt: BTreeSet<u64> = prompt.map(|(id, _)| *id).chain([me]).collect();
-        if is_quorum(&prompt) {
-            voters.retain(|(id, _)| prompt.contains(id));
+        let responsive =
+            voters.iter().filter(|(_, connection)| connection.unanswered_count() < BACKLOG_REQUESTS);
+        let responsive: BTreeSet<u64> = responsive.map(|(id, _)| *id).chain([me]).collect();
+        if is_quorum(&responsive) {
+            voters.retain(|(id, _)| responsive.contains(id));
         }
         let mut replies = FuturesUnordered::new();
         for (id, connection) in voters {

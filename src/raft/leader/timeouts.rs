@@ -15,45 +15,47 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// Extends `base` by what distance adds to a request: two round trips through the leader, and two for a lost packet.
+    /// Adds four round trips to the timeout `base`: two for a request that passes through the leader, and two for a lost
+    /// packet.
     pub fn extend(self, base: Duration) -> Duration {
         base + self.round_trip * 4
     }
 
-    /// Time after a message from its leader during which a follower refuses to vote.
+    /// Returns how long a follower refuses to vote after each message from its leader.
     pub fn vote_lease(self) -> Duration {
         self.election / 2 + self.round_trip
     }
 
     /// Time without a message from the leader after which a follower campaigns. `jitter` is in 0..1.
-    pub fn leader_lost(self, jitter: f64) -> Duration {
+    pub fn leader_loss_timeout(self, jitter: f64) -> Duration {
         self.election * 9 / 10 + self.round_trip + self.jitter_range().mul_f64(jitter)
     }
 
     /// Time between campaigns while there is no leader. A Pre-Vote, a vote and the first heartbeat take three round trips.
-    pub fn campaign_retry(self, failed_elections: u32, jitter: f64) -> Duration {
+    pub fn campaign_retry_delay(self, failed_elections: u32, jitter: f64) -> Duration {
         let range = self.jitter_range() * (1 << failed_elections.min(MAX_BACKOFF_DOUBLINGS));
         self.election * 2 / 5
             + self.round_trip * 3
             + range.min(self.extend(self.election * 2)).mul_f64(jitter)
     }
 
-    /// Age of the last quorum acknowledgement at which the leader pauses the cluster clock.
-    pub fn clock_pause(self) -> Duration {
+    /// Returns how long the leader waits for a quorum's acknowledgement before it pauses the cluster clock.
+    pub fn clock_pause_timeout(self) -> Duration {
         self.extend(self.election / 2)
     }
 
-    /// Age of the last quorum acknowledgement at which the leader refuses writes.
-    pub fn quorum_lost(self) -> Duration {
+    /// Returns how long the leader waits for a quorum's acknowledgement before it refuses writes.
+    pub fn quorum_loss_timeout(self) -> Duration {
         self.extend(self.election)
     }
 
     /// Time without a message after which a member counts as unreachable.
-    pub fn member_lost(self) -> Duration {
+    pub fn member_loss_timeout(self) -> Duration {
         self.extend(self.election * 2)
     }
 
-    /// Two candidates split the vote if they start within half a round trip of each other.
+    /// Returns the range of the random delay added to election timeouts. The range grows with the round trip, because
+    /// two candidates that start within half a round trip of each other split the vote.
     fn jitter_range(self) -> Duration {
         (self.election / 10).max(self.round_trip * 2)
     }
@@ -69,19 +71,19 @@ mod tests {
 
     #[test]
     fn on_a_local_network_a_follower_campaigns_within_the_election_timeout() {
-        assert_eq!([0.0, 1.0].map(|jitter| at(0).leader_lost(jitter).as_millis()), [900, 1000]);
+        assert_eq!([0.0, 1.0].map(|jitter| at(0).leader_loss_timeout(jitter).as_millis()), [900, 1000]);
     }
 
     #[test]
     fn the_vote_lease_ends_before_the_first_follower_campaigns() {
         for timeouts in [0, 1, 120, 400, 2000].map(at) {
-            assert!(timeouts.vote_lease() < timeouts.leader_lost(0.0), "{timeouts:?}");
+            assert!(timeouts.vote_lease() < timeouts.leader_loss_timeout(0.0), "{timeouts:?}");
         }
     }
 
     #[test]
     fn failed_elections_back_off_up_to_a_limit() {
-        let latest = |failed| at(0).campaign_retry(failed, 1.0).as_millis();
+        let latest = |failed| at(0).campaign_retry_delay(failed, 1.0).as_millis();
         assert_eq!([0, 1, 2, 5, u32::MAX].map(latest), [500, 600, 800, 2400, 2400]);
     }
 }

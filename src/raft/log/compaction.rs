@@ -1,5 +1,6 @@
-//! Purges the log by entry count and by the [disk budget](super::disk_budget), since entry sizes vary widely.
-//! [Holds](super::purge_holds) delay a purge unless the log is full.
+//! Purges old Raft log entries. Entry sizes vary widely, so both the entry count and the [disk
+//! budget](super::disk_budget) trigger purges. Entries that a member [needs after a snapshot
+//! transfer](super::purge_holds) are kept unless the log is full.
 
 use std::time::{Duration, Instant};
 
@@ -18,20 +19,21 @@ const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const MIN_PURGE_ENTRIES: u64 = 256;
 
-/// Runs until raft ends. `kept_entries` stay in the log although a snapshot has them.
+/// Compacts the log until Raft stops. `kept_entries` is the number of entries to keep in the log after a snapshot has
+/// covered them.
 pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHolds, kept_entries: u64) {
-    let mut seen = None;
-    let mut pause = POLL_INTERVAL;
+    let mut last_inputs = None;
+    let mut poll_interval = POLL_INTERVAL;
     loop {
         // Also poll: a snapshot can complete, or live data can shrink, without the log growing.
         tokio::select! {
             () = log.wait_for_growth() => {}
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(poll_interval) => {}
         }
         let covered = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
         let purge_limit = purge_limit(&raft, &holds, covered);
         let upto = covered.saturating_sub(kept_entries).min(purge_limit);
-        let is_purge_due = upto + 1 >= log.purged().map_or(0, |id| id.index + 1) + MIN_PURGE_ENTRIES;
+        let is_purge_due = upto + 1 >= log.last_purged_id().map_or(0, |id| id.index + 1) + MIN_PURGE_ENTRIES;
         if is_purge_due && raft.trigger().purge_log(upto).await.is_err() {
             return;
         }
@@ -42,15 +44,15 @@ pub async fn run(raft: Raft, log: LogStore, state: StateMachine, holds: PurgeHol
                 continue;
             }
         };
-        let now = (covered, purge_limit, *state.applied().borrow(), log.disk_limit().bytes(), sizes);
-        if seen == Some(now) {
+        let inputs = (covered, purge_limit, *state.watch_applied().borrow(), log.disk_limit().bytes(), sizes);
+        if last_inputs == Some(inputs) {
             continue;
         }
-        seen = Some(now);
+        last_inputs = Some(inputs);
         let standing = disk_usage(&log, &state, covered, sizes);
         let verdict = DiskBudget::default().plan_compaction(&standing);
         tracing::trace!(?standing, ?verdict, "checked the disk budget");
-        pause = if verdict.is_urgent { URGENT_POLL_INTERVAL } else { POLL_INTERVAL };
+        poll_interval = if verdict.is_urgent { URGENT_POLL_INTERVAL } else { POLL_INTERVAL };
         let is_full = standing.log >= verdict.limit;
         if execute_plan(&raft, &log, &state, if is_full { covered } else { purge_limit }, verdict)
             .await
@@ -71,15 +73,15 @@ fn purge_limit(raft: &Raft, holds: &PurgeHolds, covered: u64) -> u64 {
 fn disk_usage(log: &LogStore, state: &StateMachine, covered: u64, sizes: SnapshotSizes) -> DiskUsage {
     let (live, applied) = {
         let replica = state.read();
-        let (keys, extent) = (replica.keyspace.len() as u64, replica.keyspace.size());
-        (DiskBudget::live_bytes(keys, extent.bytes), replica.applied.map_or(0, |id| id.index))
+        let (keys, size) = (replica.keyspace.len() as u64, replica.keyspace.size());
+        (DiskBudget::live_bytes(keys, size.bytes), replica.applied.map_or(0, |id| id.index))
     };
-    let SnapshotSizes { complete: whole, unfinished, newest } = sizes;
+    let SnapshotSizes { complete: complete_snapshots, unfinished, newest } = sizes;
     let [covered, uncovered, unapplied] = log.bytes_between(covered, applied);
     let (log, segment) = (log.disk_limit().bytes(), log.segment_bytes());
     DiskUsage {
         live,
-        complete_snapshots: whole,
+        complete_snapshots,
         partial_snapshots: unfinished,
         newest_snapshot: newest,
         log,
@@ -96,12 +98,12 @@ async fn execute_plan(
     log: &LogStore,
     state: &StateMachine,
     purge_limit: u64,
-    verdict: CompactionPlan,
+    plan: CompactionPlan,
 ) -> Result<(), ()> {
-    let CompactionPlan { snapshot, is_urgent: hurry, keep, limit, cancel_old_transfers: crowded } = verdict;
-    log.disk_limit().limit(limit);
-    state.set_snapshot_urgent(hurry);
-    if crowded {
+    let CompactionPlan { snapshot, is_urgent, keep_bytes: keep, limit, cancel_old_transfers } = plan;
+    log.disk_limit().set_limit(limit);
+    state.set_snapshot_urgent(is_urgent);
+    if cancel_old_transfers {
         state.snapshot_dir().stop_sending_older();
     }
     if let Some(upto) = keep.and_then(|keep| log.purge_index_for_size(purge_limit, keep)) {
@@ -130,26 +132,26 @@ mod tests {
     async fn a_crowded_disk_has_older_snapshots_sent_no_further() {
         let root = tempfile::tempdir().unwrap();
         let node = alone(root.path(), Arc::new(NoopObserver)).await;
-        let folder = node.state().snapshot_dir();
+        let directory = node.state().snapshot_dir();
         let [older, newest] = [1, 2].map(|index| root.path().join(format!("snapshots/{index:020}.snap")));
         for path in [&older, &newest] {
             std::fs::write(path, "").unwrap();
         }
-        let (old, new) = (folder.begin_transfer(&older), folder.begin_transfer(&newest));
-        let verdict = CompactionPlan { limit: u64::MAX, ..CompactionPlan::default() };
-        execute_plan(node.raft(), &node.log, node.state(), 0, verdict).await.unwrap();
-        assert!(old.stopped().now_or_never().is_none());
+        let (old, new) = (directory.begin_transfer(&older), directory.begin_transfer(&newest));
+        let plan = CompactionPlan { limit: u64::MAX, ..CompactionPlan::default() };
+        execute_plan(node.raft(), &node.log, node.state(), 0, plan).await.unwrap();
+        assert!(old.wait_until_cancelled().now_or_never().is_none());
         execute_plan(
             node.raft(),
             &node.log,
             node.state(),
             0,
-            CompactionPlan { cancel_old_transfers: true, ..verdict },
+            CompactionPlan { cancel_old_transfers: true, ..plan },
         )
         .await
         .unwrap();
-        assert!(old.stopped().now_or_never().is_some());
-        assert!(new.stopped().now_or_never().is_none(), "the newest is sent to its end");
+        assert!(old.wait_until_cancelled().now_or_never().is_some());
+        assert!(new.wait_until_cancelled().now_or_never().is_none(), "the newest is sent to its end");
         node.stop().await;
     }
 }

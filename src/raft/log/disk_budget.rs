@@ -24,19 +24,19 @@ impl Default for DiskBudget {
 /// Disk usage of a node. All fields are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// Current keys and values.
+    /// Size of the current keys and values.
     pub live: u64,
     pub complete_snapshots: u64,
-    /// Snapshots being written or received.
+    /// Size of the snapshots that are being written or received.
     pub partial_snapshots: u64,
     pub newest_snapshot: u64,
     /// Total size of the log segments.
     pub log: u64,
-    /// Log entries included in the newest snapshot.
+    /// Size of the log entries that the newest snapshot includes.
     pub covered: u64,
-    /// Log entries that are applied but not yet in a snapshot.
+    /// Size of the log entries that are applied but not yet in a snapshot.
     pub uncovered: u64,
-    /// Log entries not yet applied.
+    /// Size of the log entries that are not yet applied.
     pub unapplied: u64,
     /// Size of one log segment.
     pub segment: u64,
@@ -48,8 +48,8 @@ pub struct CompactionPlan {
     pub snapshot: bool,
     /// The log is nearly full, so snapshots must run at normal priority.
     pub is_urgent: bool,
-    /// Bytes of already snapshotted log entries to keep; `None` keeps all.
-    pub keep: Option<u64>,
+    /// Number of bytes to keep of the log entries that a snapshot already covers. `None` means that nothing is purged.
+    pub keep_bytes: Option<u64>,
     /// Log size in bytes at which writes block.
     pub limit: u64,
     /// Whether to abort transfers of older snapshots to free their disk space.
@@ -72,38 +72,38 @@ impl DiskBudget {
         self.base / 8
     }
 
-    pub fn plan_compaction(self, standing: &DiskUsage) -> CompactionPlan {
+    pub fn plan_compaction(self, usage: &DiskUsage) -> CompactionPlan {
         let DiskUsage {
             live,
-            complete_snapshots: whole,
-            partial_snapshots: unfinished,
-            newest_snapshot: newest,
+            complete_snapshots,
+            partial_snapshots,
+            newest_snapshot,
             log,
             covered,
             uncovered,
             unapplied,
             segment,
-        } = *standing;
+        } = *usage;
         let snapshot = live + self.history_bytes();
         // Always reserve space for the next snapshot, and for at least two in total.
-        let reserved = (whole + unfinished.max(snapshot)).max(2 * snapshot);
+        let reserved = (complete_snapshots + partial_snapshots.max(snapshot)).max(2 * snapshot);
         // Allow for the preallocated segment and for writes that arrive before the limit takes effect.
         let margin = segment + self.base / 16;
-        let left = self.total_bytes(live).saturating_sub(reserved + margin);
+        let available = self.total_bytes(live).saturating_sub(reserved + margin);
         // The log cannot shrink below this: unapplied entries stay, and only whole segments are purged.
-        let least = unapplied + 2 * segment + self.base / 8;
-        let limit = left.max(least);
-        let due = self.base / 4 + live / 2;
+        let min_log_bytes = unapplied + 2 * segment + self.base / 8;
+        let limit = available.max(min_log_bytes);
+        let snapshot_threshold = self.base / 4 + live / 2;
         let full = log >= limit;
         // The newest snapshot is mostly data that has since been deleted.
-        let outgrown = newest > 2 * snapshot + self.base / 8;
+        let is_oversized = newest_snapshot > 2 * snapshot + self.base / 8;
         let kept = self.base / 8;
         CompactionPlan {
-            snapshot: uncovered > 0 && (uncovered >= due || full || outgrown),
+            snapshot: uncovered > 0 && (uncovered >= snapshot_threshold || full || is_oversized),
             is_urgent: log >= limit - limit / 4,
-            keep: if full { Some(0) } else { Some(kept / 2).filter(|_| covered > kept) },
+            keep_bytes: if full { Some(0) } else { Some(kept / 2).filter(|_| covered > kept) },
             limit,
-            cancel_old_transfers: full && left < least + due,
+            cancel_old_transfers: full && available < min_log_bytes + snapshot_threshold,
         }
     }
 }
@@ -129,7 +129,7 @@ mod tests {
         let mut building: Option<(u64, u64)> = None;
         for _ in 0..5000 {
             let verdict = BUDGET.plan_compaction(&now);
-            if let Some(keep) = verdict.keep {
+            if let Some(keep) = verdict.keep_bytes {
                 now.covered = now.covered.min(keep);
             }
             if building.is_none() && verdict.snapshot {
@@ -205,6 +205,6 @@ mod tests {
             ..standing(8 * MIB)
         };
         let verdict = BUDGET.plan_compaction(&now);
-        assert_eq!((verdict.snapshot, verdict.is_urgent, verdict.keep), (false, false, None));
+        assert_eq!((verdict.snapshot, verdict.is_urgent, verdict.keep_bytes), (false, false, None));
     }
 }

@@ -8,16 +8,16 @@ use tokio::sync::watch;
 /// Current and maximum size of the log on disk, in bytes.
 pub struct LogDiskLimit {
     bytes: AtomicU64,
-    limit: AtomicU64,
+    set_limit: AtomicU64,
     full: watch::Sender<bool>,
     full_count: IntCounter,
 }
 
 impl LogDiskLimit {
-    /// Starts without a limit. `times` counts how often the log becomes full.
-    pub fn new(times: IntCounter) -> Self {
+    /// Creates a tracker with no limit set. `full_count` is incremented each time the log becomes full.
+    pub fn new(full_count: IntCounter) -> Self {
         let (bytes, limit) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
-        Self { bytes, limit, full: watch::Sender::new(false), full_count: times }
+        Self { bytes, set_limit: limit, full: watch::Sender::new(false), full_count }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -37,8 +37,8 @@ impl LogDiskLimit {
     }
 
     /// Sets the size at which the log counts as full.
-    pub fn limit(&self, bytes: u64) {
-        self.limit.store(bytes, Ordering::Release);
+    pub fn set_limit(&self, bytes: u64) {
+        self.set_limit.store(bytes, Ordering::Release);
         self.update_full();
     }
 
@@ -49,11 +49,11 @@ impl LogDiskLimit {
 
     fn update_full(&self) {
         let mut seen = (0, 0);
-        let changed = self.full.send_if_modified(|known| {
+        let changed = self.full.send_if_modified(|was_full| {
             // Read under the sender's lock, so the later of two concurrent updates wins.
-            seen = (self.bytes(), self.limit.load(Ordering::Acquire));
+            seen = (self.bytes(), self.set_limit.load(Ordering::Acquire));
             let full = seen.0 >= seen.1;
-            std::mem::replace(known, full) != full
+            std::mem::replace(was_full, full) != full
         });
         let (bytes, limit) = seen;
         match (changed, bytes >= limit) {
@@ -82,14 +82,14 @@ mod tests {
         let room = LogDiskLimit::new(IntCounter::new("times", "times").unwrap());
         assert!(room.wait_below_limit().now_or_never().is_some());
         room.add(10);
-        room.limit(10);
+        room.set_limit(10);
         let mut first = Box::pin(room.wait_below_limit());
         assert!((&mut first).now_or_never().is_none());
         room.add(1);
         assert!(room.wait_below_limit().now_or_never().is_none());
         room.subtract(2);
         assert!(first.now_or_never().is_some());
-        room.limit(9);
+        room.set_limit(9);
         assert!(room.wait_below_limit().now_or_never().is_none());
         assert_eq!(room.full_count.get(), 2, "it was full twice");
     }

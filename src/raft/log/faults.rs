@@ -18,7 +18,7 @@ pub fn disk_base() -> Option<u64> {
 
 /// Simulates a slow snapshot: blocks while the file named by `MUSTER_TEST_HOLD_SNAPSHOTS` exists.
 #[cfg(debug_assertions)]
-pub fn hold_snapshots() {
+pub fn stall_snapshots() {
     static FILE: std::sync::LazyLock<Option<std::path::PathBuf>> =
         std::sync::LazyLock::new(|| std::env::var_os("MUSTER_TEST_HOLD_SNAPSHOTS").map(Into::into));
     wait_while_exists(FILE.as_deref());
@@ -26,13 +26,13 @@ pub fn hold_snapshots() {
 
 /// Simulates a slow disk: blocks while the file named by `MUSTER_TEST_HOLD_FLUSHES` exists.
 #[cfg(debug_assertions)]
-pub fn hold_flushes() {
+pub fn stall_flushes() {
     static FILE: std::sync::LazyLock<Option<std::path::PathBuf>> =
         std::sync::LazyLock::new(|| std::env::var_os("MUSTER_TEST_HOLD_FLUSHES").map(Into::into));
     wait_while_exists(FILE.as_deref());
 }
 
-/// Panics once the file that `MUSTER_TEST_PANIC_FILE` names holds the name of `task`. Never returns.
+/// Panics when the file at `MUSTER_TEST_PANIC_FILE` contains the task name `task`. Waits forever otherwise.
 pub async fn panic_on_request(task: &str) {
     if cfg!(debug_assertions)
         && let Some(file) = std::env::var_os("MUSTER_TEST_PANIC_FILE")
@@ -53,10 +53,10 @@ fn wait_while_exists(file: Option<&std::path::Path>) {
 }
 
 #[cfg(not(debug_assertions))]
-pub fn hold_snapshots() {}
+pub fn stall_snapshots() {}
 
 #[cfg(not(debug_assertions))]
-pub fn hold_flushes() {}
+pub fn stall_flushes() {}
 
 #[cfg(not(debug_assertions))]
 pub fn disk_base() -> Option<u64> {

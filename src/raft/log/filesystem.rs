@@ -57,8 +57,8 @@ pub trait LogFile: Send + Sync {
     fn sync_all(&self) -> io::Result<()>;
 }
 
-pub fn read(medium: &dyn Filesystem, name: &str) -> io::Result<Vec<u8>> {
-    let file = medium.open(name)?;
+pub fn read(fs: &dyn Filesystem, name: &str) -> io::Result<Vec<u8>> {
+    let file = fs.open(name)?;
     let mut bytes = vec![0; usize::try_from(file.length()?).map_err(io::Error::other)?];
     file.read_exact_at(&mut bytes, 0)?;
     Ok(bytes)
@@ -71,7 +71,7 @@ pub struct OsFilesystem {
 }
 
 impl OsFilesystem {
-    /// The directory at `path` must exist.
+    /// Creates a file system rooted at `path`, which must be an existing directory.
     pub fn new(path: &Path) -> Self {
         Self { path: path.to_path_buf(), is_writable: true }
     }
@@ -112,13 +112,13 @@ impl Filesystem for OsFilesystem {
         std::fs::create_dir_all(&path).map_err(|e| with_path(&path, &e))
     }
 
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let path = self.path(folder);
+    fn list(&self, directory: &str) -> io::Result<Vec<String>> {
+        let path = self.path(directory);
         let name = |entry: io::Result<std::fs::DirEntry>| {
             let name = entry?.file_name();
-            let unread =
+            let not_utf8 =
                 |name: std::ffi::OsString| io::Error::other(format!("{} is no text", name.display()));
-            name.into_string().map_err(unread)
+            name.into_string().map_err(not_utf8)
         };
         let entries = std::fs::read_dir(&path).map_err(|e| with_path(&path, &e))?;
         entries.map(name).collect::<io::Result<_>>().map_err(|e| with_path(&path, &e))
@@ -152,7 +152,7 @@ impl Filesystem for OsFilesystem {
 
     fn sync_dir(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
-        File::open(&path).and_then(|folder| folder.sync_all()).map_err(|e| with_path(&path, &e))
+        File::open(&path).and_then(|directory| directory.sync_all()).map_err(|e| with_path(&path, &e))
     }
 }
 

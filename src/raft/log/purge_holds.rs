@@ -1,14 +1,14 @@
-//! Keeps the log entries that a member needs after the snapshot it is receiving. If they were purged meanwhile, the member
-//! would need the next snapshot, and on a slow link it would never catch up.
+//! Delays log purges while a member catches up from a snapshot. A *hold* keeps the entries that follow that snapshot.
+//! Without those entries the member would need another snapshot, and on a slow link it would never catch up.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// Time without progress after which a member that has installed its snapshot loses its hold.
+/// If a member makes no progress for this long after installing a snapshot, the log entries kept for it may be purged.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The holds of all members that are catching up. Clones share them.
+/// Log positions that must not be purged because members are catching up from a snapshot. Clones share the list.
 #[derive(Clone, Debug, Default)]
 pub struct PurgeHolds(Arc<Mutex<Vec<PurgeHold>>>);
 
@@ -17,11 +17,12 @@ struct PurgeHold {
     member: u64,
     /// Entries after this index are kept.
     index: u64,
-    /// Time of the member's last progress; `None` while the snapshot is under way.
+    /// Time at which the member last made progress; `None` while the snapshot is being transferred.
     progress_at: Option<Instant>,
 }
 
-/// The hold of one transfer. Dropping it releases the hold, unless the snapshot was installed.
+/// Guard that keeps the log entries after a snapshot from being purged while the snapshot is sent. If the transfer
+/// fails, dropping the guard releases the entries.
 #[derive(Debug)]
 pub struct TransferHold {
     holds: PurgeHolds,
@@ -31,14 +32,15 @@ pub struct TransferHold {
 }
 
 impl PurgeHolds {
-    /// Holds the entries after `index`, the last one in the snapshot that `member` is about to receive.
+    /// Protects the entries after `index` from purging. `index` is the last entry in the snapshot that `member` is about
+    /// to receive.
     pub fn begin_transfer(&self, member: u64, index: u64) -> TransferHold {
         self.lock().push(PurgeHold { member, index, progress_at: None });
         TransferHold { holds: self.clone(), member, index, installed_at: None }
     }
 
-    /// Returns the highest index that may be purged, given the newest snapshot's index and the leader's match indexes.
-    /// Releases the holds of members that have caught up, stalled or left.
+    /// Returns the highest index that may be purged, given the newest snapshot's index and each member's match index.
+    /// Also stops keeping entries for members that have caught up, stalled or left.
     pub fn purge_limit(&self, snapshot: u64, matched: &BTreeMap<u64, u64>, now: Instant) -> u64 {
         let mut holds = self.lock();
         holds.retain_mut(|hold| {
@@ -58,8 +60,9 @@ impl PurgeHolds {
 }
 
 impl TransferHold {
-    /// Keeps the hold until the member has received the entries that were written during the transfer.
-    pub fn installed(mut self, now: Instant) {
+    /// Marks the snapshot as installed. The entries written during the transfer stay protected until the member has
+    /// received them.
+    pub fn mark_installed(mut self, now: Instant) {
         self.installed_at = Some(now);
     }
 }
@@ -87,7 +90,7 @@ mod tests {
         let (holds, now) = (PurgeHolds::default(), Instant::now());
         let transfer = holds.begin_transfer(2, 100);
         assert_eq!(holds.purge_limit(900, &[(2, 0)].into(), now + STALL_TIMEOUT), 100);
-        transfer.installed(now);
+        transfer.mark_installed(now);
         assert_eq!(
             [0, 500, 900].map(|matched| holds.purge_limit(900, &[(2, matched)].into(), now)),
             [100, 500, 900]
@@ -100,9 +103,9 @@ mod tests {
         let (holds, now) = (PurgeHolds::default(), Instant::now());
         drop(holds.begin_transfer(2, 100));
         assert_eq!(holds.purge_limit(900, &[(2, 0)].into(), now), 900);
-        holds.begin_transfer(2, 100).installed(now);
+        holds.begin_transfer(2, 100).mark_installed(now);
         assert_eq!(holds.purge_limit(900, &[(2, 100)].into(), now + STALL_TIMEOUT), 900);
-        holds.begin_transfer(2, 100).installed(now);
+        holds.begin_transfer(2, 100).mark_installed(now);
         assert_eq!(holds.purge_limit(900, &BTreeMap::new(), now), 900);
     }
 }

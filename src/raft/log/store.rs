@@ -26,12 +26,12 @@ use crate::format::{self, MIN_VERSION};
 use crate::keyspace::batch;
 use crate::raft::data_version;
 use crate::raft::data_version::DAMAGE_ADVICE;
-use crate::raft::metrics::{RaftLayerMetrics, observe};
+use crate::raft::metrics::{RaftLayerMetrics, observe_duration};
 use crate::raft::types::{Peer, RaftEntry, RaftLogId, RaftVote, TypeConfig};
 
 pub const SEGMENT_BYTES: u64 = SEGMENT_SIZES.segment;
 
-/// Size limit of the cache of recent decoded entries, which serves replication.
+/// Size limit of the in-memory cache from which recent entries are replicated.
 const MAX_CACHE_BYTES: usize = 32 << 20;
 
 /// Approximate size of one batched read. A larger entry is read alone.
@@ -68,17 +68,17 @@ struct EntryCache {
 }
 
 impl LogStore {
-    /// Opens or creates the log. `known` means that the member has run before, so the log must exist.
+    /// Opens or creates the log. `must_exist` means that the member has run before, so the log must exist.
     ///
     /// # Errors
     /// The directory is inaccessible, or the log is corrupt or incomplete.
-    pub fn open(data_dir: &Path, known: bool, metrics: Arc<RaftLayerMetrics>) -> io::Result<Self> {
-        let medium = Arc::new(OsFilesystem::new(data_dir));
-        let (wal, opened) = Wal::open(medium, SEGMENT_SIZES, known, metrics.clone())?;
+    pub fn open(data_dir: &Path, must_exist: bool, metrics: Arc<RaftLayerMetrics>) -> io::Result<Self> {
+        let fs = Arc::new(OsFilesystem::new(data_dir));
+        let (wal, opened) = Wal::open(fs, SEGMENT_SIZES, must_exist, metrics.clone())?;
         let RecoveredState { purged, vote, committed } = opened;
         let vote: Option<RaftVote> = vote.map(|bytes| decode(&bytes, "vote")).transpose()?;
         let purged: Option<RaftLogId> = purged.map(|bytes| decode(&bytes, "purge point")).transpose()?;
-        let (first, _) = wal.range();
+        let (first, _) = wal.index_range();
         let start = purged.map_or(0, |id| id.index + 1);
         if start < first {
             return Err(damaged_log_error(
@@ -89,8 +89,8 @@ impl LogStore {
         let vote = Mutex::new(vote);
         let (purged, cache) = (Mutex::new(purged), Mutex::default());
         let data_dir = data_dir.to_path_buf();
-        let noted = AtomicU16::new(MIN_VERSION.number());
-        let (grown, growth, given_up) = (Notify::new(), AtomicU64::new(0), watch::Sender::new(0));
+        let recorded_version = AtomicU16::new(MIN_VERSION.number());
+        let (grown, growth, announced_purge) = (Notify::new(), AtomicU64::new(0), watch::Sender::new(0));
         let inner = Inner {
             wal,
             purged,
@@ -99,23 +99,23 @@ impl LogStore {
             cache,
             grown,
             growth,
-            announced_purge: given_up,
+            announced_purge,
             metrics,
             data_dir,
-            recorded_version: noted,
+            recorded_version,
         };
         Ok(Self(Arc::new(inner)))
     }
 
     /// Returns the id of the last purged entry.
-    pub fn purged(&self) -> Option<RaftLogId> {
+    pub fn last_purged_id(&self) -> Option<RaftLogId> {
         *lock(&self.0.purged)
     }
 
     /// Whether the log has no entries, purge point or vote.
     pub fn is_untouched(&self) -> bool {
-        let (first, next) = self.0.wal.range();
-        first == next && self.purged().is_none() && lock(&self.0.vote).is_none()
+        let (first, next) = self.0.wal.index_range();
+        first == next && self.last_purged_id().is_none() && lock(&self.0.vote).is_none()
     }
 
     pub fn disk_limit(&self) -> &Arc<LogDiskLimit> {
@@ -131,8 +131,8 @@ impl LogStore {
         self.0.wal.bytes_between([covered, applied.max(covered)])
     }
 
-    /// Returns the index to purge through so that entries up to `upto` use at most `keep` bytes; `None` if they already
-    /// do.
+    /// Returns the last index that must be purged to shrink the entries up to `upto` to at most `keep` bytes. Returns
+    /// `None` if no purge is needed.
     pub fn purge_index_for_size(&self, upto: u64, keep: u64) -> Option<u64> {
         self.0.wal.purge_index_for_size(upto, keep)
     }
@@ -143,14 +143,15 @@ impl LogStore {
 
     /// Announces that entries up to `index` will be purged, so replication stops sending them.
     pub fn announce_purge(&self, index: u64) {
-        self.0.announced_purge.send_if_modified(|known| {
-            let more = index + 1 > *known;
-            *known = (*known).max(index + 1);
-            more
+        self.0.announced_purge.send_if_modified(|first_kept| {
+            let advanced = index + 1 > *first_kept;
+            *first_kept = (*first_kept).max(index + 1);
+            advanced
         });
     }
 
-    /// Watches the first index that survives the announced purge; 0 if none was announced.
+    /// Returns a receiver for the first log index that compaction intends to keep. Replication stops sending earlier
+    /// entries. The value is 0 until [`LogStore::announce_purge`] is called.
     pub fn announced_purge(&self) -> watch::Receiver<u64> {
         self.0.announced_purge.subscribe()
     }
@@ -166,15 +167,16 @@ impl LogStore {
 
     /// Returns the id of the last entry, or of the last purged entry if the log is empty.
     pub fn last_id(&self) -> io::Result<Option<RaftLogId>> {
-        let (first, next) = self.0.wal.range();
-        let last = if next > first { self.entry(next - 1)?.map(|entry| entry.log_id) } else { None };
-        Ok(last.max(self.purged()))
+        let (first, next) = self.0.wal.index_range();
+        let last = if next > first { self.read_entry(next - 1)?.map(|entry| entry.log_id) } else { None };
+        Ok(last.max(self.last_purged_id()))
     }
 
     pub fn last_membership(&self) -> io::Result<Option<openraft::Membership<u64, Peer>>> {
-        let (first, next) = self.0.wal.range();
+        let (first, next) = self.0.wal.index_range();
         for index in (first..next).rev() {
-            if let Some(EntryPayload::Membership(membership)) = self.entry(index)?.map(|entry| entry.payload)
+            if let Some(EntryPayload::Membership(membership)) =
+                self.read_entry(index)?.map(|entry| entry.payload)
             {
                 return Ok(Some(membership));
             }
@@ -182,23 +184,23 @@ impl LogStore {
         Ok(None)
     }
 
-    /// Durably appends `entries` after `last` while Raft is stopped. If the log ends before `last` because a snapshot is
-    /// ahead of it, first purges up to `last`.
+    /// Durably appends `entries` after the entry `last`. Raft must be stopped. If `last` exists only in a snapshot, the
+    /// log is first purged up to `last`.
     pub fn append_durably(&self, last: RaftLogId, entries: &[RaftEntry]) -> io::Result<()> {
-        if self.0.wal.range().1 <= last.index {
+        if self.0.wal.index_range().1 <= last.index {
             let id = encode(&last)?;
-            write_blocking(|told| self.0.wal.purge(last.index, id, told))?;
+            write_blocking(|on_durable| self.0.wal.purge(last.index, id, on_durable))?;
         }
         let encoded = entries.iter().map(|entry| Ok((entry.log_id.index, encode(entry)?)));
         let encoded = encoded.collect::<io::Result<Vec<_>>>()?;
-        write_blocking(|told| self.0.wal.append(encoded, told))
+        write_blocking(|on_durable| self.0.wal.append(encoded, on_durable))
     }
 
     /// Checks that the entry's version is supported and records it in the data directory. Must precede the entry's
     /// write.
     fn record_entry_version(&self, entry: &RaftEntry) -> io::Result<()> {
         let EntryPayload::Normal(proposal) = &entry.payload else { return Ok(()) };
-        let needed = batch::check(&proposal.commands).map_err(|error| {
+        let needed = batch::check_version(&proposal.commands).map_err(|error| {
             io::Error::new(io::ErrorKind::InvalidData, format!("log entry {}: {error}", entry.log_id))
         })?;
         if needed.number() > self.0.recorded_version.load(Ordering::Relaxed) {
@@ -220,19 +222,19 @@ impl LogStore {
         lock(&self.0.cache)
     }
 
-    /// Runs the write `work` and waits until it is durable.
+    /// Calls `work` to start a log write, and waits until the write is durable.
     async fn write_durably(
         &self,
         work: impl FnOnce(&Wal, DurableCallback) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (tell, told) = oneshot::channel();
-        work(&self.0.wal, Box::new(move |result| drop(tell.send(result))))?;
-        told.await.map_err(|_| io::Error::other("the log's disk thread has ended"))?
+        let (sender, receiver) = oneshot::channel();
+        work(&self.0.wal, Box::new(move |result| drop(sender.send(result))))?;
+        receiver.await.map_err(|_| io::Error::other("the log's disk thread has ended"))?
     }
 
     /// Returns the entries in `from..until`, up to about `limit` bytes but at least one. Returns none if entry `from` is
     /// missing, for example after a concurrent purge.
-    async fn entries(&self, from: u64, until: u64, limit: usize) -> io::Result<Vec<RaftEntry>> {
+    async fn read_entries(&self, from: u64, until: u64, limit: usize) -> io::Result<Vec<RaftEntry>> {
         if until <= from {
             return Ok(Vec::new());
         }
@@ -240,30 +242,32 @@ impl LogStore {
             return Ok(entries);
         }
         let log = self.clone();
-        tokio::task::spawn_blocking(move || log.read(from, until, limit)).await.map_err(io::Error::other)?
+        tokio::task::spawn_blocking(move || log.read_entries_blocking(from, until, limit))
+            .await
+            .map_err(io::Error::other)?
     }
 
-    /// Blocking form of [`LogStore::entries`] that combines entries from the disk and the cache.
-    fn read(&self, from: u64, until: u64, limit: usize) -> io::Result<Vec<RaftEntry>> {
+    /// Blocking form of [`LogStore::read_entries`] that combines entries from the disk and the cache.
+    fn read_entries_blocking(&self, from: u64, until: u64, limit: usize) -> io::Result<Vec<RaftEntry>> {
         let mut entries: Vec<RaftEntry> = Vec::new();
         let mut next = from;
-        let mut left = limit;
+        let mut remaining_bytes = limit;
         while next < until {
             // Only durable entries are evicted, so a cache miss can be read from disk.
-            let cached = self.cache().range(next, Bound::Excluded(until), left);
+            let cached = self.cache().range(next, Bound::Excluded(until), remaining_bytes);
             let found = match cached {
                 Some(found) => found,
                 None => {
                     let durable = until.min(self.0.wal.durable_until());
-                    let found = self.0.wal.read(next, durable, left)?;
+                    let found = self.0.wal.read(next, durable, remaining_bytes)?;
                     found.iter().map(|bytes| decode(bytes, "entry")).collect::<io::Result<_>>()?
                 }
             };
             let Some(last) = found.last() else { break };
             next = last.log_id.index + 1;
-            left = left.saturating_sub(found.iter().map(approximate_bytes).sum());
+            remaining_bytes = remaining_bytes.saturating_sub(found.iter().map(approximate_bytes).sum());
             entries.extend(found);
-            if left == 0 {
+            if remaining_bytes == 0 {
                 break;
             }
         }
@@ -271,8 +275,8 @@ impl LogStore {
     }
 
     /// Converts `range` into a half-open pair of indexes.
-    fn bounds(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
-        let (first, next) = self.0.wal.range();
+    fn index_bounds(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
+        let (first, next) = self.0.wal.index_range();
         let from = match range.start_bound() {
             Bound::Included(index) => *index,
             Bound::Excluded(index) => index + 1,
@@ -286,7 +290,7 @@ impl LogStore {
         (from, until)
     }
 
-    fn entry(&self, index: u64) -> io::Result<Option<RaftEntry>> {
+    fn read_entry(&self, index: u64) -> io::Result<Option<RaftEntry>> {
         if let Some(entry) = self.cache().entries.get(&index) {
             return Ok(Some(entry.clone()));
         }
@@ -299,16 +303,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("log store lock poisoned")
 }
 
-/// Runs the write `work` and blocks until it is durable.
+/// Calls `work` to start a log write, and blocks until the write is durable.
 fn write_blocking(work: impl FnOnce(DurableCallback) -> io::Result<()>) -> io::Result<()> {
-    let (tell, told) = std::sync::mpsc::channel();
-    work(Box::new(move |result| drop(tell.send(result))))?;
-    told.recv().map_err(|_| io::Error::other("the log's disk thread has ended"))?
+    let (sender, receiver) = std::sync::mpsc::channel();
+    work(Box::new(move |result| drop(sender.send(result))))?;
+    receiver.recv().map_err(|_| io::Error::other("the log's disk thread has ended"))?
 }
 
-fn damaged_log_error(data_dir: &Path, what: &str) -> io::Error {
-    let what = format!("damaged log {}/log: {what}; {DAMAGE_ADVICE}", data_dir.display());
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn damaged_log_error(data_dir: &Path, message: &str) -> io::Error {
+    let message = format!("damaged log {}/log: {message}; {DAMAGE_ADVICE}", data_dir.display());
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
@@ -376,14 +380,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<RaftEntry>> {
-        let (from, until) = self.bounds(&range);
+        let (from, until) = self.index_bounds(&range);
         // Skip purged entries.
-        self.entries(from.max(self.0.wal.range().0), until, usize::MAX).await
+        self.read_entries(from.max(self.0.wal.index_range().0), until, usize::MAX).await
     }
 
-    /// Returns no entries if `start` was purged. openraft then sends a heartbeat, followed by a snapshot.
+    /// Reads one batch of entries for replication. The batch is empty if `start` was purged; openraft then sends a
+    /// heartbeat, followed by a snapshot.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
-        self.entries(start, end, READ_BATCH_BYTES).await
+        self.read_entries(start, end, READ_BATCH_BYTES).await
     }
 
     /// Streams entries for applying, in batches to bound memory. A missing entry is an error.
@@ -391,12 +396,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> impl Stream<Item = io::Result<RaftEntry>> + Send {
-        let (from, until) = self.bounds(&range);
+        let (from, until) = self.index_bounds(&range);
         let parts = stream::try_unfold((self.clone(), from), move |(log, from)| async move {
             if from >= until {
                 return Ok(None);
             }
-            let entries = log.entries(from, until, READ_BATCH_BYTES).await?;
+            let entries = log.read_entries(from, until, READ_BATCH_BYTES).await?;
             let Some(last) = entries.last() else {
                 return Err(io::Error::new(io::ErrorKind::NotFound, format!("log entry {from} is missing")));
             };
@@ -415,7 +420,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        Ok(LogState { last_purged_log_id: self.purged(), last_log_id: self.last_id()? })
+        Ok(LogState { last_purged_log_id: self.last_purged_id(), last_log_id: self.last_id()? })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -424,25 +429,25 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &RaftVote) -> io::Result<()> {
         let bytes = encode(vote)?;
-        self.write_durably(|wal, told| wal.write_vote(bytes, told)).await?;
+        self.write_durably(|wal, on_durable| wal.write_vote(bytes, on_durable)).await?;
         *lock(&self.0.vote) = Some(*vote);
         Ok(())
     }
 
-    /// Saves the commit index lazily, with the next record. It only lets a restarted node apply entries before it finds
-    /// a leader.
+    /// Sets the commit index to store with the next log record. No flush is needed, because the index only lets a
+    /// restarted node apply entries before it finds a leader.
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
         self.0.wal.set_commit_index(committed.map_or(0, |id| id.index));
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<RaftLogId>> {
-        let (first, next) = self.0.wal.range();
+        let (first, next) = self.0.wal.index_range();
         let index = self.0.committed.min(next.saturating_sub(1));
         if index < first || next == first {
-            return Ok(self.purged());
+            return Ok(self.last_purged_id());
         }
-        Ok(self.entry(index)?.map(|entry| entry.log_id))
+        Ok(self.read_entry(index)?.map(|entry| entry.log_id))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -450,7 +455,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = RaftEntry> + Send,
         I::IntoIter: Send,
     {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut encoded = Vec::new();
         let mut bytes_in = 0;
         let mut cache = self.cache();
@@ -465,23 +470,23 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         drop(cache);
         self.record_growth(bytes_in);
         let metrics = self.0.metrics.clone();
-        let told = move |result| {
-            observe(&metrics.append, began.elapsed());
+        let on_durable = move |result| {
+            observe_duration(&metrics.append, started_at.elapsed());
             callback.io_completed(result);
         };
-        self.0.wal.append(encoded, Box::new(told))
+        self.0.wal.append(encoded, Box::new(on_durable))
     }
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> io::Result<()> {
         let from = last.map_or(0, |id| id.index + 1);
         self.cache().retain(|index| index < from);
-        self.write_durably(|wal, told| wal.truncate(from, told)).await
+        self.write_durably(|wal, on_durable| wal.truncate(from, on_durable)).await
     }
 
     async fn purge(&mut self, upto: RaftLogId) -> io::Result<()> {
         self.cache().retain(|index| index > upto.index);
         let id = encode(&upto)?;
-        self.write_durably(|wal, told| wal.purge(upto.index, id, told)).await?;
+        self.write_durably(|wal, on_durable| wal.purge(upto.index, id, on_durable)).await?;
         *lock(&self.0.purged) = Some(upto);
         Ok(())
     }
@@ -495,8 +500,8 @@ mod tests {
 
     #[test]
     fn a_member_that_has_run_is_refused_without_its_log_at_every_start() {
-        let folder = tempfile::tempdir().unwrap();
-        let open = |known| LogStore::open(folder.path(), known, RaftLayerMetrics::new().unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let open = |known| LogStore::open(directory.path(), known, RaftLayerMetrics::new().unwrap());
         for _ in 0..2 {
             let error = open(true).err().unwrap().to_string();
             assert!(error.contains("log") && error.contains("missing"), "{error}");
@@ -506,8 +511,8 @@ mod tests {
     }
 
     /// Creates a log whose entries each exceed half a read batch.
-    async fn large(folder: &Path, count: u64) -> LogStore {
-        let log = LogStore::open(folder, false, RaftLayerMetrics::new().unwrap()).unwrap();
+    async fn large(directory: &Path, count: u64) -> LogStore {
+        let log = LogStore::open(directory, false, RaftLayerMetrics::new().unwrap()).unwrap();
         let entry = |index| {
             let ticket = BatchId { node: 1, session: 1, seq: index };
             let commands = vec![0; READ_BATCH_BYTES / 2 + 1].into();
@@ -518,15 +523,15 @@ mod tests {
         for index in 0..count {
             log.cache().push(entry(index));
             let encoded = vec![(index, encode(&entry(index)).unwrap())];
-            log.write_durably(|wal, told| wal.append(encoded, told)).await.unwrap();
+            log.write_durably(|wal, on_durable| wal.append(encoded, on_durable)).await.unwrap();
         }
         log
     }
 
     #[tokio::test]
     async fn all_entries_of_a_range_are_read_however_large_they_are_from_memory_from_disk_and_from_both() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut log = large(folder.path(), 5).await;
+        let directory = tempfile::tempdir().unwrap();
+        let mut log = large(directory.path(), 5).await;
         for kept in [0, 3, 5] {
             log.cache().retain(|index| index >= kept);
             assert_eq!(log.try_get_log_entries(1..5).await.unwrap().len(), 4);
@@ -542,8 +547,8 @@ mod tests {
 
     #[tokio::test]
     async fn what_was_purged_is_not_sent_and_never_passed_over_when_it_is_to_be_applied() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut log = large(folder.path(), 5).await;
+        let directory = tempfile::tempdir().unwrap();
+        let mut log = large(directory.path(), 5).await;
         log.purge(RaftLogId::new(CommittedLeader::new(1), 1)).await.unwrap();
         assert!(log.limited_get_log_entries(1, 5).await.unwrap().is_empty());
         assert_eq!(log.limited_get_log_entries(2, 3).await.unwrap().len(), 1);
@@ -557,17 +562,21 @@ mod tests {
 
     #[tokio::test]
     async fn an_entry_that_needs_a_version_that_is_not_known_is_refused_before_anything_of_it_is_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut log = LogStore::open(folder.path(), false, RaftLayerMetrics::new().unwrap()).unwrap();
-        for (commands, why) in [(&b"\x09\x09later"[..], "needs Muster 9.9 or later"), (b"\x01", "no version")]
+        let directory = tempfile::tempdir().unwrap();
+        let mut log = LogStore::open(directory.path(), false, RaftLayerMetrics::new().unwrap()).unwrap();
+        for (commands, reason) in
+            [(&b"\x09\x09later"[..], "needs Muster 9.9 or later"), (b"\x01", "no version")]
         {
             let ticket = BatchId { node: 1, session: 1, seq: 1 };
             let proposal = Proposal { at: Stamp::default(), ticket, commands: commands.into() };
             let log_id = RaftLogId::new(CommittedLeader::new(1), 0);
             let entry = RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
             let error = log.append([entry], IOFlushed::noop()).await.unwrap_err();
-            assert!(error.to_string().contains(why), "{error}");
-            assert!(log.is_untouched() && !folder.path().join("version").exists(), "something was written");
+            assert!(error.to_string().contains(reason), "{error}");
+            assert!(
+                log.is_untouched() && !directory.path().join("version").exists(),
+                "something was written"
+            );
         }
     }
 }

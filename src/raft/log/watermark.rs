@@ -13,16 +13,16 @@ use super::filesystem::{Filesystem, SharedLogFile};
 
 const FILE_NAME: &str = "watermark";
 
-/// One sector, so that a slot is written atomically.
+/// Size of each of the file's two slots. It equals one disk sector, so a slot is written atomically.
 pub(super) const SLOT_BYTES: usize = 512;
 
-/// A slot holds a CRC-32 of its remaining bytes, this version, and the sequence number.
+/// Version of the slot format. A slot holds a CRC-32 of its remaining bytes, this version, and a record sequence number.
 const FORMAT_VERSION: u32 = 1;
 
 pub struct Watermark {
     path: PathBuf,
     file: SharedLogFile,
-    record: u64,
+    last_flushed: u64,
     next_slot: u64,
 }
 
@@ -31,38 +31,38 @@ impl Watermark {
     ///
     /// # Errors
     /// The file is inaccessible, is missing for an existing log, or has no valid slot.
-    pub fn open(medium: &dyn Filesystem, new: bool) -> io::Result<Self> {
-        let path = medium.path(FILE_NAME);
-        let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
-        let there = medium.exists(FILE_NAME)?;
-        if !new && !there {
-            let why = "damaged: it is missing, but the log is there";
-            return Err(named(io::Error::new(io::ErrorKind::NotFound, why)));
+    pub fn open(fs: &dyn Filesystem, new: bool) -> io::Result<Self> {
+        let path = fs.path(FILE_NAME);
+        let add_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
+        let exists = fs.exists(FILE_NAME)?;
+        if !new && !exists {
+            let reason = "damaged: it is missing, but the log is there";
+            return Err(add_path(io::Error::new(io::ErrorKind::NotFound, reason)));
         }
-        let file = if there { medium.open(FILE_NAME)? } else { medium.create(FILE_NAME)? };
-        let mut places = [0, 1].map(|place| read(&file, place));
-        if new && places.iter().flatten().all(|record| *record == 0) {
+        let file = if exists { fs.open(FILE_NAME)? } else { fs.create(FILE_NAME)? };
+        let mut slots = [0, 1].map(|slot| read_slot(&file, slot));
+        if new && slots.iter().flatten().all(|record| *record == 0) {
             // Rewrite even valid slots: an earlier start may have crashed before syncing them.
-            initialize(medium, &file)?;
-            places = [Some(0), Some(0)];
+            initialize(fs, &file)?;
+            slots = [Some(0), Some(0)];
         }
-        let (record, next) = match places {
+        let (record, next_slot) = match slots {
             [Some(a), Some(b)] => (a.max(b), u64::from(a > b)),
             [Some(a), None] => (a, 1),
             [None, Some(b)] => (b, 0),
             [None, None] => {
                 let mut first = [0; SLOT_BYTES];
-                let form = file.read_exact_at(&mut first, 0).ok().and_then(|()| slot_format(&first));
-                let why = match form.filter(|form| *form != FORMAT_VERSION) {
-                    Some(form) => format!(
-                        "another version wrote it: its form is {form}, and this one reads form {FORMAT_VERSION}"
+                let version = file.read_exact_at(&mut first, 0).ok().and_then(|()| slot_format(&first));
+                let reason = match version.filter(|version| *version != FORMAT_VERSION) {
+                    Some(version) => format!(
+                        "another version wrote it: its form is {version}, and this one reads form {FORMAT_VERSION}"
                     ),
                     None => "damaged: no place has its checksum".into(),
                 };
-                return Err(named(io::Error::new(io::ErrorKind::InvalidData, why)));
+                return Err(add_path(io::Error::new(io::ErrorKind::InvalidData, reason)));
             }
         };
-        Ok(Self { path, file, record, next_slot: next })
+        Ok(Self { path, file, last_flushed: record, next_slot })
     }
 
     pub fn path(&self) -> &Path {
@@ -70,41 +70,41 @@ impl Watermark {
     }
 
     /// Returns the sequence number of the last record known to be flushed; 0 if none.
-    pub fn record(&self) -> u64 {
-        self.record
+    pub fn last_flushed(&self) -> u64 {
+        self.last_flushed
     }
 
     pub fn set_flushed(&mut self, record: u64) -> io::Result<()> {
         self.file.write_all_at(&encode_slot(record), self.next_slot * SLOT_BYTES as u64)?;
-        (self.record, self.next_slot) = (record, 1 - self.next_slot);
+        (self.last_flushed, self.next_slot) = (record, 1 - self.next_slot);
         Ok(())
     }
 }
 
 /// Writes both slots durably, so later writes need no new disk space.
-fn initialize(medium: &dyn Filesystem, file: &SharedLogFile) -> io::Result<()> {
+fn initialize(fs: &dyn Filesystem, file: &SharedLogFile) -> io::Result<()> {
     file.write_all_at(&[encode_slot(0), encode_slot(0)].concat(), 0)?;
     file.sync_all()?;
-    medium.sync_dir("")
+    fs.sync_dir("")
 }
 
 /// Returns the slot's format version; `None` if its checksum is wrong.
-pub(super) fn slot_format(place: &[u8; SLOT_BYTES]) -> Option<u32> {
-    let crc = u32::from_le_bytes(place[..4].try_into().ok()?);
-    let form = u32::from_le_bytes(place[4..8].try_into().ok()?);
-    (crc == crc32fast::hash(&place[4..])).then_some(form)
+pub(super) fn slot_format(slot: &[u8; SLOT_BYTES]) -> Option<u32> {
+    let crc = u32::from_le_bytes(slot[..4].try_into().ok()?);
+    let version = u32::from_le_bytes(slot[4..8].try_into().ok()?);
+    (crc == crc32fast::hash(&slot[4..])).then_some(version)
 }
 
 fn encode_slot(record: u64) -> [u8; SLOT_BYTES] {
-    let mut place = [0; SLOT_BYTES];
-    place[4..8].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
-    place[8..16].copy_from_slice(&record.to_le_bytes());
-    let crc = crc32fast::hash(&place[4..]);
-    place[..4].copy_from_slice(&crc.to_le_bytes());
-    place
+    let mut slot = [0; SLOT_BYTES];
+    slot[4..8].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+    slot[8..16].copy_from_slice(&record.to_le_bytes());
+    let crc = crc32fast::hash(&slot[4..]);
+    slot[..4].copy_from_slice(&crc.to_le_bytes());
+    slot
 }
 
-fn read(file: &SharedLogFile, number: u64) -> Option<u64> {
+fn read_slot(file: &SharedLogFile, number: u64) -> Option<u64> {
     let mut bytes = [0; SLOT_BYTES];
     file.read_exact_at(&mut bytes, number * SLOT_BYTES as u64).ok()?;
     decode_slot(&bytes)
@@ -123,21 +123,21 @@ mod tests {
 
     #[test]
     fn what_was_noted_last_is_read_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let medium = OsFilesystem::new(folder.path());
-        assert_eq!(Watermark::open(&medium, true).unwrap().record(), 0);
+        let directory = tempfile::tempdir().unwrap();
+        let fs = OsFilesystem::new(directory.path());
+        assert_eq!(Watermark::open(&fs, true).unwrap().last_flushed(), 0);
         for record in [1, 2, 5, 9] {
-            Watermark::open(&medium, false).unwrap().set_flushed(record).unwrap();
-            assert_eq!(Watermark::open(&medium, false).unwrap().record(), record);
+            Watermark::open(&fs, false).unwrap().set_flushed(record).unwrap();
+            assert_eq!(Watermark::open(&fs, false).unwrap().last_flushed(), record);
         }
     }
 
     #[test]
     fn one_damaged_place_leaves_the_other_and_two_are_an_error_that_names_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(FILE_NAME);
-        let medium = OsFilesystem::new(folder.path());
-        let mut watermark = Watermark::open(&medium, true).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FILE_NAME);
+        let fs = OsFilesystem::new(directory.path());
+        let mut watermark = Watermark::open(&fs, true).unwrap();
         watermark.set_flushed(6).unwrap();
         watermark.set_flushed(7).unwrap();
         let whole = std::fs::read(&path).unwrap();
@@ -145,20 +145,20 @@ mod tests {
             let mut bytes = whole.clone();
             bytes[at] ^= 1;
             std::fs::write(&path, &bytes).unwrap();
-            assert!(Watermark::open(&medium, false).unwrap().record() >= 6, "byte {at}");
+            assert!(Watermark::open(&fs, false).unwrap().last_flushed() >= 6, "byte {at}");
         }
         let mut later = encode_slot(7);
         later[4] += 1;
         let crc = crc32fast::hash(&later[4..]);
         later[..4].copy_from_slice(&crc.to_le_bytes());
         std::fs::write(&path, [later, later].concat()).unwrap();
-        let error = Watermark::open(&medium, false).err().unwrap().to_string();
+        let error = Watermark::open(&fs, false).err().unwrap().to_string();
         assert!(error.contains("its form is 2"), "{error}");
         std::fs::write(&path, vec![0; 2 * SLOT_BYTES]).unwrap();
-        let error = Watermark::open(&medium, false).err().unwrap().to_string();
+        let error = Watermark::open(&fs, false).err().unwrap().to_string();
         assert!(error.contains("watermark") && error.contains("damaged"), "{error}");
         std::fs::remove_file(&path).unwrap();
-        let error = Watermark::open(&medium, false).err().unwrap().to_string();
+        let error = Watermark::open(&fs, false).err().unwrap().to_string();
         assert!(error.contains("watermark") && error.contains("missing"), "{error}");
     }
 }

@@ -29,15 +29,17 @@ use crate::raft::types::{BatchId, Peer};
 /// Time that a majority of new members waits for the rest before bootstrapping without them.
 pub const BOOTSTRAP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Minimum time that a node listens for members of an existing cluster before it bootstraps alone. A leader would
-/// connect with each heartbeat, a leaderless member about once per election timeout.
+/// Minimum time that a node waits before it bootstraps a single-member cluster, in case members of an existing cluster
+/// connect. A leader tries to connect with each heartbeat, and a member without a leader about once per election
+/// timeout.
 const SINGLE_MEMBER_DELAY: Duration = Duration::from_millis(1500);
 
-/// Replaces [`SINGLE_MEMBER_DELAY`] if other machines can reach the node. Allows for a distant TLS peer and a lost
-/// packet.
+/// Longer form of [`SINGLE_MEMBER_DELAY`] for a node that other machines can reach. It leaves time for a distant peer's
+/// TLS handshake and one lost packet.
 const NETWORK_SINGLE_MEMBER_DELAY: Duration = Duration::from_secs(3);
 
-/// Time to wait for an existing cluster to recognize this node. A lagging member may not have applied its addition yet.
+/// Time to wait for an existing cluster to list this node as a member. The peer that answers may not have applied the
+/// entry that added this node yet.
 const UNKNOWN_MEMBER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Probe interval for the first [`FAST_PROBE_COUNT`] probes, and for later ones.
@@ -52,7 +54,7 @@ const MAX_QUEUED_PROBE_RESULTS: usize = 64;
 /// Settings of a node that is about to bootstrap or join a cluster.
 #[derive(Clone, Debug)]
 pub struct BootstrapConfig {
-    /// Assumed ids; an existing cluster may supply different ones.
+    /// Member id and cluster id to start with. They may be replaced by the ids that an existing cluster reports.
     pub identity: MemberIdentity,
     /// Peer URLs that this node advertises.
     pub peer_urls: Vec<String>,
@@ -91,71 +93,73 @@ pub enum RaftBootstrapError {
     Disk(#[from] io::Error),
 }
 
-/// Waits, without a timeout, until this node may participate in Raft. Meanwhile answers probes on `listeners`. An
-/// accepted proposal is durable before peers learn of it.
+/// Joins an existing cluster or bootstraps a new one, and returns once this node may start Raft. There is no timeout.
+/// While waiting, the node answers other members' probes on `listeners`. It saves an accepted bootstrap proposal to disk
+/// before reporting it to peers.
 pub async fn join_or_bootstrap(
     storage: &mut Storage,
     listeners: &[Arc<PeerListener>],
-    candidate: BootstrapConfig,
+    config: BootstrapConfig,
 ) -> Result<JoinRecord, RaftBootstrapError> {
-    if candidate.members.is_empty() {
+    if config.members.is_empty() {
         return Err(RaftBootstrapError::NoMembers);
     }
-    let me = candidate.identity.member;
-    let folder = storage.data_dir_id;
-    let bound = join_record::accepted_proposal(&storage.metadata)?;
-    let ticket = BatchId { node: me, session: storage.start_epoch, seq: 1 };
-    // The binding request uses its own start epoch, below that of all later batches.
-    storage.start_epoch = storage.metadata.next_start_epoch(ticket.session)?;
-    let card = PeerIdentity {
-        cluster: candidate.identity.cluster,
+    let me = config.identity.member;
+    let data_dir_id = storage.data_dir_id;
+    let accepted = join_record::accepted_proposal(&storage.metadata)?;
+    let batch_id = BatchId { node: me, session: storage.start_epoch, seq: 1 };
+    // The request that registers the data directory uses the current start epoch. Allocate a higher epoch for all later
+    // batches.
+    storage.start_epoch = storage.metadata.next_start_epoch(batch_id.session)?;
+    let identity = PeerIdentity {
+        cluster: config.identity.cluster,
         member: me,
         incarnation: 0,
-        folder,
+        folder: data_dir_id,
         run: storage.start_epoch,
         previous: storage.previous_epoch,
     };
-    let lobby = Arc::new(BootstrapServer::new(card, bootstrap_state(folder, bound.as_ref())));
+    let server = Arc::new(BootstrapServer::new(identity, bootstrap_state(data_dir_id, accepted.as_ref())));
     let mut tasks = JoinSet::new();
     for listener in listeners {
-        tasks.spawn(lobby.clone().serve(listener.clone()));
+        tasks.spawn(server.clone().serve(listener.clone()));
     }
-    let run = storage.start_epoch;
-    let mut entrance = BootstrapDriver {
-        config: candidate,
-        data_dir_id: folder,
-        start_epoch: run,
-        accepted: bound,
-        server: lobby,
-        batch_id: ticket,
+    let start_epoch = storage.start_epoch;
+    let mut driver = BootstrapDriver {
+        config,
+        data_dir_id,
+        start_epoch,
+        accepted,
+        server,
+        batch_id,
         majority_since: None,
         cluster_seen_since: None,
         last_logged: None,
     };
-    let admitted = entrance.wait(storage).await;
+    let result = driver.run_until_joined(storage).await;
     // Stop accepting now, so the peer server gets every later connection.
     tasks.shutdown().await;
-    admitted
+    result
 }
 
-fn bootstrap_state(folder: u64, bound: Option<&BootstrapProposal>) -> BootstrapState {
-    match bound {
-        Some(charter) => BootstrapState::Bound { charter: charter.clone(), begun: false },
-        None => BootstrapState::Blank { folder },
+fn bootstrap_state(data_dir_id: u64, accepted: Option<&BootstrapProposal>) -> BootstrapState {
+    match accepted {
+        Some(proposal) => BootstrapState::Bound { charter: proposal.clone(), begun: false },
+        None => BootstrapState::Blank { folder: data_dir_id },
     }
 }
 
 fn initial_join_record(
     storage: &Storage,
-    candidate: &BootstrapConfig,
-    charter: BootstrapProposal,
+    config: &BootstrapConfig,
+    proposal: BootstrapProposal,
 ) -> io::Result<JoinRecord> {
     // A data directory restored from a backup has the initial membership in its snapshot.
     let founders =
-        if storage.snapshot_dir.newest()?.is_none() { candidate.members.clone() } else { BTreeMap::new() };
-    let BootstrapProposal { incarnation, folders, .. } = charter;
-    let identity = candidate.identity.clone();
-    Ok(JoinRecord { identity, incarnation, folders, founds: true, founders })
+        if storage.snapshot_dir.newest_path()?.is_none() { config.members.clone() } else { BTreeMap::new() };
+    let BootstrapProposal { incarnation, folders: data_dir_ids, .. } = proposal;
+    let identity = config.identity.clone();
+    Ok(JoinRecord { identity, incarnation, folders: data_dir_ids, founds: true, founders })
 }
 
 /// Latest probe result by member, the channel of new results, and the probing tasks.
@@ -176,49 +180,52 @@ struct BootstrapDriver {
 }
 
 impl BootstrapDriver {
-    async fn wait(&mut self, storage: &mut Storage) -> Result<JoinRecord, RaftBootstrapError> {
-        let (mut heard, mut answers, mut _askers) = self.start_probes();
+    async fn run_until_joined(&mut self, storage: &mut Storage) -> Result<JoinRecord, RaftBootstrapError> {
+        let (mut probes, mut results, mut _probe_tasks) = self.start_probes();
         loop {
             // Wake periodically, because grace periods expire without an event.
-            match tokio::time::timeout(PROBE_INTERVALS[0], answers.recv()).await {
-                Ok(Some((_, PeerProbe::NewerVersion(why)))) => {
-                    return Err(RaftBootstrapError::VersionTooOld(why));
+            match tokio::time::timeout(PROBE_INTERVALS[0], results.recv()).await {
+                Ok(Some((_, PeerProbe::NewerVersion(reason)))) => {
+                    return Err(RaftBootstrapError::VersionTooOld(reason));
                 }
-                Ok(Some((member, what))) => drop(heard.insert(member, what)),
+                Ok(Some((member, result))) => drop(probes.insert(member, result)),
                 // There are no other members to probe.
                 Ok(None) => tokio::time::sleep(PROBE_INTERVALS[0]).await,
                 Err(_) => {}
             }
-            match self.decide(&heard) {
-                BootstrapStep::Wait(waiting) => self.log_wait_reason(&waiting, &heard),
-                BootstrapStep::StartRaft(charter) => {
-                    return Ok(initial_join_record(storage, &self.config, charter)?);
+            match self.decide(&probes) {
+                BootstrapStep::Wait(wait_reason) => self.log_wait_reason(&wait_reason, &probes),
+                BootstrapStep::StartRaft(proposal) => {
+                    return Ok(initial_join_record(storage, &self.config, proposal)?);
                 }
-                BootstrapStep::Refuse(known) => {
-                    return Err(refusal_error(known, self.config.identity.member));
+                BootstrapStep::Refuse(status) => {
+                    return Err(refusal_error(status, self.config.identity.member));
                 }
-                BootstrapStep::Accept(charter) => self.set_accepted(storage, Some(charter))?,
+                BootstrapStep::Accept(proposal) => self.set_accepted(storage, Some(proposal))?,
                 BootstrapStep::DropProposal => self.set_accepted(storage, None)?,
-                BootstrapStep::Propose(folders) => {
+                BootstrapStep::Propose(data_dir_ids) => {
                     let (incarnation, by) = (crate::raft::random_id()?, self.config.identity.member);
-                    self.set_accepted(storage, Some(BootstrapProposal { incarnation, by, folders }))?;
+                    self.set_accepted(
+                        storage,
+                        Some(BootstrapProposal { incarnation, by, folders: data_dir_ids }),
+                    )?;
                 }
                 BootstrapStep::BindDataDir(None) => {
-                    if let Some(admission) = self.bind_data_dir(&heard).await? {
-                        return Ok(admission);
+                    if let Some(record) = self.bind_data_dir(&probes).await? {
+                        return Ok(record);
                     }
                     // Wait for fresh probe results.
                     tokio::time::sleep(PROBE_INTERVALS[1]).await;
                 }
-                BootstrapStep::BindDataDir(Some(seat)) => {
-                    self.adopt_identity(MemberIdentity { member: seat, ..self.config.identity.clone() });
-                    (heard, answers, _askers) = self.start_probes();
+                BootstrapStep::BindDataDir(Some(member_id)) => {
+                    self.adopt_identity(MemberIdentity { member: member_id, ..self.config.identity.clone() });
+                    (probes, results, _probe_tasks) = self.start_probes();
                 }
                 BootstrapStep::AdoptIdentity { cluster, member } => {
                     // A cluster exists, so this node must not bootstrap one.
                     self.config.may_bootstrap = false;
                     self.adopt_identity(MemberIdentity { member, cluster });
-                    (heard, answers, _askers) = self.start_probes();
+                    (probes, results, _probe_tasks) = self.start_probes();
                 }
             }
         }
@@ -232,35 +239,39 @@ impl BootstrapDriver {
 
     fn start_probes(&self) -> ProbeTasks {
         let MemberIdentity { member: me, cluster } = self.config.identity;
-        let (tell, told) = mpsc::channel(MAX_QUEUED_PROBE_RESULTS);
-        let mut askers = JoinSet::new();
-        let mut heard = BTreeMap::new();
-        let mine = &self.config.peer_urls;
-        let others = self.config.members.iter().filter(|(id, peer)| **id != me && peer.peer_urls != *mine);
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED_PROBE_RESULTS);
+        let mut probe_tasks = JoinSet::new();
+        let mut probes = BTreeMap::new();
+        let own_urls = &self.config.peer_urls;
+        let others =
+            self.config.members.iter().filter(|(id, peer)| **id != me && peer.peer_urls != *own_urls);
         for (id, peer) in others {
-            heard.insert(*id, PeerProbe::Pending);
-            let (id, at, tell) = (*id, peer.peer_urls.clone(), tell.clone());
-            let (folder, peer_urls) = (self.data_dir_id, mine.clone());
-            let request = PeerRequest::Inquire { cluster, member: me, folder, peer_urls };
+            probes.insert(*id, PeerProbe::Pending);
+            let (id, urls, sender) = (*id, peer.peer_urls.clone(), sender.clone());
+            let (data_dir_id, peer_urls) = (self.data_dir_id, own_urls.clone());
+            let request = PeerRequest::Inquire { cluster, member: me, folder: data_dir_id, peer_urls };
             let dialer = self.config.dialer.clone();
-            askers.spawn(async move {
+            probe_tasks.spawn(async move {
                 for round in 0_u32.. {
-                    if tell.send((id, probe(&dialer, cluster, &at, &request).await)).await.is_err() {
+                    if sender.send((id, probe_peer(&dialer, cluster, &urls, &request).await)).await.is_err() {
                         return;
                     }
                     tokio::time::sleep(PROBE_INTERVALS[usize::from(round >= FAST_PROBE_COUNT)]).await;
                 }
             });
         }
-        (heard, told, askers)
+        (probes, receiver, probe_tasks)
     }
 
-    fn decide(&mut self, heard: &BTreeMap<u64, PeerProbe>) -> BootstrapStep {
+    fn decide(&mut self, probes: &BTreeMap<u64, PeerProbe>) -> BootstrapStep {
         let listed: BTreeSet<u64> = self.config.members.keys().copied().collect();
-        let here = |heard: &&PeerProbe| {
-            matches!(heard, PeerProbe::Responded(BootstrapState::Blank { .. } | BootstrapState::Bound { .. }))
+        let is_new_member = |probes: &&PeerProbe| {
+            matches!(
+                probes,
+                PeerProbe::Responded(BootstrapState::Blank { .. } | BootstrapState::Bound { .. })
+            )
         };
-        let enough = 1 + heard.values().filter(here).count() >= majority(listed.len());
+        let enough = 1 + probes.values().filter(is_new_member).count() >= majority(listed.len());
         self.majority_since = self.majority_since.filter(|_| enough).or_else(|| enough.then(Instant::now));
         let is_local = self
             .config
@@ -273,53 +284,55 @@ impl BootstrapDriver {
             1 => alone_grace.max(self.config.heartbeat * 3).max(self.config.election * 3 / 2),
             _ => BOOTSTRAP_GRACE_PERIOD,
         };
-        let patience = match self.majority_since.map(|since| since.elapsed()) {
+        let phase = match self.majority_since.map(|since| since.elapsed()) {
             Some(waited) if waited >= grace * 3 => WaitPhase::ProposerOverdue,
             Some(waited) if waited >= grace => WaitPhase::Expired,
             _ => WaitPhase::GracePeriod,
         };
         let mut callers = self.server.callers();
         callers.retain(|caller, _| !listed.contains(caller));
-        let is_founded =
-            heard.values().any(|heard| matches!(heard, PeerProbe::Responded(BootstrapState::Founded { .. })));
+        let cluster_exists = probes
+            .values()
+            .any(|probes| matches!(probes, PeerProbe::Responded(BootstrapState::Founded { .. })));
         self.cluster_seen_since =
-            self.cluster_seen_since.filter(|_| is_founded).or_else(|| is_founded.then(Instant::now));
+            self.cluster_seen_since.filter(|_| cluster_exists).or_else(|| cluster_exists.then(Instant::now));
         bootstrap_decision::decide(&BootstrapInputs {
-            me: self.config.identity.member,
+            member_id: self.config.identity.member,
             data_dir_id: self.data_dir_id,
-            listed: &listed,
+            initial_members: &listed,
             may_bootstrap: self.config.may_bootstrap,
             requires_all: self.config.requires_all,
             accepted: self.accepted.as_ref(),
-            probes: heard,
+            probes,
             callers: &callers,
-            phase: patience,
-            unknown_for_long: self
+            phase,
+            recognition_timed_out: self
                 .cluster_seen_since
                 .is_some_and(|since| since.elapsed() >= UNKNOWN_MEMBER_TIMEOUT),
         })
     }
 
     /// Accepts or withdraws a proposal. The change is durable before peers can see it.
-    fn set_accepted(&mut self, storage: &Storage, charter: Option<BootstrapProposal>) -> io::Result<()> {
-        join_record::save_accepted_proposal(&storage.metadata, charter.as_ref())?;
-        match &charter {
-            Some(BootstrapProposal { incarnation, folders, .. }) => {
-                let with: Vec<String> = folders.keys().map(|id| format!("{id:x}")).collect();
+    fn set_accepted(&mut self, storage: &Storage, proposal: Option<BootstrapProposal>) -> io::Result<()> {
+        join_record::save_accepted_proposal(&storage.metadata, proposal.as_ref())?;
+        match &proposal {
+            Some(BootstrapProposal { incarnation, folders: data_dir_ids, .. }) => {
+                let with: Vec<String> = data_dir_ids.keys().map(|id| format!("{id:x}")).collect();
                 let incarnation = format!("{incarnation:x}");
                 tracing::info!(with = with.join(","), incarnation, "accepted a bootstrap proposal");
             }
             None => tracing::info!("bootstrap proposal was not accepted by a majority; starting over"),
         }
-        self.accepted = charter;
+        self.accepted = proposal;
         self.server.set_state(bootstrap_state(self.data_dir_id, self.accepted.as_ref()));
         Ok(())
     }
 
-    /// Asks each cluster member in turn to bind this node's data directory; `None` if none succeeds.
+    /// Asks each cluster member in turn to register this node's data directory id in the member list. Returns `None` if
+    /// every request fails.
     async fn bind_data_dir(
         &mut self,
-        heard: &BTreeMap<u64, PeerProbe>,
+        probes: &BTreeMap<u64, PeerProbe>,
     ) -> Result<Option<JoinRecord>, RaftBootstrapError> {
         let identity = self.config.identity.clone();
         let member = identity.member;
@@ -329,38 +342,43 @@ impl BootstrapDriver {
             run: self.start_epoch,
             ticket: self.batch_id,
         };
-        for (id, what) in heard {
-            let PeerProbe::Responded(BootstrapState::Founded { .. }) = what else { continue };
+        for (id, result) in probes {
+            let PeerProbe::Responded(BootstrapState::Founded { .. }) = result else { continue };
             let Some(peer) = self.config.members.get(id) else { continue };
-            let problem = match peer_query::request_proposal(&self.config.dialer, &peer.peer_urls, &request)
-                .await
-            {
-                Ok(PeerResponse::Entered(pass)) => {
-                    tracing::info!(
-                        member = format!("{member:x}"),
-                        "the cluster accepted this member's data directory"
-                    );
-                    let (incarnation, folders) = (pass.incarnation, pass.folders);
-                    let founders = BTreeMap::new();
-                    return Ok(Some(JoinRecord { identity, incarnation, folders, founds: false, founders }));
-                }
-                // Not fatal: the node may have been re-added under a new id, which the next probe reveals.
-                Ok(PeerResponse::NotEntered(DataDirStatus::Removed)) => "it was removed".into(),
-                Ok(PeerResponse::NotEntered(known)) => return Err(refusal_error(known, member)),
-                Err(PeerQueryError::VersionTooOld(why)) => {
-                    return Err(RaftBootstrapError::VersionTooOld(why));
-                }
-                Ok(PeerResponse::Failed(why)) => why,
-                Ok(other) => format!("unexpected answer {other:?}"),
-                Err(missed) => missed.to_string(),
-            };
-            self.log_throttled(format!("waiting for the cluster to accept this member: {problem}"));
+            let failure =
+                match peer_query::query_with_commit(&self.config.dialer, &peer.peer_urls, &request).await {
+                    Ok(PeerResponse::Entered(info)) => {
+                        tracing::info!(
+                            member = format!("{member:x}"),
+                            "the cluster accepted this member's data directory"
+                        );
+                        let (incarnation, data_dir_ids) = (info.incarnation, info.folders);
+                        let founders = BTreeMap::new();
+                        return Ok(Some(JoinRecord {
+                            identity,
+                            incarnation,
+                            folders: data_dir_ids,
+                            founds: false,
+                            founders,
+                        }));
+                    }
+                    // Not fatal: the node may have been re-added under a new id, which the next probe reveals.
+                    Ok(PeerResponse::NotEntered(DataDirStatus::Removed)) => "it was removed".into(),
+                    Ok(PeerResponse::NotEntered(status)) => return Err(refusal_error(status, member)),
+                    Err(PeerQueryError::VersionTooOld(reason)) => {
+                        return Err(RaftBootstrapError::VersionTooOld(reason));
+                    }
+                    Ok(PeerResponse::Failed(reason)) => reason,
+                    Ok(other) => format!("unexpected answer {other:?}"),
+                    Err(error) => error.to_string(),
+                };
+            self.log_throttled(format!("waiting for the cluster to accept this member: {failure}"));
         }
         Ok(None)
     }
 
-    fn log_wait_reason(&mut self, waiting: &BootstrapWait, heard: &BTreeMap<u64, PeerProbe>) {
-        let named = |id: &u64| {
+    fn log_wait_reason(&mut self, wait_reason: &BootstrapWait, probes: &BTreeMap<u64, PeerProbe>) {
+        let display_name = |id: &u64| {
             let peer = self.config.members.get(id);
             let at = peer.map(|peer| peer.peer_urls.join(",")).unwrap_or_default();
             match peer.map(|peer| peer.name.as_str()).filter(|name| !name.is_empty()) {
@@ -368,8 +386,8 @@ impl BootstrapDriver {
                 None => at,
             }
         };
-        let of = |id: &u64| {
-            let how = match heard.get(id) {
+        let describe = |id: &u64| {
+            let detail = match probes.get(id) {
                 Some(PeerProbe::TimedOut) => " accepts connections, but does not answer".into(),
                 Some(PeerProbe::OtherCluster { cluster, .. }) => {
                     format!(" has a different initial member list, or belongs to cluster {cluster:x}")
@@ -377,25 +395,25 @@ impl BootstrapDriver {
                 Some(PeerProbe::Unreachable(reason)) => format!(" is unreachable: {reason}"),
                 _ => String::new(),
             };
-            named(id) + &how
+            display_name(id) + &detail
         };
-        self.log_throttled(match waiting {
+        self.log_throttled(match wait_reason {
             BootstrapWait::Responses(missing) => {
-                let missing: Vec<String> = missing.iter().map(of).collect();
+                let missing: Vec<String> = missing.iter().map(describe).collect();
                 format!("waiting for initial members to respond: {}", missing.join("; "))
             }
-            BootstrapWait::Proposal(by) => format!("waiting for a bootstrap proposal from {}", of(by)),
+            BootstrapWait::Proposal(by) => format!("waiting for a bootstrap proposal from {}", describe(by)),
             BootstrapWait::Acceptance(missing) => {
-                let missing: Vec<String> = missing.iter().map(of).collect();
+                let missing: Vec<String> = missing.iter().map(describe).collect();
                 format!("waiting for initial members to accept the bootstrap proposal: {}", missing.join("; "))
             }
             BootstrapWait::OtherBootstrap(founders) => {
-                let founders: Vec<String> = founders.iter().map(of).collect();
+                let founders: Vec<String> = founders.iter().map(describe).collect();
                 let founders = founders.join("; ");
                 format!("other members are bootstrapping the cluster; joining afterwards: {founders}")
             }
             BootstrapWait::MemberListMismatch(members) => {
-                let members: Vec<String> = members.iter().map(of).collect();
+                let members: Vec<String> = members.iter().map(describe).collect();
                 format!(
                     "not bootstrapping: listed members belong to a cluster that does not know this node; correct \
                      initial_cluster, or add this node there and start it with --join: {}",
@@ -419,22 +437,22 @@ impl BootstrapDriver {
         });
     }
 
-    /// Logs `what` if it differs from the last message or [`REPEAT_LOG_INTERVAL`] has passed.
-    fn log_throttled(&mut self, what: String) {
+    /// Logs `message` if it differs from the last message or [`REPEAT_LOG_INTERVAL`] has passed.
+    fn log_throttled(&mut self, message: String) {
         if self
             .last_logged
             .as_ref()
-            .is_some_and(|(said, at)| *said == what && at.elapsed() < REPEAT_LOG_INTERVAL)
+            .is_some_and(|(last_message, at)| *last_message == message && at.elapsed() < REPEAT_LOG_INTERVAL)
         {
             return;
         }
-        tracing::info!("{what}");
-        self.last_logged = Some((what, Instant::now()));
+        tracing::info!("{message}");
+        self.last_logged = Some((message, Instant::now()));
     }
 }
 
-fn refusal_error(known: DataDirStatus, member: u64) -> RaftBootstrapError {
-    match known {
+fn refusal_error(status: DataDirStatus, member: u64) -> RaftBootstrapError {
+    match status {
         DataDirStatus::Removed => RaftBootstrapError::Removed(member),
         DataDirStatus::Stranger => RaftBootstrapError::Unknown(member),
         DataDirStatus::Other | DataDirStatus::Same | DataDirStatus::Unintroduced => {
@@ -443,10 +461,12 @@ fn refusal_error(known: DataDirStatus, member: u64) -> RaftBootstrapError {
     }
 }
 
-async fn probe(dialer: &Dialer, mine: u64, at: &[String], request: &PeerRequest) -> PeerProbe {
-    match peer_query::query(dialer, at, request).await {
-        Ok(PeerResponse::Word { cluster, word }) if cluster == mine => PeerProbe::Responded(word),
-        Ok(PeerResponse::Word { cluster, word }) => PeerProbe::OtherCluster { cluster, word },
+async fn probe_peer(dialer: &Dialer, own_cluster: u64, urls: &[String], request: &PeerRequest) -> PeerProbe {
+    match peer_query::query(dialer, urls, request).await {
+        Ok(PeerResponse::Word { cluster, word: state }) if cluster == own_cluster => {
+            PeerProbe::Responded(state)
+        }
+        Ok(PeerResponse::Word { cluster, word: state }) => PeerProbe::OtherCluster { cluster, word: state },
         Ok(other) => {
             tracing::debug!(?other, "unexpected response to a bootstrap probe");
             PeerProbe::TimedOut

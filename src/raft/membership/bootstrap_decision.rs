@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct BootstrapProposal {
-    /// Bootstrap id: random and never 0.
+    /// Random, nonzero id that distinguishes this bootstrap of the cluster from any other.
     pub incarnation: u64,
     /// Id of the proposing member.
     pub by: u64,
@@ -38,7 +38,7 @@ pub enum BootstrapState {
     },
     /// The node belongs to a bootstrapped cluster.
     Founded {
-        /// Bootstrap id of the cluster.
+        /// Random id chosen when the cluster was bootstrapped.
         incarnation: u64,
         /// Status of the probing node in this cluster.
         you: DataDirStatus,
@@ -53,11 +53,11 @@ crate::format::extendable!(BootstrapState);
 pub enum DataDirStatus {
     /// The member id is unknown.
     Stranger,
-    /// The member is not bound to a data directory yet.
+    /// The cluster has not registered a data directory for the member yet.
     Unintroduced,
-    /// The member is bound to this data directory.
+    /// The cluster has registered this data directory for the member.
     Same,
-    /// The member is bound to a different data directory.
+    /// The cluster has registered a different data directory for the member.
     Other,
     /// The member was permanently removed.
     Removed,
@@ -93,35 +93,36 @@ pub enum WaitPhase {
 #[derive(Clone, Debug)]
 pub struct BootstrapInputs<'a> {
     /// This node's member id.
-    pub me: u64,
+    pub member_id: u64,
     pub data_dir_id: u64,
     /// All initial members, including this node.
-    pub listed: &'a BTreeSet<u64>,
+    pub initial_members: &'a BTreeSet<u64>,
     pub may_bootstrap: bool,
     /// Whether a bootstrap requires all initial members instead of a majority.
     pub requires_all: bool,
     pub accepted: Option<&'a BootstrapProposal>,
     pub probes: &'a BTreeMap<u64, PeerProbe>,
-    /// Unlisted cluster members that connected recently, each with the member id it expected here.
+    /// Members outside the initial member list that recently connected to this node. Maps each one's id to the member id
+    /// that it tried to reach.
     pub callers: &'a BTreeMap<u64, u64>,
     pub phase: WaitPhase,
-    /// The existing cluster has not recognized this node for longer than replication lag explains.
-    pub unknown_for_long: bool,
+    /// Whether an existing cluster has reported this node as unknown for too long to blame replication lag.
+    pub recognition_timed_out: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapStep {
     /// Join the existing cluster, under the given member id if there is one.
     BindDataDir(Option<u64>),
-    /// Probe again with these ids. An existing cluster lists this node's URLs, but its id differs from the one derived
-    /// from the initial members, because it has grown or was restored from a backup.
+    /// Take these ids from an existing cluster that lists this node's URLs, and probe again. The cluster id can differ
+    /// from the one derived from the initial member list if the cluster has grown or was restored from a backup.
     AdoptIdentity {
         cluster: u64,
         member: u64,
     },
     /// The node must not start.
     Refuse(DataDirStatus),
-    /// A majority has accepted the proposal.
+    /// Start Raft, because a majority has accepted this bootstrap proposal.
     StartRaft(BootstrapProposal),
     /// Accept this proposal, replacing any earlier one.
     Accept(BootstrapProposal),
@@ -149,17 +150,18 @@ pub enum BootstrapWait {
     MemberListMismatch(BTreeSet<u64>),
     /// Before bootstrapping alone, the node listens for members of an existing cluster.
     Callers,
-    /// These unlisted members have connected, so the cluster exists. The node waits for an initial member to respond.
+    /// These members are outside the initial member list but have connected, so the cluster already exists. The node
+    /// waits for an initial member to respond.
     InitialMembers(BTreeSet<u64>),
 }
 
-pub fn decide(scene: &BootstrapInputs<'_>) -> BootstrapStep {
-    decide_existing_cluster(scene)
-        .or_else(|| decide_other_cluster(scene))
-        .or_else(|| decide_unlisted_callers(scene))
-        .unwrap_or_else(|| match scene.accepted {
-            Some(charter) => decide_with_proposal(scene, charter),
-            None => decide_without_proposal(scene),
+pub fn decide(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
+    decide_existing_cluster(inputs)
+        .or_else(|| decide_other_cluster(inputs))
+        .or_else(|| decide_unlisted_callers(inputs))
+        .unwrap_or_else(|| match inputs.accepted {
+            Some(proposal) => decide_with_proposal(inputs, proposal),
+            None => decide_without_proposal(inputs),
         })
 }
 
@@ -169,55 +171,63 @@ pub fn majority(count: usize) -> usize {
 
 impl<'a> BootstrapInputs<'a> {
     fn peer_states(&self) -> impl Iterator<Item = (u64, &'a BootstrapState)> {
-        self.probes.iter().filter_map(|(id, heard)| match heard {
-            PeerProbe::Responded(word) => Some((*id, word)),
+        self.probes.iter().filter_map(|(id, probe)| match probe {
+            PeerProbe::Responded(state) => Some((*id, state)),
             _ => None,
         })
     }
 
     /// Returns `decision` if every peer has been probed, and `Wait` otherwise.
     fn after_all_probes(&self, decision: BootstrapStep) -> BootstrapStep {
-        let unasked = self.probes.iter().filter(|(_, heard)| **heard == PeerProbe::Pending);
-        let unasked: BTreeSet<u64> = unasked.map(|(id, _)| *id).collect();
-        if unasked.is_empty() { decision } else { BootstrapStep::Wait(BootstrapWait::Responses(unasked)) }
+        let pending = self.probes.iter().filter(|(_, probe)| **probe == PeerProbe::Pending);
+        let pending: BTreeSet<u64> = pending.map(|(id, _)| *id).collect();
+        if pending.is_empty() { decision } else { BootstrapStep::Wait(BootstrapWait::Responses(pending)) }
     }
 
-    /// Returns, by proposer, the proposals that include this node's data directory, except bootstrap id `mine`.
-    fn other_proposals(&self, mine: u64) -> BTreeMap<u64, &'a BootstrapProposal> {
-        let charters = self.peer_states().filter_map(|(_, word)| match word {
-            BootstrapState::Bound { charter, .. } => Some(charter),
+    /// Returns the peers' bootstrap proposals that include this node's data directory, keyed by proposer. Skips the
+    /// proposal whose id is `own_bootstrap_id`.
+    fn other_proposals(&self, own_bootstrap_id: u64) -> BTreeMap<u64, &'a BootstrapProposal> {
+        let proposals = self.peer_states().filter_map(|(_, state)| match state {
+            BootstrapState::Bound { charter: proposal, .. } => Some(proposal),
             _ => None,
         });
-        charters
-            .filter(|c| c.incarnation != mine && c.folders.get(&self.me) == Some(&self.data_dir_id))
+        proposals
+            .filter(|c| {
+                c.incarnation != own_bootstrap_id && c.folders.get(&self.member_id) == Some(&self.data_dir_id)
+            })
             .map(|c| (c.by, c))
             .collect()
     }
 }
 
-/// Handles the case that a peer belongs to a bootstrapped cluster. Peers may lag, but bindings and removals are
-/// permanent, so the most advanced report wins: re-added, then removed, then bound, then unknown.
-fn decide_existing_cluster(scene: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
-    let words = || {
-        scene.peer_states().filter_map(|(_, word)| match word {
-            BootstrapState::Founded { you, seat, .. } => Some((*you, seat.filter(|seat| *seat != scene.me))),
+/// Decides the next step if a peer already belongs to a running cluster.
+///
+/// Peers may lag and so disagree about this node. Its status only moves forward: unknown, data directory registered,
+/// removed, re-added. The report that is furthest along wins.
+fn decide_existing_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
+    let reports = || {
+        inputs.peer_states().filter_map(|(_, state)| match state {
+            BootstrapState::Founded { you, seat, .. } => {
+                Some((*you, seat.filter(|seat| *seat != inputs.member_id)))
+            }
             _ => None,
         })
     };
-    let said = |what: DataDirStatus| words().any(|(you, _)| you == what);
+    let reported = |status: DataDirStatus| reports().any(|(you, _)| you == status);
     // A re-added node has a new member id.
-    let seat = |of: DataDirStatus| words().filter(|(you, _)| *you == of).find_map(|(_, seat)| seat);
-    let refuse = |known| scene.after_all_probes(BootstrapStep::Refuse(known));
-    let decision = if said(DataDirStatus::Removed) {
+    let seat =
+        |expected: DataDirStatus| reports().filter(|(you, _)| *you == expected).find_map(|(_, seat)| seat);
+    let refuse = |known| inputs.after_all_probes(BootstrapStep::Refuse(known));
+    let decision = if reported(DataDirStatus::Removed) {
         let seat = seat(DataDirStatus::Removed);
         seat.map_or_else(|| refuse(DataDirStatus::Removed), |seat| BootstrapStep::BindDataDir(Some(seat)))
-    } else if said(DataDirStatus::Other) {
+    } else if reported(DataDirStatus::Other) {
         refuse(DataDirStatus::Other)
-    } else if said(DataDirStatus::Same) || said(DataDirStatus::Unintroduced) {
+    } else if reported(DataDirStatus::Same) || reported(DataDirStatus::Unintroduced) {
         BootstrapStep::BindDataDir(None)
-    } else if !said(DataDirStatus::Stranger) {
+    } else if !reported(DataDirStatus::Stranger) {
         return None;
-    } else if scene.unknown_for_long {
+    } else if inputs.recognition_timed_out {
         let seat = seat(DataDirStatus::Stranger);
         seat.map_or_else(|| refuse(DataDirStatus::Stranger), |seat| BootstrapStep::BindDataDir(Some(seat)))
     } else {
@@ -227,101 +237,111 @@ fn decide_existing_cluster(scene: &BootstrapInputs<'_>) -> Option<BootstrapStep>
 }
 
 /// Handles the case that a listed peer belongs to a cluster with different initial members.
-fn decide_other_cluster(scene: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
-    let words = || {
-        scene.probes.iter().filter_map(|(id, heard)| match heard {
+fn decide_other_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
+    let reports = || {
+        inputs.probes.iter().filter_map(|(id, probe)| match probe {
             PeerProbe::OtherCluster { cluster, word: BootstrapState::Founded { you, seat, .. } } => {
                 Some((*id, *cluster, *you, *seat))
             }
             _ => None,
         })
     };
-    if !scene.may_bootstrap || words().next().is_none() {
+    if !inputs.may_bootstrap || reports().next().is_none() {
         return None;
     }
-    if let Some((cluster, member)) = words().find_map(|(_, cluster, _, seat)| Some((cluster, seat?))) {
+    if let Some((cluster, member)) = reports().find_map(|(_, cluster, _, seat)| Some((cluster, seat?))) {
         return Some(BootstrapStep::AdoptIdentity { cluster, member });
     }
-    // A member id depends only on the peer URLs and the cluster token, so this node was a member there.
-    for known in [DataDirStatus::Removed, DataDirStatus::Other] {
-        if words().any(|(_, _, you, _)| you == known) {
-            return Some(scene.after_all_probes(BootstrapStep::Refuse(known)));
+    // A member id depends only on the peer URLs and the cluster token. If the other cluster knows this id, this node was
+    // once its member.
+    for status in [DataDirStatus::Removed, DataDirStatus::Other] {
+        if reports().any(|(_, _, you, _)| you == status) {
+            return Some(inputs.after_all_probes(BootstrapStep::Refuse(status)));
         }
     }
-    Some(BootstrapStep::Wait(BootstrapWait::MemberListMismatch(words().map(|(id, ..)| id).collect())))
+    Some(BootstrapStep::Wait(BootstrapWait::MemberListMismatch(reports().map(|(id, ..)| id).collect())))
 }
 
-/// Handles the case that unlisted members have connected, which shows that the cluster exists and has grown. Their
-/// addresses are unknown, so they cannot be probed. A sole initial member must have run before and is refused; one of
-/// several may be starting for the first time and waits.
-fn decide_unlisted_callers(scene: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
-    if !scene.may_bootstrap || scene.callers.is_empty() {
+/// Decides the next step if members outside the initial member list have connected. The cluster then already exists, but
+/// those members cannot be probed because their addresses are unknown.
+///
+/// If this node is the only initial member, it must have run before, so it refuses to start. Otherwise this may be its
+/// first start, so it waits.
+fn decide_unlisted_callers(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
+    if !inputs.may_bootstrap || inputs.callers.is_empty() {
         return None;
     }
-    if scene.listed.len() > 1 {
+    if inputs.initial_members.len() > 1 {
         return Some(BootstrapStep::Wait(BootstrapWait::InitialMembers(
-            scene.callers.keys().copied().collect(),
+            inputs.callers.keys().copied().collect(),
         )));
     }
-    let known = scene.callers.values().any(|sought| *sought == scene.me);
-    Some(BootstrapStep::Refuse(if known { DataDirStatus::Other } else { DataDirStatus::Stranger }))
+    let status = inputs.callers.values().any(|target_id| *target_id == inputs.member_id);
+    Some(BootstrapStep::Refuse(if status { DataDirStatus::Other } else { DataDirStatus::Stranger }))
 }
 
-fn decide_with_proposal(scene: &BootstrapInputs<'_>, mine: &BootstrapProposal) -> BootstrapStep {
-    let (mut with_me, mut elsewhere, mut within_reach, mut blank) = (1, 0, 1, 1);
-    let mut missing: BTreeSet<u64> = mine.folders.keys().copied().filter(|id| *id != scene.me).collect();
-    for (id, word) in scene.peer_states() {
-        match word {
-            BootstrapState::Bound { charter, .. } if charter.incarnation == mine.incarnation => {
-                with_me += 1;
-                within_reach += 1;
+fn decide_with_proposal(inputs: &BootstrapInputs<'_>, own_proposal: &BootstrapProposal) -> BootstrapStep {
+    let (mut accepted_count, mut declined_count, mut possible_count, mut blank) = (1, 0, 1, 1);
+    let mut missing: BTreeSet<u64> =
+        own_proposal.folders.keys().copied().filter(|id| *id != inputs.member_id).collect();
+    for (id, state) in inputs.peer_states() {
+        match state {
+            BootstrapState::Bound { charter: proposal, .. }
+                if proposal.incarnation == own_proposal.incarnation =>
+            {
+                accepted_count += 1;
+                possible_count += 1;
                 missing.remove(&id);
             }
-            BootstrapState::Bound { .. } => elsewhere += 1,
-            BootstrapState::Blank { folder } => {
+            BootstrapState::Bound { .. } => declined_count += 1,
+            BootstrapState::Blank { folder: data_dir_id } => {
                 blank += 1;
-                let named = mine.folders.get(&id) == Some(folder);
-                within_reach += usize::from(named);
+                let is_included = own_proposal.folders.get(&id) == Some(data_dir_id);
+                possible_count += usize::from(is_included);
                 // The proposal does not list this peer's data directory, so the peer will never accept it.
-                elsewhere += usize::from(!named);
+                declined_count += usize::from(!is_included);
             }
             BootstrapState::Founded { .. } => {}
         }
     }
-    let needed = majority(scene.listed.len());
-    if with_me >= needed {
-        return BootstrapStep::StartRaft(mine.clone());
+    let needed = majority(inputs.initial_members.len());
+    if accepted_count >= needed {
+        return BootstrapStep::StartRaft(own_proposal.clone());
     }
-    let (left, offers) = (scene.listed.len() - elsewhere, scene.other_proposals(mine.incarnation));
-    let stalled = missing.iter().any(|id| scene.probes.get(id) == Some(&PeerProbe::TimedOut));
+    let (left, offers) =
+        (inputs.initial_members.len() - declined_count, inputs.other_proposals(own_proposal.incarnation));
+    let stalled = missing.iter().any(|id| inputs.probes.get(id) == Some(&PeerProbe::TimedOut));
     match offers.first_key_value() {
         Some((by, offer))
-            if *by < mine.by && scene.phase > WaitPhase::GracePeriod && within_reach < needed =>
+            if *by < own_proposal.by && inputs.phase > WaitPhase::GracePeriod && possible_count < needed =>
         {
             BootstrapStep::Accept((*offer).clone())
         }
         _ if left < needed => BootstrapStep::DropProposal,
         // The other participants are gone. Withdrawing is safe: this node has not started Raft, so it has not voted.
-        _ if scene.phase == WaitPhase::ProposerOverdue && blank >= needed && !stalled => {
+        _ if inputs.phase == WaitPhase::ProposerOverdue && blank >= needed && !stalled => {
             BootstrapStep::DropProposal
         }
         _ => BootstrapStep::Wait(BootstrapWait::Acceptance(missing)),
     }
 }
 
-fn decide_without_proposal(scene: &BootstrapInputs<'_>) -> BootstrapStep {
-    if let Some((_, offer)) = scene.other_proposals(0).first_key_value() {
+fn decide_without_proposal(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
+    if let Some((_, offer)) = inputs.other_proposals(0).first_key_value() {
         return BootstrapStep::Accept((*offer).clone());
     }
-    let mut blank = BTreeMap::from([(scene.me, scene.data_dir_id)]);
-    for (id, word) in scene.peer_states() {
-        match word {
-            BootstrapState::Blank { folder } => drop(blank.insert(id, *folder)),
-            BootstrapState::Bound { charter, begun } => {
-                let other = charter.folders.get(&scene.me).is_some_and(|folder| *folder != scene.data_dir_id);
+    let mut blank = BTreeMap::from([(inputs.member_id, inputs.data_dir_id)]);
+    for (id, state) in inputs.peer_states() {
+        match state {
+            BootstrapState::Blank { folder: data_dir_id } => drop(blank.insert(id, *data_dir_id)),
+            BootstrapState::Bound { charter: proposal, begun } => {
+                let other = proposal
+                    .folders
+                    .get(&inputs.member_id)
+                    .is_some_and(|data_dir_id| *data_dir_id != inputs.data_dir_id);
                 // A peer that has started Raft may have counted this member's vote.
                 let lost = other && *begun;
-                let founders = || charter.folders.keys().copied().collect();
+                let founders = || proposal.folders.keys().copied().collect();
                 return match lost {
                     true => BootstrapStep::Refuse(DataDirStatus::Other),
                     false => BootstrapStep::Wait(BootstrapWait::OtherBootstrap(founders())),
@@ -330,21 +350,23 @@ fn decide_without_proposal(scene: &BootstrapInputs<'_>) -> BootstrapStep {
             BootstrapState::Founded { .. } => {}
         }
     }
-    blank.retain(|id, _| scene.listed.contains(id));
-    let missing: BTreeSet<u64> = scene.listed.iter().copied().filter(|id| !blank.contains_key(id)).collect();
+    blank.retain(|id, _| inputs.initial_members.contains(id));
+    let missing: BTreeSet<u64> =
+        inputs.initial_members.iter().copied().filter(|id| !blank.contains_key(id)).collect();
     // A peer that accepts connections is alive and may know of an existing cluster, so wait for it.
-    let asked = !scene.probes.values().any(|heard| matches!(heard, PeerProbe::Pending | PeerProbe::TimedOut));
-    let enough = blank.len() >= majority(scene.listed.len()) && !scene.requires_all;
-    let patient = scene.phase > WaitPhase::GracePeriod;
-    if scene.may_bootstrap && scene.listed.len() == 1 && !patient {
+    let all_probed =
+        !inputs.probes.values().any(|probe| matches!(probe, PeerProbe::Pending | PeerProbe::TimedOut));
+    let enough = blank.len() >= majority(inputs.initial_members.len()) && !inputs.requires_all;
+    let grace_expired = inputs.phase > WaitPhase::GracePeriod;
+    if inputs.may_bootstrap && inputs.initial_members.len() == 1 && !grace_expired {
         return BootstrapStep::Wait(BootstrapWait::Callers);
     }
-    let complete = missing.is_empty() || enough && asked && patient;
-    if !scene.may_bootstrap || !complete {
+    let complete = missing.is_empty() || enough && all_probed && grace_expired;
+    if !inputs.may_bootstrap || !complete {
         return BootstrapStep::Wait(BootstrapWait::Responses(missing));
     }
     match blank.keys().next() {
-        Some(first) if *first != scene.me && scene.phase < WaitPhase::ProposerOverdue => {
+        Some(first) if *first != inputs.member_id && inputs.phase < WaitPhase::ProposerOverdue => {
             BootstrapStep::Wait(BootstrapWait::Proposal(*first))
         }
         _ => BootstrapStep::Propose(blank),
@@ -370,14 +392,14 @@ mod tests {
 
     fn of(count: u64) -> Fixture {
         let listed: BTreeSet<u64> = (1..=count).collect();
-        let heard = (2..=count).map(|id| (id, PeerProbe::Unreachable(String::new()))).collect();
+        let probe = (2..=count).map(|id| (id, PeerProbe::Unreachable(String::new()))).collect();
         Fixture {
             me: 1,
             listed,
             founds: true,
             with_all: false,
             bound: None,
-            heard,
+            heard: probe,
             callers: BTreeMap::new(),
             patience: WaitPhase::GracePeriod,
             unknown_for_long: false,
@@ -396,23 +418,23 @@ mod tests {
         BootstrapState::Founded { incarnation: 9, you, seat: Some(1) }
     }
 
-    fn bound_to(charter: &BootstrapProposal, begun: bool) -> BootstrapState {
-        BootstrapState::Bound { charter: charter.clone(), begun }
+    fn bound_to(proposal: &BootstrapProposal, begun: bool) -> BootstrapState {
+        BootstrapState::Bound { charter: proposal.clone(), begun }
     }
 
     impl Fixture {
-        fn says(mut self, id: u64, word: BootstrapState) -> Self {
-            self.heard.insert(id, PeerProbe::Responded(word));
+        fn says(mut self, id: u64, state: BootstrapState) -> Self {
+            self.heard.insert(id, PeerProbe::Responded(state));
             self
         }
 
-        fn hears(mut self, id: u64, heard: PeerProbe) -> Self {
-            self.heard.insert(id, heard);
+        fn hears(mut self, id: u64, probe: PeerProbe) -> Self {
+            self.heard.insert(id, probe);
             self
         }
 
-        fn called_by(mut self, caller: u64, sought: u64) -> Self {
-            self.callers.insert(caller, sought);
+        fn called_by(mut self, caller: u64, target_id: u64) -> Self {
+            self.callers.insert(caller, target_id);
             self
         }
 
@@ -422,23 +444,23 @@ mod tests {
             self
         }
 
-        fn after(mut self, patience: WaitPhase) -> Self {
-            self.patience = patience;
+        fn after(mut self, timeout: WaitPhase) -> Self {
+            self.patience = timeout;
             self
         }
 
         fn decides(&self) -> BootstrapStep {
             decide(&BootstrapInputs {
-                me: self.me,
+                member_id: self.me,
                 data_dir_id: self.me * 11,
-                listed: &self.listed,
+                initial_members: &self.listed,
                 may_bootstrap: self.founds,
                 requires_all: self.with_all,
                 accepted: self.bound.as_ref(),
                 probes: &self.heard,
                 callers: &self.callers,
                 phase: self.patience,
-                unknown_for_long: self.unknown_for_long,
+                recognition_timed_out: self.unknown_for_long,
             })
         }
     }
@@ -468,7 +490,7 @@ mod tests {
             two().after(WaitPhase::Expired).decides(),
             BootstrapStep::Propose(charter(0, 0, &[1, 2]).folders)
         );
-        let third = |heard| two().hears(3, heard).after(WaitPhase::ProposerOverdue).decides();
+        let third = |probe| two().hears(3, probe).after(WaitPhase::ProposerOverdue).decides();
         assert_eq!(third(PeerProbe::Pending), waits(&[3]), "not even asked");
         assert_eq!(third(PeerProbe::TimedOut), waits(&[3]), "it is there, and may know better");
         assert_eq!(of(3).after(WaitPhase::ProposerOverdue).decides(), waits(&[2, 3]), "one of three is none");
@@ -525,9 +547,9 @@ mod tests {
     #[test]
     fn nothing_is_founded_beside_a_cluster_that_has_grown_or_comes_from_a_backup() {
         let foreign = |you, seat| {
-            let word = BootstrapState::Founded { incarnation: 9, you, seat };
-            let heard = PeerProbe::OtherCluster { cluster: 77, word };
-            of(3).hears(2, heard).says(3, blank(3)).after(WaitPhase::ProposerOverdue)
+            let state = BootstrapState::Founded { incarnation: 9, you, seat };
+            let probe = PeerProbe::OtherCluster { cluster: 77, word: state };
+            of(3).hears(2, probe).says(3, blank(3)).after(WaitPhase::ProposerOverdue)
         };
         let became = BootstrapStep::AdoptIdentity { cluster: 77, member: 8 };
         assert_eq!(foreign(DataDirStatus::Stranger, Some(8)).decides(), became);

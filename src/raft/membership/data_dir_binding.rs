@@ -1,4 +1,4 @@
-//! Answers bootstrap probes on a running member, and binds the data directories of joining members.
+//! Lets a running member answer bootstrap probes and register the data directory ids of joining members.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::raft::types::BatchId;
 const BINDING_TIMEOUT: Duration = Duration::from_secs(7);
 
 impl RaftNode {
-    /// Whether this node has applied its cluster's bootstrap record.
+    /// Whether this node has applied the log entry that records the cluster's bootstrap.
     pub(in crate::raft) fn is_bootstrapped(&self) -> bool {
         self.state().read().keyspace.member_list().incarnation() == self.join_record.incarnation
     }
@@ -38,7 +38,8 @@ impl RaftNode {
             };
         }
         if self.join_record.founds {
-            // Proposer 0 has the highest priority, so no proposal can replace one under which Raft runs.
+            // Raft already runs with this proposal. Report proposer 0, which has the highest priority, so that no other
+            // proposal replaces it.
             let charter = BootstrapProposal { incarnation, by: 0, folders: self.join_record.folders.clone() };
             return BootstrapState::Bound { charter, begun: true };
         }
@@ -50,7 +51,7 @@ impl RaftNode {
         BootstrapState::Founded { incarnation, you, seat: None }
     }
 
-    /// Commits a log entry that binds `member` to the data directory id `folder`.
+    /// Commits a log entry that registers `data_dir_id` as the data directory of `member`.
     pub(in crate::raft) async fn bind_data_dir(
         &self,
         member: u64,
@@ -89,12 +90,12 @@ impl RaftNode {
     }
 }
 
-fn data_dir_status(roster: &MemberList, member: u64, folder: u64) -> DataDirStatus {
-    match roster.get(member) {
-        _ if roster.is_removed(member) => DataDirStatus::Removed,
+fn data_dir_status(member_list: &MemberList, member: u64, data_dir_id: u64) -> DataDirStatus {
+    match member_list.get(member) {
+        _ if member_list.is_removed(member) => DataDirStatus::Removed,
         None => DataDirStatus::Stranger,
-        Some(seat) if seat.folder == 0 => DataDirStatus::Unintroduced,
-        Some(seat) if seat.folder == folder => DataDirStatus::Same,
+        Some(entry) if entry.folder == 0 => DataDirStatus::Unintroduced,
+        Some(entry) if entry.folder == data_dir_id => DataDirStatus::Same,
         Some(_) => DataDirStatus::Other,
     }
 }

@@ -19,9 +19,10 @@ const JOIN_RECORD_KEY: &str = "admission";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRecord {
     pub identity: MemberIdentity,
-    /// Bootstrap id of the cluster.
+    /// Random id chosen when the cluster was bootstrapped.
     pub incarnation: u64,
-    /// Data directory ids by member at the time of joining. Used until the new member has caught up with the log.
+    /// Data directory id of each member when this node joined. The node checks its peers against these ids until it has
+    /// caught up with the log.
     pub folders: BTreeMap<u64, u64>,
     /// Whether this member took part in bootstrapping the cluster.
     pub founds: bool,
@@ -31,12 +32,12 @@ pub struct JoinRecord {
 
 /// Returns the data directory's random id, generating and durably storing it on first use.
 pub fn data_dir_id(store: &MetadataStore) -> io::Result<u64> {
-    if let Some(folder) = store.read(DATA_DIR_ID_KEY)? {
-        return Ok(folder);
+    if let Some(data_dir_id) = store.read(DATA_DIR_ID_KEY)? {
+        return Ok(data_dir_id);
     }
-    let folder = crate::raft::random_id()?;
-    store.write(DATA_DIR_ID_KEY, &folder)?;
-    Ok(folder)
+    let data_dir_id = crate::raft::random_id()?;
+    store.write(DATA_DIR_ID_KEY, &data_dir_id)?;
+    Ok(data_dir_id)
 }
 
 pub fn accepted_proposal(store: &MetadataStore) -> io::Result<Option<BootstrapProposal>> {
@@ -44,8 +45,8 @@ pub fn accepted_proposal(store: &MetadataStore) -> io::Result<Option<BootstrapPr
 }
 
 /// Durably stores the accepted proposal; `None` withdraws the acceptance.
-pub fn save_accepted_proposal(store: &MetadataStore, charter: Option<&BootstrapProposal>) -> io::Result<()> {
-    store.write(ACCEPTED_PROPOSAL_KEY, &charter)
+pub fn save_accepted_proposal(store: &MetadataStore, proposal: Option<&BootstrapProposal>) -> io::Result<()> {
+    store.write(ACCEPTED_PROPOSAL_KEY, &proposal)
 }
 
 pub fn read(store: &MetadataStore) -> io::Result<Option<JoinRecord>> {
@@ -53,6 +54,6 @@ pub fn read(store: &MetadataStore) -> io::Result<Option<JoinRecord>> {
 }
 
 /// Durably stores the join record.
-pub fn write(store: &MetadataStore, admission: &JoinRecord) -> io::Result<()> {
-    store.write(JOIN_RECORD_KEY, admission)
+pub fn write(store: &MetadataStore, record: &JoinRecord) -> io::Result<()> {
+    store.write(JOIN_RECORD_KEY, record)
 }

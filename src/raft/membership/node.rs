@@ -36,29 +36,29 @@ impl RaftNode {
         }
     }
 
-    /// Pings `members` and returns those that respond within `limit`. Unlike the leader's progress report, this excludes
+    /// Pings `members` and returns those that respond within `timeout`. Unlike the leader's progress report, this excludes
     /// members that have just died.
-    pub async fn responding_members(&self, members: &BTreeSet<u64>, limit: Duration) -> BTreeSet<u64> {
-        let (known, me) = (self.members(), self.identity().member);
-        let ask = async |id: u64| {
-            let answers = match known.get(&id) {
+    pub async fn responding_members(&self, members: &BTreeSet<u64>, timeout: Duration) -> BTreeSet<u64> {
+        let (peers, me) = (self.members(), self.identity().member);
+        let ping = async |id: u64| {
+            let responded = match peers.get(&id) {
                 _ if id == me => true,
                 Some(peer) => {
                     let channel = self.peers.channel(id, peer, TrafficClass::Control);
-                    channel.call(&PeerRequest::Belong, limit).await.is_ok()
+                    channel.call(&PeerRequest::Belong, timeout).await.is_ok()
                 }
                 None => false,
             };
-            answers.then_some(id)
+            responded.then_some(id)
         };
-        join_all(members.iter().map(|id| ask(*id))).await.into_iter().flatten().collect()
+        join_all(members.iter().map(|id| ping(*id))).await.into_iter().flatten().collect()
     }
 
-    /// Returns `None` if this node is not the leader.
+    /// Returns the replication progress of all members, or `None` if this node is not the leader.
     pub fn progress_as_leader(&self) -> Option<ReplicationProgress> {
         ReplicationProgress::from_leader_metrics(
             &self.raft().metrics().borrow_watched(),
-            self.timeouts().member_lost(),
+            self.timeouts().member_loss_timeout(),
         )
     }
 
@@ -87,7 +87,7 @@ impl RaftNode {
         };
         match answer {
             PeerResponse::Moved(Ok(leader)) => Ok(leader),
-            PeerResponse::Moved(Err(why)) => Err(NodeError::FailedPrecondition(why)),
+            PeerResponse::Moved(Err(reason)) => Err(NodeError::FailedPrecondition(reason)),
             other => {
                 tracing::debug!(answer = ?other, "leadership transfer request failed");
                 Err(NodeError::TimedOut)
@@ -130,25 +130,25 @@ impl RaftNode {
         replica.keyspace.member_list().is_removed(id) && !replica.has_member(id)
     }
 
-    /// Waits until member `id` is fully removed. Returns `false` if `limit` passes first.
-    pub async fn wait_until_removed(&self, id: u64, limit: Duration) -> bool {
-        let mut applied = self.state().applied();
-        let mut dismissal = self.peers.registry().watch_rejection();
+    /// Waits until member `id` is fully removed. Returns `false` if `timeout` passes first.
+    pub async fn wait_until_removed(&self, id: u64, timeout: Duration) -> bool {
+        let mut applied = self.state().watch_applied();
+        let mut rejection = self.peers.registry().watch_rejection();
         let dropped = async { while !self.is_fully_removed(id) && applied.changed().await.is_ok() {} };
-        let told = async {
+        let rejected = async {
             // A removed node does not receive its final membership change; it learns of it from a peer's rejection.
-            let removed = |why: &Option<RejectionReason>| *why == Some(RejectionReason::Removed);
-            if id != self.identity().member || dismissal.wait_for(removed).await.is_err() {
+            let removed = |reason: &Option<RejectionReason>| *reason == Some(RejectionReason::Removed);
+            if id != self.identity().member || rejection.wait_for(removed).await.is_err() {
                 std::future::pending::<()>().await;
             }
         };
         let either = async {
             tokio::select! {
                 () = dropped => {}
-                () = told => {}
+                () = rejected => {}
             }
         };
-        tokio::time::timeout(limit, either).await.is_ok()
+        tokio::time::timeout(timeout, either).await.is_ok()
     }
 
     /// Returns the member list, and the id of the member registered at `peer_urls`.
@@ -158,7 +158,7 @@ impl RaftNode {
         let mine = roster.iter().find(|(_, seat)| seat.peer_urls.iter().any(|url| peer_urls.contains(url)));
         let member = mine.map(|(id, _)| *id);
         let peer = |id: &u64, peer_urls: &[String]| Peer {
-            name: replica.name_of(*id),
+            name: replica.member_name(*id),
             peer_urls: peer_urls.to_vec(),
         };
         let members: BTreeMap<u64, Peer> =
@@ -168,8 +168,8 @@ impl RaftNode {
 
     /// Waits until the cluster rejects this node and returns the reason. A permanent reason is first saved to disk.
     pub async fn wait_until_rejected(&self) -> io::Result<RejectionReason> {
-        let mut dismissal = self.peers.registry().watch_rejection();
-        let refusal = match dismissal.wait_for(Option::is_some).await.map(|why| *why) {
+        let mut rejection = self.peers.registry().watch_rejection();
+        let refusal = match rejection.wait_for(Option::is_some).await.map(|reason| *reason) {
             Ok(Some(refusal)) => refusal,
             Ok(None) | Err(_) => std::future::pending().await,
         };
@@ -179,8 +179,8 @@ impl RaftNode {
         ) {
             return Ok(refusal);
         }
-        let identity_store = self.metadata.clone();
-        tokio::task::spawn_blocking(move || identity_store.write(REJECTION_KEY, &Some(refusal)))
+        let metadata = self.metadata.clone();
+        tokio::task::spawn_blocking(move || metadata.write(REJECTION_KEY, &Some(refusal)))
             .await
             .map_err(io::Error::other)??;
         Ok(refusal)

@@ -26,86 +26,91 @@ pub enum PeerQueryError {
 /// Response timeout for requests that commit a log entry.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Sends an anonymous request to each peer URL in `at` until one responds.
+/// Sends an anonymous request to each peer URL in `peer_urls` until one responds.
 pub async fn query(
     dialer: &Dialer,
-    at: &[String],
+    peer_urls: &[String],
     request: &PeerRequest,
 ) -> Result<PeerResponse, PeerQueryError> {
-    query_with_timeout(dialer, at, request, RESPONSE_TIMEOUT).await
+    query_with_timeout(dialer, peer_urls, request, RESPONSE_TIMEOUT).await
 }
 
-/// Like [`query`], with the longer [`PROPOSAL_TIMEOUT`].
-pub async fn request_proposal(
+/// Like [`query`], but for requests that commit a log entry. Waits up to [`PROPOSAL_TIMEOUT`].
+pub async fn query_with_commit(
     dialer: &Dialer,
-    at: &[String],
+    peer_urls: &[String],
     request: &PeerRequest,
 ) -> Result<PeerResponse, PeerQueryError> {
-    query_with_timeout(dialer, at, request, PROPOSAL_TIMEOUT).await
+    query_with_timeout(dialer, peer_urls, request, PROPOSAL_TIMEOUT).await
 }
 
 async fn query_with_timeout(
     dialer: &Dialer,
-    at: &[String],
+    peer_urls: &[String],
     request: &PeerRequest,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<PeerResponse, PeerQueryError> {
-    let mut missed = PeerQueryError::Unreachable("it has no address".into());
+    let mut last_error = PeerQueryError::Unreachable("it has no address".into());
     let versions = ClusterVersion::unknown();
-    for address in at.iter().filter_map(|url| PeerAddress::from_url(url)) {
-        let away = |error: io::Error| PeerQueryError::Unreachable(format!("{address}: {error}"));
+    for address in peer_urls.iter().filter_map(|url| PeerAddress::from_url(url)) {
+        let to_error = |error: io::Error| PeerQueryError::Unreachable(format!("{address}: {error}"));
         let stream = match tokio::time::timeout(CONNECT_TIMEOUT, dialer.connect(&address)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
-                missed = away(error);
+                last_error = to_error(error);
                 continue;
             }
             Err(_) => {
-                missed = PeerQueryError::Unreachable(format!("{address}: no connection in time"));
+                last_error = PeerQueryError::Unreachable(format!("{address}: no connection in time"));
                 continue;
             }
         };
-        let talk = async {
+        let exchange = async {
             let (connection, _) = PeerConnection::open(stream, &Hello::anonymous(), &versions, None).await?;
             connection.send(request)?.1.await
         };
-        missed = match tokio::time::timeout(limit, talk).await {
+        last_error = match tokio::time::timeout(timeout, exchange).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) if versions.unsupported_version().is_some() => {
                 return Err(PeerQueryError::VersionTooOld(error.to_string()));
             }
-            Ok(Err(error)) => away(error),
+            Ok(Err(error)) => to_error(error),
             Err(_) => PeerQueryError::TimedOut(address.to_string()),
         };
     }
-    Err(missed)
+    Err(last_error)
 }
 
-/// Returns the identity of the first node that responds at one of the peer URLs `at`.
-pub async fn fetch_peer_identity(dialer: &Dialer, at: &[String]) -> Option<PeerIdentity> {
-    for address in at.iter().filter_map(|url| PeerAddress::from_url(url)) {
+/// Returns the identity of the first node that responds at one of the peer URLs `peer_urls`.
+pub async fn fetch_peer_identity(dialer: &Dialer, peer_urls: &[String]) -> Option<PeerIdentity> {
+    for address in peer_urls.iter().filter_map(|url| PeerAddress::from_url(url)) {
         let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_TIMEOUT, dialer.connect(&address)).await else {
             continue;
         };
         let opened =
             PeerConnection::open(stream, &Hello::anonymous(), &ClusterVersion::unknown(), None).await;
-        if let Ok((_, card)) = opened {
-            return Some(card);
+        if let Ok((_, identity)) = opened {
+            return Some(identity);
         }
     }
     None
 }
 
-/// Asks the member at the peer URLs `at` for the member list and for the id registered at the URLs `mine`.
+/// Fetches the member list and this node's member id from the peer at `peer_urls`. The peer looks up the id by
+/// `own_urls`.
 ///
 /// # Errors
 /// No member responds. The kind is `Unsupported` if the cluster requires a newer version.
-pub async fn fetch_cluster_info(dialer: &Dialer, at: &[String], mine: &[String]) -> io::Result<ClusterInfo> {
-    let answer = query(dialer, at, &PeerRequest::Introduce { peer_urls: mine.to_vec() }).await;
+pub async fn fetch_cluster_info(
+    dialer: &Dialer,
+    peer_urls: &[String],
+    own_urls: &[String],
+) -> io::Result<ClusterInfo> {
+    let answer = query(dialer, peer_urls, &PeerRequest::Introduce { peer_urls: own_urls.to_vec() }).await;
     match answer {
-        Ok(PeerResponse::Introduced(introduction)) => Ok(introduction),
-        Err(PeerQueryError::VersionTooOld(why)) => Err(io::Error::new(io::ErrorKind::Unsupported, why)),
-        Err(missed) => Err(io::Error::other(missed)),
+        Ok(PeerResponse::Introduced(info)) => Ok(info),
+        Err(PeerQueryError::VersionTooOld(reason)) => Err(io::Error::new(io::ErrorKind::Unsupported, reason)),
+        Err(last_error) => Err(io::Error::other(last_error)),
         Ok(other) => Err(io::Error::other(format!("unexpected answer {other:?}"))),
     }
 }

@@ -9,9 +9,9 @@ use crate::raft::types::Peer;
 #[derive(Clone, Debug)]
 pub struct MembershipView<'a> {
     /// The leader's member id.
-    pub me: u64,
+    pub leader_id: u64,
     /// Desired members.
-    pub roster: &'a MemberList,
+    pub member_list: &'a MemberList,
     /// Current voters; during joint consensus, those of both configurations.
     pub voters: BTreeSet<u64>,
     /// Whether Raft is in joint consensus.
@@ -41,55 +41,58 @@ pub enum MembershipChange {
 }
 
 /// Returns the next change; `None` if none is needed or currently safe.
-pub fn next(seen: &MembershipView<'_>) -> Option<MembershipChange> {
-    if seen.roster.members().is_empty() {
+pub fn next_change(view: &MembershipView<'_>) -> Option<MembershipChange> {
+    if view.member_list.members().is_empty() {
         return None;
     }
-    if seen.joint {
+    if view.joint {
         return Some(MembershipChange::Settle);
     }
-    add_or_readdress(seen).or_else(|| remove_learners(seen)).or_else(|| change_voters(seen))
+    add_or_readdress(view).or_else(|| remove_learners(view)).or_else(|| change_voters(view))
 }
 
 /// Finds a member that Raft lacks or knows under outdated URLs.
-fn add_or_readdress(seen: &MembershipView<'_>) -> Option<MembershipChange> {
-    seen.roster.members().iter().find_map(|(id, seat)| match seen.nodes.get(id) {
+fn add_or_readdress(view: &MembershipView<'_>) -> Option<MembershipChange> {
+    view.member_list.members().iter().find_map(|(id, entry)| match view.nodes.get(id) {
         None => Some(MembershipChange::Learn(
             *id,
-            Peer { name: String::new(), peer_urls: seat.peer_urls.clone() },
+            Peer { name: String::new(), peer_urls: entry.peer_urls.clone() },
         )),
-        Some(known) if known.peer_urls != seat.peer_urls => Some(MembershipChange::Readdress(
+        Some(known) if known.peer_urls != entry.peer_urls => Some(MembershipChange::Readdress(
             *id,
-            Peer { name: known.name.clone(), peer_urls: seat.peer_urls.clone() },
+            Peer { name: known.name.clone(), peer_urls: entry.peer_urls.clone() },
         )),
         Some(_) => None,
     })
 }
 
-fn remove_learners(seen: &MembershipView<'_>) -> Option<MembershipChange> {
-    let gone = |id: &&u64| seen.roster.get(**id).is_none() && !seen.voters.contains(id);
-    let gone: BTreeSet<u64> = seen.nodes.keys().filter(gone).copied().collect();
-    (!gone.is_empty()).then_some(MembershipChange::Forget(gone))
+fn remove_learners(view: &MembershipView<'_>) -> Option<MembershipChange> {
+    let removed = |id: &&u64| view.member_list.get(**id).is_none() && !view.voters.contains(id);
+    let removed: BTreeSet<u64> = view.nodes.keys().filter(removed).copied().collect();
+    (!removed.is_empty()).then_some(MembershipChange::Forget(removed))
 }
 
 /// Drops removed voters or promotes one caught-up learner, but only if a majority of the resulting voters is running.
-fn change_voters(seen: &MembershipView<'_>) -> Option<MembershipChange> {
-    let stay: BTreeSet<u64> =
-        seen.voters.iter().filter(|id| seen.roster.get(**id).is_some()).copied().collect();
-    if stay != seen.voters && has_quorum(&stay, &seen.running) {
-        return Some(if stay.contains(&seen.me) {
-            MembershipChange::Vote(stay)
+fn change_voters(view: &MembershipView<'_>) -> Option<MembershipChange> {
+    let remaining: BTreeSet<u64> =
+        view.voters.iter().filter(|id| view.member_list.get(**id).is_some()).copied().collect();
+    if remaining != view.voters && has_quorum(&remaining, &view.running) {
+        return Some(if remaining.contains(&view.leader_id) {
+            MembershipChange::Vote(remaining)
         } else {
             MembershipChange::HandOver
         });
     }
-    let ready = |(id, seat): &(&u64, &crate::keyspace::MemberEntry)| {
-        !seat.replica && !seen.voters.contains(id) && seen.running.contains(id) && seen.caught_up.contains(id)
+    let ready = |(id, entry): &(&u64, &crate::keyspace::MemberEntry)| {
+        !entry.replica
+            && !view.voters.contains(id)
+            && view.running.contains(id)
+            && view.caught_up.contains(id)
     };
-    let (newcomer, _) = seen.roster.members().iter().find(ready)?;
-    let mut voters = seen.voters.clone();
-    voters.insert(*newcomer);
-    has_quorum(&voters, &seen.running).then_some(MembershipChange::Vote(voters))
+    let (learner, _) = view.member_list.members().iter().find(ready)?;
+    let mut voters = view.voters.clone();
+    voters.insert(*learner);
+    has_quorum(&voters, &view.running).then_some(MembershipChange::Vote(voters))
 }
 
 /// Whether a majority of `voters` is in `running`.
@@ -139,9 +142,9 @@ mod tests {
         }
 
         fn next(&self) -> Option<MembershipChange> {
-            next(&MembershipView {
-                me: 1,
-                roster: self.keyspace.member_list(),
+            next_change(&MembershipView {
+                leader_id: 1,
+                member_list: self.keyspace.member_list(),
                 voters: self.voters.clone(),
                 joint: self.joint,
                 nodes: self.nodes.clone(),

@@ -32,7 +32,8 @@ pub struct MemberProgress {
 crate::format::extendable!(MemberProgress);
 
 impl ReplicationProgress {
-    /// Returns `None` if `metrics` are not a leader's. A member counts as running if it responded within `timeout`.
+    /// Extracts the replication progress from openraft's metrics. Returns `None` unless they come from a leader. A
+    /// member counts as running if it responded within `timeout`.
     pub(in crate::raft) fn from_leader_metrics(
         metrics: &RaftMetrics<TypeConfig>,
         timeout: Duration,
@@ -63,10 +64,10 @@ impl ReplicationProgress {
 
     /// Returns the members that are at most `entries` behind the leader.
     pub fn caught_up_within(&self, entries: u64) -> BTreeSet<u64> {
-        let near = |member: &&MemberProgress| {
+        let is_caught_up = |member: &&MemberProgress| {
             member.matched.is_some_and(|matched| self.last - matched.min(self.last) <= entries)
         };
-        self.members.iter().filter(near).map(|member| member.id).collect()
+        self.members.iter().filter(is_caught_up).map(|member| member.id).collect()
     }
 
     pub fn member(&self, id: u64) -> Option<&MemberProgress> {

@@ -26,7 +26,7 @@ enum ChangeFailure {
     TimedOut,
 }
 
-/// Estimates how many entries are on their way to the farthest member: those of two round trips.
+/// Estimates the number of entries in flight to the farthest member, as the number appended during two round trips.
 struct InFlightEstimate {
     entries: u64,
     sampled_index: u64,
@@ -47,10 +47,10 @@ impl InFlightEstimate {
     }
 }
 
-/// Runs until Raft stops.
+/// Makes the Raft membership follow the member list whenever this node leads. Runs until Raft stops.
 pub async fn run(node: Arc<RaftNode>) {
-    let mut applied = node.state().applied();
-    let troubles = LogThrottle::new();
+    let mut applied = node.state().watch_applied();
+    let log_throttle = LogThrottle::new();
     let mut in_flight = InFlightEstimate {
         entries: 0,
         sampled_index: node.term_and_last_index().1,
@@ -77,12 +77,12 @@ pub async fn run(node: Arc<RaftNode>) {
         match tokio::time::timeout(CHANGE_TIMEOUT, apply_change(&node, step)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                if let Some(before) = troubles.should_log(&ChangeFailure::Failed) {
+                if let Some(before) = log_throttle.should_log(&ChangeFailure::Failed) {
                     tracing::warn!(%error, before, "Raft membership change failed; retrying");
                 }
             }
             Err(_) => {
-                if let Some(before) = troubles.should_log(&ChangeFailure::TimedOut) {
+                if let Some(before) = log_throttle.should_log(&ChangeFailure::TimedOut) {
                     tracing::warn!(
                         before,
                         "Raft membership change timed out; check that a majority is running"
@@ -102,13 +102,13 @@ fn next_change(node: &RaftNode, max_lag: u64) -> Option<MembershipChange> {
         let nodes: BTreeMap<_, _> = membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect();
         (membership.get_joint_config().len() > 1, nodes)
     };
-    let ReplicationProgress { leader: me, .. } = progress;
+    let ReplicationProgress { leader: leader_id, .. } = progress;
     let (voters, running, caught_up) =
         (progress.voters(), progress.responding(), progress.caught_up_within(max_lag));
     let replica = node.state().read();
-    plan::next(&MembershipView {
-        me,
-        roster: replica.keyspace.member_list(),
+    plan::next_change(&MembershipView {
+        leader_id,
+        member_list: replica.keyspace.member_list(),
         voters,
         joint,
         nodes,
@@ -124,13 +124,13 @@ async fn apply_change(node: &RaftNode, step: MembershipChange) -> Result<(), Str
                 let replica = node.state().read();
                 replica.keyspace.member_list().members().keys().copied().collect()
             };
-            let handed = node.hand_over_to(&staying, CHANGE_TIMEOUT).await;
-            return if handed { Ok(()) } else { Err("no other member took over".into()) };
+            let transferred = node.hand_over_to(&staying, CHANGE_TIMEOUT).await;
+            return if transferred { Ok(()) } else { Err("no other member took over".into()) };
         }
         MembershipChange::Settle => ChangeMembers::AddVoterIds(Default::default()),
         MembershipChange::Learn(id, peer) => ChangeMembers::AddNodes(BTreeMap::from([(id, peer)])),
         MembershipChange::Readdress(id, peer) => ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])),
-        MembershipChange::Forget(gone) => ChangeMembers::RemoveNodes(gone),
+        MembershipChange::Forget(removed) => ChangeMembers::RemoveNodes(removed),
         MembershipChange::Vote(voters) => ChangeMembers::ReplaceAllVoters(voters),
     };
     // Removed voters do not become learners. This flag does not affect existing learners.

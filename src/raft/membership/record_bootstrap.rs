@@ -11,10 +11,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs until the bootstrap record is applied. An initial member proposes it while leading. All use the same batch id,
-/// so the record is applied once.
+/// Commits the log entry that records the cluster's bootstrap, and returns once it is applied. Any initial member that
+/// becomes leader proposes the entry. All of them use the same batch id, so the entry is applied only once.
 pub async fn run(node: Arc<RaftNode>) {
-    let mut applied = node.state().applied();
+    let mut applied = node.state().watch_applied();
     while !node.is_bootstrapped() {
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         let ready = node.join_record.founds && node.is_leader() && node.read_barrier(deadline).await.is_ok();
@@ -28,8 +28,8 @@ pub async fn run(node: Arc<RaftNode>) {
                     return;
                 }
             };
-            let ticket = BatchId { node: incarnation, session: 1, seq: 1 };
-            if let Err(error) = node.propose(ticket, commands, deadline).await {
+            let batch_id = BatchId { node: incarnation, session: 1, seq: 1 };
+            if let Err(error) = node.propose(batch_id, commands, deadline).await {
                 tracing::info!(%error, "cannot commit the bootstrap record yet; retrying");
             }
         }

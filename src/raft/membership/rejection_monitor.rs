@@ -11,16 +11,18 @@ use crate::raft::peer::identity::decide_rejection;
 use crate::raft::peer::network::TrafficClass;
 use crate::raft::peer::wire::PeerRequest;
 
-/// Interval between checks, and the minimum leader silence before peers are asked.
+/// Interval between checks. Peers are queried only if the leader has been silent for at least this long.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of election timeouts without a leader after which one `LeftBehind` rejection stops this node.
+/// After this many election timeouts without a leader, the node stops if even one peer reports that
+/// `--force-new-cluster` excluded it.
 const ISOLATION_ELECTION_TIMEOUTS: u32 = 20;
 
-/// Runs until Raft stops or the cluster rejects this node.
+/// Asks the peers whether they still accept this node whenever it loses contact with the cluster. Runs until Raft stops
+/// or the cluster rejects this node.
 pub async fn run(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
-    let mut alone: Option<Instant> = None;
+    let mut isolated_since: Option<Instant> = None;
     loop {
         if matches!(tokio::time::timeout(CHECK_INTERVAL, metrics.changed()).await, Ok(Err(_))) {
             return;
@@ -30,28 +32,29 @@ pub async fn run(node: Arc<RaftNode>) {
             node.peers.update_members(&members);
         }
         // A leader that was removed while unavailable still considers itself leader, so check its quorum.
-        let heard =
-            node.statistics().leader_contact_age() < CHECK_INTERVAL.max(node.timeouts().member_lost());
-        let in_touch = if node.is_leader() { node.acting_leader().is_some() } else { heard };
-        let (gate, me) = (node.peers.registry(), node.identity().member);
-        // The leader's addresses are current. If it reached itself when dialing a peer, it runs at the wrong address.
-        let astray = node.is_leader() && gate.recent_rejections().contains_key(&me);
-        if in_touch && !astray {
-            alone = None;
+        let has_leader_contact = node.statistics().leader_contact_age()
+            < CHECK_INTERVAL.max(node.timeouts().member_loss_timeout());
+        let has_contact = if node.is_leader() { node.acting_leader().is_some() } else { has_leader_contact };
+        let (registry, me) = (node.peers.registry(), node.identity().member);
+        // A leader has the current peer addresses. If the leader dialed a peer and reached itself, it is running at that
+        // peer's address.
+        let has_wrong_address = node.is_leader() && registry.recent_rejections().contains_key(&me);
+        if has_contact && !has_wrong_address {
+            isolated_since = None;
             continue;
         }
-        let for_long =
-            alone.get_or_insert_with(Instant::now).elapsed() >= node.election * ISOLATION_ELECTION_TIMEOUTS;
+        let is_long_isolated = isolated_since.get_or_insert_with(Instant::now).elapsed()
+            >= node.election_timeout * ISOLATION_ELECTION_TIMEOUTS;
         for (id, peer) in members.iter().filter(|(id, _)| **id != me) {
             let channel = node.peers.channel(*id, peer, TrafficClass::Control);
             // The channel records rejections. Other errors are inconclusive.
             if channel.call(&PeerRequest::Belong, node.timeouts().extend(CHECK_INTERVAL)).await.is_ok() {
-                gate.record_acceptance(*id);
+                registry.record_acceptance(*id);
             }
         }
         let ids: Vec<u64> = members.keys().copied().collect();
-        if let Some(refusal) = decide_rejection(me, &ids, &gate.recent_rejections(), for_long) {
-            gate.set_rejected(refusal);
+        if let Some(refusal) = decide_rejection(me, &ids, &registry.recent_rejections(), is_long_isolated) {
+            registry.set_rejected(refusal);
             return;
         }
     }

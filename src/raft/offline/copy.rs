@@ -19,12 +19,12 @@ use crate::raft::types::{CommittedLeader, RaftLogId, RaftMembership};
 /// # Errors
 /// `from` is unreadable or in use, or `to` is not empty or not writable.
 pub async fn copy_as_new_cluster(from: &Path, to: &Path) -> io::Result<MemberIdentity> {
-    let (_, frozen) = data_dir::read(from)?;
-    let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", to.display()));
+    let (_, contents) = data_dir::read_keyspace(from)?;
+    let add_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", to.display()));
     let identity = MemberIdentity { member: crate::raft::random_id()?, cluster: crate::raft::random_id()? };
-    create_dir_durably(to).map_err(named)?;
-    if std::fs::read_dir(to).map_err(named)?.next().is_some() {
-        return Err(named(io::Error::new(io::ErrorKind::AlreadyExists, "it is not empty")));
+    create_dir_durably(to).map_err(add_path)?;
+    if std::fs::read_dir(to).map_err(add_path)?.next().is_some() {
+        return Err(add_path(io::Error::new(io::ErrorKind::AlreadyExists, "it is not empty")));
     }
     let last = RaftLogId::new(CommittedLeader::new(0), 0);
     let meta = SnapshotHeader {
@@ -33,12 +33,11 @@ pub async fn copy_as_new_cluster(from: &Path, to: &Path) -> io::Result<MemberIde
         sessions: BatchDeduplicator::default(),
     };
     // Write the snapshot last, so no node can start from an incomplete directory.
-    let Storage { mut log, metadata: identity_store, snapshot_dir: folder, .. } =
-        Storage::open(to).map_err(named)?;
+    let Storage { mut log, metadata, snapshot_dir, .. } = Storage::open(to).map_err(add_path)?;
     // The log starts after the snapshot.
-    folder.record_version(frozen.version()).map_err(named)?;
-    log.purge(last).await.map_err(named)?;
-    identity_store.write(IDENTITY_KEY, &identity).map_err(named)?;
-    snapshot::write(&folder.path_for(meta.last), &meta, &frozen).map_err(named)?;
+    snapshot_dir.record_version(contents.version()).map_err(add_path)?;
+    log.purge(last).await.map_err(add_path)?;
+    metadata.write(IDENTITY_KEY, &identity).map_err(add_path)?;
+    snapshot::write(&snapshot_dir.path_for(meta.last), &meta, &contents).map_err(add_path)?;
     Ok(identity)
 }

@@ -42,10 +42,10 @@ pub fn create_data_dir(
     let membership = RaftMembership::new(Some(last), membership);
     let meta = SnapshotHeader { last: Some(last), membership, sessions: BatchDeduplicator::default() };
     // Write the snapshot last, so no node can start from an incomplete directory.
-    let Storage { metadata: identity_store, snapshot_dir: folder, .. } = Storage::open(data_dir)?;
-    folder.record_version(keyspace.version())?;
-    identity_store.write(IDENTITY_KEY, identity)?;
-    snapshot::write(&folder.path_for(meta.last), &meta, &keyspace.snapshot())
+    let Storage { metadata, snapshot_dir, .. } = Storage::open(data_dir)?;
+    snapshot_dir.record_version(keyspace.version())?;
+    metadata.write(IDENTITY_KEY, identity)?;
+    snapshot::write(&snapshot_dir.path_for(meta.last), &meta, &keyspace.snapshot())
 }
 
 /// Reads a stopped node's keyspace: the newest snapshot plus all later log entries, including uncommitted ones. Writes
@@ -53,18 +53,18 @@ pub fn create_data_dir(
 ///
 /// # Errors
 /// The directory has no node data, is in use or is unreadable.
-pub fn read(data_dir: &Path) -> io::Result<(MemberIdentity, KeyspaceSnapshot)> {
+pub fn read_keyspace(data_dir: &Path) -> io::Result<(MemberIdentity, KeyspaceSnapshot)> {
     if !data_dir.join("log").try_exists()? {
         return Err(io::Error::new(io::ErrorKind::NotFound, "it holds no data of a node"));
     }
-    // Only reads, because the directory has a log.
+    // This call writes nothing: it creates the `version` file only in a directory without a log.
     data_version::open(data_dir)?;
     let (_lock, identity) = identity_copy::lock_and_read(&data_dir.join("state"))?;
-    let folder = SnapshotDir::at(data_dir.join("snapshots"));
+    let snapshot_dir = SnapshotDir::from_path(data_dir.join("snapshots"));
     // A copy of the data directory may lack empty directories.
-    let newest = if folder.path().try_exists()? { folder.newest()? } else { None };
+    let newest = if snapshot_dir.path().try_exists()? { snapshot_dir.newest_path()? } else { None };
     let metrics = RaftLayerMetrics::new().map_err(io::Error::other)?;
-    let state = StateMachine::load(newest, folder, u64::MAX.into(), Arc::new(NoopObserver), metrics)?;
+    let state = StateMachine::load(newest, snapshot_dir, u64::MAX.into(), Arc::new(NoopObserver), metrics)?;
     let next = state.read().applied.map_or(0, |id| id.index + 1);
     for bytes in log::read_offline(&OsFilesystem::read_only(data_dir), next)? {
         let entry: RaftEntry = log::store::decode(&bytes?, "entry")?;
@@ -72,14 +72,14 @@ pub fn read(data_dir: &Path) -> io::Result<(MemberIdentity, KeyspaceSnapshot)> {
             state.apply_batch(entry.log_id, &proposal)?;
         }
     }
-    let frozen = state.read().keyspace.snapshot();
-    Ok((identity, frozen))
+    let contents = state.read().keyspace.snapshot();
+    Ok((identity, contents))
 }
 
 pub(in crate::raft) struct NoopObserver;
 
 impl ApplyObserver for NoopObserver {
-    fn applied(&self, _: AppliedBatch) {}
+    fn on_applied(&self, _: AppliedBatch) {}
 
-    fn replaced(&self, _: Arc<AuthState>, _: u64) {}
+    fn on_state_replaced(&self, _: Arc<AuthState>, _: u64) {}
 }

@@ -20,43 +20,53 @@ impl Storage {
     /// # Errors
     /// There is no data, or the disk fails.
     pub fn force_new_cluster(&mut self, peer_urls: &[String]) -> io::Result<()> {
-        let nothing = || io::Error::new(io::ErrorKind::NotFound, "there is no data to start a cluster from");
-        let identity = self.identity.clone().ok_or_else(nothing)?;
+        let no_data_error =
+            || io::Error::new(io::ErrorKind::NotFound, "there is no data to start a cluster from");
+        let identity = self.identity.clone().ok_or_else(no_data_error)?;
         let me = identity.member;
-        let saved = match self.snapshot_dir.newest()? {
-            Some(path) => Some(snapshot::read_meta(&path)?),
+        let saved = match self.snapshot_dir.newest_path()? {
+            Some(path) => Some(snapshot::read_header(&path)?),
             None => None,
         };
         let in_snapshot = saved.as_ref().and_then(|meta| meta.last);
-        let last: RaftLogId = self.log.last_id()?.max(in_snapshot).ok_or_else(nothing)?;
-        let known: Option<Membership<u64, Peer>> = match self.log.last_membership()? {
+        let last: RaftLogId = self.log.last_id()?.max(in_snapshot).ok_or_else(no_data_error)?;
+        let last_membership: Option<Membership<u64, Peer>> = match self.log.last_membership()? {
             Some(membership) => Some(membership),
             None => saved.map(|meta| RaftMembership::membership(&meta.membership).clone()),
         };
-        let peer = known.as_ref().and_then(|membership| membership.get_node(&me)).cloned();
+        let peer = last_membership.as_ref().and_then(|membership| membership.get_node(&me)).cloned();
         let peer = peer.unwrap_or_else(|| Peer { name: String::new(), peer_urls: peer_urls.to_vec() });
 
         let incarnation = crate::raft::random_id()?;
-        let folders = BTreeMap::from([(me, self.data_dir_id)]);
+        let data_dir_ids = BTreeMap::from([(me, self.data_dir_id)]);
         let alone = Command::KeepOnlyMember { id: me, peer_urls: peer.peer_urls.clone() };
-        let founded = Command::Found { incarnation, folders: folders.clone() };
-        let commands = batch::encode(&[alone, founded], self.version).map_err(io::Error::other)?.into();
+        let bootstrap = Command::Found { incarnation, folders: data_dir_ids.clone() };
+        let commands = batch::encode(&[alone, bootstrap], self.version).map_err(io::Error::other)?.into();
         // The cluster clock ignores older stamps, so `i64::MIN` leaves it unchanged.
         let at = Stamp { clock: i64::MIN, wall: wall_nanos() };
         // This batch uses its own start epoch, below that of all later batches.
         let session = self.start_epoch;
         self.start_epoch = self.metadata.next_start_epoch(session)?;
-        let ticket = BatchId { node: me, session, seq: 1 };
+        let batch_id = BatchId { node: me, session, seq: 1 };
         let alone = Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, peer)]));
         let alone = alone.map_err(io::Error::other)?;
-        let place = |further: u64| LogId::new(*last.committed_leader_id(), last.index + further);
+        let log_id_at = |offset: u64| LogId::new(*last.committed_leader_id(), last.index + offset);
         let entries = [
-            RaftEntry { log_id: place(1), payload: EntryPayload::Membership(alone) },
-            RaftEntry { log_id: place(2), payload: EntryPayload::Normal(Proposal { at, ticket, commands }) },
+            RaftEntry { log_id: log_id_at(1), payload: EntryPayload::Membership(alone) },
+            RaftEntry {
+                log_id: log_id_at(2),
+                payload: EntryPayload::Normal(Proposal { at, ticket: batch_id, commands }),
+            },
         ];
         // The new bootstrap id makes this node and its former peers reject each other.
         let founders = BTreeMap::new();
-        self.save_join_record(JoinRecord { identity, incarnation, folders, founds: true, founders })?;
+        self.save_join_record(JoinRecord {
+            identity,
+            incarnation,
+            folders: data_dir_ids,
+            founds: true,
+            founders,
+        })?;
         self.metadata.write(REJECTION_KEY, &None::<RejectionReason>)?;
         self.rejection = None;
         self.log.append_durably(last, &entries)?;

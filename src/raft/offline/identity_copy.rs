@@ -1,4 +1,5 @@
-//! Reads a stopped member's identity from a temporary copy of its sled database, because sled writes whenever it opens one.
+//! Reads a stopped member's identity without modifying its data directory. sled writes to every database that it opens,
+//! so a temporary copy is opened instead.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -25,7 +26,7 @@ pub fn lock_and_read(database: &Path) -> io::Result<(File, MemberIdentity)> {
             TryLockError::Error(error) => error,
         })
     })?;
-    // Memory first: the temporary directory is often on the disk that is full.
+    // Try `/dev/shm` first, because the temporary directory is often on the same full disk as the data.
     let identity = read_copy(database, Path::new("/dev/shm")).or_else(|error| {
         tracing::debug!(%error, "cannot read the identity through /dev/shm; trying TMPDIR");
         read_copy(database, &std::env::temp_dir())
@@ -48,7 +49,7 @@ fn read_copy(database: &Path, parent: &Path) -> io::Result<Option<MemberIdentity
     MetadataStore::open(&copy.0)?.read(IDENTITY_KEY)
 }
 
-/// Does not copy permissions, so the copy of a read-only file is writable.
+/// Copies a directory recursively. Permissions are not copied, so the copy of a read-only file is writable.
 fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;

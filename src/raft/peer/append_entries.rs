@@ -25,36 +25,36 @@ const _: () = assert!(LOG_SPACE_TIMEOUT.as_millis() < APPEND_TIMEOUT.as_millis()
 #[derive(Clone, Debug, Default)]
 pub struct AppendOrder(Arc<Mutex<()>>);
 
-/// Passes an AppendEntries to openraft and adopts `clock`, the leader's cluster clock. Requests are ordered by their
-/// first poll.
+/// Passes an AppendEntries request to openraft and sets the local cluster clock to `clock`, the leader's reading.
+/// Concurrent requests are processed in the order in which their futures are first polled.
 pub async fn handle(
     node: &RaftNode,
     order: &AppendOrder,
     clock: i64,
     entries: AppendEntriesRequest<TypeConfig>,
 ) -> PeerResponse {
-    // On arrival, so that a slow disk here is not taken for a silent leader.
+    // Record the contact before writing, so that a slow local disk is not mistaken for a silent leader.
     if entries.vote >= node.vote() {
         node.statistics().record_leader_contact();
     }
     // `unconstrained`: once a task has spent its budget, tokio's locks and channels return `Pending` without queueing the
     // caller, and a later request would overtake this one.
-    let turn = async {
-        let turn = unconstrained(order.0.lock()).await;
+    let guard = async {
+        let guard = unconstrained(order.0.lock()).await;
         if !entries.entries.is_empty() {
             node.log.disk_limit().wait_below_limit().await;
         }
-        turn
+        guard
     };
-    let Ok(turn) = tokio::time::timeout(LOG_SPACE_TIMEOUT, turn).await else {
+    let Ok(guard) = tokio::time::timeout(LOG_SPACE_TIMEOUT, guard).await else {
         return PeerResponse::Failed("its log has no room until a snapshot is finished".into());
     };
     let term = entries.vote.leader_id.term;
     let mut answer = pin!(node.raft().append_entries(entries));
     // The first poll queues the request in openraft, so the lock can be released after it.
-    let taken = unconstrained(poll_fn(|context| Poll::Ready(answer.as_mut().poll(context)))).await;
-    drop(turn);
-    let answer = match taken {
+    let first_poll = unconstrained(poll_fn(|context| Poll::Ready(answer.as_mut().poll(context)))).await;
+    drop(guard);
+    let answer = match first_poll {
         Poll::Ready(answer) => answer,
         Poll::Pending => answer.await,
     };
@@ -64,7 +64,8 @@ pub async fn handle(
     answer.map_or_else(|error| PeerResponse::Failed(error.to_string()), PeerResponse::Append)
 }
 
-/// A log conflict also counts: a deposed leader must adopt the new leader's clock even while it waits for a snapshot.
+/// Whether the response shows that the request came from the current leader. This includes a log conflict, because a
+/// deposed leader must adopt the new leader's clock even while it waits for a snapshot.
 fn is_from_current_leader(answer: &AppendEntriesResponse<TypeConfig>) -> bool {
     !matches!(answer, AppendEntriesResponse::HigherVote(_))
 }

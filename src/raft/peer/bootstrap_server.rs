@@ -27,43 +27,44 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time for which a member's connection attempt is remembered.
 const CALLER_TTL: Duration = Duration::from_secs(10);
 
-/// Maximum number of remembered callers. Their member ids are not verified; a false one can only prevent a bootstrap.
+/// Maximum number of connecting members to remember. Their ids are not verified, because the worst that a forged id can
+/// do is prevent a bootstrap.
 const MAX_CALLERS: usize = 64;
 
 pub struct BootstrapServer {
     identity: PeerIdentity,
     state: Mutex<BootstrapState>,
-    /// For each member that connected: the member id it expected here, and the time.
+    /// Maps each member that connected to the member id that it tried to reach and the time of the attempt.
     recent_callers: Mutex<BTreeMap<u64, (u64, Instant)>>,
     callers: PeerConnections,
 }
 
 impl BootstrapServer {
-    pub fn new(card: PeerIdentity, word: BootstrapState) -> Self {
+    pub fn new(identity: PeerIdentity, state: BootstrapState) -> Self {
         Self {
-            identity: card,
-            state: Mutex::new(word),
+            identity,
+            state: Mutex::new(state),
             recent_callers: Mutex::default(),
             callers: PeerConnections::default(),
         }
     }
 
-    pub fn set_state(&self, word: BootstrapState) {
-        *self.state.lock().expect("the lobby's lock poisoned") = word;
+    pub fn set_state(&self, state: BootstrapState) {
+        *self.state.lock().expect("the lobby's lock poisoned") = state;
     }
 
-    /// Returns the running members with this cluster id that connected recently, each with the member id it expected
-    /// here.
+    /// Returns the running members of this cluster that recently connected. Each is mapped to the member id that it
+    /// tried to reach.
     pub fn callers(&self) -> BTreeMap<u64, u64> {
-        let mut called = self.recent_callers.lock().expect("the lobby's lock poisoned");
-        called.retain(|_, (_, at)| at.elapsed() < CALLER_TTL);
-        called.iter().map(|(caller, (sought, _))| (*caller, *sought)).collect()
+        let mut callers = self.recent_callers.lock().expect("the lobby's lock poisoned");
+        callers.retain(|_, (_, at)| at.elapsed() < CALLER_TTL);
+        callers.iter().map(|(caller, (target_id, _))| (*caller, *target_id)).collect()
     }
 
-    fn record_caller(&self, caller: u64, sought: u64) {
-        let mut called = self.recent_callers.lock().expect("the lobby's lock poisoned");
-        if called.len() < MAX_CALLERS || called.contains_key(&caller) {
-            called.insert(caller, (sought, Instant::now()));
+    fn record_caller(&self, caller: u64, target_id: u64) {
+        let mut callers = self.recent_callers.lock().expect("the lobby's lock poisoned");
+        if callers.len() < MAX_CALLERS || callers.contains_key(&caller) {
+            callers.insert(caller, (target_id, Instant::now()));
         }
     }
 
@@ -77,27 +78,27 @@ impl BootstrapServer {
             };
             match accepted {
                 Ok((stream, from)) => {
-                    let seat = match self.callers.acquire(from.ip()) {
-                        Ok(seat) => seat,
-                        Err(crowded) => {
-                            if let Some(before) = self.callers.should_log(from.ip(), &crowded) {
-                                tracing::warn!(from = %from.ip(), why = %crowded, before, "peer refused during bootstrap: too many connections");
+                    let permit = match self.callers.acquire(from.ip()) {
+                        Ok(permit) => permit,
+                        Err(limit_error) => {
+                            if let Some(before) = self.callers.should_log(from.ip(), &limit_error) {
+                                tracing::warn!(from = %from.ip(), why = %limit_error, before, "peer refused during bootstrap: too many connections");
                             }
                             continue;
                         }
                     };
-                    let (lobby, listener) = (self.clone(), listener.clone());
+                    let (server, listener) = (self.clone(), listener.clone());
                     open.spawn(async move {
-                        let _seat = seat;
-                        let talk = async {
+                        let _permit = permit;
+                        let exchange = async {
                             let stream = listener.read_preface(stream, from.ip()).await?;
-                            lobby.handle_connection(stream).await
+                            server.handle_connection(stream).await
                         };
-                        let talk = tokio::time::timeout(ANONYMOUS_CONNECTION_TIMEOUT, talk).await;
-                        let Ok(Err(error)) = talk else { return };
+                        let exchange = tokio::time::timeout(ANONYMOUS_CONNECTION_TIMEOUT, exchange).await;
+                        let Ok(Err(error)) = exchange else { return };
                         tracing::debug!(%from, %error, "peer connection failed during bootstrap");
                         if error.kind() == io::ErrorKind::InvalidData
-                            && let Some(before) = lobby.callers.should_log(from.ip(), &error)
+                            && let Some(before) = server.callers.should_log(from.ip(), &error)
                         {
                             tracing::warn!(from = %from.ip(), why = %error, before, "peer refused during bootstrap: invalid handshake");
                         }
@@ -124,14 +125,14 @@ impl BootstrapServer {
                 self.record_caller(hello.card.member, hello.to);
             }
             return sink
-                .send(wire::encode(0, &HelloResponse::Unwelcome(self.rejection()), MIN_VERSION)?)
+                .send(wire::encode(0, &HelloResponse::Unwelcome(self.not_joined_rejection()), MIN_VERSION)?)
                 .await;
         }
         let version = match handshake::negotiate_version(&hello, &ClusterVersion::unknown()) {
             Ok(version) => version,
-            Err(handshake::HandshakeError { why, needed }) => {
+            Err(handshake::HandshakeError { why: reason, needed }) => {
                 return sink
-                    .send(wire::encode(0, &HelloResponse::Refused { why, needed }, MIN_VERSION)?)
+                    .send(wire::encode(0, &HelloResponse::Refused { why: reason, needed }, MIN_VERSION)?)
                     .await;
             }
         };
@@ -145,10 +146,10 @@ impl BootstrapServer {
             let (number, request) = wire::decode::<PeerRequest>(frame?)?;
             let answer = match request {
                 Ok(PeerRequest::Inquire { .. }) => {
-                    let word = self.state.lock().expect("the lobby's lock poisoned").clone();
-                    PeerResponse::Word { cluster: self.identity.cluster, word }
+                    let state = self.state.lock().expect("the lobby's lock poisoned").clone();
+                    PeerResponse::Word { cluster: self.identity.cluster, word: state }
                 }
-                Ok(_) => PeerResponse::Dismissed(self.rejection()),
+                Ok(_) => PeerResponse::Dismissed(self.not_joined_rejection()),
                 Err(error) => wire::decode_error_response(&error),
             };
             sink.send(wire::encode(number, &answer, version)?).await?;
@@ -156,7 +157,7 @@ impl BootstrapServer {
         Ok(())
     }
 
-    fn rejection(&self) -> PeerRejection {
+    fn not_joined_rejection(&self) -> PeerRejection {
         PeerRejection { refusal: RejectionReason::Blank, by: self.identity.member, leading: false }
     }
 }
@@ -178,17 +179,17 @@ mod tests {
 
     /// Starts a bootstrap server and returns it with its address and tasks.
     async fn waiting() -> (Arc<BootstrapServer>, String, JoinSet<()>) {
-        let lobby = Arc::new(BootstrapServer::new(card(1, 0), BootstrapState::Blank { folder: 11 }));
+        let server = Arc::new(BootstrapServer::new(card(1, 0), BootstrapState::Blank { folder: 11 }));
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let mut tasks = JoinSet::new();
-        tasks.spawn(lobby.clone().serve(Arc::new(PeerListener::new(listener, None))));
-        (lobby, address, tasks)
+        tasks.spawn(server.clone().serve(Arc::new(PeerListener::new(listener, None))));
+        (server, address, tasks)
     }
 
     #[tokio::test]
     async fn it_is_remembered_which_members_of_the_cluster_called_and_for_whom() {
-        let (lobby, address, _tasks) = waiting().await;
+        let (server, address, _tasks) = waiting().await;
         let call = async |card: PeerIdentity, to: u64| {
             let hello = Hello::new(card, to);
             let channel = PeerChannel::with_hello(hello, vec![address.clone()], ClusterVersion::unknown());
@@ -196,14 +197,14 @@ mod tests {
         };
         call(PeerIdentity { cluster: 9, ..card(2, 5) }, 1).await;
         call(card(3, 0), 1).await;
-        assert!(lobby.callers().is_empty(), "another cluster's, and one that waits itself");
+        assert!(server.callers().is_empty(), "another cluster's, and one that waits itself");
         call(card(2, 5), 1).await;
         call(card(4, 5), 8).await;
-        assert_eq!(lobby.callers(), BTreeMap::from([(2, 1), (4, 8)]));
+        assert_eq!(server.callers(), BTreeMap::from([(2, 1), (4, 8)]));
         for member in 100..300 {
-            lobby.record_caller(member, 1);
+            server.record_caller(member, 1);
         }
-        assert_eq!(lobby.callers().len(), MAX_CALLERS);
+        assert_eq!(server.callers().len(), MAX_CALLERS);
     }
 
     #[tokio::test]

@@ -26,18 +26,18 @@ use crate::format::{MIN_VERSION, Version};
 use crate::raft::cluster_version::ClusterVersion;
 use crate::trust::{MaybeTlsStream, WriteHalf};
 
-/// Most requests without a reply on one connection. Limits the memory that a suspended member costs.
+/// Maximum number of unanswered requests on one connection. It bounds the memory used when a member stops responding.
 const MAX_UNANSWERED_REQUESTS: usize = 8192;
 
-/// Delays between the pings that follow an overdue reply. TCP repairs a lost packet at once if another one follows it, and
-/// otherwise only after 200 ms.
+/// Delays between the pings that are sent while a reply is overdue. The pings speed up loss recovery: TCP retransmits a
+/// lost packet immediately if a later packet arrives, but otherwise only after 200 ms.
 const LOSS_PROBE_DELAYS: [Duration; 3] =
     [Duration::from_millis(8), Duration::from_millis(16), Duration::from_millis(48)];
 
 /// Throughput of the slowest supported link between two members.
 const MIN_LINK_BYTES_PER_SECOND: u32 = 16 << 10;
 
-/// Delay after which a member's next address is tried beside those that have not answered yet.
+/// Delay before a member's next address is tried. Earlier connection attempts continue in parallel.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(500);
 
 /// A reconnecting channel to one member. Clones share the connection.
@@ -47,7 +47,7 @@ pub struct PeerChannel(Arc<Inner>);
 struct Inner {
     connector: PeerConnector,
     addresses: Mutex<Vec<PeerAddress>>,
-    /// The latest attempt to connect; the open connection is its result.
+    /// The latest connection attempt. If it succeeded, its result holds the current connection.
     attempt: Mutex<Option<ConnectAttempt>>,
 }
 
@@ -68,12 +68,12 @@ struct PeerConnector {
 pub struct PeerConnection(Arc<PeerConnectionState>);
 
 struct PeerConnectionState {
-    /// Records rejections; `None` on an anonymous connection.
+    /// Registry that is updated if the peer rejects this member; `None` on an anonymous connection.
     registry: Option<Arc<PeerRegistry>>,
     frames: mpsc::UnboundedSender<Bytes>,
     /// Version negotiated in the handshake.
     version: Version,
-    waiting: Arc<Mutex<PendingRequests>>,
+    pending: Arc<Mutex<PendingRequests>>,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
 
@@ -85,16 +85,16 @@ struct PendingRequests {
 }
 
 impl PeerChannel {
-    /// Creates an unconnected channel to member `to`. `gate` verifies the identity of the node that answers.
+    /// Creates an unconnected channel to member `to`. `registry` verifies the identity of the node that answers.
     pub fn new(
         to: u64,
-        gate: Arc<PeerRegistry>,
+        registry: Arc<PeerRegistry>,
         dialer: Dialer,
         addresses: Vec<PeerAddress>,
         versions: ClusterVersion,
     ) -> Self {
-        let hello = Hello::new(gate.identity().clone(), to);
-        Self::from_connector(PeerConnector { hello, registry: Some(gate), versions, dialer }, addresses)
+        let hello = Hello::new(registry.identity().clone(), to);
+        Self::from_connector(PeerConnector { hello, registry: Some(registry), versions, dialer }, addresses)
     }
 
     /// Creates a channel to `host:port` addresses that sends `hello` and accepts any peer.
@@ -114,7 +114,7 @@ impl PeerChannel {
         Self(Arc::new(Inner { connector, addresses: Mutex::new(addresses), attempt: Mutex::default() }))
     }
 
-    /// Affects only new connections.
+    /// Replaces the addresses used for future connections. An open connection is not affected.
     pub fn set_addresses(&self, addresses: Vec<PeerAddress>) {
         *self.0.addresses.lock().expect("peer addresses lock poisoned") = addresses;
     }
@@ -123,14 +123,14 @@ impl PeerChannel {
     ///
     /// # Errors
     /// No address is reachable in time, or either side rejects the other.
-    pub async fn connection(&self) -> io::Result<PeerConnection> {
+    pub async fn get_or_connect(&self) -> io::Result<PeerConnection> {
         if self.has_lost_entries() {
-            let what = format!(
+            let message = format!(
                 "member {:x} is not spoken to: {}",
                 self.0.connector.hello.to,
                 RejectionReason::LostEntries
             );
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
         }
         self.attempt().await.map_err(|error| io::Error::new(error.kind(), error.to_string()))
     }
@@ -141,17 +141,18 @@ impl PeerChannel {
     }
 
     /// Returns the current connection if it is open. Does not connect.
-    pub fn open_connection(&self) -> Option<PeerConnection> {
+    pub fn current_connection(&self) -> Option<PeerConnection> {
         let attempt = self.0.attempt.lock().expect("peer connection lock poisoned").clone()?;
         attempt.now_or_never()?.ok().filter(|connection| !connection.is_closed() && !self.has_lost_entries())
     }
 
     fn has_lost_entries(&self) -> bool {
-        let PeerConnector { hello, registry: gate, .. } = &self.0.connector;
-        gate.as_ref().is_some_and(|gate| gate.has_lost_entries(hello.to))
+        let PeerConnector { hello, registry, .. } = &self.0.connector;
+        registry.as_ref().is_some_and(|registry| registry.has_lost_entries(hello.to))
     }
 
-    /// Returns the latest attempt if it is under way or its connection is open; otherwise starts a new one.
+    /// Returns the latest connection attempt if it is still running or its connection is still open. Otherwise starts a
+    /// new attempt.
     fn attempt(&self) -> ConnectAttempt {
         let mut latest = self.0.attempt.lock().expect("peer connection lock poisoned");
         let usable = |attempt: &&ConnectAttempt| match ConnectAttempt::clone(attempt).now_or_never() {
@@ -168,13 +169,13 @@ impl PeerChannel {
         latest.insert(attempt.boxed().shared()).clone()
     }
 
-    /// Sends a request and waits up to `limit` for the response.
+    /// Sends a request and waits up to `timeout` for the response.
     ///
     /// # Errors
     /// The connection fails, the request times out, or the peer rejects this member (see [`peer_rejection`]).
-    pub async fn call(&self, request: &PeerRequest, limit: Duration) -> io::Result<PeerResponse> {
-        let work = async { self.connection().await?.send(request)?.1.await };
-        match tokio::time::timeout(limit, work).await {
+    pub async fn call(&self, request: &PeerRequest, timeout: Duration) -> io::Result<PeerResponse> {
+        let work = async { self.get_or_connect().await?.send(request)?.1.await };
+        match tokio::time::timeout(timeout, work).await {
             Ok(result) => result,
             Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time")),
         }
@@ -184,7 +185,7 @@ impl PeerChannel {
 impl PeerConnector {
     /// Connects to the first of `addresses` that answers.
     async fn connect_to_any(self, addresses: Vec<PeerAddress>) -> io::Result<PeerConnection> {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the member has no address");
+        let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the member has no address");
         let (mut untried, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
         loop {
             if let Some(address) = untried.next() {
@@ -194,8 +195,8 @@ impl PeerConnector {
             tokio::select! {
                 ended = attempts.next() => match ended {
                     Some(Ok(connection)) => return Ok(connection),
-                    Some(Err(error)) => last = error,
-                    None => return Err(last),
+                    Some(Err(error)) => last_error = error,
+                    None => return Err(last_error),
                 },
                 () = tokio::time::sleep(NEXT_ADDRESS_DELAY), if !is_last => {}
             }
@@ -203,33 +204,33 @@ impl PeerConnector {
     }
 
     async fn connect(&self, address: PeerAddress) -> io::Result<PeerConnection> {
-        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_and_greet(&address));
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect_and_handshake(&address));
         let connected = connecting.await.unwrap_or_else(|_| {
             Err(io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {CONNECT_TIMEOUT:?}")))
         });
         connected.map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))
     }
 
-    async fn connect_and_greet(&self, address: &PeerAddress) -> io::Result<PeerConnection> {
-        let Self { hello, registry: gate, versions, dialer } = self;
+    async fn connect_and_handshake(&self, address: &PeerAddress) -> io::Result<PeerConnection> {
+        let Self { hello, registry, versions, dialer } = self;
         let stream = dialer.connect(address).await?;
-        let (connection, card) = PeerConnection::open(stream, hello, versions, gate.clone()).await?;
-        let Some(gate) = gate else { return Ok(connection) };
-        let judged = if card.member == hello.to {
-            gate.accept(&card).await
+        let (connection, identity) = PeerConnection::open(stream, hello, versions, registry.clone()).await?;
+        let Some(registry) = registry else { return Ok(connection) };
+        let accepted = if identity.member == hello.to {
+            registry.accept_peer(&identity).await
         } else {
             Err(RejectionReason::OtherMember(hello.to))
         };
-        if let Err(refusal) = judged {
-            gate.log_rejection(hello.to, refusal, "rejecting a peer after connecting to it");
+        if let Err(refusal) = accepted {
+            registry.log_rejection(hello.to, refusal, "rejecting a peer after connecting to it");
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, refusal));
         }
-        gate.record_acceptance(card.member);
+        registry.record_acceptance(identity.member);
         Ok(connection)
     }
 }
 
-/// Time that `bytes` need on the slowest supported link.
+/// Returns the time needed to send `bytes` bytes over the slowest supported link.
 pub fn transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / MIN_LINK_BYTES_PER_SECOND
 }
@@ -239,28 +240,28 @@ pub fn peer_rejection(error: &io::Error) -> Option<PeerRejection> {
     error.get_ref()?.downcast_ref::<PeerRejection>().copied()
 }
 
-/// Records a rejection and converts it to an error. `OtherMember` is only logged, because it concerns the dialed address
-/// and not this member.
-fn record_rejection(gate: Option<&Arc<PeerRegistry>>, dismissal: PeerRejection) -> io::Error {
-    match (gate, dismissal.refusal) {
-        (Some(gate), refusal @ RejectionReason::OtherMember(_)) => {
-            gate.log_rejection(dismissal.by, refusal, "a different member answers at a peer's URL");
+/// Records that a peer rejected this member, and returns the rejection as an error. `OtherMember` is only logged,
+/// because it means that the dialed address is wrong.
+fn record_rejection(registry: Option<&Arc<PeerRegistry>>, rejection: PeerRejection) -> io::Error {
+    match (registry, rejection.refusal) {
+        (Some(registry), refusal @ RejectionReason::OtherMember(_)) => {
+            registry.log_rejection(rejection.by, refusal, "a different member answers at a peer's URL");
         }
-        (Some(gate), _) => gate.record_rejection(dismissal),
+        (Some(registry), _) => registry.record_rejection(rejection),
         (None, _) => {}
     }
-    io::Error::new(io::ErrorKind::PermissionDenied, dismissal)
+    io::Error::new(io::ErrorKind::PermissionDenied, rejection)
 }
 
 /// Records a rejection and returns it as an error; passes other responses through.
-fn check_rejection(gate: Option<&Arc<PeerRegistry>>, response: PeerResponse) -> io::Result<PeerResponse> {
+fn check_rejection(registry: Option<&Arc<PeerRegistry>>, response: PeerResponse) -> io::Result<PeerResponse> {
     match response {
-        PeerResponse::Dismissed(dismissal) => Err(record_rejection(gate, dismissal)),
+        PeerResponse::Dismissed(rejection) => Err(record_rejection(registry, rejection)),
         response => Ok(response),
     }
 }
 
-async fn write(
+async fn write_frames(
     mut queue: mpsc::UnboundedReceiver<Bytes>,
     mut sink: FramedWrite<WriteHalf, LengthDelimitedCodec>,
 ) {
@@ -280,10 +281,10 @@ async fn write(
 }
 
 /// Fails all pending requests by dropping their senders.
-fn close(waiting: &Mutex<PendingRequests>) {
-    let mut waiting = waiting.lock().expect("open requests lock poisoned");
-    waiting.closed = true;
-    waiting.requests.clear();
+fn fail_pending_requests(pending: &Mutex<PendingRequests>) {
+    let mut pending = pending.lock().expect("open requests lock poisoned");
+    pending.closed = true;
+    pending.requests.clear();
 }
 
 impl PeerConnection {
@@ -292,7 +293,7 @@ impl PeerConnection {
         stream: MaybeTlsStream,
         hello: &Hello,
         versions: &ClusterVersion,
-        gate: Option<Arc<PeerRegistry>>,
+        registry: Option<Arc<PeerRegistry>>,
     ) -> io::Result<(Self, PeerIdentity)> {
         let (read, mut write_half) = stream.into_split();
         write_half.write_all(PREFACE).await?;
@@ -300,69 +301,74 @@ impl PeerConnection {
         let mut source = FramedRead::new(read, wire::handshake_codec());
         // No version is negotiated yet, so the handshake uses the oldest encoding.
         sink.send(wire::encode(0, &hello.with_cluster_version(versions), MIN_VERSION)?).await?;
-        let welcome = source.next().await.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()))?;
+        let hello_response =
+            source.next().await.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()))?;
         let unreadable =
             |error| HandshakeError { why: format!("its answer cannot be read: {error}"), needed: None };
-        let welcome = wire::decode::<HelloResponse>(welcome)?.1.map_err(unreadable)?;
-        let card = match &welcome {
-            HelloResponse::Agreed { card, .. } => card.clone(),
+        let hello_response = wire::decode::<HelloResponse>(hello_response)?.1.map_err(unreadable)?;
+        let identity = match &hello_response {
+            HelloResponse::Agreed { card: identity, .. } => identity.clone(),
             HelloResponse::Refused { .. } => PeerIdentity::default(),
-            HelloResponse::Unwelcome(dismissal) => return Err(record_rejection(gate.as_ref(), *dismissal)),
+            HelloResponse::Unwelcome(rejection) => {
+                return Err(record_rejection(registry.as_ref(), *rejection));
+            }
         };
-        let version = handshake::accept(welcome, versions)?;
+        let version = handshake::check_response(hello_response, versions)?;
         source.decoder_mut().set_max_frame_length(wire::MAX_FRAME_BYTES);
 
         let (frames, queue) = mpsc::unbounded_channel::<Bytes>();
-        let waiting = Arc::new(Mutex::new(PendingRequests::default()));
-        let told = waiting.clone();
+        let pending = Arc::new(Mutex::new(PendingRequests::default()));
+        let task_pending = pending.clone();
         let writer = tokio::spawn(async move {
-            write(queue, sink).await;
-            close(&told);
+            write_frames(queue, sink).await;
+            fail_pending_requests(&task_pending);
         });
-        let told = waiting.clone();
+        let task_pending = pending.clone();
         let reader = tokio::spawn(async move {
             while let Some(Ok(frame)) = source.next().await {
                 let Ok((number, response)) = wire::decode::<PeerResponse>(frame) else { break };
                 let response = response.unwrap_or_else(|error| {
                     PeerResponse::Failed(format!("the answer cannot be read: {error}"))
                 });
-                let waiter = told.lock().expect("open requests lock poisoned").requests.remove(&number);
+                let waiter =
+                    task_pending.lock().expect("open requests lock poisoned").requests.remove(&number);
                 if let Some(waiter) = waiter {
                     // The caller may have timed out.
                     let _ = waiter.send(response);
                 }
             }
-            close(&told);
+            fail_pending_requests(&task_pending);
         });
         let tasks = [AbortOnDropHandle::new(writer), AbortOnDropHandle::new(reader)];
         Ok((
-            Self(Arc::new(PeerConnectionState { registry: gate, frames, version, waiting, _tasks: tasks })),
-            card,
+            Self(Arc::new(PeerConnectionState { registry, frames, version, pending, _tasks: tasks })),
+            identity,
         ))
     }
 
     /// Number of requests that have no reply yet.
-    pub fn unanswered(&self) -> usize {
-        self.0.waiting.lock().expect("open requests lock poisoned").requests.len()
+    pub fn unanswered_count(&self) -> usize {
+        self.0.pending.lock().expect("open requests lock poisoned").requests.len()
     }
 
     fn is_closed(&self) -> bool {
-        self.0.waiting.lock().expect("open requests lock poisoned").closed
+        self.0.pending.lock().expect("open requests lock poisoned").closed
     }
 
-    /// Sends a ping after each of [`LOSS_PROBE_DELAYS`] in which nothing followed request number `last_sent`.
+    /// Sends pings so that TCP quickly detects the loss of request number `last_sent`. One ping follows each of the
+    /// [`LOSS_PROBE_DELAYS`], unless another request was sent during that delay.
     async fn probe_for_loss(&self, mut last_sent: u64) -> Infallible {
         for delay in LOSS_PROBE_DELAYS {
             tokio::time::sleep(delay).await;
-            let mut waiting = self.0.waiting.lock().expect("open requests lock poisoned");
-            if waiting.next == last_sent
+            let mut pending = self.0.pending.lock().expect("open requests lock poisoned");
+            if pending.next == last_sent
                 && let Ok(ping) = wire::encode(last_sent + 1, &PeerRequest::Belong, self.0.version)
             {
-                waiting.next += 1;
+                pending.next += 1;
                 // The request itself reports a broken connection. The ping's reply has no waiter and is dropped.
                 let _ = self.0.frames.send(ping);
             }
-            last_sent = waiting.next;
+            last_sent = pending.next;
         }
         std::future::pending().await
     }
@@ -376,21 +382,21 @@ impl PeerConnection {
         &self,
         request: &PeerRequest,
     ) -> io::Result<(usize, impl Future<Output = io::Result<PeerResponse>> + Send + use<>)> {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let number = {
-            let mut waiting = self.0.waiting.lock().expect("open requests lock poisoned");
-            if waiting.closed {
+            let mut pending = self.0.pending.lock().expect("open requests lock poisoned");
+            if pending.closed {
                 return Err(io::Error::new(io::ErrorKind::NotConnected, "the connection is closed"));
             }
-            if waiting.requests.len() >= MAX_UNANSWERED_REQUESTS {
+            if pending.requests.len() >= MAX_UNANSWERED_REQUESTS {
                 // The next request opens a new connection.
-                waiting.closed = true;
-                waiting.requests.clear();
+                pending.closed = true;
+                pending.requests.clear();
                 return Err(io::Error::other(format!("{MAX_UNANSWERED_REQUESTS} requests have no reply")));
             }
-            waiting.next += 1;
-            let number = waiting.next;
-            waiting.requests.insert(number, tell);
+            pending.next += 1;
+            let number = pending.next;
+            pending.requests.insert(number, sender);
             number
         };
         let queued = wire::encode(number, request, self.0.version).and_then(|frame| {
@@ -404,7 +410,7 @@ impl PeerConnection {
         let length = match queued {
             Ok(length) => length,
             Err(error) => {
-                self.0.waiting.lock().expect("open requests lock poisoned").requests.remove(&number);
+                self.0.pending.lock().expect("open requests lock poisoned").requests.remove(&number);
                 return Err(error);
             }
         };
@@ -413,7 +419,7 @@ impl PeerConnection {
         let answer = async move {
             let answer = tokio::select! {
                 biased;
-                answer = told => answer,
+                answer = receiver => answer,
                 never = connection.probe_for_loss(number), if connection.0.registry.is_some() => match never {},
             };
             let answer =

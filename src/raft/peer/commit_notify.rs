@@ -16,7 +16,8 @@ use crate::raft::types::TypeConfig;
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
-/// Maximum delay of a commit notification, measured from the last entries sent. Entries further apart are not coalesced.
+/// Maximum time to delay a commit notification, measured from when entries were last sent. Notifications are delayed
+/// only while entries follow each other within this interval.
 const MAX_COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(5);
 
 /// Time after a follower read during which commit notifications are not delayed.
@@ -38,7 +39,7 @@ impl FollowerReads {
     }
 
     fn is_active(&self) -> bool {
-        self.0.borrow().is_some_and(|asked| asked.elapsed() < FOLLOWER_READ_WINDOW)
+        self.0.borrow().is_some_and(|read_at| read_at.elapsed() < FOLLOWER_READ_WINDOW)
     }
 }
 
@@ -55,7 +56,7 @@ where
 }
 
 fn coalesce_with_delay<S>(
-    patience: Duration,
+    max_delay: Duration,
     requests: S,
     target: u64,
     readers: FollowerReads,
@@ -67,8 +68,8 @@ where
         requests: requests.fuse(),
         target,
         readers,
-        max_delay: patience,
-        last: None,
+        max_delay,
+        last_sent_at: None,
         may_delay: false,
     };
     stream::unfold(sender, |mut sender| async move { Some((sender.next().await?, sender)) })
@@ -80,8 +81,9 @@ struct CommitCoalescer<S> {
     readers: FollowerReads,
     max_delay: Duration,
     /// Time when entries were last sent.
-    last: Option<Instant>,
-    /// Whether entries are arriving in quick succession and the target proposed none of the latest ones.
+    last_sent_at: Option<Instant>,
+    /// Whether commit notifications may be delayed. This requires that entries arrive in quick succession and that the
+    /// latest ones were proposed by members other than the target.
     may_delay: bool,
 }
 
@@ -89,7 +91,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> CommitCoalescer<S> {
     async fn next(&mut self) -> Option<AppendRequest> {
         let mut request = self.requests.next().await?;
         while request.entries.is_empty() {
-            let mut asked = self.readers.0.subscribe();
+            let mut reads = self.readers.0.subscribe();
             let Some(until) = self.may_wait_until() else { break };
             tokio::select! {
                 next = self.requests.next() => match next {
@@ -98,7 +100,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> CommitCoalescer<S> {
                     None => break,
                 },
                 // Cannot fail: `self.readers` holds the sender.
-                _ = asked.changed() => {}
+                _ = reads.changed() => {}
                 () = tokio::time::sleep_until(until) => break,
             }
         }
@@ -109,18 +111,19 @@ impl<S: Stream<Item = AppendRequest> + Unpin> CommitCoalescer<S> {
     }
 
     fn may_wait_until(&self) -> Option<Instant> {
-        let until = self.last.filter(|_| self.may_delay)? + self.max_delay;
+        let until = self.last_sent_at.filter(|_| self.may_delay)? + self.max_delay;
         (Instant::now() < until && !self.readers.is_active()).then_some(until)
     }
 
     fn record_entries(&mut self, request: &AppendRequest) {
         let now = Instant::now();
-        let comes_from_there = request.entries.iter().any(|entry| match &entry.payload {
+        let target_may_wait = request.entries.iter().any(|entry| match &entry.payload {
             EntryPayload::Normal(proposal) => proposal.ticket.node == self.target,
             EntryPayload::Blank | EntryPayload::Membership(_) => true,
         });
-        self.may_delay = !comes_from_there && self.last.is_some_and(|last| now < last + self.max_delay);
-        self.last = Some(now);
+        self.may_delay =
+            !target_may_wait && self.last_sent_at.is_some_and(|last| now < last + self.max_delay);
+        self.last_sent_at = Some(now);
     }
 }
 
@@ -147,8 +150,9 @@ mod tests {
     /// Builds a request that ends at index `last`: one entry proposed by `node`, or a commit notification if `None`.
     fn request(last: u64, node: Option<u64>) -> AppendRequest {
         let entry = |node| {
-            let ticket = BatchId { node, session: 1, seq: last };
-            let proposal = Proposal { at: Stamp { clock: 0, wall: 0 }, ticket, commands: Bytes::new() };
+            let batch_id = BatchId { node, session: 1, seq: last };
+            let proposal =
+                Proposal { at: Stamp { clock: 0, wall: 0 }, ticket: batch_id, commands: Bytes::new() };
             Entry { log_id: id(last), payload: EntryPayload::Normal(proposal) }
         };
         AppendEntriesRequest {

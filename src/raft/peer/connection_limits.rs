@@ -13,10 +13,11 @@ use crate::repeats::LogThrottle;
 const MAX_ANONYMOUS_PER_ADDRESS: usize = 32;
 const MAX_ANONYMOUS_CONNECTIONS: usize = 128;
 
-/// Allows one connection per traffic class, plus broken connections that are not yet detected.
+/// Maximum connections from one member. It leaves room for one per traffic class, plus broken connections that are not
+/// yet detected.
 const MAX_CONNECTIONS_PER_MEMBER: usize = 16;
 
-/// Limit for all members together.
+/// Maximum total number of connections from all members.
 const MAX_MEMBER_CONNECTIONS: usize = 192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -45,7 +46,7 @@ pub struct PeerConnections {
 
 #[derive(Debug, Default)]
 struct PeerConnectionCounts {
-    unknown: BTreeMap<IpAddr, usize>,
+    anonymous: BTreeMap<IpAddr, usize>,
     members: BTreeMap<u64, usize>,
 }
 
@@ -66,19 +67,19 @@ impl PeerConnections {
     /// Acquires a permit for a new, still anonymous connection. On error, close the connection.
     pub fn acquire(&self, from: IpAddr) -> Result<PeerPermit, PeerLimitError> {
         let mut counts = self.counts.lock().expect("peer callers lock poisoned");
-        if counts.unknown.values().sum::<usize>() >= MAX_ANONYMOUS_CONNECTIONS {
+        if counts.anonymous.values().sum::<usize>() >= MAX_ANONYMOUS_CONNECTIONS {
             return Err(PeerLimitError::Unknown);
         }
-        if counts.unknown.get(&from).is_some_and(|count| *count >= MAX_ANONYMOUS_PER_ADDRESS) {
+        if counts.anonymous.get(&from).is_some_and(|count| *count >= MAX_ANONYMOUS_PER_ADDRESS) {
             return Err(PeerLimitError::Address);
         }
-        *counts.unknown.entry(from).or_default() += 1;
+        *counts.anonymous.entry(from).or_default() += 1;
         Ok(PeerPermit { counts: self.counts.clone(), holder: PermitOwner::Unknown(from) })
     }
 
     /// Throttles logging per address and reason. Returns the number of suppressed messages if this one should be logged.
-    pub fn should_log(&self, from: IpAddr, what: &dyn std::fmt::Display) -> Option<u64> {
-        self.refusal_log.should_log(&(from, what.to_string()))
+    pub fn should_log(&self, from: IpAddr, reason: &dyn std::fmt::Display) -> Option<u64> {
+        self.refusal_log.should_log(&(from, reason.to_string()))
     }
 }
 
@@ -119,7 +120,7 @@ impl PeerConnectionCounts {
             }
         }
         match holder {
-            PermitOwner::Unknown(from) => less(&mut self.unknown, from),
+            PermitOwner::Unknown(from) => less(&mut self.anonymous, from),
             PermitOwner::Member(id) => less(&mut self.members, id),
         }
     }
@@ -143,7 +144,7 @@ mod tests {
         seats.remove(0);
         assert!(callers.acquire(address(1)).is_ok());
         drop(seats);
-        assert!(callers.counts.lock().unwrap().unknown.is_empty());
+        assert!(callers.counts.lock().unwrap().anonymous.is_empty());
     }
 
     #[test]
@@ -164,7 +165,7 @@ mod tests {
         assert_eq!(more.assign_to_member(7).unwrap_err(), PeerLimitError::Member);
         more.assign_to_member(8).unwrap();
         assert_eq!(callers.counts.lock().unwrap().members, BTreeMap::from([(7, 16), (8, 1)]));
-        assert!(callers.counts.lock().unwrap().unknown.is_empty());
+        assert!(callers.counts.lock().unwrap().anonymous.is_empty());
         for id in 100..100 + (MAX_MEMBER_CONNECTIONS - known.len() - 1) as u64 {
             let mut seat = seat(0).unwrap();
             seat.assign_to_member(id).unwrap();

@@ -15,7 +15,7 @@ use crate::trust::{self, Certificate, MaybeTlsStream};
 /// packets.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Shorter than [`CONNECT_TIMEOUT`], so that a silent name server is reported as such.
+/// Timeout for resolving a host name. It is shorter than [`CONNECT_TIMEOUT`], so that the error names DNS as the cause.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// Opens connections to members. Clones share the TLS client.
@@ -81,8 +81,8 @@ impl Dialer {
         };
         let secured = tls.connect(stream, &address.host).await;
         secured.map_err(|error| {
-            let why = trust::explain(&error).unwrap_or_else(|| error.to_string());
-            io::Error::new(error.kind(), why)
+            let reason = trust::describe_tls_error(&error).unwrap_or_else(|| error.to_string());
+            io::Error::new(error.kind(), reason)
         })
     }
 }

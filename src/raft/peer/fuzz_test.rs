@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::codec::Decoder;
 
-use super::handshake::{Hello, HelloResponse, PREFACE, accept, check_preface, negotiate_version};
+use super::handshake::{Hello, HelloResponse, PREFACE, check_preface, check_response, negotiate_version};
 use super::identity::{KnownPeer, PeerIdentity};
 use super::wire::{
     MAX_HANDSHAKE_FRAME_BYTES, PeerRequest, PeerResponse, decode, decode_error_response, encode,
@@ -27,10 +27,10 @@ pub fn hello(input: &[u8]) {
         assert!(frame.len() <= MAX_HANDSHAKE_FRAME_BYTES);
         if let Some(hello) = reread::<Hello>(&frame) {
             let known = KnownPeer { data_dir_id: Some(3), start_epochs: [4, 5], has_lost_entries: false };
-            let _ = (negotiate_version(&hello, &versions), me.accepts(&hello.card, known));
+            let _ = (negotiate_version(&hello, &versions), me.check_peer(&hello.card, known));
         }
         if let Some(welcome) = reread::<HelloResponse>(&frame) {
-            let _ = accept(welcome, &versions);
+            let _ = check_response(welcome, &versions);
         }
     }
 }

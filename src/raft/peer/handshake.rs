@@ -24,18 +24,21 @@ pub fn check_preface(preface: &[u8; PREFACE.len()]) -> io::Result<()> {
     if preface == PREFACE {
         return Ok(());
     }
-    let what = match preface.strip_prefix(PREFACE_PREFIX) {
+    let message = match preface.strip_prefix(PREFACE_PREFIX) {
         Some([number, _]) if number.is_ascii_digit() => {
-            let whose = if *number < PROTOCOL_VERSION { "an earlier version" } else { "a later version" };
-            let (number, mine) = (char::from(*number), char::from(PROTOCOL_VERSION));
-            format!("a member of {whose} calls: its protocol is {number}, and this one's is {mine}")
+            let relative_age =
+                if *number < PROTOCOL_VERSION { "an earlier version" } else { "a later version" };
+            let (number, own_version) = (char::from(*number), char::from(PROTOCOL_VERSION));
+            format!(
+                "a member of {relative_age} calls: its protocol is {number}, and this one's is {own_version}"
+            )
         }
         _ if preface[0] == TLS_HANDSHAKE_RECORD => {
             "whoever calls speaks TLS, and this port speaks none".into()
         }
         _ => "whoever calls is no member".into(),
     };
-    Err(io::Error::new(io::ErrorKind::InvalidData, what))
+    Err(io::Error::new(io::ErrorKind::InvalidData, message))
 }
 
 /// Handshake request. New fields must be appended, and must be safe for older versions to ignore.
@@ -87,8 +90,14 @@ impl From<HandshakeError> for io::Error {
 
 impl Hello {
     /// Creates a request to member `to`. Call [`Hello::with_cluster_version`] before sending it.
-    pub fn new(card: PeerIdentity, to: u64) -> Self {
-        Self { card, to, lowest: MIN_VERSION, highest: max_supported_version(), reached: MIN_VERSION }
+    pub fn new(identity: PeerIdentity, to: u64) -> Self {
+        Self {
+            card: identity,
+            to,
+            lowest: MIN_VERSION,
+            highest: max_supported_version(),
+            reached: MIN_VERSION,
+        }
     }
 
     /// Creates the request of a node that has not joined Raft. Such a connection allows only bootstrap and join
@@ -109,27 +118,31 @@ impl Hello {
 /// Server side: picks the newest version that both sides support, which must not be below the cluster version. If this
 /// node is too old, records that in `versions`.
 pub fn negotiate_version(hello: &Hello, versions: &ClusterVersion) -> Result<Version, HandshakeError> {
-    let (mine, reached) = (max_supported_version(), versions.current());
-    let refused = |why: fmt::Arguments<'_>, needed| Err(HandshakeError { why: why.to_string(), needed });
-    if hello.highest < reached {
-        let theirs = hello.highest;
-        let why = format_args!(
-            "the cluster is at version {reached}, and this member does up to {theirs}: it needs Muster {reached} or later"
+    let (own_version, cluster_version) = (max_supported_version(), versions.current());
+    let refused =
+        |reason: fmt::Arguments<'_>, needed| Err(HandshakeError { why: reason.to_string(), needed });
+    if hello.highest < cluster_version {
+        let peer_version = hello.highest;
+        let reason = format_args!(
+            "the cluster is at version {cluster_version}, and this member does up to {peer_version}: it needs Muster {cluster_version} or later"
         );
-        return refused(why, Some(reached));
+        return refused(reason, Some(cluster_version));
     }
-    if hello.reached > mine {
+    if hello.reached > own_version {
         versions.record_required(hello.reached);
-        return refused(format_args!("the member that was called only does versions up to {mine}"), None);
+        return refused(
+            format_args!("the member that was called only does versions up to {own_version}"),
+            None,
+        );
     }
-    let version = hello.highest.min(mine);
+    let version = hello.highest.min(own_version);
     if version < hello.lowest.max(MIN_VERSION) {
-        let why = format_args!(
-            "there is no version that both speak: this member does {} to {}, the other {MIN_VERSION} to {mine}; upgrade one \
+        let reason = format_args!(
+            "there is no version that both speak: this member does {} to {}, the other {MIN_VERSION} to {own_version}; upgrade one \
              version at a time",
             hello.lowest, hello.highest
         );
-        return refused(why, None);
+        return refused(reason, None);
     }
     Ok(version)
 }
@@ -138,24 +151,28 @@ pub fn negotiate_version(hello: &Hello, versions: &ClusterVersion) -> Result<Ver
 ///
 /// # Errors
 /// The peer refused, or chose a version that is unsupported or below the cluster version.
-pub fn accept(welcome: HelloResponse, versions: &ClusterVersion) -> Result<Version, HandshakeError> {
-    match welcome {
+pub fn check_response(
+    hello_response: HelloResponse,
+    versions: &ClusterVersion,
+) -> Result<Version, HandshakeError> {
+    match hello_response {
         HelloResponse::Agreed { version, .. }
             if version < versions.current() || version > max_supported_version() =>
         {
-            let reached = versions.current();
-            let why = format!("that member speaks version {version}, and the cluster is at {reached}");
-            Err(HandshakeError { why, needed: None })
+            let cluster_version = versions.current();
+            let reason =
+                format!("that member speaks version {version}, and the cluster is at {cluster_version}");
+            Err(HandshakeError { why: reason, needed: None })
         }
         HelloResponse::Agreed { version, .. } => Ok(version),
-        HelloResponse::Unwelcome(dismissal) => {
-            Err(HandshakeError { why: dismissal.to_string(), needed: None })
+        HelloResponse::Unwelcome(rejection) => {
+            Err(HandshakeError { why: rejection.to_string(), needed: None })
         }
-        HelloResponse::Refused { why, needed } => {
+        HelloResponse::Refused { why: reason, needed } => {
             if let Some(needed) = needed {
                 versions.record_required(needed);
             }
-            Err(HandshakeError { why, needed })
+            Err(HandshakeError { why: reason, needed })
         }
     }
 }
@@ -175,8 +192,8 @@ mod tests {
         let newer = Hello { highest: NEXT, ..hello.clone() };
         assert_eq!(negotiate_version(&newer, &versions), Ok(max_supported_version()));
         let far = Hello { highest: NEXT, lowest: NEXT, ..hello };
-        let why = negotiate_version(&far, &versions).unwrap_err().why;
-        assert!(why.contains("no version that both speak"), "{why}");
+        let reason = negotiate_version(&far, &versions).unwrap_err().why;
+        assert!(reason.contains("no version that both speak"), "{reason}");
     }
 
     #[test]
@@ -189,8 +206,8 @@ mod tests {
         .unwrap_err();
         assert!(refused.why.contains("needs Muster 9.9 or later"), "{refused}");
         let caller = ClusterVersion::unknown();
-        let HandshakeError { why, needed } = refused.clone();
-        assert_eq!(accept(HelloResponse::Refused { why, needed }, &caller), Err(refused));
+        let HandshakeError { why: reason, needed } = refused.clone();
+        assert_eq!(check_response(HelloResponse::Refused { why: reason, needed }, &caller), Err(refused));
         assert_eq!(caller.unsupported_version(), Some(NEXT));
     }
 

@@ -12,13 +12,13 @@ use crate::raft::membership::bootstrap_decision::majority;
 pub struct PeerIdentity {
     pub cluster: u64,
     pub member: u64,
-    /// Bootstrap id of the cluster.
+    /// Random id chosen when the cluster was bootstrapped.
     pub incarnation: u64,
     /// Data directory id.
     pub folder: u64,
-    /// Start epoch, which increases with each start of the member.
+    /// Start epoch: a number that increases each time the member starts.
     pub run: u64,
-    /// Previous start epoch stored in the data directory; 0 if none.
+    /// Value of `run` at the member's previous start, as saved in its data directory; 0 on the first start.
     pub previous: u64,
 }
 crate::format::extendable!(PeerIdentity);
@@ -33,13 +33,14 @@ pub enum RejectionReason {
     /// The address belongs to a different member. Holds the expected member id.
     #[error("member {0:x} is looked for there, and another one answers")]
     OtherMember(u64),
-    /// The bootstrap ids differ. Holds the rejecting member's bootstrap id.
+    /// The two members come from separate bootstraps of the cluster. Holds the id of the rejecting member's bootstrap.
     #[error("it belongs to another founding of the cluster, {0:x}")]
     OtherFounding(u64),
-    /// The member is bound to a different data directory.
+    /// The cluster has registered a different data directory for this member.
     #[error("its data folder is another than the one that it was introduced with")]
     OtherFolder,
-    /// The data directory is a stale copy: it predates this start epoch, which peers have seen.
+    /// The member runs from an outdated copy of its data directory. Holds the epoch of a start that peers have seen but
+    /// the copy has no record of.
     #[error("its data folder is an older copy: it has forgotten its run {0:x}")]
     OlderCopy(u64),
     #[error("it has lost entries of the log that it had acknowledged: its data folder is older than that")]
@@ -70,29 +71,31 @@ crate::format::extendable!(PeerRejection);
 /// Recorded facts against which a peer's identity is checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KnownPeer {
-    /// `None` if the peer is not bound to a data directory yet.
+    /// Id of the data directory registered for the peer; `None` if there is none yet.
     pub data_dir_id: Option<u64>,
-    /// Newest start epoch seen in a handshake, and newest one in the log.
+    /// Epoch of the peer's latest known start, from two sources: handshakes with the peer, and the Raft log.
     pub start_epochs: [u64; 2],
     pub has_lost_entries: bool,
 }
 
 impl PeerIdentity {
     /// Checks the peer identity `other` against this member's identity and the recorded facts `known`.
-    pub fn accepts(&self, other: &Self, known: KnownPeer) -> Result<(), RejectionReason> {
+    pub fn check_peer(&self, other: &Self, known: KnownPeer) -> Result<(), RejectionReason> {
         if other.cluster != self.cluster {
             return Err(RejectionReason::OtherCluster);
         }
         if other.incarnation != self.incarnation {
             return Err(RejectionReason::OtherFounding(self.incarnation));
         }
-        if known.data_dir_id.is_some_and(|folder| folder != other.folder) {
+        if known.data_dir_id.is_some_and(|data_dir_id| data_dir_id != other.folder) {
             return Err(RejectionReason::OtherFolder);
         }
-        // Check both epochs, not their maximum: the log may already hold the current epoch, which would hide a forgotten
-        // one.
-        if let Some(forgotten) =
-            known.start_epochs.iter().find(|run| **run > other.previous && **run != other.run)
+        // Look for a start that the peer's data directory has no record of. Check both epochs: the log may already hold
+        // the current epoch, so their maximum could hide such a start.
+        if let Some(forgotten) = known
+            .start_epochs
+            .iter()
+            .find(|start_epoch| **start_epoch > other.previous && **start_epoch != other.run)
         {
             return Err(RejectionReason::OlderCopy(*forgotten));
         }
@@ -100,44 +103,45 @@ impl PeerIdentity {
     }
 }
 
-/// Decides from the peers' rejections `told` whether this member must stop.
+/// Decides whether this member must stop, given the rejections that it received from its peers. The required number of
+/// rejections depends on the reason:
 ///
-/// - `Removed` and `OtherMember` are certain, so one peer suffices.
-/// - A different bootstrap needs a majority of all members, because a single node can bootstrap an unrelated cluster
-///   with the same id. After long isolation (`for_long`), one `LeftBehind` suffices.
-/// - A wrong, stale or duplicated data directory needs the acting leader, a majority, or all other members.
+/// - `Removed` or `OtherMember`: one, because these reasons are certain.
+/// - A different bootstrap: a majority of all members, because a single node can bootstrap an unrelated cluster with the
+///   same id. After long isolation, one `LeftBehind` is enough.
+/// - A wrong, stale or duplicated data directory: the acting leader, a majority, or all other members.
 pub fn decide_rejection(
     me: u64,
     members: &[u64],
-    told: &BTreeMap<u64, PeerRejection>,
-    for_long: bool,
+    rejections: &BTreeMap<u64, PeerRejection>,
+    is_long_isolated: bool,
 ) -> Option<RejectionReason> {
-    let all = || told.values().map(|refused| refused.refusal);
-    let certain = |refusal: &RejectionReason| {
+    let all = || rejections.values().map(|rejection| rejection.refusal);
+    let is_certain = |refusal: &RejectionReason| {
         matches!(refusal, RejectionReason::Removed | RejectionReason::OtherMember(_))
     };
-    if let Some(refusal) = all().filter(certain).min() {
+    if let Some(refusal) = all().filter(is_certain).min() {
         return Some(refusal);
     }
-    let elsewhere = |refusal: &RejectionReason| {
+    let is_other_bootstrap = |refusal: &RejectionReason| {
         matches!(refusal, RejectionReason::OtherFounding(_) | RejectionReason::LeftBehind)
     };
-    if all().filter(elsewhere).count() >= majority(members.len()) {
-        return all().find(elsewhere);
+    if all().filter(is_other_bootstrap).count() >= majority(members.len()) {
+        return all().find(is_other_bootstrap);
     }
-    if for_long && all().any(|refusal| refusal == RejectionReason::LeftBehind) {
+    if is_long_isolated && all().any(|refusal| refusal == RejectionReason::LeftBehind) {
         return Some(RejectionReason::LeftBehind);
     }
-    let folder = |refused: &&PeerRejection| {
+    let is_data_dir_reason = |rejection: &&PeerRejection| {
         use RejectionReason::{LostEntries, OlderCopy, OtherFolder, Twice};
-        matches!(refused.refusal, OtherFolder | OlderCopy(_) | LostEntries | Twice)
+        matches!(rejection.refusal, OtherFolder | OlderCopy(_) | LostEntries | Twice)
     };
-    let told: Vec<&PeerRejection> = told.values().filter(folder).collect();
+    let rejections: Vec<&PeerRejection> = rejections.values().filter(is_data_dir_reason).collect();
     let others = members.iter().filter(|id| **id != me).count();
     let needed = majority(members.len()).min(others).max(1);
-    let enough = told.iter().any(|refused| refused.leading) || told.len() >= needed;
-    let first = told.iter().find(|refused| refused.leading).or_else(|| told.first());
-    first.filter(|_| enough).map(|refused| refused.refusal)
+    let enough = rejections.iter().any(|rejection| rejection.leading) || rejections.len() >= needed;
+    let first = rejections.iter().find(|rejection| rejection.leading).or_else(|| rejections.first());
+    first.filter(|_| enough).map(|rejection| rejection.refusal)
 }
 
 #[cfg(test)]
@@ -155,52 +159,56 @@ mod tests {
     #[test]
     fn a_member_is_known_by_its_cluster_its_founding_and_its_folder() {
         let known = KnownPeer { data_dir_id: Some(22), start_epochs: [20, 0], has_lost_entries: false };
-        assert_eq!(mine().accepts(&card(), known), Ok(()));
+        assert_eq!(mine().check_peer(&card(), known), Ok(()));
         assert_eq!(
-            mine().accepts(&card(), KnownPeer::default()),
+            mine().check_peer(&card(), KnownPeer::default()),
             Ok(()),
             "whoever has the number was introduced"
         );
         let other = |change: fn(&mut PeerIdentity)| {
             let mut other = card();
             change(&mut other);
-            mine().accepts(&other, known)
+            mine().check_peer(&other, known)
         };
         assert_eq!(other(|card| card.cluster = 9), Err(RejectionReason::OtherCluster));
         assert_eq!(other(|card| card.incarnation = 4), Err(RejectionReason::OtherFounding(5)));
         assert_eq!(other(|card| card.folder = 23), Err(RejectionReason::OtherFolder));
         let lost = KnownPeer { has_lost_entries: true, ..known };
-        assert_eq!(mine().accepts(&card(), lost), Err(RejectionReason::LostEntries));
+        assert_eq!(mine().check_peer(&card(), lost), Err(RejectionReason::LostEntries));
     }
 
     #[test]
     fn a_folder_that_has_forgotten_a_run_is_an_older_copy() {
-        let seen = |run| KnownPeer { data_dir_id: Some(22), start_epochs: [run, 0], has_lost_entries: false };
-        assert_eq!(mine().accepts(&card(), seen(30)), Ok(()), "the run of now was heard of already");
+        let seen = |start_epoch| KnownPeer {
+            data_dir_id: Some(22),
+            start_epochs: [start_epoch, 0],
+            has_lost_entries: false,
+        };
+        assert_eq!(mine().check_peer(&card(), seen(30)), Ok(()), "the run of now was heard of already");
         assert_eq!(
-            mine().accepts(&card(), seen(10)),
+            mine().check_peer(&card(), seen(10)),
             Ok(()),
             "it ran in between without speaking to anybody"
         );
-        assert_eq!(mine().accepts(&card(), seen(25)), Err(RejectionReason::OlderCopy(25)));
+        assert_eq!(mine().check_peer(&card(), seen(25)), Err(RejectionReason::OlderCopy(25)));
         assert_eq!(
-            mine().accepts(&card(), seen(31)),
+            mine().check_peer(&card(), seen(31)),
             Err(RejectionReason::OlderCopy(31)),
             "a newer one runs elsewhere"
         );
         let noted = KnownPeer { data_dir_id: Some(22), start_epochs: [25, 30], has_lost_entries: false };
         assert_eq!(
-            mine().accepts(&card(), noted),
+            mine().check_peer(&card(), noted),
             Err(RejectionReason::OlderCopy(25)),
             "the log knows the run of now"
         );
     }
 
     fn told(by: &[(u64, RejectionReason, bool)]) -> BTreeMap<u64, PeerRejection> {
-        let refused = |(by, refusal, leading): &(u64, RejectionReason, bool)| {
+        let rejection = |(by, refusal, leading): &(u64, RejectionReason, bool)| {
             (*by, PeerRejection { refusal: *refusal, by: *by, leading: *leading })
         };
-        by.iter().map(refused).collect()
+        by.iter().map(rejection).collect()
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub struct PeerListener {
 }
 
 impl PeerListener {
-    /// If `tls` is given, every connection must use it.
+    /// Wraps a TCP listener. If `tls` is given, every connection must use TLS.
     pub fn new(tcp: TcpListener, tls: Option<trust::TlsServer>) -> Self {
         Self { tcp, tls }
     }
@@ -40,8 +40,8 @@ impl PeerListener {
             let mut stream = match &self.tls {
                 None => MaybeTlsStream::Plain(stream),
                 Some(tls) => tls.accept(stream, from).await.map_err(|error| {
-                    let why = trust::explain(&error).unwrap_or_else(|| error.to_string());
-                    io::Error::new(io::ErrorKind::InvalidData, why)
+                    let reason = trust::describe_tls_error(&error).unwrap_or_else(|| error.to_string());
+                    io::Error::new(io::ErrorKind::InvalidData, reason)
                 })?,
             };
             let mut preface = [0; PREFACE.len()];

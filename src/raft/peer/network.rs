@@ -24,7 +24,7 @@ use super::pipeline::pipelined;
 use super::registry::PeerRegistry;
 use super::round_trips::{DISTANT_ROUND_TRIP, RoundTrips};
 use super::snapshot_sender::send_snapshot;
-use super::wire::{PeerRequest, PeerResponse, unexpected};
+use super::wire::{PeerRequest, PeerResponse, unexpected_response};
 use crate::raft::log::purge_holds::PurgeHolds;
 use crate::raft::metrics::PeerMetrics;
 use crate::raft::settings::RaftSettings;
@@ -35,7 +35,7 @@ use crate::raft::types::{Peer, RaftVote, TypeConfig};
 /// Response timeout for AppendEntries, excluding transfer time. Long enough that a slow disk causes no resend.
 pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Each class has its own connection, so urgent messages never wait behind large ones.
+/// Kind of traffic between members. Each kind has its own connection, so urgent messages never wait behind large ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TrafficClass {
     /// Votes, heartbeats, forwarded proposals, read indexes.
@@ -63,26 +63,27 @@ struct Inner {
 }
 
 impl PeerNetwork {
-    /// `state` supplies the cluster clock for AppendEntries. Replication of entries before the index in `given_up` is
+    /// Creates the network without connecting. `state` supplies the cluster clock that is sent with each AppendEntries.
+    /// `announced_purge` holds the first log index that compaction intends to keep; replication of earlier entries is
     /// aborted.
     pub fn new(
-        gate: Arc<PeerRegistry>,
+        registry: Arc<PeerRegistry>,
         statistics: Arc<RaftStatistics>,
         state: StateMachine,
-        given_up: watch::Receiver<u64>,
-        tuning: &RaftSettings,
+        announced_purge: watch::Receiver<u64>,
+        settings: &RaftSettings,
     ) -> Self {
         Self(Arc::new(Inner {
-            registry: gate,
-            dialer: tuning.dialer.clone(),
+            registry,
+            dialer: settings.dialer.clone(),
             statistics,
             state,
-            announced_purge: given_up,
+            announced_purge,
             channels: Mutex::default(),
             readers: FollowerReads::default(),
             round_trips: RoundTrips::default(),
             purge_holds: PurgeHolds::default(),
-            heartbeat: tuning.heartbeat_interval,
+            heartbeat: settings.heartbeat_interval,
         }))
     }
 
@@ -107,11 +108,11 @@ impl PeerNetwork {
     }
 
     /// Returns the channel to `target`, creating it or updating its addresses from `peer`.
-    pub fn channel(&self, target: u64, peer: &Peer, lane: TrafficClass) -> PeerChannel {
+    pub fn channel(&self, target: u64, peer: &Peer, class: TrafficClass) -> PeerChannel {
         let mut channels = self.0.channels.lock().expect("peer channels lock poisoned");
-        if let Some((known, channel)) = channels.get_mut(&(target, lane)) {
+        if let Some((known, channel)) = channels.get_mut(&(target, class)) {
             if known != peer {
-                channel.set_addresses(addresses(peer));
+                channel.set_addresses(parse_addresses(peer));
                 *known = peer.clone();
             }
             return channel.clone();
@@ -121,10 +122,10 @@ impl PeerNetwork {
             target,
             self.0.registry.clone(),
             self.0.dialer.clone(),
-            addresses(peer),
+            parse_addresses(peer),
             versions,
         );
-        channels.insert((target, lane), (peer.clone(), channel.clone()));
+        channels.insert((target, class), (peer.clone(), channel.clone()));
         channel
     }
 
@@ -135,7 +136,7 @@ impl PeerNetwork {
         channels.retain(|(id, _), (known, channel)| {
             let Some(peer) = members.get(id) else { return false };
             if known != peer {
-                channel.set_addresses(addresses(peer));
+                channel.set_addresses(parse_addresses(peer));
                 *known = peer.clone();
             }
             true
@@ -143,7 +144,7 @@ impl PeerNetwork {
     }
 }
 
-fn addresses(peer: &Peer) -> Vec<PeerAddress> {
+fn parse_addresses(peer: &Peer) -> Vec<PeerAddress> {
     peer.peer_urls.iter().filter_map(|url| PeerAddress::from_url(url)).collect()
 }
 
@@ -168,16 +169,16 @@ struct AppendStatistics {
 }
 
 impl AppendStatistics {
-    fn record_response(&self, began: Instant, taken: bool) {
-        self.metrics.record(began, taken);
-        self.statistics.record_response(self.target, taken.then(|| began.elapsed()));
+    fn record_response(&self, started_at: Instant, succeeded: bool) {
+        self.metrics.record(started_at, succeeded);
+        self.statistics.record_response(self.target, succeeded.then(|| started_at.elapsed()));
     }
 
-    /// Records the member's match index, and turns a conflict at an acknowledged entry into an error. openraft assumes
-    /// that the match index never decreases and would stall on such a response.
+    /// Records the member's match index from an AppendEntries response. Returns an error if the member reports a
+    /// conflict at an entry that it has already acknowledged, because openraft stalls if a match index decreases.
     ///
-    /// `was_acknowledged` says whether the member had acknowledged `prev` when the request was sent. Only then does a
-    /// conflict prove data loss: a pipelined request may have overtaken the one that carried `prev`.
+    /// Such a conflict proves data loss only if the member had acknowledged `prev` before the request was sent
+    /// (`was_acknowledged`). Otherwise this request may simply have overtaken the request that carried `prev`.
     fn check_response(
         &self,
         answer: AppendEntriesResponse<TypeConfig>,
@@ -186,7 +187,7 @@ impl AppendStatistics {
         last: Option<u64>,
         was_acknowledged: bool,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        let has = match &answer {
+        let match_index = match &answer {
             AppendEntriesResponse::Success => last,
             AppendEntriesResponse::PartialSuccess(upto) => upto.map(|id| id.index),
             AppendEntriesResponse::Conflict => {
@@ -194,9 +195,9 @@ impl AppendStatistics {
                     prev.filter(|prev| self.registry.has_acknowledged(self.target, term, *prev))
                 {
                     if was_acknowledged {
-                        self.registry.mark_lost(self.target, prev);
+                        self.registry.mark_entries_lost(self.target, prev);
                     }
-                    return Err(unreachable(&io::Error::other(
+                    return Err(to_rpc_error(&io::Error::other(
                         "the member reports an acknowledged entry as missing",
                     )));
                 }
@@ -204,8 +205,8 @@ impl AppendStatistics {
             }
             AppendEntriesResponse::HigherVote(_) => None,
         };
-        if let Some(has) = has {
-            self.registry.record_ack(self.target, term, has);
+        if let Some(match_index) = match_index {
+            self.registry.record_ack(self.target, term, match_index);
         }
         Ok(answer)
     }
@@ -217,13 +218,13 @@ impl AppendStatistics {
 }
 
 impl PeerNetwork {
-    fn client(&self, target: u64, node: &Peer, lane: TrafficClass) -> PeerClient {
+    fn build_client(&self, target: u64, node: &Peer, class: TrafficClass) -> PeerClient {
         let statistics = self.0.statistics.clone();
         let metrics = statistics.metrics().peer(target);
         let appends = AppendStatistics { target, statistics, metrics, registry: self.0.registry.clone() };
         let (channel, control) =
-            (self.channel(target, node, lane), self.channel(target, node, TrafficClass::Control));
-        PeerClient { target, channel, control, class: lane, appends, peers: self.clone() }
+            (self.channel(target, node, class), self.channel(target, node, TrafficClass::Control));
+        PeerClient { target, channel, control, class, appends, peers: self.clone() }
     }
 }
 
@@ -231,21 +232,21 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> PeerClient {
-        self.client(target, node, TrafficClass::Log)
+        self.build_client(target, node, TrafficClass::Log)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> PeerClient {
-        self.client(target, node, TrafficClass::Control)
+        self.build_client(target, node, TrafficClass::Control)
     }
 
     async fn new_snapshot_client(&mut self, target: u64, node: &Peer) -> PeerClient {
-        self.client(target, node, TrafficClass::Snapshot)
+        self.build_client(target, node, TrafficClass::Snapshot)
     }
 }
 
 type RpcError = RPCError<TypeConfig>;
 
-fn unreachable(error: &io::Error) -> RpcError {
+fn to_rpc_error(error: &io::Error) -> RpcError {
     match error.kind() {
         // openraft retries `Network` errors immediately, here on a new connection.
         io::ErrorKind::ConnectionReset | io::ErrorKind::TimedOut => {
@@ -266,45 +267,46 @@ impl PeerClient {
     async fn request_vote(
         &self,
         request: PeerRequest,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        match self.control.call(&request, limit).await {
+        match self.control.call(&request, timeout).await {
             Ok(PeerResponse::Vote(answer)) => Ok(answer),
-            Ok(other) => Err(unreachable(&unexpected(other))),
-            Err(error) => Err(unreachable(&error)),
+            Ok(other) => Err(to_rpc_error(&unexpected_response(other))),
+            Err(error) => Err(to_rpc_error(&error)),
         }
     }
 
     async fn connection(&self) -> Result<PeerConnection, RpcError> {
         self.channel
-            .connection()
+            .get_or_connect()
             .await
             .inspect_err(|_| self.appends.record_send_failure())
-            .map_err(|e| unreachable(&e))
+            .map_err(|e| to_rpc_error(&e))
     }
 
-    /// Sends an AppendEntries at once. Returns its size in bytes and the future reply, whose timeout starts at its first poll.
-    fn append<'a>(
+    /// Sends an AppendEntries request immediately. Returns the request's size in bytes and a future for the reply. The
+    /// reply timeout starts when that future is first polled.
+    fn send_append<'a>(
         &'a self,
         connection: PeerConnection,
         entries: AppendEntriesRequest<TypeConfig>,
     ) -> (usize, impl Future<Output = Result<AppendEntriesResponse<TypeConfig>, RpcError>> + Send + use<'a>)
     {
         let heartbeat = (self.class == TrafficClass::Control).then(|| entries.clone());
-        let request = self.with_clock(entries);
+        let request = self.build_append_request(entries);
         let (term, prev, last) = append_position(&request);
         let was_acknowledged =
             prev.is_some_and(|prev| self.peers.registry().has_acknowledged(self.target, term, prev));
-        let (began, sent) = (Instant::now(), connection.send(&request));
+        let (started_at, sent) = (Instant::now(), connection.send(&request));
         let bytes = sent.as_ref().map_or(0, |(bytes, _)| *bytes);
         let reply = async move {
             let (_, reply) =
-                sent.inspect_err(|_| self.appends.record_send_failure()).map_err(|e| unreachable(&e))?;
+                sent.inspect_err(|_| self.appends.record_send_failure()).map_err(|e| to_rpc_error(&e))?;
             self.appends.statistics.sent(bytes);
             let interrupted = async {
                 match heartbeat {
                     Some(heartbeat) => self.repeat_heartbeat(&connection, heartbeat).await,
-                    None => self.until_purged(prev.map_or(0, |index| index + 1)).await,
+                    None => self.wait_for_purge(prev.map_or(0, |index| index + 1)).await,
                 }
             };
             let reply = tokio::select! {
@@ -317,21 +319,21 @@ impl PeerClient {
                 Ok(PeerResponse::Append(reply)) => {
                     self.appends.check_response(reply, term, prev, last, was_acknowledged)
                 }
-                Ok(other) => Err(unreachable(&unexpected(other))),
-                Err(error) => Err(unreachable(&error)),
+                Ok(other) => Err(to_rpc_error(&unexpected_response(other))),
+                Err(error) => Err(to_rpc_error(&error)),
             };
-            self.appends.record_response(began, reply.is_ok());
+            self.appends.record_response(started_at, reply.is_ok());
             reply
         };
         (bytes, reply)
     }
 
-    fn with_clock(&self, entries: AppendEntriesRequest<TypeConfig>) -> PeerRequest {
+    fn build_append_request(&self, entries: AppendEntriesRequest<TypeConfig>) -> PeerRequest {
         PeerRequest::Append { clock: self.peers.0.state.clock().reading(), entries }
     }
 
-    /// Repeats a heartbeat until the connection breaks. Openraft sends the next one only after the reply, and a distant
-    /// follower must hear its leader as often as a near one.
+    /// Resends a heartbeat at every heartbeat interval until the connection breaks. Openraft waits for each reply before
+    /// its next heartbeat, so a distant follower would otherwise get too few heartbeats.
     async fn repeat_heartbeat(
         &self,
         connection: &PeerConnection,
@@ -339,37 +341,37 @@ impl PeerClient {
     ) -> io::Error {
         loop {
             tokio::time::sleep(self.peers.0.heartbeat).await;
-            if let Err(error) = connection.send(&self.with_clock(heartbeat.clone())) {
+            if let Err(error) = connection.send(&self.build_append_request(heartbeat.clone())) {
                 return error;
             }
         }
     }
 
-    /// Waits until entry `index` must be purged to free disk space. openraft keeps entries that are in flight; the
-    /// returned error makes it release them and send a snapshot.
-    async fn until_purged(&self, index: u64) -> io::Error {
+    /// Waits until compaction needs to purge entry `index`, then returns an error. openraft does not purge entries that
+    /// are being replicated; the error makes it abort that replication and send a snapshot.
+    async fn wait_for_purge(&self, index: u64) -> io::Error {
         if self.peers.0.announced_purge.clone().wait_for(|kept| *kept > index).await.is_err() {
             std::future::pending::<()>().await;
         }
         io::Error::other("it is so far behind that it needs a snapshot")
     }
 
-    /// Sends the snapshot whose last entry is `index`, and holds the entries after it.
+    /// Sends the snapshot whose last entry is `index`, and keeps the later log entries from being purged.
     async fn send_file(
         &self,
         vote: RaftVote,
         file: &SnapshotFile,
         index: u64,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
-        // First, so that an unreachable member holds nothing.
-        let connection = self.channel.connection().await?;
+        // Connect first, so that an unreachable member does not block the removal of snapshots or log entries.
+        let connection = self.channel.get_or_connect().await?;
         let sending = self.peers.0.state.snapshot_dir().begin_transfer(&file.0);
         let hold = self.peers.purge_holds().begin_transfer(self.target, index);
         let reply = tokio::select! {
-            () = sending.stopped() => return Err(io::Error::other("its disk needs the room of the snapshot")),
+            () = sending.wait_until_cancelled() => return Err(io::Error::other("its disk needs the room of the snapshot")),
             sent = send_snapshot(&connection, self.target, vote, &file.0) => sent?,
         };
-        hold.installed(Instant::now());
+        hold.mark_installed(Instant::now());
         Ok(reply)
     }
 }
@@ -382,7 +384,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        self.append(self.connection().await?, request).1.await
+        self.send_append(self.connection().await?, request).1.await
     }
 
     fn stream_append<'s, S>(
@@ -394,23 +396,24 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            // Openraft's back-off delays the first request, so it is awaited before the connection is tried.
+            // Wait for the first request before connecting. Openraft backs off by delaying that request, so the backoff
+            // then also applies to connection attempts.
             let mut input = input;
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
-            let link = &*self;
-            let connection = link.connection().await?;
+            let client = &*self;
+            let connection = client.connection().await?;
             let input = coalesce_commits(
                 stream::iter([first]).chain(input),
-                link.target,
-                link.peers.follower_reads().clone(),
+                client.target,
+                client.peers.follower_reads().clone(),
             );
             let requests = input.map(move |request| {
                 let prev = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-                let (bytes, reply) = link.append(connection.clone(), request);
+                let (bytes, reply) = client.send_append(connection.clone(), request);
                 (bytes, async move { Ok(reply.await?.into_stream_result(prev, last)) })
             });
-            let is_distant = || link.peers.round_trips().to_member(link.target) >= DISTANT_ROUND_TRIP;
+            let is_distant = || client.peers.round_trips().to_member(client.target) >= DISTANT_ROUND_TRIP;
             Ok(pipelined(requests, is_distant).boxed())
         })
     }
@@ -454,9 +457,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         match self.control.call(&PeerRequest::Transfer(request), option.hard_ttl()).await {
             Ok(PeerResponse::Transfer(Ok(()))) => Ok(Ok(())),
-            Ok(PeerResponse::Transfer(Err(why))) => Err(unreachable(&io::Error::other(why))),
-            Ok(other) => Err(unreachable(&unexpected(other))),
-            Err(error) => Err(unreachable(&error)),
+            Ok(PeerResponse::Transfer(Err(reason))) => Err(to_rpc_error(&io::Error::other(reason))),
+            Ok(other) => Err(to_rpc_error(&unexpected_response(other))),
+            Err(error) => Err(to_rpc_error(&error)),
         }
     }
 }
@@ -517,32 +520,32 @@ mod tests {
         }
     }
 
-    fn link(folder: &std::path::Path, listener: &TcpListener) -> PeerClient {
+    fn link(directory: &std::path::Path, listener: &TcpListener) -> PeerClient {
         let metrics = RaftLayerMetrics::new().unwrap();
-        let snapshots = SnapshotDir::open(folder.to_path_buf()).unwrap();
+        let snapshots = SnapshotDir::open(directory.to_path_buf()).unwrap();
         let state =
             StateMachine::open(snapshots, HistoryLimits::from(10), Arc::new(NoopObserver), metrics.clone())
                 .unwrap();
-        let (_, given_up) = watch::channel(0);
-        let store = MetadataStore::open(&folder.join("state")).unwrap();
+        let (_, announced_purge) = watch::channel(0);
+        let store = MetadataStore::open(&directory.join("state")).unwrap();
         let card = PeerIdentity { cluster: 1, member: 1, incarnation: 1, folder: 1, run: 1, previous: 0 };
-        let gate = PeerRegistry::open(card, BTreeMap::from([(2, 1)]), state.clone(), store).unwrap();
+        let registry = PeerRegistry::open(card, BTreeMap::from([(2, 1)]), state.clone(), store).unwrap();
         let peers = PeerNetwork::new(
-            Arc::new(gate),
+            Arc::new(registry),
             Arc::new(RaftStatistics::new(metrics)),
             state,
-            given_up,
+            announced_purge,
             &tuning(),
         );
         let url = format!("http://{}", listener.local_addr().unwrap());
-        peers.client(2, &Peer { name: String::new(), peer_urls: vec![url] }, TrafficClass::Log)
+        peers.build_client(2, &Peer { name: String::new(), peer_urls: vec![url] }, TrafficClass::Log)
     }
 
     #[tokio::test]
     async fn an_append_to_a_near_member_goes_out_only_when_the_one_before_is_answered() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-        let mut link = link(folder.path(), &listener);
+        let mut link = link(directory.path(), &listener);
         let last = Some(RaftLogId::new(CommittedLeader::new(1), 7));
         let request = || AppendEntriesRequest {
             vote: RaftVote::new_committed(1, 1),
@@ -550,8 +553,8 @@ mod tests {
             entries: Vec::new(),
             leader_commit: last,
         };
-        let taken = Arc::new(Mutex::new(0));
-        let counted = taken.clone();
+        let succeeded = Arc::new(Mutex::new(0));
+        let counted = succeeded.clone();
         let input = stream::iter([request(), request()]).inspect(move |_| *counted.lock().unwrap() += 1);
         let streaming = link.stream_append(input, RPCOption::new(Duration::from_secs(9)));
         let (answers, mut follower) = tokio::join!(streaming, Follower::accept(&listener));
@@ -567,7 +570,7 @@ mod tests {
             assert!(answers.next().now_or_never().is_none());
             tokio::task::yield_now().await;
         }
-        assert_eq!(*taken.lock().unwrap(), 1);
+        assert_eq!(*succeeded.lock().unwrap(), 1);
 
         follower.agree(first).await;
         answers.next().await.unwrap().unwrap().unwrap();
@@ -581,14 +584,14 @@ mod tests {
         );
         second_answer.unwrap().unwrap().unwrap();
         assert!(second > first);
-        assert_eq!(*taken.lock().unwrap(), 2);
+        assert_eq!(*succeeded.lock().unwrap(), 2);
     }
 
     #[tokio::test]
     async fn an_overdue_reply_is_followed_by_a_ping_so_that_tcp_notices_a_loss() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-        let link = link(folder.path(), &listener);
+        let link = link(directory.path(), &listener);
         let second_request = async {
             let mut follower = Follower::accept(&listener).await;
             follower.next().await;
@@ -602,9 +605,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_conflict_proves_lost_entries_only_if_its_request_was_sent_after_the_acknowledgement() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-        let link = link(folder.path(), &listener);
+        let link = link(directory.path(), &listener);
         let (connection, mut follower) = tokio::join!(link.connection(), Follower::accept(&listener));
         let connection = connection.unwrap();
         let request = AppendEntriesRequest {
@@ -614,7 +617,7 @@ mod tests {
             leader_commit: None,
         };
         for is_lost in [false, true] {
-            let (_, reply) = link.append(connection.clone(), request.clone());
+            let (_, reply) = link.send_append(connection.clone(), request.clone());
             link.peers.registry().record_ack(2, 1, 7);
             let conflict = PeerResponse::Append(AppendEntriesResponse::Conflict);
             let frame = wire::encode(follower.request().await, &conflict, CURRENT_VERSION).unwrap();

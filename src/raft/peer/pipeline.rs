@@ -1,20 +1,20 @@
-//! Keeps several requests under way on one connection, so that distance does not limit throughput.
+//! Keeps several requests in flight on one connection, so that latency does not limit throughput.
 
 use std::collections::VecDeque;
 use std::task::Poll;
 
 use futures_util::{Stream, StreamExt, stream};
 
-/// Most requests that wait for their replies.
+/// Maximum number of requests in flight.
 const MAX_OPEN_REQUESTS: usize = 512;
 
-/// No further request is sent while this many bytes wait for their replies.
+/// Total size of the requests in flight at which sending pauses.
 const MAX_OPEN_BYTES: usize = 8 << 20;
 
-/// Returns the replies to `requests` in order. Each item is the size in bytes of a request that was just sent, and its reply.
-/// While `is_enabled` returns false, one request is under way at a time.
+/// Pipelines `requests` and yields their replies in order. Polling `requests` must send one request and yield its size
+/// in bytes and a future for its reply. While `is_enabled` returns false, only one request is in flight at a time.
 ///
-/// Only the oldest reply is polled, so a timeout inside a reply starts when the requests before it are done.
+/// Only the oldest reply future is polled, so its timeout starts after all earlier requests have completed.
 pub fn pipelined<F: Future>(
     requests: impl Stream<Item = (usize, F)>,
     is_enabled: impl Fn() -> bool,

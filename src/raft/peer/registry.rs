@@ -13,7 +13,8 @@ use crate::raft::state::machine::StateMachine;
 
 const START_EPOCHS_KEY: &str = "runs";
 
-/// Age at which a received rejection is discarded. An isolated member asks again every second.
+/// Time for which this member remembers that a peer rejected it. An isolated member queries its peers again every
+/// second.
 const REJECTION_TTL: Duration = Duration::from_secs(10);
 
 const REPEAT_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -23,7 +24,8 @@ pub struct PeerRegistry {
     data_dir_ids: BTreeMap<u64, u64>,
     state: StateMachine,
     store: MetadataStore,
-    /// Newest start epoch seen from each peer. Saved to disk before the peer is accepted.
+    /// Epoch of the latest start that each peer reported in a handshake. A new epoch is saved to disk before the peer is
+    /// accepted.
     start_epochs: tokio::sync::Mutex<BTreeMap<u64, u64>>,
     /// Term and highest log index that each member has acknowledged to this leader.
     acknowledged: Mutex<BTreeMap<u64, (u64, u64)>>,
@@ -40,21 +42,21 @@ struct LoggedRejection {
 }
 
 impl PeerRegistry {
-    /// Loads the saved start epochs. `card` is this member's identity; `folders` supplies data directory ids that
-    /// `state` does not have yet.
+    /// Creates the registry for the local member `identity`, loading the peers' start epochs from `store`.
+    /// `data_dir_ids` gives the peers' data directory ids until `state` has caught up and contains them.
     pub fn open(
-        card: PeerIdentity,
-        folders: BTreeMap<u64, u64>,
+        identity: PeerIdentity,
+        data_dir_ids: BTreeMap<u64, u64>,
         state: StateMachine,
         store: MetadataStore,
     ) -> io::Result<Self> {
-        let runs = store.read(START_EPOCHS_KEY)?.unwrap_or_default();
+        let start_epochs = store.read(START_EPOCHS_KEY)?.unwrap_or_default();
         Ok(Self {
-            identity: card,
-            data_dir_ids: folders,
+            identity,
+            data_dir_ids,
             state,
             store,
-            start_epochs: tokio::sync::Mutex::new(runs),
+            start_epochs: tokio::sync::Mutex::new(start_epochs),
             acknowledged: Mutex::default(),
             lost: Mutex::default(),
             recent_rejections: Mutex::default(),
@@ -67,75 +69,76 @@ impl PeerRegistry {
         &self.identity
     }
 
-    /// Whether the peer's start epoch is newer than the recorded one.
+    /// Whether the peer is new to this member or has restarted since it was last accepted.
     pub async fn is_new_epoch(&self, other: &PeerIdentity) -> bool {
-        self.start_epochs.lock().await.get(&other.member).is_none_or(|noted| *noted < other.run)
+        self.start_epochs.lock().await.get(&other.member).is_none_or(|recorded| *recorded < other.run)
     }
 
     /// Checks a peer's identity and durably records its start epoch. Rejects the peer with `Blank` if that write fails.
-    pub async fn accept(&self, other: &PeerIdentity) -> Result<(), RejectionReason> {
-        let mut runs = self.start_epochs.lock().await;
-        let noted = runs.get(&other.member).copied().unwrap_or_default();
-        let (gone, known) = {
+    pub async fn accept_peer(&self, other: &PeerIdentity) -> Result<(), RejectionReason> {
+        let mut start_epochs = self.start_epochs.lock().await;
+        let recorded = start_epochs.get(&other.member).copied().unwrap_or_default();
+        let (is_removed, known) = {
             let replica = self.state.read();
-            let roster = replica.keyspace.member_list();
-            let seat = roster.get(other.member);
-            let folder = seat.map(|seat| seat.folder).filter(|folder| *folder != 0);
-            let folder = folder.or_else(|| self.data_dir_ids.get(&other.member).copied());
-            let runs = [noted, seat.map_or(0, |seat| seat.run)];
+            let member_list = replica.keyspace.member_list();
+            let entry = member_list.get(other.member);
+            let data_dir_id = entry.map(|entry| entry.folder).filter(|data_dir_id| *data_dir_id != 0);
+            let data_dir_id = data_dir_id.or_else(|| self.data_dir_ids.get(&other.member).copied());
+            let start_epochs = [recorded, entry.map_or(0, |entry| entry.run)];
             let lost = lock(&self.lost).get(&other.member) == Some(&other.folder);
-            let gone = roster.is_removed(other.member) && !replica.has_member(other.member);
-            (gone, KnownPeer { data_dir_id: folder, start_epochs: runs, has_lost_entries: lost })
+            let is_removed = member_list.is_removed(other.member) && !replica.has_member(other.member);
+            (is_removed, KnownPeer { data_dir_id, start_epochs, has_lost_entries: lost })
         };
-        if gone && other.cluster == self.identity.cluster {
+        if is_removed && other.cluster == self.identity.cluster {
             // After `--force-new-cluster` the excluded members may still form a working cluster, so do not tell them
             // `Removed`.
             let same = other.incarnation == self.identity.incarnation;
             return Err(if same { RejectionReason::Removed } else { RejectionReason::LeftBehind });
         }
-        let judged = self.identity.accepts(other, known);
-        if judged.is_ok() && other.run > noted {
+        let result = self.identity.check_peer(other, known);
+        if result.is_ok() && other.run > recorded {
             let store = self.store.clone();
-            let write = move |runs: &BTreeMap<u64, u64>| store.write(START_EPOCHS_KEY, runs);
-            if let Err(error) = save_start_epoch(&mut runs, other, write).await {
+            let write = move |start_epochs: &BTreeMap<u64, u64>| store.write(START_EPOCHS_KEY, start_epochs);
+            if let Err(error) = save_start_epoch(&mut start_epochs, other, write).await {
                 // Without the saved epoch, a stale copy of the peer's data could go undetected.
                 tracing::warn!(%error, "cannot save the start epoch of a peer; rejecting it");
                 return Err(RejectionReason::Blank);
             }
         }
-        judged
+        result
     }
 
     /// Records and logs that a peer rejected this member.
-    pub fn record_rejection(&self, refused: PeerRejection) {
-        lock(&self.recent_rejections).insert(refused.by, (refused, Instant::now()));
-        if refused.refusal == RejectionReason::Removed {
+    pub fn record_rejection(&self, rejection: PeerRejection) {
+        lock(&self.recent_rejections).insert(rejection.by, (rejection, Instant::now()));
+        if rejection.refusal == RejectionReason::Removed {
             self.set_rejected(RejectionReason::Removed);
         }
-        let what = match refused.refusal {
+        let message = match rejection.refusal {
             RejectionReason::Blank => "a peer has not joined Raft yet",
             RejectionReason::OtherMember(_) => "a peer expects a different member at this address",
             _ => "a peer rejects this member",
         };
-        self.log_rejection(refused.by, refused.refusal, what);
+        self.log_rejection(rejection.by, rejection.refusal, message);
     }
 
-    /// Clears the rejection by member `by`, unless it is `OtherMember`.
+    /// Records that member `by` accepts this member, which clears its earlier rejection. An `OtherMember` rejection is
+    /// kept.
     pub fn record_acceptance(&self, by: u64) {
-        let mut told = lock(&self.recent_rejections);
-        if told
+        let mut rejections = lock(&self.recent_rejections);
+        if rejections
             .get(&by)
-            .is_some_and(|(refused, _)| !matches!(refused.refusal, RejectionReason::OtherMember(_)))
+            .is_some_and(|(rejection, _)| !matches!(rejection.refusal, RejectionReason::OtherMember(_)))
         {
-            told.remove(&by);
+            rejections.remove(&by);
         }
     }
 
     /// Returns the rejections received within [`REJECTION_TTL`], by rejecting member.
     pub fn recent_rejections(&self) -> BTreeMap<u64, PeerRejection> {
-        let mut told = lock(&self.recent_rejections);
-        told.retain(|_, (_, at)| at.elapsed() < REJECTION_TTL);
-        told.iter().map(|(by, (refused, _))| (*by, *refused)).collect()
+        let mut rejections = lock(&self.recent_rejections);
+        rejections.retain(|_, (_, at)| at.elapsed() < REJECTION_TTL);
+        rejections.iter().map(|(by, (rejection, _))| (*by, *rejection)).collect()
     }
 
     /// Signals that the cluster has rejected this member, which must stop.
@@ -148,25 +151,25 @@ impl PeerRegistry {
     }
 
     /// Logs a rejection, at most once per [`REPEAT_LOG_INTERVAL`] for each member and reason.
-    pub fn log_rejection(&self, member: u64, refusal: RejectionReason, what: &str) {
-        let mut said = lock(&self.logged);
+    pub fn log_rejection(&self, member: u64, refusal: RejectionReason, message: &str) {
+        let mut logged = lock(&self.logged);
         let now = Instant::now();
-        let often = match said.get_mut(&(member, refusal)) {
-            Some(said) if now - said.at < REPEAT_LOG_INTERVAL => {
-                said.suppressed += 1;
+        let often = match logged.get_mut(&(member, refusal)) {
+            Some(logged) if now - logged.at < REPEAT_LOG_INTERVAL => {
+                logged.suppressed += 1;
                 return;
             }
-            Some(said) => std::mem::replace(said, LoggedRejection { at: now, suppressed: 0 }).suppressed,
+            Some(logged) => std::mem::replace(logged, LoggedRejection { at: now, suppressed: 0 }).suppressed,
             None => {
-                said.insert((member, refusal), LoggedRejection { at: now, suppressed: 0 });
+                logged.insert((member, refusal), LoggedRejection { at: now, suppressed: 0 });
                 0
             }
         };
-        drop(said);
+        drop(logged);
         let member = format!("{member:x}");
         match often {
-            0 => tracing::warn!(member, why = %refusal, "{what}"),
-            often => tracing::warn!(member, why = %refusal, often, "{what} (repeated)"),
+            0 => tracing::warn!(member, why = %refusal, "{message}"),
+            often => tracing::warn!(member, why = %refusal, often, "{message} (repeated)"),
         }
     }
 
@@ -177,16 +180,19 @@ impl PeerRegistry {
         *known = if known.0 == term { (term, known.1.max(index)) } else { (term, index) };
     }
 
-    /// Whether `member` has acknowledged entry `index` to this leader in `term`. Nothing removes such an entry in that term.
+    /// Whether `member` has acknowledged entry `index` to this leader in `term`. Raft never truncates an acknowledged
+    /// entry within the same term.
     pub fn has_acknowledged(&self, member: u64, term: u64, index: u64) -> bool {
-        lock(&self.acknowledged).get(&member).is_some_and(|&(of, upto)| of == term && index <= upto)
+        lock(&self.acknowledged)
+            .get(&member)
+            .is_some_and(|&(ack_term, upto)| ack_term == term && index <= upto)
     }
 
     /// Refuses `member` from now on, because it lacks the acknowledged entry `index`.
-    pub fn mark_lost(&self, member: u64, index: u64) {
+    pub fn mark_entries_lost(&self, member: u64, index: u64) {
         let known = lock(&self.acknowledged).get(&member).copied();
-        if let Some(folder) = self.data_dir_id_of(member)
-            && lock(&self.lost).insert(member, folder) != Some(folder)
+        if let Some(data_dir_id) = self.data_dir_id_of(member)
+            && lock(&self.lost).insert(member, data_dir_id) != Some(data_dir_id)
         {
             let (member, acknowledged) = (format!("{member:x}"), known.map_or(0, |(_, upto)| upto));
             tracing::error!(
@@ -204,21 +210,21 @@ impl PeerRegistry {
     }
 
     fn data_dir_id_of(&self, member: u64) -> Option<u64> {
-        let known = self.state.read().keyspace.member_list().get(member).map(|seat| seat.folder);
-        known.filter(|folder| *folder != 0).or_else(|| self.data_dir_ids.get(&member).copied())
+        let known = self.state.read().keyspace.member_list().get(member).map(|entry| entry.folder);
+        known.filter(|data_dir_id| *data_dir_id != 0).or_else(|| self.data_dir_ids.get(&member).copied())
     }
 }
 
-/// Saves the peer's start epoch with `write`, and updates `runs` only if that succeeds.
+/// Saves the peer's start epoch with `write`, and updates `start_epochs` only if that succeeds.
 async fn save_start_epoch(
-    runs: &mut BTreeMap<u64, u64>,
+    start_epochs: &mut BTreeMap<u64, u64>,
     other: &PeerIdentity,
     write: impl FnOnce(&BTreeMap<u64, u64>) -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {
-    let mut noted = runs.clone();
-    noted.insert(other.member, other.run);
-    let work = move || write(&noted).map(|()| noted);
-    *runs = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??;
+    let mut recorded = start_epochs.clone();
+    recorded.insert(other.member, other.run);
+    let work = move || write(&recorded).map(|()| recorded);
+    *start_epochs = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??;
     Ok(())
 }
 
@@ -232,13 +238,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_run_that_cannot_be_noted_leaves_the_one_that_was_noted_before() {
-        let mut runs = BTreeMap::from([(2, 7)]);
-        let card = |member, run| PeerIdentity { member, run, ..PeerIdentity::default() };
+        let mut start_epochs = BTreeMap::from([(2, 7)]);
+        let identity =
+            |member, start_epoch| PeerIdentity { member, run: start_epoch, ..PeerIdentity::default() };
         let fail = |_: &BTreeMap<u64, u64>| Err(io::Error::other("on purpose"));
-        assert!(save_start_epoch(&mut runs, &card(2, 9), fail).await.is_err());
-        assert!(save_start_epoch(&mut runs, &card(3, 1), fail).await.is_err());
-        assert_eq!(runs, BTreeMap::from([(2, 7)]));
-        save_start_epoch(&mut runs, &card(2, 9), |_| Ok(())).await.unwrap();
-        assert_eq!(runs, BTreeMap::from([(2, 9)]));
+        assert!(save_start_epoch(&mut start_epochs, &identity(2, 9), fail).await.is_err());
+        assert!(save_start_epoch(&mut start_epochs, &identity(3, 1), fail).await.is_err());
+        assert_eq!(start_epochs, BTreeMap::from([(2, 7)]));
+        save_start_epoch(&mut start_epochs, &identity(2, 9), |_| Ok(())).await.unwrap();
+        assert_eq!(start_epochs, BTreeMap::from([(2, 9)]));
     }
 }

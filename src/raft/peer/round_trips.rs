@@ -5,13 +5,14 @@ use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// Round trip from which requests are pipelined. Below it, waiting for the reply costs little and makes larger batches.
+/// Minimum round-trip time at which requests are pipelined. On faster links, waiting for each reply costs little and
+/// produces larger batches.
 pub const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(5);
 
-/// Number of pings of a member over which the median is taken.
+/// Number of recent pings used to compute a member's median round-trip time.
 const MAX_SAMPLES: usize = 5;
 
-/// A round trip, or why the ping failed.
+/// Round-trip time of a successful ping, or the error kind of a failed one.
 pub type PingResult = Result<Duration, ErrorKind>;
 
 /// Ping results by member. Clones share them.
@@ -52,12 +53,13 @@ impl RoundTrips {
         history.median = sorted[(sorted.len() - 1) / 2];
     }
 
-    /// The usual round trip to member `id`, or why its latest ping failed; `None` before the first ping.
-    pub fn latest(&self, id: u64) -> Option<PingResult> {
+    /// Returns the median round-trip time to member `id`, or an error if the latest ping failed. Returns `None` before
+    /// the first ping.
+    pub fn ping_result(&self, id: u64) -> Option<PingResult> {
         self.lock().members.get(&id).map(|history| history.latest_error.map_or(Ok(history.median), Err))
     }
 
-    /// The usual round trip to member `id`; zero if it has never replied.
+    /// Returns the median round-trip time to member `id`, or zero if the member has never replied.
     pub fn to_member(&self, id: u64) -> Duration {
         self.lock().members.get(&id).map(|history| history.median).unwrap_or_default()
     }
@@ -87,9 +89,9 @@ mod tests {
         }
         assert_eq!(round_trips.to_farthest_voter(), ms(100));
         round_trips.record(7, Err(ErrorKind::TimedOut));
-        assert_eq!(round_trips.latest(7), Some(Err(ErrorKind::TimedOut)));
+        assert_eq!(round_trips.ping_result(7), Some(Err(ErrorKind::TimedOut)));
         assert_eq!(round_trips.to_farthest_voter(), ms(100));
         round_trips.set_members(&[8].into(), BTreeSet::new());
-        assert_eq!((round_trips.latest(7), round_trips.to_farthest_voter()), (None, Duration::ZERO));
+        assert_eq!((round_trips.ping_result(7), round_trips.to_farthest_voter()), (None, Duration::ZERO));
     }
 }

@@ -24,7 +24,7 @@ use super::snapshot_receiver::{PartialSnapshot, SnapshotReceiver};
 use super::wire;
 use super::wire::{PeerRequest, PeerResponse};
 use crate::format::{MIN_VERSION, Version};
-use crate::raft::leader::election::{VoteRound, answer_candidate};
+use crate::raft::leader::election::{VoteRound, handle_vote_request};
 use crate::raft::membership::peer_query;
 use crate::raft::node::RaftNode;
 use crate::raft::state::machine::SnapshotFile;
@@ -36,7 +36,7 @@ use openraft::alias::SnapshotOf;
 /// Maximum concurrent requests per connection.
 const MAX_OPEN_REQUESTS: usize = 1024;
 
-/// A connection reads no further request while its open requests total this size.
+/// Total size of unfinished requests at which the server stops reading from a connection.
 const MAX_OPEN_BYTES: usize = 16 << 20;
 
 /// Time limit for checking whether a second node runs at a restarted peer's address.
@@ -54,12 +54,12 @@ type PeerFrameWriter = FramedWrite<WriteHalf, LengthDelimitedCodec>;
 pub async fn serve(node: Arc<RaftNode>, listener: Arc<PeerListener>, stop: CancellationToken) {
     let _guard = node.state().panic_signal().guard("the peer listener");
     let connections = TaskTracker::new();
-    accept(&node, &listener, &stop, &connections).await;
+    accept_connections(&node, &listener, &stop, &connections).await;
     connections.close();
     connections.wait().await;
 }
 
-async fn accept(
+async fn accept_connections(
     node: &Arc<RaftNode>,
     listener: &Arc<PeerListener>,
     stop: &CancellationToken,
@@ -73,18 +73,18 @@ async fn accept(
         match accepted {
             Ok((stream, from)) => {
                 let from = from.ip();
-                let seat = match node.connections.acquire(from) {
-                    Ok(seat) => seat,
-                    Err(crowded) => {
-                        log_refusal(node, from, None, &crowded);
+                let permit = match node.connections.acquire(from) {
+                    Ok(permit) => permit,
+                    Err(limit_error) => {
+                        log_refusal(node, from, None, &limit_error);
                         continue;
                     }
                 };
                 let (node, listener, stop) = (node.clone(), listener.clone(), stop.clone());
                 connections.spawn(async move {
-                    let talk =
-                        stop.run_until_cancelled(handle_connection(node, &listener, stream, from, seat));
-                    if let Some(Err(error)) = talk.await {
+                    let handler =
+                        stop.run_until_cancelled(handle_connection(node, &listener, stream, from, permit));
+                    if let Some(Err(error)) = handler.await {
                         tracing::debug!(%from, %error, "peer connection ended");
                     }
                 });
@@ -112,48 +112,49 @@ async fn handle_connection(
     listener: &PeerListener,
     stream: TcpStream,
     address: IpAddr,
-    mut seat: PeerPermit,
+    mut permit: PeerPermit,
 ) -> io::Result<()> {
-    let greeted = listener.read_preface(stream, address).await.inspect_err(|error| {
+    let preface_result = listener.read_preface(stream, address).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::InvalidData {
             log_refusal(&node, address, None, error);
         }
     });
-    let stream = greeted?;
-    let shown = stream.certificate().cloned();
-    if node.revocations().is_revoked(shown.as_deref()) {
+    let stream = preface_result?;
+    let certificate = stream.certificate().cloned();
+    if node.revocations().is_revoked(certificate.as_deref()) {
         log_refusal(&node, address, None, &REVOKED_MESSAGE);
         return notify_if_removed(&node, stream).await;
     }
     tokio::select! {
         // Check revocation before serving further requests.
         biased;
-        () = node.revocations().wait_until_revoked(shown.as_deref()) => {
+        () = node.revocations().wait_until_revoked(certificate.as_deref()) => {
             log_refusal(&node, address, None, &REVOKED_MESSAGE);
             Ok(())
         }
-        () = node.revocations().wait_until_ca_removed(shown.as_deref()) => {
+        () = node.revocations().wait_until_ca_removed(certificate.as_deref()) => {
             log_refusal(&node, address, None, &"the authority of its certificate was replaced");
             Ok(())
         }
-        ended = handshake_and_serve(&node, stream, address, &mut seat) => ended,
+        ended = handshake_and_serve(&node, stream, address, &mut permit) => ended,
     }
 }
 
-/// Returns `None` if the peer closes the connection first.
+/// Reads the peer's handshake request. Returns `None` if the peer closes the connection first.
 async fn read_hello(source: &mut PeerFrameReader) -> io::Result<Option<Hello>> {
     let Some(frame) = tokio::time::timeout(HELLO_TIMEOUT, source.next()).await? else { return Ok(None) };
     wire::decode::<Hello>(frame?)?.1.map(Some).map_err(io::Error::other)
 }
 
-/// Tells a peer with a revoked certificate if its member was removed, so that it stops retrying. Others get no response.
+/// Handles a connection with a revoked certificate. If the peer was removed from the cluster, it is told so and stops
+/// retrying. Any other peer gets no response.
 async fn notify_if_removed(node: &RaftNode, stream: MaybeTlsStream) -> io::Result<()> {
     let (read, write) = stream.into_split();
     let hello = read_hello(&mut FramedRead::new(read, wire::handshake_codec())).await?;
     let Some(hello) = hello else { return Ok(()) };
     if !hello.is_anonymous() && node.is_fully_removed(hello.card.member) {
-        let told = HelloResponse::Unwelcome(rejection(node, RejectionReason::Removed));
-        FramedWrite::new(write, wire::codec()).send(wire::encode(0, &told, MIN_VERSION)?).await?;
+        let response = HelloResponse::Unwelcome(build_rejection(node, RejectionReason::Removed));
+        FramedWrite::new(write, wire::codec()).send(wire::encode(0, &response, MIN_VERSION)?).await?;
     }
     Ok(())
 }
@@ -162,18 +163,18 @@ async fn handshake_and_serve(
     node: &Arc<RaftNode>,
     stream: MaybeTlsStream,
     address: IpAddr,
-    seat: &mut PeerPermit,
+    permit: &mut PeerPermit,
 ) -> io::Result<()> {
     let (read, write) = stream.into_split();
     let mut source = FramedRead::new(read, wire::handshake_codec());
     let mut sink = FramedWrite::new(write, wire::codec());
     let Some(hello) = read_hello(&mut source).await? else { return Ok(()) };
-    let (welcome, version) = respond_to_hello(node, &hello, address, seat).await;
-    sink.send(wire::encode(0, &welcome, MIN_VERSION)?).await?;
+    let (hello_response, version) = respond_to_hello(node, &hello, address, permit).await;
+    sink.send(wire::encode(0, &hello_response, MIN_VERSION)?).await?;
     let version = version?;
     if hello.is_anonymous() {
-        let talk = serve_requests(node, &hello, version, source, sink);
-        return tokio::time::timeout(ANONYMOUS_CONNECTION_TIMEOUT, talk).await?;
+        let handler = serve_requests(node, &hello, version, source, sink);
+        return tokio::time::timeout(ANONYMOUS_CONNECTION_TIMEOUT, handler).await?;
     }
     source.decoder_mut().set_max_frame_length(wire::MAX_FRAME_BYTES);
     serve_requests(node, &hello, version, source, sink).await
@@ -217,7 +218,7 @@ async fn serve_requests(
                 }
                 match request {
                     PeerRequest::Chunk { id, offset, data } => {
-                        let response = match incoming.chunk(id, offset, &data).await {
+                        let response = match incoming.receive_chunk(id, offset, &data).await {
                             Ok(()) => PeerResponse::Chunk,
                             Err(error) => PeerResponse::Failed(error.to_string()),
                         };
@@ -225,7 +226,7 @@ async fn serve_requests(
                     }
                     PeerRequest::Install { id, vote, length } => {
                         let response = match incoming.finish(id, length).await {
-                            Ok(part) => install(node, vote, &part).await,
+                            Ok(part) => install_snapshot(node, vote, &part).await,
                             Err(error) => PeerResponse::Failed(error.to_string()),
                         };
                         sink.send(encode(number, &response)?).await?;
@@ -255,28 +256,29 @@ async fn respond_to_hello(
     node: &RaftNode,
     hello: &Hello,
     address: IpAddr,
-    seat: &mut PeerPermit,
+    permit: &mut PeerPermit,
 ) -> (HelloResponse, io::Result<Version>) {
     let from = hello.card.member;
     if let Err(refusal) = check_caller(node, hello).await {
         log_refusal(node, address, Some(from), &refusal);
-        return (HelloResponse::Unwelcome(rejection(node, refusal)), Err(io::Error::other(refusal)));
+        return (HelloResponse::Unwelcome(build_rejection(node, refusal)), Err(io::Error::other(refusal)));
     }
-    let seated = |version| {
+    let assign_permit = |version| {
         if !hello.is_anonymous() {
-            let crowded = |crowded: PeerLimitError| HandshakeError { why: crowded.to_string(), needed: None };
-            seat.assign_to_member(from).map_err(crowded)?;
+            let limit_error =
+                |limit_error: PeerLimitError| HandshakeError { why: limit_error.to_string(), needed: None };
+            permit.assign_to_member(from).map_err(limit_error)?;
         }
         Ok(version)
     };
-    match handshake::negotiate_version(hello, node.state().cluster_version()).and_then(seated) {
+    match handshake::negotiate_version(hello, node.state().cluster_version()).and_then(assign_permit) {
         Ok(version) => {
             (HelloResponse::Agreed { version, card: node.peers.registry().identity().clone() }, Ok(version))
         }
         Err(refused) => {
-            let HandshakeError { why, needed } = refused.clone();
-            log_refusal(node, address, Some(from), &why);
-            (HelloResponse::Refused { why, needed }, Err(refused.into()))
+            let HandshakeError { why: reason, needed } = refused.clone();
+            log_refusal(node, address, Some(from), &reason);
+            (HelloResponse::Refused { why: reason, needed }, Err(refused.into()))
         }
     }
 }
@@ -285,27 +287,29 @@ async fn check_caller(node: &RaftNode, hello: &Hello) -> Result<(), RejectionRea
     if hello.is_anonymous() {
         return Ok(());
     }
-    let (gate, Hello { card, to, .. }) = (node.peers.registry(), hello);
+    let (registry, Hello { card: identity, to, .. }) = (node.peers.registry(), hello);
     if *to == node.identity.member {
-        // Checked once per start epoch. Otherwise a copy of a data directory would be accepted, and the real member
-        // rejected as stale.
-        if gate.is_new_epoch(card).await && is_duplicate(node, card).await {
+        // Look for a duplicate once after each start of the peer. Without this check, a node running from a copied data
+        // directory would be accepted, and the real member would then be rejected as stale.
+        if registry.is_new_epoch(identity).await && is_duplicate(node, identity).await {
             return Err(RejectionReason::Twice);
         }
-        return gate.accept(card).await;
+        return registry.accept_peer(identity).await;
     }
-    if card.cluster == gate.identity().cluster && card.incarnation != gate.identity().incarnation {
+    if identity.cluster == registry.identity().cluster
+        && identity.incarnation != registry.identity().incarnation
+    {
         // The caller is from another bootstrap, so the member id it expects is irrelevant.
-        return Err(RejectionReason::OtherFounding(gate.identity().incarnation));
+        return Err(RejectionReason::OtherFounding(registry.identity().incarnation));
     }
     let refusal = RejectionReason::OtherMember(*to);
     // Ignore stale views: the caller may expect a removed member that this one replaced, or the local member list may
     // predate this member.
     let is_listed = |id: u64| node.state().read().keyspace.member_list().get(id).is_some();
-    let sought = is_listed(node.identity.member) && is_listed(*to);
-    if sought && card.cluster == gate.identity().cluster {
+    let both_listed = is_listed(node.identity.member) && is_listed(*to);
+    if both_listed && identity.cluster == registry.identity().cluster {
         // A member of this cluster, possibly this one, expects a different member at this address.
-        gate.record_rejection(PeerRejection { refusal, by: card.member, leading: false });
+        registry.record_rejection(PeerRejection { refusal, by: identity.member, leading: false });
     }
     Err(refusal)
 }
@@ -313,18 +317,19 @@ async fn check_caller(node: &RaftNode, hello: &Hello) -> Result<(), RejectionRea
 /// Whether another process with the caller's data directory id responds at the caller's registered address.
 async fn is_duplicate(node: &RaftNode, caller: &PeerIdentity) -> bool {
     let Some(peer) = node.members().remove(&caller.member) else { return false };
-    let there = tokio::time::timeout(
+    let responder = tokio::time::timeout(
         node.timeouts().extend(DUPLICATE_CHECK_TIMEOUT).min(CONNECT_TIMEOUT / 2),
         peer_query::fetch_peer_identity(node.peers.dialer(), &peer.peer_urls),
     )
     .await;
-    there.ok().flatten().is_some_and(|there| {
-        (there.member, there.incarnation, there.folder) == (caller.member, caller.incarnation, caller.folder)
-            && there.run != caller.run
+    responder.ok().flatten().is_some_and(|responder| {
+        (responder.member, responder.incarnation, responder.folder)
+            == (caller.member, caller.incarnation, caller.folder)
+            && responder.run != caller.run
     })
 }
 
-fn rejection(node: &RaftNode, refusal: RejectionReason) -> PeerRejection {
+fn build_rejection(node: &RaftNode, refusal: RejectionReason) -> PeerRejection {
     let me = node.identity.member;
     let leading = node.is_leader() && node.acting_leader() == Some(me);
     PeerRejection { refusal, by: me, leading }
@@ -342,41 +347,43 @@ fn refusal_response(node: &RaftNode, hello: &Hello, request: &PeerRequest) -> Op
     }
     let member = hello.card.member;
     if node.is_fully_removed(member) {
-        return Some(PeerResponse::Dismissed(rejection(node, RejectionReason::Removed)));
+        return Some(PeerResponse::Dismissed(build_rejection(node, RejectionReason::Removed)));
     }
     node.peers
         .registry()
         .has_lost_entries(member)
-        .then(|| PeerResponse::Dismissed(rejection(node, RejectionReason::LostEntries)))
+        .then(|| PeerResponse::Dismissed(build_rejection(node, RejectionReason::LostEntries)))
 }
 
 async fn handle_request(node: &RaftNode, order: &AppendOrder, request: PeerRequest) -> PeerResponse {
     let failed = |error: &dyn std::fmt::Display| PeerResponse::Failed(error.to_string());
     match request {
         PeerRequest::Append { clock, entries } => append_entries::handle(node, order, clock, entries).await,
-        PeerRequest::Vote(request) => answer_candidate(node, VoteRound::Vote, request)
+        PeerRequest::Vote(request) => handle_vote_request(node, VoteRound::Vote, request)
             .await
             .map_or_else(|e| failed(&e), PeerResponse::Vote),
-        PeerRequest::PreVote(request) => answer_candidate(node, VoteRound::PreVote, request)
+        PeerRequest::PreVote(request) => handle_vote_request(node, VoteRound::PreVote, request)
             .await
             .map_or_else(|e| failed(&e), PeerResponse::Vote),
         PeerRequest::Transfer(request) => match node.raft().handle_transfer_leader(request).await {
             Ok(Ok(())) => PeerResponse::Transfer(Ok(())),
-            Ok(Err(why)) => PeerResponse::Transfer(Err(why.to_string())),
+            Ok(Err(reason)) => PeerResponse::Transfer(Err(reason.to_string())),
             Err(error) => failed(&error),
         },
-        PeerRequest::Propose { ticket, commands } => node.propose_as_leader(ticket, commands).await,
+        PeerRequest::Propose { ticket: batch_id, commands } => {
+            node.propose_as_leader(batch_id, commands).await
+        }
         PeerRequest::ReadIndex => {
             node.peers.follower_reads().record();
             node.read_index_as_leader().await
         }
         PeerRequest::Introduce { peer_urls } => PeerResponse::Introduced(node.cluster_info(&peer_urls)),
-        PeerRequest::Inquire { member, folder, peer_urls, .. } => PeerResponse::Word {
+        PeerRequest::Inquire { member, folder: data_dir_id, peer_urls, .. } => PeerResponse::Word {
             cluster: node.identity.cluster,
-            word: node.bootstrap_state(member, folder, &peer_urls),
+            word: node.bootstrap_state(member, data_dir_id, &peer_urls),
         },
-        PeerRequest::Enter { member, folder, run, ticket } => {
-            node.bind_data_dir(member, folder, run, ticket).await
+        PeerRequest::Enter { member, folder: data_dir_id, run: start_epoch, ticket: batch_id } => {
+            node.bind_data_dir(member, data_dir_id, start_epoch, batch_id).await
         }
         PeerRequest::Belong => PeerResponse::Belongs,
         PeerRequest::Progress => node.progress_response(),
@@ -389,13 +396,13 @@ async fn handle_request(node: &RaftNode, order: &AppendOrder, request: PeerReque
 
 /// Verifies and installs a received snapshot, which renames its file. A snapshot that is corrupt, outdated or from a
 /// deposed leader is deleted when `part` is dropped.
-async fn install(node: &RaftNode, vote: RaftVote, part: &PartialSnapshot) -> PeerResponse {
+async fn install_snapshot(node: &RaftNode, vote: RaftVote, part: &PartialSnapshot) -> PeerResponse {
     let file = part.path().to_path_buf();
     // Verify first: openraft stops the node if installation fails, and a sender's bad disk must not cause that.
     let received = file.clone();
-    let checked = tokio::task::spawn_blocking(move || snapshot::check(&received)).await;
+    let checked = tokio::task::spawn_blocking(move || snapshot::verify_checksums(&received)).await;
     let meta = match checked.map_err(io::Error::other).and_then(|checked| checked) {
-        Ok(meta) => crate::raft::state::machine::to_openraft(&meta),
+        Ok(meta) => crate::raft::state::machine::to_snapshot_meta(&meta),
         Err(error) => {
             if let Some(before) = node.connections.install_errors.should_log(&error.kind()) {
                 tracing::warn!(%error, before, "cannot verify a snapshot from the leader; discarding it");
@@ -443,14 +450,14 @@ mod tests {
         }
 
         async fn start_among(members: u64, tuning: &RaftSettings) -> Self {
-            let folder = tempfile::tempdir().unwrap();
-            let node = among(members, folder.path(), Arc::new(NoopObserver), tuning).await;
+            let directory = tempfile::tempdir().unwrap();
+            let node = among(members, directory.path(), Arc::new(NoopObserver), tuning).await;
             let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
             let stop = CancellationToken::new();
             let serving =
                 tokio::spawn(serve(node.clone(), Arc::new(PeerListener::new(listener, None)), stop.clone()));
-            Self { node, address, stop, serving, folder }
+            Self { node, address, stop, serving, folder: directory }
         }
 
         /// Returns a channel to the node that identifies itself with `hello`.
@@ -598,11 +605,11 @@ mod tests {
         // Exceeds any limit that compaction may set concurrently.
         let fill = || {
             room.add(1 << 60);
-            room.limit(0);
+            room.set_limit(0);
         };
         fill();
         let next = RaftLogId::new(CommittedLeader::new(TERM), last.index + 1);
-        let connection = entries.connection().await.unwrap();
+        let connection = entries.get_or_connect().await.unwrap();
         let first = connection.send(&append(TERM, Some(last), next.index..next.index + 1)).unwrap().1;
         let behind = append(TERM, Some(next), next.index + 1..next.index + 2);
         let second = connection.send(&behind).unwrap().1;
@@ -614,14 +621,14 @@ mod tests {
         }
         assert_eq!(served.node.log.last_id().unwrap(), Some(last), "nothing is written meanwhile");
         room.subtract(1 << 60);
-        room.limit(u64::MAX);
+        room.set_limit(u64::MAX);
         for answer in [first.await.unwrap(), second.await.unwrap()] {
             assert!(matches!(answer, PeerResponse::Append(AppendEntriesResponse::Success)), "{answer:?}");
         }
         // The sender gets an error before its own timeout.
         fill();
         let answer = entries.call(&behind, LIMIT).await.unwrap();
-        assert!(matches!(&answer, PeerResponse::Failed(why) if why.contains("no room")), "{answer:?}");
+        assert!(matches!(&answer, PeerResponse::Failed(reason) if reason.contains("no room")), "{answer:?}");
         served.end().await;
     }
 
@@ -632,7 +639,7 @@ mod tests {
             Served::start_among(2, &RaftSettings { election_timeout: LIMIT * 100, ..tuning() }).await;
         let channel = served.channel(member());
         channel.call(&append(TERM, None, 0..0), LIMIT).await.unwrap();
-        let connection = channel.connection().await.unwrap();
+        let connection = channel.get_or_connect().await.unwrap();
         let mut prev = served.node.log.last_id().unwrap().unwrap();
         // Many times tokio's budget of 128 operations per poll.
         for _ in 0..5 {

@@ -15,7 +15,7 @@ use crate::raft::state::snapshot::SnapshotDir;
 /// Maximum concurrent senders. More than one is allowed because a deposed leader may still be sending.
 const MAX_TRANSFERS: usize = 4;
 
-/// Sanity limit; the keyspace in a snapshot must fit in memory.
+/// Upper bound on the size of a received snapshot, whose keyspace must fit in memory.
 const MAX_SNAPSHOT_BYTES: u64 = 64 << 30;
 
 /// Snapshots being received, at most one per sender. Clones share the state.
@@ -41,7 +41,7 @@ impl IncomingTransfers {
         let earlier = open.members.insert(member, (number, path.to_path_buf()));
         drop(open);
         if let Some((_, earlier)) = earlier {
-            remove(earlier);
+            remove_in_background(earlier);
         }
         Ok(PartialSnapshot { transfers: self.clone(), member, number, path: path.to_path_buf() })
     }
@@ -86,12 +86,12 @@ impl Drop for PartialSnapshot {
         {
             open.members.remove(&self.member);
         }
-        remove(std::mem::take(&mut self.path));
+        remove_in_background(std::mem::take(&mut self.path));
     }
 }
 
 /// Deletes a file in the background, because deleting a large file is slow.
-fn remove(path: PathBuf) {
+fn remove_in_background(path: PathBuf) {
     background::run_detached(move || match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             tracing::warn!(%error, file = %path.display(), "cannot delete an unused incoming snapshot");
@@ -104,7 +104,7 @@ fn remove(path: PathBuf) {
 pub struct SnapshotReceiver {
     transfers: IncomingTransfers,
     member: u64,
-    folder: SnapshotDir,
+    snapshot_dir: SnapshotDir,
     current: Option<CurrentTransfer>,
 }
 
@@ -117,27 +117,28 @@ struct CurrentTransfer {
 }
 
 impl SnapshotReceiver {
-    pub fn new(transfers: IncomingTransfers, member: u64, folder: SnapshotDir) -> Self {
-        Self { transfers, member, folder, current: None }
+    pub fn new(transfers: IncomingTransfers, member: u64, snapshot_dir: SnapshotDir) -> Self {
+        Self { transfers, member, snapshot_dir, current: None }
     }
 
     /// Stores a chunk of transfer `id`. Offset 0 starts a new transfer.
     ///
     /// # Errors
     /// The chunk is out of order, the snapshot is too large, or the disk fails. Any error aborts the transfer.
-    pub async fn chunk(&mut self, id: u64, offset: u64, data: &[u8]) -> io::Result<()> {
-        let taken = self.write_chunk(id, offset, data).await;
-        if taken.is_err() {
+    pub async fn receive_chunk(&mut self, id: u64, offset: u64, data: &[u8]) -> io::Result<()> {
+        let result = self.write_chunk(id, offset, data).await;
+        if result.is_err() {
             self.current = None;
         }
-        taken
+        result
     }
 
     async fn write_chunk(&mut self, id: u64, offset: u64, data: &[u8]) -> io::Result<()> {
         if offset == 0 {
             self.current = None;
-            let part =
-                self.transfers.begin(self.member, &self.folder.incoming_path(crate::raft::random_id()?))?;
+            let part = self
+                .transfers
+                .begin(self.member, &self.snapshot_dir.incoming_path(crate::raft::random_id()?))?;
             let file = File::create(part.path()).await?;
             self.current = Some(CurrentTransfer { id, file, length: 0, part });
         }
@@ -164,9 +165,9 @@ impl SnapshotReceiver {
     /// The file is not `length` bytes long, the transfer was superseded, or the disk fails.
     pub async fn finish(&mut self, id: u64, length: u64) -> io::Result<PartialSnapshot> {
         let current = self.current.take().filter(|current| current.id == id);
-        let CurrentTransfer { file, length: have, part, .. } =
+        let CurrentTransfer { file, length: received, part, .. } =
             current.ok_or_else(|| io::Error::other("unknown transfer"))?;
-        if have != length {
+        if received != length {
             return Err(io::Error::other("the snapshot is not complete"));
         }
         file.sync_all().await?;
@@ -183,11 +184,12 @@ mod tests {
 
     use super::*;
 
-    /// Waits until `folder` has `count` files, since deletion is asynchronous, and returns them.
-    async fn files(folder: &Path, count: usize) -> Vec<PathBuf> {
+    /// Waits until `directory` has `count` files, since deletion is asynchronous, and returns them.
+    async fn files(directory: &Path, count: usize) -> Vec<PathBuf> {
         let until = Instant::now() + Duration::from_secs(30);
         loop {
-            let all: Vec<_> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+            let all: Vec<_> =
+                std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
             if all.len() == count {
                 return all;
             }
@@ -196,11 +198,11 @@ mod tests {
         }
     }
 
-    fn receiver(transfers: &IncomingTransfers, member: u64, folder: &Path) -> SnapshotReceiver {
+    fn receiver(transfers: &IncomingTransfers, member: u64, directory: &Path) -> SnapshotReceiver {
         SnapshotReceiver::new(
             transfers.clone(),
             member,
-            SnapshotDir::open(folder.join(member.to_string())).unwrap(),
+            SnapshotDir::open(directory.join(member.to_string())).unwrap(),
         )
     }
 
@@ -209,36 +211,36 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let transfers = IncomingTransfers::default();
         let mut first = receiver(&transfers, 1, root.path());
-        let folder = root.path().join("1");
-        first.chunk(5, 0, b"abc").await.unwrap();
-        files(&folder, 1).await;
+        let snapshot_dir = root.path().join("1");
+        first.receive_chunk(5, 0, b"abc").await.unwrap();
+        files(&snapshot_dir, 1).await;
         // A new transfer on the same connection.
-        first.chunk(6, 0, b"abc").await.unwrap();
-        files(&folder, 1).await;
-        assert!(first.chunk(5, 3, b"d").await.is_err());
-        files(&folder, 0).await;
+        first.receive_chunk(6, 0, b"abc").await.unwrap();
+        files(&snapshot_dir, 1).await;
+        assert!(first.receive_chunk(5, 3, b"d").await.is_err());
+        files(&snapshot_dir, 0).await;
         // A new transfer on another connection.
-        first.chunk(7, 0, b"abc").await.unwrap();
-        let mut second = SnapshotReceiver::new(transfers.clone(), 1, first.folder.clone());
-        second.chunk(8, 0, b"abcd").await.unwrap();
-        files(&folder, 1).await;
-        assert!(first.chunk(7, 3, b"d").await.is_err());
+        first.receive_chunk(7, 0, b"abc").await.unwrap();
+        let mut second = SnapshotReceiver::new(transfers.clone(), 1, first.snapshot_dir.clone());
+        second.receive_chunk(8, 0, b"abcd").await.unwrap();
+        files(&snapshot_dir, 1).await;
+        assert!(first.receive_chunk(7, 3, b"d").await.is_err());
         let part = second.finish(8, 4).await.unwrap();
         assert_eq!(std::fs::read(part.path()).unwrap(), b"abcd");
         // A new transfer must not delete the file that is being installed.
-        first.chunk(10, 0, b"ab").await.unwrap();
-        files(&folder, 2).await;
+        first.receive_chunk(10, 0, b"ab").await.unwrap();
+        files(&snapshot_dir, 2).await;
         assert_eq!(std::fs::read(part.path()).unwrap(), b"abcd");
         assert!(first.finish(10, 3).await.is_err());
-        files(&folder, 1).await;
+        files(&snapshot_dir, 1).await;
         // A file that was not installed is deleted on drop.
         drop(part);
-        files(&folder, 0).await;
+        files(&snapshot_dir, 0).await;
         // The connection closes.
-        second.chunk(9, 0, b"abc").await.unwrap();
-        files(&folder, 1).await;
+        second.receive_chunk(9, 0, b"abc").await.unwrap();
+        files(&snapshot_dir, 1).await;
         drop(second);
-        files(&folder, 0).await;
+        files(&snapshot_dir, 0).await;
         assert!(transfers.0.lock().unwrap().members.is_empty());
     }
 
@@ -247,22 +249,22 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let transfers = IncomingTransfers::default();
         let mut one = receiver(&transfers, 0, root.path());
-        assert!(one.chunk(1, 7, b"x").await.is_err(), "it never began");
-        one.chunk(1, 0, b"ab").await.unwrap();
-        assert!(one.chunk(1, 3, b"x").await.is_err(), "a piece is missing");
+        assert!(one.receive_chunk(1, 7, b"x").await.is_err(), "it never began");
+        one.receive_chunk(1, 0, b"ab").await.unwrap();
+        assert!(one.receive_chunk(1, 3, b"x").await.is_err(), "a piece is missing");
         files(&root.path().join("0"), 0).await;
-        one.chunk(2, 0, b"ab").await.unwrap();
+        one.receive_chunk(2, 0, b"ab").await.unwrap();
         assert!(one.finish(2, 3).await.is_err(), "it is too short");
         files(&root.path().join("0"), 0).await;
 
         let mut all: Vec<SnapshotReceiver> =
             (0..MAX_TRANSFERS as u64).map(|member| receiver(&transfers, member, root.path())).collect();
         for receiver in &mut all {
-            receiver.chunk(1, 0, b"ab").await.unwrap();
+            receiver.receive_chunk(1, 0, b"ab").await.unwrap();
         }
         let mut late = receiver(&transfers, 9, root.path());
-        assert!(late.chunk(1, 0, b"ab").await.is_err());
+        assert!(late.receive_chunk(1, 0, b"ab").await.is_err());
         all.pop();
-        late.chunk(1, 0, b"ab").await.unwrap();
+        late.receive_chunk(1, 0, b"ab").await.unwrap();
     }
 }

@@ -12,10 +12,10 @@ use tokio::time::timeout;
 
 use super::channel::{PeerConnection, transfer_time};
 use super::pipeline::pipelined;
-use super::wire::{CHUNK_BYTES, PeerRequest, PeerResponse, unexpected};
+use super::wire::{CHUNK_BYTES, PeerRequest, PeerResponse, unexpected_response};
 use crate::raft::types::{RaftVote, TypeConfig};
 
-/// Time that the receiver may take to store one chunk, after its transfer.
+/// Time allowed for the receiver to store one chunk, in addition to the network transfer time.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -44,13 +44,13 @@ pub async fn send_snapshot(
     while let Some(reply) = replies.next().await {
         match reply? {
             PeerResponse::Chunk => {}
-            other => return Err(unexpected(other)),
+            other => return Err(unexpected_response(other)),
         }
     }
     tracing::info!(target = format!("{target:x}"), bytes = length, "snapshot sent");
     let (_, reply) = connection.send(&PeerRequest::Install { id, vote, length })?;
     match timeout(INSTALL_TIMEOUT, reply).await?? {
         PeerResponse::Installed(reply) => Ok(reply),
-        other => Err(unexpected(other)),
+        other => Err(unexpected_response(other)),
     }
 }

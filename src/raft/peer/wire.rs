@@ -21,7 +21,7 @@ use crate::raft::membership::bootstrap_decision::{BootstrapState, DataDirStatus}
 use crate::raft::membership::progress::ReplicationProgress;
 use crate::raft::types::{BatchId, Peer, RaftVote, TypeConfig};
 
-/// The largest valid frame holds one entry with a value of about 10 MiB.
+/// Maximum size of a frame. The largest valid frame holds one entry with a value of about 10 MiB.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// Frame limit until the peer has identified as a member.
@@ -80,14 +80,15 @@ pub enum PeerRequest {
         folder: u64,
         peer_urls: Vec<String>,
     },
-    /// Asks the receiver to bind the caller's member id to its data directory. Allowed anonymously.
+    /// Asks the receiver to register the caller's data directory id under its member id. Allowed on anonymous
+    /// connections.
     Enter {
         member: u64,
         /// Data directory id.
         folder: u64,
-        /// The caller's start epoch.
+        /// The caller's start epoch, a number that increases each time it starts.
         run: u64,
-        /// Batch id under which the binding is proposed.
+        /// Batch id for the log entry that registers the data directory.
         ticket: BatchId,
     },
 }
@@ -97,7 +98,7 @@ pub enum PeerResponse {
     Append(AppendEntriesResponse<TypeConfig>),
     /// Response to `Vote` and `PreVote`.
     Vote(VoteResponse<TypeConfig>),
-    /// The error says why the receiver will not take over leadership.
+    /// Response to `Transfer`. The error says why the receiver will not take over leadership.
     Transfer(Result<(), String>),
     Chunk,
     Installed(SnapshotResponse<TypeConfig>),
@@ -129,9 +130,9 @@ pub enum PeerResponse {
         cluster: u64,
         word: BootstrapState,
     },
-    /// Response to `Enter`: the caller's data directory is bound.
+    /// Response to `Enter`: the cluster has registered the caller's data directory.
     Entered(BootstrapInfo),
-    /// Response to `Enter`: the binding was refused.
+    /// Response to `Enter`: the cluster refused to register the caller's data directory.
     NotEntered(DataDirStatus),
     /// Response to `Propose`: the leader has no quorum and did not append the batch.
     NoQuorum,
@@ -141,9 +142,9 @@ pub enum PeerResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct BootstrapInfo {
-    /// Bootstrap id of the cluster.
+    /// Random id chosen when the cluster was bootstrapped.
     pub incarnation: u64,
-    /// Data directory id of every bound member.
+    /// Maps each member's id to its registered data directory id.
     pub folders: BTreeMap<u64, u64>,
 }
 crate::format::extendable!(BootstrapInfo);
@@ -188,12 +189,12 @@ pub fn decode<T: DeserializeOwned>(mut frame: BytesMut) -> io::Result<(u64, Resu
 }
 
 /// Turns a reply that does not fit its request into an error.
-pub fn unexpected(response: PeerResponse) -> io::Error {
+pub fn unexpected_response(response: PeerResponse) -> io::Error {
     match response {
-        PeerResponse::Failed(why) => io::Error::other(why),
+        PeerResponse::Failed(reason) => io::Error::other(reason),
         PeerResponse::Unknown { kind, version } => {
-            let why = format!("unknown request (kind {kind}), that member speaks version {version}");
-            io::Error::new(io::ErrorKind::Unsupported, why)
+            let reason = format!("unknown request (kind {kind}), that member speaks version {version}");
+            io::Error::new(io::ErrorKind::Unsupported, reason)
         }
         other => io::Error::new(io::ErrorKind::InvalidData, format!("unexpected answer {other:?}")),
     }
@@ -218,13 +219,13 @@ mod tests {
 
     #[test]
     fn messages_survive_the_wire() {
-        let ticket = BatchId { node: 1, session: 2, seq: 3 };
-        let request = PeerRequest::Propose { ticket, commands: Bytes::from_static(b"abc") };
+        let batch_id = BatchId { node: 1, session: 2, seq: 3 };
+        let request = PeerRequest::Propose { ticket: batch_id, commands: Bytes::from_static(b"abc") };
         let frame = encode(7, &request, CURRENT_VERSION).unwrap();
         let (number, back) = decode::<PeerRequest>(BytesMut::from(&frame[..])).unwrap();
         assert_eq!(number, 7);
         assert!(
-            matches!(back, Ok(PeerRequest::Propose { ticket: t, commands }) if t == ticket && commands == "abc")
+            matches!(back, Ok(PeerRequest::Propose { ticket: t, commands }) if t == batch_id && commands == "abc")
         );
     }
 

@@ -14,17 +14,17 @@ use tokio::sync::oneshot;
 const LOW_PRIORITY_NICE: i32 = 19;
 
 /// Runs `work` on a new thread and returns its result. A panic becomes an error.
-pub async fn run<T: Send + 'static>(
+pub async fn run_on_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let thread = move || {
         // The caller may have been cancelled.
-        let _ = tell.send(work());
+        let _ = sender.send(work());
     };
     std::thread::Builder::new().name(name.into()).spawn(thread)?;
-    told.await.map_err(|_| io::Error::other(format!("the thread {name} has failed")))?
+    receiver.await.map_err(|_| io::Error::other(format!("the thread {name} has failed")))?
 }
 
 /// Sets the calling thread's nice value, from 0 to 19.
@@ -43,8 +43,8 @@ pub fn run_detached(work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Drops `what` on a dedicated thread. Use it for large structures whose deallocation would stall Raft or a request.
-pub fn drop_in_background(what: impl Send + 'static) {
+/// Drops `value` on a dedicated thread. Use it for large structures whose deallocation would stall Raft or a request.
+pub fn drop_in_background(value: impl Send + 'static) {
     static QUEUE: OnceLock<Option<Sender<Box<dyn Any + Send>>>> = OnceLock::new();
     let start = || {
         let (queue, discarded) = channel::<Box<dyn Any + Send>>();
@@ -57,33 +57,34 @@ pub fn drop_in_background(what: impl Send + 'static) {
     };
     if let Some(queue) = QUEUE.get_or_init(start) {
         // If sending fails, the value is dropped here.
-        let _ = queue.send(Box::new(what));
+        let _ = queue.send(Box::new(value));
     }
 }
 
-/// Calls `part` until it returns `false` or fails. Runs at the lowest priority until `hurry` is set, then continues on
+/// Calls `step` until it returns `false` or fails. Runs at the lowest priority until `is_urgent` is set, then continues on
 /// the calling thread.
 pub fn run_at_low_priority(
-    hurry: &AtomicBool,
-    part: &mut (dyn FnMut() -> io::Result<bool> + Send),
+    is_urgent: &AtomicBool,
+    step: &mut (dyn FnMut() -> io::Result<bool> + Send),
 ) -> io::Result<()> {
-    let patiently = || {
+    let low_priority_work = || {
         // Raising the priority again needs privileges, so this thread exits when the work becomes urgent.
         lower_thread_priority(LOW_PRIORITY_NICE);
-        while !hurry.load(Ordering::Acquire) {
-            if !part()? {
+        while !is_urgent.load(Ordering::Acquire) {
+            if !step()? {
                 return Ok(false);
             }
         }
         Ok(true)
     };
-    let patient = std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name("gently".into()).spawn_scoped(scope, patiently)?;
+    let result = std::thread::scope(|scope| {
+        let thread =
+            std::thread::Builder::new().name("gently".into()).spawn_scoped(scope, low_priority_work)?;
         thread.join().unwrap_or_else(|_| Err(io::Error::other("long work has failed")))
     });
-    let mut left = patient?;
-    while left {
-        left = part()?;
+    let mut has_more = result?;
+    while has_more {
+        has_more = step()?;
     }
     Ok(())
 }
@@ -102,18 +103,18 @@ mod tests {
     #[test]
     fn the_priority_is_low_until_there_is_a_hurry_and_that_of_others_stays() {
         let before = priority();
-        let hurry = AtomicBool::new(false);
+        let is_urgent = AtomicBool::new(false);
         let mut seen = Vec::new();
-        let mut part = || {
+        let mut step = || {
             seen.push(priority());
-            hurry.store(seen.len() >= 2, Ordering::Release);
+            is_urgent.store(seen.len() >= 2, Ordering::Release);
             Ok(seen.len() < 4)
         };
-        run_at_low_priority(&hurry, &mut part).unwrap();
+        run_at_low_priority(&is_urgent, &mut step).unwrap();
         assert_eq!(seen, [LOW_PRIORITY_NICE, LOW_PRIORITY_NICE, before, before]);
         assert_eq!(priority(), before);
         let mut failing = || Err(io::Error::other("on purpose"));
-        assert_eq!(run_at_low_priority(&hurry, &mut failing).unwrap_err().to_string(), "on purpose");
+        assert_eq!(run_at_low_priority(&is_urgent, &mut failing).unwrap_err().to_string(), "on purpose");
     }
 
     #[test]

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::types::BatchId;
 
-/// Maximum batches of one node that are tracked after a gap in its sequence. Beyond that the missing batch is abandoned;
-/// its clients have long been told that the outcome is unknown.
+/// Maximum number of batches from one node that are tracked while an earlier batch is missing. Beyond this limit the
+/// missing batch is abandoned. By then, its clients have been told that the outcome is unknown.
 const MAX_OUT_OF_ORDER_BATCHES: usize = 1024;
 
 /// Applied batches by proposing node.
@@ -27,17 +27,17 @@ struct NodeBatches {
 crate::format::extendable!(NodeBatches);
 
 impl BatchDeduplicator {
-    /// Records a batch and returns whether to apply it. Returns `false` for duplicates, and for batches of an earlier
-    /// start epoch, which may already have been applied.
-    pub fn record_if_new(&mut self, ticket: BatchId) -> bool {
-        let session = self.0.entry(ticket.node).or_default();
-        if ticket.session < session.id {
+    /// Records a batch and returns whether to apply it. Returns `false` for a duplicate. Also returns `false` for a
+    /// batch sent before the node's latest known restart, because that batch may already have been applied.
+    pub fn record_if_new(&mut self, batch_id: BatchId) -> bool {
+        let session = self.0.entry(batch_id.node).or_default();
+        if batch_id.session < session.id {
             return false;
         }
-        if session.id != ticket.session {
-            *session = NodeBatches { id: ticket.session, ..NodeBatches::default() };
+        if session.id != batch_id.session {
+            *session = NodeBatches { id: batch_id.session, ..NodeBatches::default() };
         }
-        if ticket.seq <= session.floor || !session.above.insert(ticket.seq) {
+        if batch_id.seq <= session.floor || !session.above.insert(batch_id.seq) {
             return false;
         }
         if session.above.len() > MAX_OUT_OF_ORDER_BATCHES
@@ -51,7 +51,7 @@ impl BatchDeduplicator {
         true
     }
 
-    /// Returns 0 if no batch of `node` was applied.
+    /// Returns the start epoch of the newest batch applied for `node`, or 0 if there is none.
     pub fn newest_start_epoch(&self, node: u64) -> u64 {
         self.0.get(&node).map_or(0, |session| session.id)
     }

@@ -20,7 +20,7 @@ pub fn snapshot(input: &[u8]) {
     let records = |keyspace: &Keyspace| keyspace.snapshot().records().collect::<Vec<_>>();
     let mut again = Keyspace::new(REMEMBERED);
     for record in records(&keyspace) {
-        again.restore(record).expect("what was taken in once is taken in again");
+        again.load_record(record).expect("what was taken in once is taken in again");
     }
     assert_eq!(records(&again), records(&keyspace));
     // A loaded keyspace must be able to apply further commands.
@@ -29,7 +29,7 @@ pub fn snapshot(input: &[u8]) {
 }
 
 fn made_of<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    let mut file = FileHeader { kind: "snapshot", form: 2, version: MIN_VERSION }.to_bytes();
+    let mut file = FileHeader { kind: "snapshot", format_version: 2, version: MIN_VERSION }.to_bytes();
     let mut frame = |bytes: &[u8]| {
         file.extend(FrameHeader::encode(bytes).expect("it is short"));
         file.extend(bytes);

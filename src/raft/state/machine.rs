@@ -24,7 +24,7 @@ use crate::keyspace::{
 use crate::raft::cluster_version::ClusterVersion;
 use crate::raft::log::disk_budget::DiskBudget;
 use crate::raft::log::faults;
-use crate::raft::metrics::{GaugeGuard, RaftLayerMetrics, observe};
+use crate::raft::metrics::{GaugeGuard, RaftLayerMetrics, observe_duration};
 use crate::raft::tasks::PanicSignal;
 use crate::raft::types::{BatchId, Proposal, RaftLogId, RaftMembership, TypeConfig};
 
@@ -64,9 +64,9 @@ pub struct AppliedBatch {
 /// Receives applied batches in log order. Runs on Raft's task and must not block. The state lock is not held during
 /// calls, so an observer may take it under its own lock without deadlock.
 pub trait ApplyObserver: Send + Sync + 'static {
-    fn applied(&self, outcome: AppliedBatch);
+    fn on_applied(&self, outcome: AppliedBatch);
     /// Called after a snapshot replaced the state, with the new users, roles and store index.
-    fn replaced(&self, auth: Arc<AuthState>, index: u64);
+    fn on_state_replaced(&self, auth: Arc<AuthState>, index: u64);
 }
 
 /// The node's state machine. Clones share it.
@@ -75,13 +75,13 @@ pub struct StateMachine(Arc<Inner>);
 
 struct Inner {
     replica: RwLock<ReplicatedState>,
-    folder: SnapshotDir,
+    snapshot_dir: SnapshotDir,
     history: HistoryLimits,
     metrics: Arc<RaftLayerMetrics>,
     observer: Arc<dyn ApplyObserver>,
     applied: watch::Sender<u64>,
     clock: Mutex<ClusterClock>,
-    alarm: PanicSignal,
+    panic_signal: PanicSignal,
     versions: ClusterVersion,
     /// Whether snapshots are written at normal instead of low priority.
     is_urgent: Arc<AtomicBool>,
@@ -92,16 +92,16 @@ struct Inner {
 pub struct SnapshotFile(pub PathBuf);
 
 impl StateMachine {
-    /// Loads the newest snapshot in `folder`, or an empty state, and deletes older snapshots. `history` limits the event
+    /// Loads the newest snapshot in `snapshot_dir`, or an empty state, and deletes older snapshots. `history` limits the event
     /// history.
     pub fn open(
-        folder: SnapshotDir,
+        snapshot_dir: SnapshotDir,
         history: HistoryLimits,
         observer: Arc<dyn ApplyObserver>,
         metrics: Arc<RaftLayerMetrics>,
     ) -> io::Result<Self> {
-        folder.keep_newest()?;
-        Self::load(folder.newest()?, folder, history, observer, metrics)
+        snapshot_dir.remove_old_snapshots()?;
+        Self::load(snapshot_dir.newest_path()?, snapshot_dir, history, observer, metrics)
     }
 
     /// Loads the snapshot at `path`, or an empty state, without writing to `folder`.
@@ -131,13 +131,13 @@ impl StateMachine {
         let alarm = PanicSignal::default();
         Ok(Self(Arc::new(Inner {
             replica,
-            folder,
+            snapshot_dir: folder,
             history,
             metrics,
             observer,
             applied,
             clock,
-            alarm,
+            panic_signal: alarm,
             versions,
             is_urgent: Arc::default(),
         })))
@@ -149,7 +149,7 @@ impl StateMachine {
     }
 
     /// Watches the last applied index.
-    pub fn applied(&self) -> watch::Receiver<u64> {
+    pub fn watch_applied(&self) -> watch::Receiver<u64> {
         self.0.applied.subscribe()
     }
 
@@ -167,23 +167,23 @@ impl StateMachine {
         self.clock().adopt(term, reading, Instant::now());
     }
 
-    fn observe(&self, stamp: i64) {
+    fn observe_stamp(&self, stamp: i64) {
         self.clock().observe(stamp, Instant::now());
     }
 
     /// Returns the signal raised by a panic while applying entries or installing a snapshot. The state may then be
     /// inconsistent, so the node must stop serving reads and exit.
     pub fn panic_signal(&self) -> &PanicSignal {
-        &self.0.alarm
+        &self.0.panic_signal
     }
 
-    /// Urgent snapshots are written at normal instead of low priority.
-    pub fn set_snapshot_urgent(&self, hurry: bool) {
-        self.0.is_urgent.store(hurry, Ordering::Release);
+    /// Sets whether snapshots are urgent. Urgent snapshots are written at normal instead of low priority.
+    pub fn set_snapshot_urgent(&self, is_urgent: bool) {
+        self.0.is_urgent.store(is_urgent, Ordering::Release);
     }
 
     pub fn snapshot_dir(&self) -> &SnapshotDir {
-        &self.0.folder
+        &self.0.snapshot_dir
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, ReplicatedState> {
@@ -198,7 +198,7 @@ impl StateMachine {
         // Decode the whole batch before applying any command.
         let commands = batch::decode(&proposal.commands)
             .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, format!("log entry {log_id}: {e}")))?;
-        self.observe(proposal.at.clock);
+        self.observe_stamp(proposal.at.clock);
         self.0.metrics.batch_commands.observe(commands.len() as f64);
         let mut changes = Vec::with_capacity(commands.len());
         let mut replica = self.write();
@@ -251,14 +251,14 @@ impl ReplicatedState {
     }
 
     /// Returns the member's published name, else its name in the Raft membership, else an empty string.
-    pub fn name_of(&self, id: u64) -> String {
+    pub fn member_name(&self, id: u64) -> String {
         let published = self.keyspace.members().get(id).map(|attributes| attributes.name.clone());
-        let told = || self.membership.membership().get_node(&id).map(|peer| peer.name.clone());
-        published.or_else(told).unwrap_or_default()
+        let raft_name = || self.membership.membership().get_node(&id).map(|peer| peer.name.clone());
+        published.or_else(raft_name).unwrap_or_default()
     }
 
-    /// Seeds the keyspace's member list from the Raft membership, which is the only record of members in new clusters
-    /// and older data.
+    /// Initializes the keyspace's member list from the Raft membership. New clusters and data from older versions have
+    /// no member list yet.
     fn seed_member_list(&mut self) {
         let nodes = self.membership.membership().nodes();
         let members: Vec<_> = nodes.map(|(id, peer)| (*id, peer.peer_urls.clone())).collect();
@@ -267,7 +267,7 @@ impl ReplicatedState {
         }
     }
 
-    fn freeze(&self) -> (SnapshotHeader, KeyspaceSnapshot) {
+    fn take_snapshot(&self) -> (SnapshotHeader, KeyspaceSnapshot) {
         let meta = SnapshotHeader {
             last: self.applied,
             membership: self.membership.clone(),
@@ -277,7 +277,7 @@ impl ReplicatedState {
     }
 }
 
-pub(in crate::raft) fn to_openraft(meta: &SnapshotHeader) -> SnapshotMeta {
+pub(in crate::raft) fn to_snapshot_meta(meta: &SnapshotHeader) -> SnapshotMeta {
     SnapshotMeta { last_log_id: meta.last, last_membership: meta.membership.clone() }
 }
 
@@ -285,7 +285,7 @@ pub(in crate::raft) fn to_openraft(meta: &SnapshotHeader) -> SnapshotMeta {
 pub struct StateSnapshotBuilder {
     meta: SnapshotHeader,
     frozen: Option<KeyspaceSnapshot>,
-    folder: SnapshotDir,
+    snapshot_dir: SnapshotDir,
     is_urgent: Arc<AtomicBool>,
     metrics: Arc<RaftLayerMetrics>,
 }
@@ -302,24 +302,24 @@ impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let path = self.folder.path_for(self.meta.last);
-        if let Some(mut frozen) = self.frozen.take() {
-            let began = Instant::now();
-            let (meta, folder, target) = (self.meta.clone(), self.folder.clone(), path.clone());
-            let hurry = self.is_urgent.clone();
+        let path = self.snapshot_dir.path_for(self.meta.last);
+        if let Some(mut contents) = self.frozen.take() {
+            let started_at = Instant::now();
+            let (meta, snapshot_dir, target) = (self.meta.clone(), self.snapshot_dir.clone(), path.clone());
+            let is_urgent = self.is_urgent.clone();
             let work = move || {
-                faults::hold_snapshots();
-                frozen.shorten_history(DiskBudget::default().history_bytes());
-                snapshot::write_in_parts(&target, &meta, &frozen, |part| {
-                    background::run_at_low_priority(&hurry, part)
+                faults::stall_snapshots();
+                contents.shorten_history(DiskBudget::default().history_bytes());
+                snapshot::write_in_parts(&target, &meta, &contents, |part| {
+                    background::run_at_low_priority(&is_urgent, part)
                 })?;
-                folder.keep_newest()
+                snapshot_dir.remove_old_snapshots()
             };
-            background::run("snapshot", work).await?;
-            observe(&self.metrics.snapshot_save, began.elapsed());
+            background::run_on_thread("snapshot", work).await?;
+            observe_duration(&self.metrics.snapshot_save, started_at.elapsed());
         }
         tracing::info!(file = %path.display(), "snapshot written");
-        Ok(Snapshot { meta: to_openraft(&self.meta), snapshot: SnapshotFile(path) })
+        Ok(Snapshot { meta: to_snapshot_meta(&self.meta), snapshot: SnapshotFile(path) })
     }
 }
 
@@ -336,7 +336,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        let _guard = self.0.alarm.guard("the application of entries");
+        let _guard = self.0.panic_signal.guard("the application of entries");
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
             let log_id = entry.log_id;
@@ -344,7 +344,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 EntryPayload::Blank => self.write().applied = Some(log_id),
                 EntryPayload::Normal(proposal) => {
                     let outcome = self.apply_batch(log_id, &proposal)?;
-                    self.0.observer.applied(outcome);
+                    self.0.observer.on_applied(outcome);
                 }
                 EntryPayload::Membership(membership) => {
                     let mut replica = self.write();
@@ -362,48 +362,50 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> StateSnapshotBuilder {
-        let (meta, frozen) = self.read().freeze();
-        let (folder, hurry, metrics) =
-            (self.0.folder.clone(), self.0.is_urgent.clone(), self.0.metrics.clone());
-        StateSnapshotBuilder { meta, frozen: Some(frozen), folder, is_urgent: hurry, metrics }
+        let (meta, contents) = self.read().take_snapshot();
+        let (snapshot_dir, is_urgent, metrics) =
+            (self.0.snapshot_dir.clone(), self.0.is_urgent.clone(), self.0.metrics.clone());
+        StateSnapshotBuilder { meta, frozen: Some(contents), snapshot_dir, is_urgent, metrics }
     }
 
     async fn install_snapshot(&mut self, _: &SnapshotMeta, received: SnapshotFile) -> io::Result<()> {
-        let _guard = self.0.alarm.guard("the installation of a snapshot");
-        let (folder, history) = (self.0.folder.clone(), self.0.history);
+        let _guard = self.0.panic_signal.guard("the installation of a snapshot");
+        let (snapshot_dir, history) = (self.0.snapshot_dir.clone(), self.0.history);
         let work = move || {
             let (meta, keyspace) = snapshot::load(&received.0, history)?;
-            folder.record_version(keyspace.version())?;
-            let path = folder.path_for(meta.last);
-            snapshot::publish(&received.0, &path)?;
-            folder.keep_newest()?;
+            snapshot_dir.record_version(keyspace.version())?;
+            let path = snapshot_dir.path_for(meta.last);
+            snapshot::rename_durably(&received.0, &path)?;
+            snapshot_dir.remove_old_snapshots()?;
             io::Result::Ok((meta, keyspace))
         };
-        let began = Instant::now();
+        let started_at = Instant::now();
         let installing = GaugeGuard::new(&self.0.metrics.installing);
         let (meta, keyspace) = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??;
         drop(installing);
-        observe(&self.0.metrics.snapshot_install, began.elapsed());
+        observe_duration(&self.0.metrics.snapshot_install, started_at.elapsed());
         let SnapshotHeader { last, membership, sessions } = meta;
-        self.observe(keyspace.now().clock);
+        self.observe_stamp(keyspace.now().clock);
         let mut replica = ReplicatedState { keyspace, applied: last, membership, sessions };
         replica.seed_member_list();
         let (auth, index) = (replica.keyspace.auth().clone(), replica.keyspace.index());
         self.0.versions.set(replica.keyspace.version());
         let old = mem::replace(&mut *self.write(), replica);
         background::drop_in_background(old);
-        self.0.observer.replaced(auth, index);
+        self.0.observer.on_state_replaced(auth, index);
         self.0.applied.send_replace(last.map_or(0, |id| id.index));
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let folder = self.0.folder.clone();
-        let look = move || {
-            let Some((path, meta)) = folder.read_newest(snapshot::read_meta)? else { return Ok(None) };
-            Ok(Some(Snapshot { meta: to_openraft(&meta), snapshot: SnapshotFile(path) }))
+        let snapshot_dir = self.0.snapshot_dir.clone();
+        let read_newest = move || {
+            let Some((path, meta)) = snapshot_dir.read_newest(snapshot::read_header)? else {
+                return Ok(None);
+            };
+            Ok(Some(Snapshot { meta: to_snapshot_meta(&meta), snapshot: SnapshotFile(path) }))
         };
-        tokio::task::spawn_blocking(look).await.map_err(io::Error::other)?
+        tokio::task::spawn_blocking(read_newest).await.map_err(io::Error::other)?
     }
 }
 
@@ -419,46 +421,48 @@ mod tests {
     #[tokio::test]
     async fn a_snapshot_that_is_finished_after_a_newer_one_was_installed_leaves_that_alone() {
         let root = tempfile::tempdir().unwrap();
-        let folder = SnapshotDir::open(root.path().to_path_buf()).unwrap();
+        let snapshot_dir = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         let memory = HistoryLimits::from(10);
         let metrics = RaftLayerMetrics::new().unwrap();
-        let mut state = StateMachine::open(folder.clone(), memory, Arc::new(NoopObserver), metrics).unwrap();
+        let mut state =
+            StateMachine::open(snapshot_dir.clone(), memory, Arc::new(NoopObserver), metrics).unwrap();
         let mut late = state.get_snapshot_builder().await;
 
         let last = Some(RaftLogId::new(CommittedLeader::new(1), 500));
         let membership = RaftMembership::new(last, Membership::default());
         let meta = SnapshotHeader { last, membership, sessions: BatchDeduplicator::default() };
-        let received = folder.incoming_path(1);
+        let received = snapshot_dir.incoming_path(1);
         snapshot::write(&received.with_extension("snap"), &meta, &Keyspace::new(memory).snapshot()).unwrap();
         std::fs::rename(received.with_extension("snap"), &received).unwrap();
-        state.install_snapshot(&to_openraft(&meta), SnapshotFile(received)).await.unwrap();
+        state.install_snapshot(&to_snapshot_meta(&meta), SnapshotFile(received)).await.unwrap();
 
         late.build_snapshot().await.unwrap();
-        assert_eq!(folder.newest().unwrap(), Some(folder.path_for(last)));
+        assert_eq!(snapshot_dir.newest_path().unwrap(), Some(snapshot_dir.path_for(last)));
         assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
     #[tokio::test]
     async fn an_entry_that_is_not_understood_stops_the_node_before_any_of_it_takes_effect() {
         let root = tempfile::tempdir().unwrap();
-        let folder = SnapshotDir::open(root.path().to_path_buf()).unwrap();
+        let snapshot_dir = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         let metrics = RaftLayerMetrics::new().unwrap();
         let mut state =
-            StateMachine::open(folder, HistoryLimits::from(10), Arc::new(NoopObserver), metrics).unwrap();
+            StateMachine::open(snapshot_dir, HistoryLimits::from(10), Arc::new(NoopObserver), metrics)
+                .unwrap();
         let key = crate::keyspace::Key::parse(b"/a").unwrap();
         let set = Command::Set { key, dir: false, content: crate::keyspace::WriteContent::default() };
         let understood = batch::encode(&[set], CURRENT_VERSION).unwrap();
         // Two cases: an unknown command after a valid one, and a batch from a newer version.
         let unknown = [&understood[..], &[2, 0, 0, 0, 0xff, 0x01]].concat();
         let later = [b"\x09\x09", &understood[2..]].concat();
-        for (commands, why) in [(unknown, "kind 255 is not known"), (later, "needs Muster 9.9 or later")] {
+        for (commands, reason) in [(unknown, "kind 255 is not known"), (later, "needs Muster 9.9 or later")] {
             let log_id = RaftLogId::new(CommittedLeader::new(1), 1);
-            let ticket = BatchId { node: 1, session: 1, seq: 1 };
-            let proposal = Proposal { at: Stamp::default(), ticket, commands: commands.into() };
+            let batch_id = BatchId { node: 1, session: 1, seq: 1 };
+            let proposal = Proposal { at: Stamp::default(), ticket: batch_id, commands: commands.into() };
             let entry = crate::raft::types::RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
             let applied = state.apply(futures_util::stream::iter([Ok((entry, None))])).await;
             let error = applied.unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
             let replica = state.read();
             assert_eq!((replica.keyspace.index(), replica.keyspace.len(), replica.applied), (0, 0, None));
         }
@@ -476,11 +480,11 @@ mod tests {
     }
 
     impl ApplyObserver for Intruder {
-        fn applied(&self, _: AppliedBatch) {
+        fn on_applied(&self, _: AppliedBatch) {
             self.try_lock();
         }
 
-        fn replaced(&self, _: Arc<AuthState>, _: u64) {
+        fn on_state_replaced(&self, _: Arc<AuthState>, _: u64) {
             self.try_lock();
         }
     }
@@ -488,25 +492,26 @@ mod tests {
     #[tokio::test]
     async fn the_observer_is_told_without_the_replicas_lock() {
         let root = tempfile::tempdir().unwrap();
-        let folder = SnapshotDir::open(root.path().to_path_buf()).unwrap();
+        let snapshot_dir = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         let observer = Arc::new(Intruder::default());
         let metrics = RaftLayerMetrics::new().unwrap();
         let mut state =
-            StateMachine::open(folder.clone(), HistoryLimits::from(10), observer.clone(), metrics).unwrap();
+            StateMachine::open(snapshot_dir.clone(), HistoryLimits::from(10), observer.clone(), metrics)
+                .unwrap();
         observer.0.set(state.clone()).ok().unwrap();
 
         let log_id = RaftLogId::new(CommittedLeader::new(1), 1);
         let commands = batch::encode(&[Command::Expire], CURRENT_VERSION).unwrap().into();
-        let ticket = BatchId { node: 1, session: 1, seq: 1 };
-        let payload = EntryPayload::Normal(Proposal { at: Stamp::default(), ticket, commands });
+        let batch_id = BatchId { node: 1, session: 1, seq: 1 };
+        let payload = EntryPayload::Normal(Proposal { at: Stamp::default(), ticket: batch_id, commands });
         let entry = crate::raft::types::RaftEntry { log_id, payload };
         state.apply(futures_util::stream::iter([Ok((entry, None))])).await.unwrap();
 
-        let meta = state.read().freeze().0;
-        let received = folder.incoming_path(1);
+        let meta = state.read().take_snapshot().0;
+        let received = snapshot_dir.incoming_path(1);
         snapshot::write(&received.with_extension("snap"), &meta, &Keyspace::new(10).snapshot()).unwrap();
         std::fs::rename(received.with_extension("snap"), &received).unwrap();
-        state.install_snapshot(&to_openraft(&meta), SnapshotFile(received)).await.unwrap();
+        state.install_snapshot(&to_snapshot_meta(&meta), SnapshotFile(received)).await.unwrap();
         assert_eq!(*observer.1.lock().unwrap(), [true, true]);
     }
 }

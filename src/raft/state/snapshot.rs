@@ -29,7 +29,7 @@ const MAX_HEADER_BYTES: u64 = 64;
 /// Size at which the writer closes a frame.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// A longer frame is corrupt. The largest record holds two values of about 10 MiB.
+/// Maximum size of a valid frame. The largest record holds two values of about 10 MiB.
 const MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// Raft state at the snapshot's last entry. New fields must be appended.
@@ -42,8 +42,8 @@ pub struct SnapshotHeader {
 }
 
 /// Writes a snapshot to `path` atomically and durably.
-pub fn write(path: &Path, meta: &SnapshotHeader, frozen: &KeyspaceSnapshot) -> io::Result<()> {
-    write_in_parts(path, meta, frozen, |part| {
+pub fn write(path: &Path, header: &SnapshotHeader, contents: &KeyspaceSnapshot) -> io::Result<()> {
+    write_in_parts(path, header, contents, |part| {
         while part()? {}
         Ok(())
     })
@@ -52,24 +52,27 @@ pub fn write(path: &Path, meta: &SnapshotHeader, frozen: &KeyspaceSnapshot) -> i
 /// Writes the next frame of a snapshot. Returns `false` when none is left.
 pub type WriteStep<'a> = dyn FnMut() -> io::Result<bool> + Send + 'a;
 
-/// Like [`write()`], but `pace` controls the writing. It must call the step, on any thread, until that returns `false`.
+/// Like [`write()`], but lets the caller choose the thread and pace. `pace` receives a function that writes one frame,
+/// and must call that function until it returns `false`.
 pub fn write_in_parts(
     path: &Path,
-    meta: &SnapshotHeader,
-    frozen: &KeyspaceSnapshot,
+    header: &SnapshotHeader,
+    contents: &KeyspaceSnapshot,
     pace: impl FnOnce(&mut WriteStep) -> io::Result<()>,
 ) -> io::Result<()> {
     let unfinished = path.with_extension("part");
     let mut out = BufWriter::new(File::create(&unfinished)?);
     out.write_all(
-        &FileHeader { kind: FILE_KIND, form: FORMAT_VERSION, version: frozen.version() }.to_bytes(),
+        &FileHeader { kind: FILE_KIND, format_version: FORMAT_VERSION, version: contents.version() }
+            .to_bytes(),
     )?;
     // Encode for the cluster version, since an older member may receive this snapshot.
-    let head = with_encoding_version(frozen.version(), || format::encode(meta).map_err(io::Error::other))?;
+    let head =
+        with_encoding_version(contents.version(), || format::encode(header).map_err(io::Error::other))?;
     write_frame(&mut out, &head)?;
-    let mut records = frozen.records();
+    let mut records = contents.records();
     let mut bytes = Vec::with_capacity(FRAME_BYTES * 2);
-    let mut gather = move || -> io::Result<Vec<u8>> {
+    let mut encode_frame = move || -> io::Result<Vec<u8>> {
         while bytes.len() < FRAME_BYTES
             && let Some(next) = records.next()
         {
@@ -79,7 +82,7 @@ pub fn write_in_parts(
     };
     let mut part = || {
         // The encoding version is thread-local, so set it in each step.
-        let bytes = with_encoding_version(frozen.version(), &mut gather)?;
+        let bytes = with_encoding_version(contents.version(), &mut encode_frame)?;
         if bytes.is_empty() {
             return Ok(false);
         }
@@ -91,37 +94,37 @@ pub fn write_in_parts(
     pace(&mut part)?;
     write_frame(&mut out, &[])?;
     out.into_inner()?.sync_all()?;
-    publish(&unfinished, path)
+    rename_durably(&unfinished, path)
 }
 
 /// Durably renames the complete file `part` to `path`.
-pub fn publish(part: &Path, path: &Path) -> io::Result<()> {
+pub fn rename_durably(part: &Path, path: &Path) -> io::Result<()> {
     std::fs::rename(part, path)?;
     match path.parent() {
-        Some(folder) => File::open(folder)?.sync_all(),
+        Some(directory) => File::open(directory)?.sync_all(),
         None => Ok(()),
     }
 }
 
 pub fn load(path: &Path, history: impl Into<HistoryLimits>) -> io::Result<(SnapshotHeader, Keyspace)> {
-    let named = |e| with_path(path, e);
-    let mut input = BufReader::new(File::open(path).map_err(named)?);
-    read_all(&mut input, history.into()).map_err(named)
+    let add_path = |e| with_path(path, e);
+    let mut input = BufReader::new(File::open(path).map_err(add_path)?);
+    read_all(&mut input, history.into()).map_err(add_path)
 }
 
 /// Reads only the snapshot's header.
-pub fn read_meta(path: &Path) -> io::Result<SnapshotHeader> {
-    let named = |e| with_path(path, e);
-    read_head(&mut BufReader::new(File::open(path).map_err(named)?)).map_err(named)
+pub fn read_header(path: &Path) -> io::Result<SnapshotHeader> {
+    let add_path = |e| with_path(path, e);
+    decode_header(&mut BufReader::new(File::open(path).map_err(add_path)?)).map_err(add_path)
 }
 
 /// Verifies all checksums and returns the header.
-pub fn check(path: &Path) -> io::Result<SnapshotHeader> {
-    let named = |e| with_path(path, e);
-    let mut input = BufReader::new(File::open(path).map_err(named)?);
-    let meta = read_head(&mut input).map_err(named)?;
-    while !next_frame(&mut input).map_err(named)?.is_empty() {}
-    Ok(meta)
+pub fn verify_checksums(path: &Path) -> io::Result<SnapshotHeader> {
+    let add_path = |e| with_path(path, e);
+    let mut input = BufReader::new(File::open(path).map_err(add_path)?);
+    let header = decode_header(&mut input).map_err(add_path)?;
+    while !next_frame(&mut input).map_err(add_path)?.is_empty() {}
+    Ok(header)
 }
 
 fn with_path(path: &Path, error: io::Error) -> io::Error {
@@ -133,13 +136,13 @@ fn with_path(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), text)
 }
 
-fn read_head(input: &mut impl BufRead) -> io::Result<SnapshotHeader> {
+fn decode_header(input: &mut impl BufRead) -> io::Result<SnapshotHeader> {
     let mut line = Vec::new();
     input.take(MAX_HEADER_BYTES).read_until(b'\n', &mut line)?;
     match FileHeader::parse(FILE_KIND, FORMAT_VERSION, &line) {
-        Ok(Some(_)) => format::decode(&next_frame(input)?).map_err(damaged),
+        Ok(Some(_)) => format::decode(&next_frame(input)?).map_err(corruption_error),
         Ok(None) => Err(io::ErrorKind::UnexpectedEof.into()),
-        Err(foreign @ FileFormatError::WrongKind { .. }) => Err(damaged(foreign)),
+        Err(wrong_kind @ FileFormatError::WrongKind { .. }) => Err(corruption_error(wrong_kind)),
         Err(other) => Err(io::Error::new(io::ErrorKind::InvalidData, other)),
     }
 }
@@ -148,26 +151,27 @@ pub(super) fn read_all(
     input: &mut impl BufRead,
     history: HistoryLimits,
 ) -> io::Result<(SnapshotHeader, Keyspace)> {
-    let meta = read_head(input)?;
-    let (mut keyspace, mut check) = (Keyspace::new(history), BackupValidator::default());
+    let header = decode_header(input)?;
+    let (mut keyspace, mut validator) = (Keyspace::new(history), BackupValidator::default());
     loop {
         let bytes = next_frame(input)?;
         if bytes.is_empty() {
-            check.index().ok_or_else(|| damaged("it holds nothing"))?;
-            return Ok((meta, keyspace));
+            validator.index().ok_or_else(|| corruption_error("it holds nothing"))?;
+            return Ok((header, keyspace));
         }
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
-            let (record, after) = record::split(rest).ok_or_else(|| damaged("a record is cut off"))?;
-            let record = format::decode(record).map_err(damaged)?;
+            let (record, after) =
+                record::split(rest).ok_or_else(|| corruption_error("a record is cut off"))?;
+            let record = format::decode(record).map_err(corruption_error)?;
             // Validate these records as for a backup, since the snapshot may come from a peer.
             if matches!(
                 record,
                 KeyspaceRecord::Head { .. } | KeyspaceRecord::Node(_) | KeyspaceRecord::Auth(_)
             ) {
-                check.accept(&record).map_err(damaged)?;
+                validator.accept(&record).map_err(corruption_error)?;
             }
-            keyspace.restore(record).map_err(damaged)?;
+            keyspace.load_record(record).map_err(corruption_error)?;
             rest = after;
         }
     }
@@ -185,18 +189,18 @@ fn next_frame(input: &mut impl Read) -> io::Result<Vec<u8>> {
     input.read_exact(&mut head)?;
     let head = FrameHeader::parse(head);
     if head.length > MAX_FRAME_BYTES {
-        return Err(damaged("a frame is too long"));
+        return Err(corruption_error("a frame is too long"));
     }
     let mut bytes = vec![0; head.length];
     input.read_exact(&mut bytes)?;
     if !head.matches(&bytes) {
-        return Err(damaged("a checksum does not match"));
+        return Err(corruption_error("a checksum does not match"));
     }
     Ok(bytes)
 }
 
-fn damaged(why: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("damaged: {why}"))
+fn corruption_error(reason: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("damaged: {reason}"))
 }
 
 /// The snapshot directory, which holds at most one snapshot when idle. Clones share the list of outgoing transfers.
@@ -223,24 +227,24 @@ struct ActiveTransfer {
 /// Protects a snapshot file from deletion while it is being sent.
 #[derive(Debug)]
 pub struct TransferGuard {
-    folder: SnapshotDir,
+    snapshot_dir: SnapshotDir,
     number: u64,
     stop: CancellationToken,
 }
 
 impl TransferGuard {
     /// Waits until the transfer is cancelled to free disk space.
-    pub async fn stopped(&self) {
+    pub async fn wait_until_cancelled(&self) {
         self.stop.cancelled().await;
     }
 }
 
 impl Drop for TransferGuard {
     fn drop(&mut self) {
-        self.folder.transfers().retain(|sent| sent.number != self.number);
-        let folder = self.folder.clone();
+        self.snapshot_dir.transfers().retain(|sent| sent.number != self.number);
+        let directory = self.snapshot_dir.clone();
         background::run_detached(move || {
-            if let Err(error) = folder.keep_newest() {
+            if let Err(error) = directory.remove_old_snapshots() {
                 tracing::warn!(%error, "cannot remove an old snapshot");
             }
         });
@@ -251,15 +255,15 @@ impl SnapshotDir {
     /// Opens or creates the directory and deletes leftover partial files.
     pub fn open(path: PathBuf) -> io::Result<Self> {
         std::fs::create_dir_all(&path)?;
-        let folder = Self::at(path);
-        for file in folder.files("part")? {
+        let directory = Self::from_path(path);
+        for file in directory.files_with_extension("part")? {
             std::fs::remove_file(file)?;
         }
-        Ok(folder)
+        Ok(directory)
     }
 
-    /// Refers to the directory without creating or cleaning it.
-    pub fn at(path: PathBuf) -> Self {
+    /// Creates a handle for the directory at `path` without accessing the disk.
+    pub fn from_path(path: PathBuf) -> Self {
         Self(path, Arc::default())
     }
 
@@ -283,16 +287,17 @@ impl SnapshotDir {
         self.0.join(format!("incoming-{id:016x}.part"))
     }
 
-    pub fn newest(&self) -> io::Result<Option<PathBuf>> {
-        Ok(self.files("snap")?.pop())
+    pub fn newest_path(&self) -> io::Result<Option<PathBuf>> {
+        Ok(self.files_with_extension("snap")?.pop())
     }
 
     /// Calls `read` on the newest snapshot. Retries if a newer snapshot replaces the file concurrently.
     pub fn read_newest<T>(&self, read: impl Fn(&Path) -> io::Result<T>) -> io::Result<Option<(PathBuf, T)>> {
-        while let Some(path) = self.newest()? {
+        while let Some(path) = self.newest_path()? {
             match read(&path) {
                 Err(error)
-                    if error.kind() == io::ErrorKind::NotFound && self.newest()?.as_ref() > Some(&path) => {}
+                    if error.kind() == io::ErrorKind::NotFound
+                        && self.newest_path()?.as_ref() > Some(&path) => {}
                 result => return Ok(Some((path, result?))),
             }
         }
@@ -308,12 +313,12 @@ impl SnapshotDir {
         let number = sent.last().map_or(0, |last| last.number + 1);
         let stop = CancellationToken::new();
         sent.push(ActiveTransfer { path: path.to_path_buf(), number, stop: stop.clone() });
-        TransferGuard { folder: self.clone(), number, stop }
+        TransferGuard { snapshot_dir: self.clone(), number, stop }
     }
 
     /// Cancels transfers of all but the newest snapshot to free disk space. They restart with the newest one.
     pub fn stop_sending_older(&self) {
-        let Ok(newest) = self.newest() else { return };
+        let Ok(newest) = self.newest_path() else { return };
         for sent in self.transfers().iter().filter(|sent| Some(&sent.path) != newest.as_ref()) {
             tracing::warn!(file = %sent.path.display(), "aborting the transfer of an old snapshot to free disk space");
             sent.stop.cancel();
@@ -321,26 +326,27 @@ impl SnapshotDir {
     }
 
     pub fn sizes(&self) -> io::Result<SnapshotSizes> {
-        let newest = self.newest()?;
+        let newest = self.newest_path()?;
         let mut sizes = SnapshotSizes::default();
         for entry in std::fs::read_dir(&self.0)? {
             let entry = entry?;
             // The file may be deleted concurrently.
-            let (path, length) = (entry.path(), entry.metadata().map_or(0, |meta| meta.len()));
+            let (path, length) = (entry.path(), entry.metadata().map_or(0, |metadata| metadata.len()));
             if newest.as_ref() == Some(&path) {
                 sizes.newest = length;
             }
-            let whole = path.extension().is_some_and(|extension| extension == "snap");
-            *(if whole { &mut sizes.complete } else { &mut sizes.unfinished }) += length;
+            let is_complete = path.extension().is_some_and(|extension| extension == "snap");
+            *(if is_complete { &mut sizes.complete } else { &mut sizes.unfinished }) += length;
         }
         Ok(sizes)
     }
 
-    /// Deletes all snapshots except the one with the highest index and those being sent. The index decides because a
-    /// local snapshot can finish after a newer one arrived from the leader. A transfer that finds its file deleted
-    /// restarts. Slow for large files.
-    pub fn keep_newest(&self) -> io::Result<()> {
-        let mut files = self.files("snap")?;
+    /// Deletes all snapshots except the newest one and those being sent. This is slow for large files.
+    ///
+    /// The newest snapshot is chosen by log index, because a local snapshot can finish after a newer one has arrived
+    /// from the leader. If a file is deleted just before its transfer begins, the transfer restarts.
+    pub fn remove_old_snapshots(&self) -> io::Result<()> {
+        let mut files = self.files_with_extension("snap")?;
         files.pop();
         {
             let sent = self.transfers();
@@ -356,7 +362,7 @@ impl SnapshotDir {
         Ok(())
     }
 
-    fn files(&self, extension: &str) -> io::Result<Vec<PathBuf>> {
+    fn files_with_extension(&self, extension: &str) -> io::Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for entry in std::fs::read_dir(&self.0)? {
             files.push(entry?.path());
@@ -383,56 +389,56 @@ mod tests {
                 .apply(&Command::Set { key, dir: false, content }, Stamp::default(), &mut Vec::new())
                 .unwrap();
         }
-        let meta = SnapshotHeader {
+        let header = SnapshotHeader {
             last: None,
             membership: RaftMembership::default(),
             sessions: BatchDeduplicator::default(),
         };
-        (meta, keyspace)
+        (header, keyspace)
     }
 
     #[test]
     fn what_was_written_is_read_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("1.snap");
-        let (meta, keyspace) = sample();
-        write(&path, &meta, &keyspace.snapshot()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("1.snap");
+        let (header, keyspace) = sample();
+        write(&path, &header, &keyspace.snapshot()).unwrap();
         let (read, restored) = load(&path, 100).unwrap();
-        assert_eq!(read, meta);
-        assert_eq!(check(&path).unwrap(), meta);
+        assert_eq!(read, header);
+        assert_eq!(verify_checksums(&path).unwrap(), header);
         assert!(restored.snapshot().records().eq(keyspace.snapshot().records()));
     }
 
     #[test]
     fn what_could_not_be_read_again_is_not_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("1.snap");
-        let (mut meta, keyspace) = sample();
-        write(&path, &meta, &keyspace.snapshot()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("1.snap");
+        let (mut header, keyspace) = sample();
+        write(&path, &header, &keyspace.snapshot()).unwrap();
         let name = "x".repeat(MAX_FRAME_BYTES);
         let nodes = std::collections::BTreeMap::from([(1, Peer { name, peer_urls: Vec::new() })]);
         let membership = openraft::Membership::new(vec![[1].into()], nodes).unwrap();
-        meta.membership = RaftMembership::new(None, membership);
-        let error = write(&path, &meta, &keyspace.snapshot()).unwrap_err().to_string();
+        header.membership = RaftMembership::new(None, membership);
+        let error = write(&path, &header, &keyspace.snapshot()).unwrap_err().to_string();
         assert!(error.contains("too large"), "{error}");
         assert!(load(&path, 100).is_ok(), "what was there stays");
     }
 
     #[test]
     fn any_flipped_bit_and_any_missing_tail_is_noticed_and_the_file_named() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("1.snap");
-        let (meta, keyspace) = sample();
-        write(&path, &meta, &keyspace.snapshot()).unwrap();
-        let whole = std::fs::read(&path).unwrap();
-        for at in (0..whole.len()).step_by(whole.len() / 97) {
-            let mut bytes = whole.clone();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("1.snap");
+        let (header, keyspace) = sample();
+        write(&path, &header, &keyspace.snapshot()).unwrap();
+        let is_complete = std::fs::read(&path).unwrap();
+        for at in (0..is_complete.len()).step_by(is_complete.len() / 97) {
+            let mut bytes = is_complete.clone();
             bytes[at] ^= 1;
             std::fs::write(&path, &bytes).unwrap();
             let error = load(&path, 100).unwrap_err().to_string();
             assert!(error.contains("1.snap"), "{error}");
-            assert_eq!(check(&path).unwrap_err().to_string(), error);
-            std::fs::write(&path, &whole[..at]).unwrap();
+            assert_eq!(verify_checksums(&path).unwrap_err().to_string(), error);
+            std::fs::write(&path, &is_complete[..at]).unwrap();
             assert!(load(&path, 100).is_err(), "cut at {at}");
         }
     }
@@ -441,20 +447,20 @@ mod tests {
     fn half_written_files_are_cleared_and_only_the_newest_is_kept() {
         let root = tempfile::tempdir().unwrap();
         std::fs::write(root.path().join("x.part"), "half").unwrap();
-        let folder = SnapshotDir::open(root.path().to_path_buf()).unwrap();
+        let directory = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         for name in ["00000000000000000009.snap", "00000000000000000010.snap"] {
             std::fs::write(root.path().join(name), "").unwrap();
         }
-        let newest = folder.newest().unwrap().unwrap();
+        let newest = directory.newest_path().unwrap().unwrap();
         assert!(newest.ends_with("00000000000000000010.snap"));
-        folder.keep_newest().unwrap();
+        directory.remove_old_snapshots().unwrap();
         assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
     #[test]
     fn whoever_has_sent_a_snapshot_does_not_wait_for_its_removal() {
         let root = tempfile::tempdir().unwrap();
-        let folder = SnapshotDir::open(root.path().to_path_buf()).unwrap();
+        let directory = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         let old = root.path().join("00000000000000000009.snap");
         for path in [&old, &root.path().join("00000000000000000010.snap")] {
             std::fs::write(path, "").unwrap();
@@ -463,11 +469,11 @@ mod tests {
         // Keep the deleting thread busy.
         let (done, busy) = std::sync::mpsc::channel::<()>();
         let busy = runtime.spawn_blocking(move || busy.recv());
-        let sending = folder.begin_transfer(&old);
-        folder.keep_newest().unwrap();
+        let sending = directory.begin_transfer(&old);
+        directory.remove_old_snapshots().unwrap();
         assert!(old.exists(), "it is being sent");
         runtime.block_on(async { drop(sending) });
-        assert!(old.exists() && folder.transfers().is_empty());
+        assert!(old.exists() && directory.transfers().is_empty());
         done.send(()).unwrap();
         runtime.block_on(busy).unwrap().unwrap();
         let until = std::time::Instant::now() + std::time::Duration::from_secs(30);
@@ -480,15 +486,15 @@ mod tests {
     #[test]
     fn a_snapshot_that_is_replaced_between_listing_and_opening_is_no_error() {
         let root = tempfile::tempdir().unwrap();
-        let folder = SnapshotDir::open(root.path().to_path_buf()).unwrap();
+        let directory = SnapshotDir::open(root.path().to_path_buf()).unwrap();
         let [old, new] = [1, 2].map(|index| root.path().join(format!("{index:020}.snap")));
         std::fs::write(&old, "old").unwrap();
         let read_late = |path: &Path| {
             std::fs::write(&new, "new")?;
-            folder.keep_newest()?;
+            directory.remove_old_snapshots()?;
             std::fs::read_to_string(path)
         };
-        assert_eq!(folder.read_newest(read_late).unwrap(), Some((new.clone(), "new".into())));
-        assert!(folder.read_newest(|_| File::open(&old)).is_err(), "another missing file stays an error");
+        assert_eq!(directory.read_newest(read_late).unwrap(), Some((new.clone(), "new".into())));
+        assert!(directory.read_newest(|_| File::open(&old)).is_err(), "another missing file stays an error");
     }
 }

@@ -25,12 +25,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Checks pauses and windows. The inner error holds the reason and the delay until the next check.
     pub(super) async fn check_allowed(
         &self,
-        way: &ActiveReboot,
+        reboot: &ActiveReboot,
     ) -> Result<Result<(), (String, Duration)>, RebootError> {
-        if let Some(pause) = self.records.pause(&self.id).await? {
+        if let Some(pause) = self.records.effective_pause(&self.id).await? {
             return Ok(Err((format!("reboots are paused: {}", pause.reason), DEFAULT_RECHECK_DELAY)));
         }
-        if way.record.now {
+        if reboot.record.now {
             return Ok(Ok(()));
         }
         Ok(self.check_window())
@@ -45,8 +45,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         match window::next_allowed(&self.settings.windows, blackouts, now) {
             Some(opens) if opens == now => Ok(()),
             Some(opens) => {
-                let time = Duration::try_from(opens.duration_since(now)).unwrap_or_default();
-                Err((format!("{blackout}the window for reboots opens at {opens:.0}"), time))
+                let delay = Duration::try_from(opens.duration_since(now)).unwrap_or_default();
+                Err((format!("{blackout}the window for reboots opens at {opens:.0}"), delay))
             }
             None => {
                 Err((format!("{blackout}no window for reboots will open any more"), DEFAULT_RECHECK_DELAY))
@@ -65,49 +65,50 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
         }
         match &self.settings.block_command {
-            Some(words) => self.run_configured("block", words, reason).await,
+            Some(argv) => self.run_configured_command("block", argv, reason).await,
             None => Ok(()),
         }
     }
 
-    /// Returns the event that aborts a lock holder's reboot, if any: the lock is lost, the request is withdrawn, or the
-    /// reboot is now blocked. Releases the lock in the last case. If the shutdown may have begun (`asked`), only a lost
-    /// lock counts.
+    /// Checks whether a machine that holds the lock must abort its reboot, and returns the corresponding event. The
+    /// causes are a lost lock, a withdrawn request, or a new blocker; a new blocker also releases the lock. Once the
+    /// shutdown may have begun, only a lost lock aborts the reboot.
     pub(super) async fn abort_event(
         &self,
-        way: &mut ActiveReboot,
-        asked: bool,
+        reboot: &mut ActiveReboot,
+        is_shutdown_requested: bool,
     ) -> Result<Option<RebootEvent>, RebootError> {
-        if self.needs_lock() && !self.lock.read().await?.semaphore.holds(&self.id) {
+        if self.needs_lock() && !self.lock.read().await?.semaphore.is_held_by(&self.id) {
             return Ok(Some(RebootEvent::LockLost));
         }
-        if asked || !self.is_staying_up().await {
+        if is_shutdown_requested || !self.is_staying_up().await {
             return Ok(None);
         }
-        let (request, _) = self.records.request(&self.id).await?;
+        let (request, _) = self.records.read_request(&self.id).await?;
         if request.is_none() && self.active_trigger().await?.is_none() {
             return Ok(Some(RebootEvent::Withdrawn));
         }
         // A `--now` request may have been cancelled while a trigger remains.
-        way.record.now = request.is_some_and(|(request, _)| request.now);
-        let event = if self.check_allowed(way).await?.is_err() {
+        reboot.record.now = request.is_some_and(|(request, _)| request.now);
+        let event = if self.check_allowed(reboot).await?.is_err() {
             RebootEvent::Closed
-        } else if let Some(why) = self.blocking_run().await? {
-            return self.yield_lock(way, why, self.settings.check_interval).await.map(Some);
-        } else if let Some(why) = rollout_blocker(&self.records, &self.lock, &self.id).await? {
-            return self.yield_lock(way, why, self.settings.check_interval).await.map(Some);
+        } else if let Some(reason) = self.blocking_run().await? {
+            return self.yield_lock(reboot, reason, self.settings.check_interval).await.map(Some);
+        } else if let Some(reason) = rollout_blocker(&self.records, &self.lock, &self.id).await? {
+            return self.yield_lock(reboot, reason, self.settings.check_interval).await.map(Some);
         } else {
             return Ok(None);
         };
-        self.release_lock(way).await?;
+        self.release_lock(reboot).await?;
         Ok(Some(event))
     }
 
-    /// Describes a `muster run` with a budget or `--max-away` on this machine, if there is one.
+    /// Returns a message if a `muster run` command on this machine blocks the reboot. Only runs that use a budget or
+    /// `--max-away` do.
     pub(super) async fn blocking_run(&self) -> Result<Option<String>, RebootError> {
-        let failed = RebootError::store("look for commands that run here");
-        let calls = self.client.tree(&assignments_dir(&self.id)).await.map_err(failed)?;
-        for (_, run) in calls.files.keys().filter_map(|key| parse_run_assignment_key(key)) {
+        let store_error = RebootError::store("look for commands that run here");
+        let assignments = self.client.read_tree(&assignments_dir(&self.id)).await.map_err(store_error)?;
+        for (_, run) in assignments.files.keys().filter_map(|key| parse_run_assignment_key(key)) {
             let found = match self.client.get(&run.key(), &GetOptions::linearizable()).await {
                 Err(error) if error.is_not_found() => continue,
                 found => found.map_err(RebootError::store("read what runs here"))?,
@@ -120,27 +121,28 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(None)
     }
 
-    /// Whether the machine is known not to be shutting down. A previous coordinator process may have called logind.
+    /// Returns true if systemd confirms that no shutdown is in progress. A previous coordinator process may have
+    /// requested one.
     pub(super) async fn is_staying_up(&self) -> bool {
         self.host.system_state().await.is_ok_and(|state| state != "stopping")
     }
 
-    /// Releases the lock and delays the next attempt by `time`.
+    /// Releases the lock and delays the next attempt by `delay`.
     pub(super) async fn yield_lock(
         &self,
-        way: &mut ActiveReboot,
-        why: String,
-        time: Duration,
+        reboot: &mut ActiveReboot,
+        reason: String,
+        delay: Duration,
     ) -> Result<RebootEvent, RebootError> {
-        self.release_lock(way).await?;
-        way.backoff = Some((Instant::now() + time, why));
+        self.release_lock(reboot).await?;
+        reboot.backoff = Some((Instant::now() + delay, reason));
         Ok(RebootEvent::Inhibited)
     }
 
     /// Releases the lock if this coordinator acquired it. If hooks must be undone first,
     /// [`Self::undo_pre_hooks_if_aborted`] releases it later.
-    pub(super) async fn release_lock(&self, way: &ActiveReboot) -> Result<(), RebootError> {
-        if way.record.took_lock && !way.record.pre_hooks_started {
+    pub(super) async fn release_lock(&self, reboot: &ActiveReboot) -> Result<(), RebootError> {
+        if reboot.record.took_lock && !reboot.record.pre_hooks_started {
             self.lock.release(&self.id).await?;
         }
         Ok(())
@@ -148,19 +150,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Sleeps until `until`, or until the reboot is no longer wanted.
     pub(super) async fn back_off(&self, until: Instant) {
-        while Instant::now() < until && self.still_wanted().await.unwrap_or(true) {
+        while Instant::now() < until && self.is_still_wanted().await.unwrap_or(true) {
             tokio::time::sleep(self.settings.check_interval).await;
         }
     }
 
     /// Runs a configured command with `reason` in its environment. Fails unless it exits with 0.
-    pub(super) async fn run_configured(
+    pub(super) async fn run_configured_command(
         &self,
         purpose: &'static str,
-        words: &[String],
+        argv: &[String],
         reason: &str,
     ) -> Result<(), String> {
-        self.run_command(purpose, words, self.command_environment(reason)).await
+        self.run_command(purpose, argv, self.command_environment(reason)).await
     }
 
     pub(super) fn command_environment(&self, reason: &str) -> BTreeMap<String, String> {
@@ -171,17 +173,17 @@ impl<H: RebootHost> RebootCoordinator<H> {
         ])
     }
 
-    /// Like [`Self::run_configured`], with an explicit environment.
+    /// Like [`Self::run_configured_command`], with an explicit environment.
     pub(super) async fn run_command(
         &self,
         purpose: &'static str,
-        words: &[String],
+        argv: &[String],
         environment: BTreeMap<String, String>,
     ) -> Result<(), String> {
-        let command = words.join(" ");
-        match self.host.run(purpose, words, environment).await {
+        let command = argv.join(" ");
+        match self.host.run(purpose, argv, environment).await {
             Ok(TransientOutcome::Exited(0)) => Ok(()),
-            Ok(ended) => Err(format!("{command} {ended}")),
+            Ok(outcome) => Err(format!("{command} {outcome}")),
             Err(error) => Err(format!("{command} cannot be run: {error}")),
         }
     }
@@ -193,16 +195,16 @@ pub(super) async fn rollout_blocker(
     lock: &RebootLock,
     id: &MachineId,
 ) -> Result<Option<String>, RebootError> {
-    let mut stuck = records.reboots().await?;
-    stuck.retain(|other, (holder, _)| other != id && holder.stuck);
+    let mut stuck = records.list_reboots().await?;
+    stuck.retain(|other, (record, _)| other != id && record.stuck);
     if stuck.is_empty() {
         return Ok(None);
     }
     // A stuck machine no longer blocks once its slot has been released.
     let semaphore = lock.read().await?.semaphore;
-    stuck.retain(|id, (holder, _)| !holder.took_lock || semaphore.holds(id));
-    Ok(stuck.first_key_value().map(|(id, (holder, _))| {
-        let why = holder.waits_for.as_deref().unwrap_or("it is not well");
-        format!("the roll-out has stopped at {id}: {why}")
+    stuck.retain(|id, (record, _)| !record.took_lock || semaphore.is_held_by(id));
+    Ok(stuck.first_key_value().map(|(id, (record, _))| {
+        let reason = record.waits_for.as_deref().unwrap_or("it is not well");
+        format!("the roll-out has stopped at {id}: {reason}")
     }))
 }

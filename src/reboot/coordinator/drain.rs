@@ -24,85 +24,87 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs the `draining` phase. After a crash the whole phase is repeated.
-    pub(super) async fn drain(&self, way: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
-        if let Some(event) = self.abort_event(way, false).await? {
+    pub(super) async fn drain(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
+        if let Some(event) = self.abort_event(reboot, false).await? {
             return Ok(event);
         }
-        // Two machines may acquire slots at once although the store can spare only one. The later one releases its slot.
-        let since = way.record.since;
-        let goes_first = |id: &MachineId, holder: &RebootRecord, _| {
-            holder.phase == RebootPhase::Leaving || (holder.since, id) < (since, &self.id)
+        // Two machines may acquire slots at the same time although the store's quorum allows only one of them to reboot.
+        // The machine with the later request releases its slot.
+        let since = reboot.record.since;
+        let goes_first = |id: &MachineId, record: &RebootRecord, _| {
+            record.phase == RebootPhase::Leaving || (record.since, id) < (since, &self.id)
         };
-        if let Err(why) = self.check_quorum(&self.probe_members().await?, goes_first).await? {
-            return self.yield_lock(way, why, self.settings.check_interval).await;
+        if let Err(reason) = self.check_quorum(&self.probe_members().await?, goes_first).await? {
+            return self.yield_lock(reboot, reason, self.settings.check_interval).await;
         }
-        self.record_triggers(way).await?;
+        self.record_triggers(reboot).await?;
         // Reserve budget for the machine before moving any unit, and later for the units that stay.
-        if let Some(event) = self.reserve_budget(way, vec![self.id.to_string()]).await? {
+        if let Some(event) = self.reserve_budget(reboot, vec![self.id.to_string()]).await? {
             return Ok(event);
         }
-        if let Some(patience) = self.settings.drain {
-            way.record.drains = true;
-            self.write_record(way).await?;
-            if let Some(event) = self.wait_for_evictions(way, patience).await? {
+        if let Some(timeout) = self.settings.drain {
+            reboot.record.drains = true;
+            self.write_record(reboot).await?;
+            if let Some(event) = self.wait_for_evictions(reboot, timeout).await? {
                 return Ok(event);
             }
         }
-        let staying = self.remaining_units().await?;
-        if let Some(event) = self.reserve_budget(way, staying).await? {
+        let remaining = self.remaining_units().await?;
+        if let Some(event) = self.reserve_budget(reboot, remaining).await? {
             return Ok(event);
         }
-        if let Some(event) = self.wait_for_logouts(way).await? {
+        if let Some(event) = self.wait_for_logouts(reboot).await? {
             return Ok(event);
         }
-        if let Err(failure) = self.run_pre_hooks(way).await? {
+        if let Err(failure) = self.run_pre_hooks(reboot).await? {
             tracing::warn!(error = %failure, "pre-reboot.d failed; the reboot is aborted and will be retried");
-            return self.yield_lock(way, failure, super::BLOCKED_RETRY_DELAY).await;
+            return self.yield_lock(reboot, failure, super::BLOCKED_RETRY_DELAY).await;
         }
-        match self.abort_event(way, false).await? {
+        match self.abort_event(reboot, false).await? {
             Some(event) => Ok(event),
             None => {
                 // New requests or triggers may have appeared during the drain.
-                self.record_triggers(way).await?;
+                self.record_triggers(reboot).await?;
                 Ok(RebootEvent::Drained)
             }
         }
     }
 
     /// Notes the current request and triggers in the in-memory record. This reboot will satisfy them.
-    pub(super) async fn record_triggers(&self, way: &mut ActiveReboot) -> Result<(), RebootError> {
-        let (request, _) = self.records.request(&self.id).await?;
-        way.record.request_index = request.as_ref().map(|(_, index)| *index);
-        way.record.fleetlock = request.as_ref().is_some_and(|(request, _)| request.fleetlock);
+    pub(super) async fn record_triggers(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
+        let (request, _) = self.records.read_request(&self.id).await?;
+        reboot.record.request_index = request.as_ref().map(|(_, index)| *index);
+        reboot.record.fleetlock = request.as_ref().is_some_and(|(request, _)| request.fleetlock);
         if let Some((request, _)) = request {
-            way.record.reason = request.reason;
+            reboot.record.reason = request.reason;
         }
-        way.record.signs = self.triggers().await.into_iter().map(|sign| sign.fingerprint).collect();
+        reboot.record.signs =
+            self.current_triggers().await.into_iter().map(|trigger| trigger.fingerprint).collect();
         Ok(())
     }
 
     /// Waits up to `patience` for all movable units to run elsewhere. Returns an event if the reboot is aborted.
     async fn wait_for_evictions(
         &self,
-        way: &mut ActiveReboot,
+        reboot: &mut ActiveReboot,
         patience: Duration,
     ) -> Result<Option<RebootEvent>, RebootError> {
         let until = Instant::now() + patience;
-        let mut looked = Instant::now();
+        let mut last_check = Instant::now();
         loop {
-            let left = self.units_being_moved().await?;
-            if left.is_empty() {
+            let remaining = self.units_being_moved().await?;
+            if remaining.is_empty() {
                 return Ok(None);
             }
-            let names = left.iter().map(UnitName::as_str).collect::<Vec<_>>().join(", ");
+            let names = remaining.iter().map(UnitName::as_str).collect::<Vec<_>>().join(", ");
             if Instant::now() >= until {
                 tracing::warn!(units = %names, timeout = ?patience, "drain timed out; these units stop with the machine");
                 return Ok(None);
             }
-            self.set_waiting(way, &format!("until these run elsewhere: {names}")).await?;
-            if looked.elapsed() >= self.settings.check_interval {
-                looked = Instant::now();
-                if let Some(event) = self.abort_event(way, false).await? {
+            self.set_waiting(reboot, &format!("until these run elsewhere: {names}")).await?;
+            if last_check.elapsed() >= self.settings.check_interval {
+                last_check = Instant::now();
+                if let Some(event) = self.abort_event(reboot, false).await? {
                     return Ok(Some(event));
                 }
             }
@@ -110,15 +112,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Reserves budget slots for `what`. On failure, releases the lock and returns the abort event.
+    /// Reserves budget slots for `subjects`. On failure, releases the lock and returns the abort event.
     async fn reserve_budget(
         &self,
-        way: &mut ActiveReboot,
-        what: Vec<String>,
+        reboot: &mut ActiveReboot,
+        subjects: Vec<String>,
     ) -> Result<Option<RebootEvent>, RebootError> {
-        let slots = self.budget_slots(what, &way.record.reason);
-        let Err(why) = budget::reserve_slots(&self.client, &slots).await else { return Ok(None) };
-        self.yield_lock(way, why.to_string(), BUDGET_RETRY_DELAY).await.map(Some)
+        let slots = self.budget_slots(subjects, &reboot.record.reason);
+        let Err(reason) = budget::reserve_slots(&self.client, &slots).await else { return Ok(None) };
+        self.yield_lock(reboot, reason.to_string(), BUDGET_RETRY_DELAY).await.map(Some)
     }
 
     pub(super) fn budget_slots(&self, what: Vec<String>, reason: &str) -> Vec<BudgetSlot> {
@@ -133,35 +135,35 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns the started units still assigned to this machine.
     pub(super) async fn remaining_units(&self) -> Result<Vec<String>, RebootError> {
-        let told = self.client.tree(&model::assignments_dir(&self.id)).await;
-        let told = told.map_err(RebootError::store("read what this machine has to do"))?;
-        let stays = told.files.iter().filter_map(|(key, file)| {
+        let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
+        let assignments = assignments.map_err(RebootError::store("read what this machine has to do"))?;
+        let remaining = assignments.files.iter().filter_map(|(key, file)| {
             let (_, unit) = model::parse_assignment_key(key)?;
             // A unit with an unreadable record may be running, so it needs a budget slot.
             let record = serde_json::from_str::<AssignmentRecord>(&file.value).ok();
             record.is_none_or(|record| record.desired == DesiredUnitState::Launched).then(|| unit.to_string())
         });
-        Ok(stays.collect())
+        Ok(remaining.collect())
     }
 
     /// Returns the local units that have yet to move. The engine evicts them when it sees the reboot record.
     async fn units_being_moved(&self) -> Result<BTreeSet<UnitName>, RebootError> {
-        let told = self.client.tree(&model::assignments_dir(&self.id)).await;
-        let told = told.map_err(RebootError::store("read what this machine has to do"))?;
-        let mut left = BTreeSet::new();
-        for (key, file) in &told.files {
+        let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
+        let assignments = assignments.map_err(RebootError::store("read what this machine has to do"))?;
+        let mut remaining = BTreeSet::new();
+        for (key, file) in &assignments.files {
             let Some((_, unit)) = model::parse_assignment_key(key) else { continue };
             let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else { continue };
             let leaves = record.moved_to.is_some() || record.desired == DesiredUnitState::Inactive;
             if leaves || record.desired == DesiredUnitState::Launched && self.is_placed(&unit).await? {
-                left.insert(unit);
+                remaining.insert(unit);
             }
         }
-        Ok(left)
+        Ok(remaining)
     }
 
-    /// Whether a local unit has an unfinished placement, so that it is still expected to move. Global units and units
-    /// that fit nowhere else have none.
+    /// Returns whether a local unit is still expected to move: it is placed on a machine and is not a finished `oneshot`
+    /// service. Global units and units that fit nowhere else are not placed.
     async fn is_placed(&self, unit: &UnitName) -> Result<bool, RebootError> {
         let found = self.client.get(&model::placement_key(unit), &GetOptions::linearizable()).await;
         let found = match found {
@@ -174,29 +176,29 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Warns logged-in users with wall(1) and waits up to `users_wait` for them to log out.
-    async fn wait_for_logouts(&self, way: &mut ActiveReboot) -> Result<Option<RebootEvent>, RebootError> {
-        let patience = self.settings.users_wait;
-        let until = Instant::now() + patience;
-        let mut told = false;
+    async fn wait_for_logouts(&self, reboot: &mut ActiveReboot) -> Result<Option<RebootEvent>, RebootError> {
+        let timeout = self.settings.users_wait;
+        let until = Instant::now() + timeout;
+        let mut warned = false;
         while Instant::now() < until {
             let users = self.host.users().await?;
             if users.is_empty() {
                 return Ok(None);
             }
             let users = users.into_iter().collect::<Vec<_>>().join(", ");
-            if !std::mem::replace(&mut told, true) {
+            if !std::mem::replace(&mut warned, true) {
                 let text = format!(
                     "This machine reboots in {} at the latest, or when nobody is logged in: {}",
-                    humantime::format_duration(patience),
-                    way.record.reason
+                    humantime::format_duration(timeout),
+                    reboot.record.reason
                 );
-                let words = ["/usr/bin/wall".to_string(), text];
-                if let Err(error) = self.host.run("wall", &words, Default::default()).await {
+                let argv = ["/usr/bin/wall".to_string(), text];
+                if let Err(error) = self.host.run("wall", &argv, Default::default()).await {
                     tracing::warn!(%error, "cannot warn logged-in users of the reboot");
                 }
             }
-            self.set_waiting(way, &format!("until these have logged out, or time is up: {users}")).await?;
-            if let Some(event) = self.abort_event(way, false).await? {
+            self.set_waiting(reboot, &format!("until these have logged out, or time is up: {users}")).await?;
+            if let Some(event) = self.abort_event(reboot, false).await? {
                 return Ok(Some(event));
             }
             tokio::time::sleep(self.settings.check_interval).await;

@@ -42,8 +42,8 @@ pub(super) struct MachineCache {
 impl MachineCache {
     fn add(&mut self, id: &MachineId) {
         self.names.insert(id.clone(), id.clone());
-        if let Some(called) = zincati_id(id) {
-            self.names.insert(called, id.clone());
+        if let Some(alias) = zincati_id(id) {
+            self.names.insert(alias, id.clone());
         }
     }
 }
@@ -63,7 +63,7 @@ impl Drop for PendingGrant {
         let (records, id) = (self.records.clone(), self.id.clone());
         tokio::spawn(async move {
             tracing::info!("FleetLock client disconnected; withdrawing its request");
-            if let Err(error) = withdraw(&records, &id).await {
+            if let Err(error) = withdraw_fleetlock_request(&records, &id).await {
                 tracing::warn!(%error, "cannot withdraw the request of a disconnected FleetLock client");
             }
         });
@@ -75,7 +75,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ///
     /// # Errors
     /// No slot is free, reboots are not allowed now, or the store is unavailable.
-    pub async fn grant(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
+    pub async fn grant_reboot(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
         let outcome = self.try_grant(caller).await;
         if outcome.as_ref().is_err_and(|refusal| refusal.status.is_server_error()) {
             self.reset_absences().await;
@@ -84,7 +84,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     async fn try_grant(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
-        let lock = self.lock_of(caller).await?;
+        let lock = self.lock_for_client(caller).await?;
         let id = self.resolve_caller(caller, &lock).await?;
         if id == self.id {
             return self.grant_local().await;
@@ -92,15 +92,17 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // Cheap check first: thousands of clients may compete for one slot.
         self.require_free_slot(&lock, &id).await?;
         // Serialize grants, so that each sees the slots taken before it.
-        let _turn = self.grant_mutex.lock().await;
+        let _guard = self.grant_mutex.lock().await;
         self.require_free_slot(&lock, &id).await?;
-        // Refuse early: the error path below must not release a slot of the machine's own rebootd.
-        if let Some(holder) = self.record_in_any_group(&id).await.map_err(FleetLockError::failed)? {
-            return Err(FleetLockError::locked(format!("its own coordinator is at it: {}", holder.reason)));
+        // Refuse before acquiring. Otherwise the error path below would release a slot that the machine's own rebootd
+        // holds.
+        if let Some(record) = self.record_in_any_group(&id).await.map_err(FleetLockError::server_error)? {
+            return Err(FleetLockError::locked(format!("its own coordinator is at it: {}", record.reason)));
         }
-        if let Err(refusal) = self.acquire_for(caller, &lock, &id).await {
-            // A refused client does not reboot, so it would never release a slot from this or an earlier request.
-            lock.release(&id).await.map_err(FleetLockError::failed)?;
+        if let Err(refusal) = self.acquire_for_client(caller, &lock, &id).await {
+            // Release the slot, even one from an earlier request. A refused client does not reboot, so it would never
+            // release the slot itself.
+            lock.release(&id).await.map_err(FleetLockError::server_error)?;
             return Err(refusal);
         }
         tracing::info!(machine = %id, "granted a reboot through FleetLock");
@@ -108,23 +110,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Takes a slot for a remote client and checks every condition. The caller releases the slot after an error.
-    async fn acquire_for(
+    async fn acquire_for_client(
         &self,
         caller: &FleetLockClient,
         lock: &RebootLock,
         id: &MachineId,
     ) -> Result<(), FleetLockError> {
-        if let Some(why) = self.blocked_reason(caller, id).await.map_err(FleetLockError::failed)? {
-            return Err(FleetLockError::locked(why));
+        if let Some(reason) = self.blocked_reason(caller, id).await.map_err(FleetLockError::server_error)? {
+            return Err(FleetLockError::locked(reason));
         }
         lock.acquire(id).await.map_err(|error| match error {
             RebootError::Semaphore(full) => FleetLockError::locked(full.to_string()),
-            error => FleetLockError::failed(error),
+            error => FleetLockError::server_error(error),
         })?;
         // Check the quorum after acquiring, so that concurrent holders see each other.
         self.check_quorum_without(id)
             .await
-            .map_err(FleetLockError::failed)?
+            .map_err(FleetLockError::server_error)?
             .map_err(FleetLockError::locked)?;
         let slot =
             BudgetSlot { machine: Some(id.clone()), ..self.budget_slot(id.to_string(), FLEETLOCK_REASON) };
@@ -136,17 +138,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     async fn record_in_any_group(&self, id: &MachineId) -> Result<Option<RebootRecord>, RebootError> {
         let all =
-            self.client.tree(REBOOT).await.map_err(RebootError::store("list the records of reboots"))?;
-        let own = all.files.iter().find(|(key, _)| parse_reboot_record_key(key).as_ref() == Some(id));
-        Ok(own.and_then(|(_, file)| serde_json::from_str(&file.value).ok()))
+            self.client.read_tree(REBOOT).await.map_err(RebootError::store("list the records of reboots"))?;
+        let entry = all.files.iter().find(|(key, _)| parse_reboot_record_key(key).as_ref() == Some(id));
+        Ok(entry.and_then(|(_, file)| serde_json::from_str(&file.value).ok()))
     }
 
-    /// Fails unless `id` can get a slot. May release the slot of a lost holder.
+    /// Fails unless a lock slot is available for `id`. To free one, it may release the slot of a machine that has been
+    /// absent for `lost_after`.
     async fn require_free_slot(&self, lock: &RebootLock, id: &MachineId) -> Result<(), FleetLockError> {
-        let semaphore = lock.read().await.map_err(FleetLockError::failed)?.semaphore;
+        let semaphore = lock.read().await.map_err(FleetLockError::server_error)?.semaphore;
         let Err(full) = semaphore.clone().acquire(id) else { return Ok(()) };
-        let is_ours = lock.key() == self.lock.key();
-        if is_ours && self.release_lost_holder(&semaphore).await.map_err(FleetLockError::failed)? {
+        let is_own_group = lock.key() == self.lock.key();
+        if is_own_group && self.release_lost_holder(&semaphore).await.map_err(FleetLockError::server_error)? {
             return Ok(());
         }
         Err(FleetLockError::locked(full.to_string()))
@@ -157,39 +160,41 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// # Errors
     /// The store is unavailable, the group is unknown, or the machine's coordinator is using the client's slot.
     pub async fn release_grant(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
-        let lock = self.lock_of(caller).await?;
+        let lock = self.lock_for_client(caller).await?;
         let id = self.resolve_caller(caller, &lock).await?;
         if id == self.id {
             return self.release_local_grant().await;
         }
         let records = RebootRecords::new(self.client.clone(), caller.group.clone());
-        match records.reboot(&id).await.map_err(FleetLockError::failed)? {
-            // The coordinator releases only slots that it acquired itself, so the client must retry after that reboot.
-            Some((holder, _)) if !holder.took_lock => {
-                Err(FleetLockError::locked(format!("its own coordinator is at it: {}", holder.reason)))
+        match records.read_reboot(&id).await.map_err(FleetLockError::server_error)? {
+            // The machine's coordinator is rebooting with the client's slot and will not release it. The client must
+            // retry after that reboot.
+            Some((record, _)) if !record.took_lock => {
+                Err(FleetLockError::locked(format!("its own coordinator is at it: {}", record.reason)))
             }
             Some(_) => Ok(()),
-            None => lock.release(&id).await.map(drop).map_err(FleetLockError::failed),
+            None => lock.release(&id).await.map(drop).map_err(FleetLockError::server_error),
         }
     }
 
-    /// Cancels this machine's FleetLock reboot if it has not happened yet. Never releases the slot directly: the
-    /// coordinator does that, and a slot without a record belongs to an operator.
+    /// Cancels this machine's FleetLock reboot if it has not happened yet, and waits for the coordinator to react. The
+    /// slot is not released here: either the coordinator releases it, or it has no reboot record and belongs to an
+    /// operator.
     async fn release_local_grant(&self) -> Result<(), FleetLockError> {
-        let boot_id = self.host.boot_id().map_err(FleetLockError::failed)?;
-        withdraw(&self.records, &self.id).await.map_err(FleetLockError::failed)?;
-        let began = Instant::now();
-        while began.elapsed() < COORDINATOR_TIMEOUT {
-            let holder = self.records.reboot(&self.id).await.map_err(FleetLockError::failed)?;
-            let ends = |holder: &RebootRecord| {
-                holder.fleetlock && holder.boot_id == boot_id && holder.phase <= RebootPhase::Leaving
+        let boot_id = self.host.boot_id().map_err(FleetLockError::server_error)?;
+        withdraw_fleetlock_request(&self.records, &self.id).await.map_err(FleetLockError::server_error)?;
+        let started_at = Instant::now();
+        while started_at.elapsed() < COORDINATOR_TIMEOUT {
+            let record = self.records.read_reboot(&self.id).await.map_err(FleetLockError::server_error)?;
+            let is_cancellable = |record: &RebootRecord| {
+                record.fleetlock && record.boot_id == boot_id && record.phase <= RebootPhase::Leaving
             };
-            if !holder.is_some_and(|(holder, _)| ends(&holder)) {
+            if !record.is_some_and(|(record, _)| is_cancellable(&record)) {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(FleetLockError::failed("this machine's coordinator does not give the lock back"))
+        Err(FleetLockError::server_error("this machine's coordinator does not give the lock back"))
     }
 
     /// Returns the Prometheus metrics, or `None` if they are disabled.
@@ -206,26 +211,27 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns the known machines. Cached briefly, because thousands of clients may call at once.
     pub(super) async fn known_machines(&self) -> Result<MachineCache, RebootError> {
         let mut known = self.machine_cache.lock().await;
-        if let Some((_, callers)) = known.as_ref().filter(|(read, _)| read.elapsed() < MACHINE_CACHE_TTL) {
-            return Ok(callers.clone());
+        if let Some((_, cache)) = known.as_ref().filter(|(read, _)| read.elapsed() < MACHINE_CACHE_TTL) {
+            return Ok(cache.clone());
         }
-        let mut callers = MachineCache::default();
-        callers.add(&self.id);
-        let failed = RebootError::store("read which machines there are");
+        let mut cache = MachineCache::default();
+        cache.add(&self.id);
+        let store_error = RebootError::store("read which machines there are");
         let (machines, reboots) =
-            tokio::try_join!(self.client.tree(MACHINES), self.client.tree(REBOOT)).map_err(failed)?;
+            tokio::try_join!(self.client.read_tree(MACHINES), self.client.read_tree(REBOOT))
+                .map_err(store_error)?;
         // Include machines that have a rebootd but no running agent.
-        reboots.files.keys().filter_map(|key| parse_rebootd_info_key(key)).for_each(|id| callers.add(&id));
+        reboots.files.keys().filter_map(|key| parse_rebootd_info_key(key)).for_each(|id| cache.add(&id));
         for (key, file) in &machines.files {
             if let Some((_, MachineKey::Info)) = parse_machine_key(key)
                 && let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value)
             {
-                callers.add(&info.id);
-                callers.infos.push(info);
+                cache.add(&info.id);
+                cache.infos.push(info);
             }
         }
-        *known = Some((Instant::now(), callers.clone()));
-        Ok(callers)
+        *known = Some((Instant::now(), cache.clone()));
+        Ok(cache)
     }
 
     /// Resolves a client id, which is a machine id or the id that Zincati derives from it.
@@ -235,18 +241,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
         lock: &RebootLock,
     ) -> Result<MachineId, FleetLockError> {
         let known =
-            self.known_machines().await.map_err(FleetLockError::failed)?.names.get(&caller.id).cloned();
+            self.known_machines().await.map_err(FleetLockError::server_error)?.names.get(&caller.id).cloned();
         if let Some(id) = known {
             return Ok(id);
         }
         // The machine may be known only as a lock holder.
-        let semaphore = lock.read().await.map_err(FleetLockError::failed)?.semaphore;
+        let semaphore = lock.read().await.map_err(FleetLockError::server_error)?.semaphore;
         let holder = semaphore.holders().find(|holder| zincati_id(holder).as_ref() == Some(&caller.id));
         Ok(holder.unwrap_or(&caller.id).clone())
     }
 
     /// Returns the lock of the client's group. Fails if the group does not exist.
-    async fn lock_of(&self, caller: &FleetLockClient) -> Result<RebootLock, FleetLockError> {
+    async fn lock_for_client(&self, caller: &FleetLockClient) -> Result<RebootLock, FleetLockError> {
         let lock = RebootLock::new(self.client.clone(), &caller.group);
         lock.require_exists().await.map_err(|error| match error {
             RebootError::NoGroup(_) => FleetLockError {
@@ -254,15 +260,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 kind: "unknown_group",
                 value: error.to_string(),
             },
-            error => FleetLockError::failed(error),
+            error => FleetLockError::server_error(error),
         })?;
         Ok(lock)
     }
 
     /// Requests a reboot of this machine and waits until the client may perform it.
     async fn grant_local(&self) -> Result<(), FleetLockError> {
-        let boot_id = self.host.boot_id().map_err(FleetLockError::failed)?;
-        let (request, _) = self.records.request(&self.id).await.map_err(FleetLockError::failed)?;
+        let boot_id = self.host.boot_id().map_err(FleetLockError::server_error)?;
+        let (request, _) = self.records.read_request(&self.id).await.map_err(FleetLockError::server_error)?;
         match request {
             Some((request, _)) if !request.fleetlock => {
                 return Err(FleetLockError::locked(format!(
@@ -275,50 +281,53 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 let since = Some(RecordTime::new(wall_time()));
                 let request =
                     RebootRequest { since, reason: FLEETLOCK_REASON.into(), fleetlock: true, now: false };
-                self.records.put_request(&self.id, &request).await.map_err(FleetLockError::failed)?;
+                self.records.put_request(&self.id, &request).await.map_err(FleetLockError::server_error)?;
             }
         }
-        let mut waiting =
+        let mut pending =
             PendingGrant { records: self.records.clone(), id: self.id.clone(), is_answered: false };
         let outcome = self.wait_until_ready(&boot_id).await;
         if outcome.is_err() {
-            withdraw(&self.records, &self.id).await.map_err(FleetLockError::failed)?;
+            withdraw_fleetlock_request(&self.records, &self.id)
+                .await
+                .map_err(FleetLockError::server_error)?;
         }
-        waiting.is_answered = true;
+        pending.is_answered = true;
         outcome
     }
 
     /// Waits until this machine is drained and ready to reboot. Fails if the reboot is blocked.
     async fn wait_until_ready(&self, boot_id: &str) -> Result<(), FleetLockError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let (request, _) = self.records.request(&self.id).await.map_err(FleetLockError::failed)?;
+            let (request, _) =
+                self.records.read_request(&self.id).await.map_err(FleetLockError::server_error)?;
             let Some((_, index)) = request.filter(|(request, _)| request.fleetlock) else {
                 return Err(FleetLockError::locked("it was taken back, or this machine reboots by itself"));
             };
-            let holder = self.records.reboot(&self.id).await.map_err(FleetLockError::failed)?;
-            let why = match holder.map(|(holder, _)| holder) {
-                Some(holder)
-                    if holder.phase == RebootPhase::Leaving && holder.boot_id == boot_id && holder.ready =>
+            let record = self.records.read_reboot(&self.id).await.map_err(FleetLockError::server_error)?;
+            let reason = match record.map(|(record, _)| record) {
+                Some(record)
+                    if record.phase == RebootPhase::Leaving && record.boot_id == boot_id && record.ready =>
                 {
-                    if holder.request_index == Some(index) {
+                    if record.request_index == Some(index) {
                         // The record may be old, so recheck the window and pauses.
                         let allowed = self
-                            .check_allowed(&ActiveReboot::new(holder, index))
+                            .check_allowed(&ActiveReboot::new(record, index))
                             .await
-                            .map_err(FleetLockError::failed)?;
-                        return allowed.map_err(|(why, _)| FleetLockError::locked(why));
+                            .map_err(FleetLockError::server_error)?;
+                        return allowed.map_err(|(reason, _)| FleetLockError::locked(reason));
                     }
                     // The coordinator has not seen the new request yet.
                     None
                 }
-                Some(holder) if holder.phase == RebootPhase::Draining => None,
-                Some(holder) => holder.waits_for,
-                None => (began.elapsed() >= COORDINATOR_TIMEOUT)
+                Some(record) if record.phase == RebootPhase::Draining => None,
+                Some(record) => record.waits_for,
+                None => (started_at.elapsed() >= COORDINATOR_TIMEOUT)
                     .then(|| "its coordinator does not take it up".into()),
             };
-            if let Some(why) = why {
-                return Err(FleetLockError::locked(why));
+            if let Some(reason) = reason {
+                return Err(FleetLockError::locked(reason));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -331,23 +340,26 @@ impl<H: RebootHost> RebootCoordinator<H> {
         id: &MachineId,
     ) -> Result<Option<String>, RebootError> {
         let records = RebootRecords::new(self.client.clone(), caller.group.clone());
-        if let Some(pause) = records.pause(id).await? {
+        if let Some(pause) = records.effective_pause(id).await? {
             return Ok(Some(format!("reboots are paused: {}", pause.reason)));
         }
-        if let Err((why, _)) = self.check_window() {
-            return Ok(Some(why));
+        if let Err((reason, _)) = self.check_window() {
+            return Ok(Some(reason));
         }
         let lock = RebootLock::new(self.client.clone(), &caller.group);
-        if let Some(why) = rollout_blocker(&records, &lock, id).await? {
-            return Ok(Some(why));
+        if let Some(reason) = rollout_blocker(&records, &lock, id).await? {
+            return Ok(Some(reason));
         }
         Ok(self.check_blockers(FLEETLOCK_REASON).await.err())
     }
 }
 
 /// Deletes the machine's request if it came from FleetLock. Its coordinator then cleans up.
-pub(super) async fn withdraw(records: &RebootRecords, id: &MachineId) -> Result<(), RebootError> {
-    let (request, _) = records.request(id).await?;
+pub(super) async fn withdraw_fleetlock_request(
+    records: &RebootRecords,
+    id: &MachineId,
+) -> Result<(), RebootError> {
+    let (request, _) = records.read_request(id).await?;
     if let Some((_, index)) = request.filter(|(request, _)| request.fleetlock) {
         records.remove_request(id, Some(index)).await?;
     }

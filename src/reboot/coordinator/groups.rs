@@ -15,7 +15,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// # Errors
     /// `Unfinished` if a reboot in another group is too far along to move.
     pub(super) async fn leave_other_groups(&self) -> Result<(), RebootError> {
-        let all = self.client.tree(REBOOT).await;
+        let all = self.client.read_tree(REBOOT).await;
         let all = all.map_err(RebootError::store("list the records of reboots"))?;
         let others = all.files.iter().filter_map(|(key, file)| {
             let group = group_of(key).filter(|group| group != self.records.group())?;
@@ -26,14 +26,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if **key != group.record_key(&self.id) {
                 continue;
             }
-            let holder = serde_json::from_str::<RebootRecord>(&file.value).ok();
-            if holder
+            let record = serde_json::from_str::<RebootRecord>(&file.value).ok();
+            if record
                 .as_ref()
-                .is_some_and(|holder| holder.phase >= RebootPhase::Leaving || holder.pre_hooks_started)
+                .is_some_and(|record| record.phase >= RebootPhase::Leaving || record.pre_hooks_started)
             {
                 return Err(RebootError::Unfinished(group.clone()));
             }
-            if holder.is_none_or(|holder| holder.took_lock) {
+            if record.is_none_or(|record| record.took_lock) {
                 RebootLock::new(self.client.clone(), group).release(&self.id).await?;
             }
             RebootRecords::new(self.client.clone(), group.clone()).remove_reboot(&self.id).await?;
@@ -44,8 +44,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 self.records.put_request(&self.id, &request).await?;
             } else if *key == group.handled_triggers_key(&self.id) {
                 // Keep the handled triggers, or they would cause another reboot.
-                if let Ok(answered) = serde_json::from_str(&file.value) {
-                    self.records.put_handled_triggers(&self.id, &answered).await?;
+                if let Ok(handled) = serde_json::from_str(&file.value) {
+                    self.records.put_handled_triggers(&self.id, &handled).await?;
                 }
             } else if *key != group.rebootd_info_key(&self.id) {
                 continue;

@@ -1,4 +1,5 @@
-//! Runs `pre-reboot.d` and `post-reboot.d`. Once the first has started, the second follows, with or without a reboot.
+//! Runs the hooks in `pre-reboot.d` and `post-reboot.d`. Once the pre-reboot hooks have started, the post-reboot hooks
+//! always run, even if the reboot is aborted.
 
 use std::path::PathBuf;
 
@@ -7,58 +8,63 @@ use crate::model::reboot::{RebootPhase, RebootRequest};
 use crate::reboot::host::RebootHost;
 use crate::reboot::{RebootError, hooks};
 
-/// Set to `1` for `post-reboot.d` if the machine has not rebooted.
+/// Environment variable that is set to `1` for the `post-reboot.d` hooks if the reboot was aborted.
 const ABORTED_VARIABLE: &str = "MUSTER_REBOOT_ABORTED";
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs `pre-reboot.d`. The inner error describes the first hook that failed.
     pub(super) async fn run_pre_hooks(
         &self,
-        way: &mut ActiveReboot,
+        reboot: &mut ActiveReboot,
     ) -> Result<Result<(), String>, RebootError> {
         let programs = match self.list_hooks(hooks::PRE_REBOOT_DIR) {
             Ok(programs) => programs,
             Err(failure) => return Ok(Err(failure)),
         };
         if !programs.is_empty() {
-            way.record.pre_hooks_started = true;
-            self.write_record(way).await?;
+            reboot.record.pre_hooks_started = true;
+            self.write_record(reboot).await?;
         }
-        Ok(self.run_hooks(&programs, &way.record.reason, false).await)
+        Ok(self.run_hooks(&programs, &reboot.record.reason, false).await)
     }
 
-    /// Runs `post-reboot.d` until all of it succeeds. A failure stops the roll-out meanwhile.
-    pub(super) async fn run_post_hooks(&self, way: &mut ActiveReboot) -> Result<(), RebootError> {
-        let is_aborted = way.record.pre_hooks_started;
+    /// Runs the `post-reboot.d` hooks, retrying until all succeed. While a hook fails, the group's other reboots are
+    /// blocked.
+    pub(super) async fn run_post_hooks(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
+        let is_aborted = reboot.record.pre_hooks_started;
         loop {
             let trigger = if is_aborted { self.active_trigger().await? } else { None };
             let run = async {
-                self.run_hooks(&self.list_hooks(hooks::POST_REBOOT_DIR)?, &way.record.reason, is_aborted)
+                self.run_hooks(&self.list_hooks(hooks::POST_REBOOT_DIR)?, &reboot.record.reason, is_aborted)
                     .await
             };
             let outcome = run.await;
             if let Some(trigger) = trigger {
-                // Retried here: a repeated step would no longer see the trigger.
-                while let Err(error) = self.request_if_trigger_removed(way, &trigger.name).await {
+                // Retry in place. If the caller repeated the whole step, the trigger would already be gone.
+                while let Err(error) = self.request_if_trigger_removed(reboot, &trigger.name).await {
                     tracing::warn!(%error, "cannot keep the aborted reboot pending; retrying");
                     tokio::time::sleep(self.settings.check_interval).await;
                 }
             }
             let Err(failure) = outcome else { return Ok(()) };
-            self.stop_rollout(way, &failure).await?;
+            self.stop_rollout(reboot, &failure).await?;
             tokio::time::sleep(BLOCKED_RETRY_DELAY).await;
         }
     }
 
     /// Keeps an aborted reboot pending if `post-reboot.d` has removed its trigger, such as `/run/reboot-required`.
-    async fn request_if_trigger_removed(&self, way: &ActiveReboot, reason: &str) -> Result<(), RebootError> {
+    async fn request_if_trigger_removed(
+        &self,
+        reboot: &ActiveReboot,
+        reason: &str,
+    ) -> Result<(), RebootError> {
         // The hooks may have changed the result of `trigger_command`.
         self.check_results.lock().await.clear();
-        if self.active_trigger().await?.is_some() || self.records.request(&self.id).await?.0.is_some() {
+        if self.active_trigger().await?.is_some() || self.records.read_request(&self.id).await?.0.is_some() {
             return Ok(());
         }
         let request = RebootRequest {
-            since: Some(way.record.since),
+            since: Some(reboot.record.since),
             reason: reason.into(),
             ..RebootRequest::default()
         };
@@ -70,37 +76,45 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Runs `post-reboot.d` after an aborted reboot and only then releases the slot, so that the next machine does not drain
-    /// while this one is out of service. The abort is already stored: a restarted rebootd cannot resume a half-undone reboot.
-    pub(super) async fn undo_pre_hooks_if_aborted(&self, way: &mut ActiveReboot) -> Result<(), RebootError> {
-        if !way.record.pre_hooks_started
-            || matches!(way.record.phase, RebootPhase::Draining | RebootPhase::Leaving)
+    /// Runs `post-reboot.d` if the reboot was aborted after `pre-reboot.d` had started. The slot is released only
+    /// afterwards, so that the next machine does not drain while this one is out of service.
+    ///
+    /// The abort is stored before this call, so a restarted rebootd cannot resume a reboot whose hooks are partly
+    /// undone.
+    pub(super) async fn undo_pre_hooks_if_aborted(
+        &self,
+        reboot: &mut ActiveReboot,
+    ) -> Result<(), RebootError> {
+        if !reboot.record.pre_hooks_started
+            || matches!(reboot.record.phase, RebootPhase::Draining | RebootPhase::Leaving)
         {
             return Ok(());
         }
-        // A machine that lost its slot too late is shutting down anyway.
+        // If the shutdown began before the slot was lost, the machine reboots anyway, so do not run the hooks now.
         while !self.is_staying_up().await {
             tokio::time::sleep(self.settings.check_interval).await;
         }
-        // `took_lock` without a slot means that an operator has overridden a failure. An earlier unlock is no override.
-        if way.record.took_lock && !way.record.stuck {
-            way.record.took_lock = self.lock.read().await?.semaphore.holds(&self.id);
+        // Clear `took_lock` if the slot is already gone. Otherwise a later hook failure would look as if an operator had
+        // overridden it by releasing the slot.
+        if reboot.record.took_lock && !reboot.record.stuck {
+            reboot.record.took_lock = self.lock.read().await?.semaphore.is_held_by(&self.id);
         }
         tracing::info!("reboot aborted; running post-reboot.d to undo pre-reboot.d");
-        self.run_post_hooks(way).await?;
-        (way.record.pre_hooks_started, way.record.stuck) = (false, false);
-        way.record.waits_for = way.backoff.as_ref().map(|(_, why)| why.clone());
-        // Retried here: the phases that follow do not all release a slot.
-        while let Err(error) = self.abandon_lock(way).await {
+        self.run_post_hooks(reboot).await?;
+        (reboot.record.pre_hooks_started, reboot.record.stuck) = (false, false);
+        reboot.record.waits_for = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
+        // Retry in place, because the following phase may not release the slot.
+        while let Err(error) = self.abandon_lock(reboot).await {
             tracing::warn!(%error, "cannot release the reboot lock; retrying");
             tokio::time::sleep(self.settings.check_interval).await;
         }
-        self.write_record(way).await
+        self.write_record(reboot).await
     }
 
     fn list_hooks(&self, directory: &str) -> Result<Vec<PathBuf>, String> {
         let directory = self.settings.hooks.join(directory);
-        hooks::programs(&directory).map_err(|error| format!("cannot list {}: {error}", directory.display()))
+        hooks::list_executables(&directory)
+            .map_err(|error| format!("cannot list {}: {error}", directory.display()))
     }
 
     async fn run_hooks(&self, programs: &[PathBuf], reason: &str, is_aborted: bool) -> Result<(), String> {

@@ -12,7 +12,8 @@ use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::semaphore::RebootSemaphore;
 
-/// A longer gap between checks restarts the absence timer: the machine may have returned in between.
+/// Longest gap between two checks for which a machine counts as continuously absent. After a longer gap the timer
+/// restarts, because the machine may have returned in between.
 const MAX_OBSERVATION_GAP: Duration = Duration::from_secs(15 * 60);
 
 /// Period during which a lock holder was observed to be absent.
@@ -61,14 +62,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.key_exists(&model::machine_info_key(id)).await
     }
 
-    /// Whether a machine has no agent presence, no lease guard and no healthy store member.
+    /// Returns whether a machine shows no sign of life: its agent is not registered, it has no lease key, and it runs no
+    /// healthy store member.
     async fn is_certainly_gone(&self, id: &MachineId) -> Result<bool, RebootError> {
         if self.is_present(id).await? || self.key_exists(&model::lease_guard_key(id)).await? {
             return Ok(false);
         }
-        let member = self.records.reboot(id).await?.and_then(|(holder, _)| holder.member);
+        let member = self.records.read_reboot(id).await?.and_then(|(record, _)| record.member);
         let members = self.probe_members().await?;
-        Ok(!members.iter().any(|seen| seen.healthy && Some(&seen.id) == member.as_ref()))
+        Ok(!members.iter().any(|probed| probed.healthy && Some(&probed.id) == member.as_ref()))
     }
 
     async fn key_exists(&self, key: &str) -> Result<bool, RebootError> {

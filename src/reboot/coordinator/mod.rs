@@ -47,9 +47,9 @@ const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Upper bound of the backoff after a failed step.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Interval for refreshing the member record, including its list of other reboot managers.
+/// Interval for refreshing this machine's `RebootdInfo` record, including its list of other reboot managers.
 const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// Time after its own start during which rebootd polls for the local agent.
+/// How long after startup rebootd keeps checking whether the local agent has started.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct RebootCoordinator<H> {
@@ -70,7 +70,7 @@ pub struct RebootCoordinator<H> {
     /// Serializes FleetLock grants to other machines.
     grant_mutex: Mutex<()>,
     absent_holders: Mutex<BTreeMap<MachineId, lost_holders::HolderAbsence>>,
-    /// The member record as last written; `None` before the first write.
+    /// This machine's `RebootdInfo` record as last written; `None` before the first write.
     published: Mutex<Option<RebootdInfo>>,
 }
 
@@ -78,7 +78,8 @@ pub struct RebootCoordinator<H> {
 struct ActiveReboot {
     record: RebootRecord,
     index: u64,
-    /// After the lock was released early: when to compete for it again, and the reason.
+    /// Time of the next attempt to acquire the lock, and the reason for the delay. Set after a blocked reboot has
+    /// released the lock.
     backoff: Option<(Instant, String)>,
     /// The last write failed, so the stored record may be stale.
     needs_write: bool,
@@ -87,8 +88,8 @@ struct ActiveReboot {
 }
 
 impl ActiveReboot {
-    fn new(holder: RebootRecord, index: u64) -> Self {
-        Self { record: holder, index, backoff: None, needs_write: false, is_shutdown_requested: false }
+    fn new(record: RebootRecord, index: u64) -> Self {
+        Self { record, index, backoff: None, needs_write: false, is_shutdown_requested: false }
     }
 }
 
@@ -96,7 +97,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub fn new(client: Client, host: H, id: MachineId, settings: RebootdSettings) -> Self {
         let lock = RebootLock::new(client.clone(), &settings.group);
         let records = RebootRecords::new(client.clone(), settings.group.clone());
-        let since = Instant::now();
+        let started_at = Instant::now();
         Self {
             client,
             lock,
@@ -104,7 +105,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             host,
             id,
             settings,
-            started_at: since,
+            started_at,
             check_results: Mutex::default(),
             schedule: Mutex::default(),
             machine_cache: Mutex::default(),
@@ -122,7 +123,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// - `Machine`, `InvalidTransition`: unrecoverable local errors.
     pub async fn run(&self) -> Result<Infallible, RebootError> {
         let outcome = tokio::select! {
-            ended = async { loop { if let Err(error) = self.coordinate(true).await { break Err(error) } } } => ended,
+            ended = async { loop { if let Err(error) = self.run_phase_loop(true).await { break Err(error) } } } => ended,
             never = self.refresh_info() => match never {},
         };
         if let Err(RebootError::Duplicate(_)) = &outcome {
@@ -130,38 +131,38 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let addresses = addresses.iter().filter(|address| !address.is_loopback());
             let addresses = addresses.map(ToString::to_string).collect();
             let (hostname, boot_id) = (self.host.hostname(), self.host.boot_id()?);
-            let note =
+            let refusal =
                 RefusedMachineRecord { hostname, addresses, boot_id, since: RecordTime::new(wall_time()) };
-            claim::record_refusal(&self.client, &self.id, &note).await;
+            claim::record_refusal(&self.client, &self.id, &refusal).await;
         }
         outcome
     }
 
     /// Completes a reboot in progress in the machine's former group. Fails like [`run`](Self::run).
     pub async fn finish(&self) -> Result<(), RebootError> {
-        self.coordinate(false).await
+        self.run_phase_loop(false).await
     }
 
-    /// Runs the phase loop. If `stays` is false, returns once no reboot is in progress.
-    async fn coordinate(&self, stays: bool) -> Result<(), RebootError> {
+    /// Runs the phase loop. If `is_current_group` is false, returns once no reboot is in progress.
+    async fn run_phase_loop(&self, is_current_group: bool) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
         // The id may belong to another machine, or the presence from this machine's previous boot may not have expired.
         claim::resolve_ownership(&self.client, &self.id, &boot_id, false).await?;
-        let mut pause = self.settings.check_interval;
-        let mut begun = false;
-        let mut way = None;
+        let mut retry_delay = self.settings.check_interval;
+        let mut is_initialized = false;
+        let mut reboot = None;
         loop {
-            let step = if begun {
-                self.step(&mut way, &boot_id).await
+            let step = if is_initialized {
+                self.run_current_phase(&mut reboot, &boot_id).await
             } else {
-                self.initialize(&boot_id, stays).await
+                self.initialize(&boot_id, is_current_group).await
             };
             match step {
                 Ok(next) => {
-                    way = next;
-                    begun = true;
-                    pause = self.settings.check_interval;
-                    if way.is_none() && !stays {
+                    reboot = next;
+                    is_initialized = true;
+                    retry_delay = self.settings.check_interval;
+                    if reboot.is_none() && !is_current_group {
                         return Ok(());
                     }
                 }
@@ -175,10 +176,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     if matches!(error, RebootError::Store { .. }) {
                         self.reset_absences().await;
                     }
-                    tracing::warn!(%error, delay = ?pause, "reboot coordinator step failed; retrying");
-                    notify::status(&format!("trying again in {pause:?}: {error}"));
-                    tokio::time::sleep(pause).await;
-                    pause = (2 * pause).min(MAX_RETRY_DELAY);
+                    tracing::warn!(%error, delay = ?retry_delay, "reboot coordinator step failed; retrying");
+                    notify::status(&format!("trying again in {retry_delay:?}: {error}"));
+                    tokio::time::sleep(retry_delay).await;
+                    retry_delay = (2 * retry_delay).min(MAX_RETRY_DELAY);
                 }
             }
         }
@@ -195,95 +196,103 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Creates the group, publishes the member record and loads any reboot in progress. Detects whether the machine has
-    /// rebooted since that record was written.
-    async fn initialize(&self, boot_id: &str, stays: bool) -> Result<Option<ActiveReboot>, RebootError> {
+    /// Creates the group, publishes this machine's `RebootdInfo` and loads any reboot in progress. Detects whether the
+    /// machine has rebooted since the reboot record was written.
+    async fn initialize(
+        &self,
+        boot_id: &str,
+        is_current_group: bool,
+    ) -> Result<Option<ActiveReboot>, RebootError> {
         self.lock.create().await?;
-        if stays {
+        if is_current_group {
             self.leave_other_groups().await?;
         }
-        let known = self.publish_info(None).await?;
-        if !known.rivals.is_empty() {
+        let info = self.publish_info(None).await?;
+        if !info.rivals.is_empty() {
             tracing::warn!(
-                managers = %known.rivals.join(", "), "other software also reboots this machine; disable it or rebootd"
+                managers = %info.rivals.join(", "), "other software also reboots this machine; disable it or rebootd"
             );
         }
-        *self.schedule.lock().await = known.schedule;
-        let Some((holder, index)) = self.records.reboot(&self.id).await? else { return Ok(None) };
-        tracing::info!(phase = %holder.phase, reason = %holder.reason, "resuming a reboot");
-        let mut way = ActiveReboot::new(holder, index);
-        let userspace = match way.record.userspace {
+        *self.schedule.lock().await = info.schedule;
+        let Some((record, index)) = self.records.read_reboot(&self.id).await? else { return Ok(None) };
+        tracing::info!(phase = %record.phase, reason = %record.reason, "resuming a reboot");
+        let mut reboot = ActiveReboot::new(record, index);
+        let userspace = match reboot.record.userspace {
             Some(_) => Some(self.host.userspace_start_us().await?),
             None => None,
         };
-        if way.record.boot_id != boot_id || way.record.userspace != userspace {
-            way.record.boot_id = boot_id.to_string();
-            way = self.advance(way, RebootEvent::Booted).await?;
+        if reboot.record.boot_id != boot_id || reboot.record.userspace != userspace {
+            reboot.record.boot_id = boot_id.to_string();
+            reboot = self.advance_phase(reboot, RebootEvent::Booted).await?;
         }
-        Ok(Some(way))
+        Ok(Some(reboot))
     }
 
-    /// Runs the current phase and advances to the next. `way` stays valid after an error.
-    async fn step(
+    /// Runs the current phase and advances to the next. `reboot` stays valid after an error.
+    async fn run_current_phase(
         &self,
-        way: &mut Option<ActiveReboot>,
+        reboot: &mut Option<ActiveReboot>,
         boot_id: &str,
     ) -> Result<Option<ActiveReboot>, RebootError> {
-        let Some(present) = way else {
+        let Some(active) = reboot else {
             notify::status("no reboot is wanted");
             return Ok(Some(self.wait_for_request(boot_id).await?));
         };
-        notify::status(&format!("{}: {}", present.record.phase, present.record.reason));
-        self.undo_pre_hooks_if_aborted(present).await?;
-        let event = match present.record.phase {
+        notify::status(&format!("{}: {}", active.record.phase, active.record.reason));
+        self.undo_pre_hooks_if_aborted(active).await?;
+        let event = match active.record.phase {
             RebootPhase::Idle => RebootEvent::Requested,
-            RebootPhase::WaitingForWindow => self.wait_for_window(present).await?,
-            RebootPhase::WaitingForLock => self.wait_for_lock(present).await?,
-            RebootPhase::Draining => self.drain(present).await?,
-            RebootPhase::Leaving => self.shut_down(present).await?,
-            RebootPhase::Back => self.after_boot(present).await?,
-            RebootPhase::Checking => self.wait_until_healthy(present).await?,
+            RebootPhase::WaitingForWindow => self.wait_for_window(active).await?,
+            RebootPhase::WaitingForLock => self.wait_for_lock(active).await?,
+            RebootPhase::Draining => self.drain(active).await?,
+            RebootPhase::Leaving => self.shut_down(active).await?,
+            RebootPhase::Back => self.after_boot(active).await?,
+            RebootPhase::Checking => self.wait_until_healthy(active).await?,
             RebootPhase::Releasing => {
-                self.release(present).await?;
-                lifecycle::next_phase(present.record.phase, RebootEvent::Released)?;
+                self.release_and_clean_up(active).await?;
+                lifecycle::next_phase(active.record.phase, RebootEvent::Released)?;
                 return Ok(None);
             }
         };
         let next = ActiveReboot {
-            backoff: present.backoff.take(),
-            ..ActiveReboot::new(present.record.clone(), present.index)
+            backoff: active.backoff.take(),
+            ..ActiveReboot::new(active.record.clone(), active.index)
         };
-        Ok(Some(self.advance(next, event).await?))
+        Ok(Some(self.advance_phase(next, event).await?))
     }
 
     /// Applies `event` and stores the new phase before returning.
-    async fn advance(&self, mut way: ActiveReboot, event: RebootEvent) -> Result<ActiveReboot, RebootError> {
-        let from = way.record.phase;
+    async fn advance_phase(
+        &self,
+        mut reboot: ActiveReboot,
+        event: RebootEvent,
+    ) -> Result<ActiveReboot, RebootError> {
+        let from = reboot.record.phase;
         let to = lifecycle::next_phase(from, event)?;
-        way.record.phase = to;
-        way.record.leaving_index = None;
-        way.record.waits_for = way.backoff.as_ref().map(|(_, why)| why.clone());
-        way.record.pre_hooks_started &= event != RebootEvent::Booted;
+        reboot.record.phase = to;
+        reboot.record.leaving_index = None;
+        reboot.record.waits_for = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
+        reboot.record.pre_hooks_started &= event != RebootEvent::Booted;
         // A waiting machine has no slot, except while it undoes its hooks.
-        way.record.took_lock &= to >= RebootPhase::Draining || way.record.pre_hooks_started;
-        (way.record.ready, way.record.stuck) = (false, false);
-        way.record.drains &= to == RebootPhase::Leaving;
+        reboot.record.took_lock &= to >= RebootPhase::Draining || reboot.record.pre_hooks_started;
+        (reboot.record.ready, reboot.record.stuck) = (false, false);
+        reboot.record.drains &= to == RebootPhase::Leaving;
         if to < RebootPhase::Draining || event == RebootEvent::Withdrawn {
             // No reboot happened, so the triggers remain unhandled.
-            way.record.signs.clear();
-            way.record.left = None;
+            reboot.record.signs.clear();
+            reboot.record.left = None;
         }
         if to == RebootPhase::Leaving {
-            way.record.left = Some(RecordTime::new(wall_time()));
+            reboot.record.left = Some(RecordTime::new(wall_time()));
         } else {
-            way.record.userspace = None;
+            reboot.record.userspace = None;
         }
-        self.write_record(&mut way).await?;
-        tracing::info!(%from, to = %way.record.phase, "reboot: {from} -> {} ({})", way.record.phase, way.record.reason);
-        Ok(way)
+        self.write_record(&mut reboot).await?;
+        tracing::info!(%from, to = %reboot.record.phase, "reboot: {from} -> {} ({})", reboot.record.phase, reboot.record.reason);
+        Ok(reboot)
     }
 
-    /// Refreshes the member record periodically, and as soon as the need for a manual reboot changes.
+    /// Republishes this machine's `RebootdInfo` periodically, and as soon as the need for a manual reboot changes.
     async fn refresh_info(&self) -> Infallible {
         let mut refreshed = Instant::now();
         loop {
@@ -309,7 +318,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Publishes this coordinator's member record. `took` is the duration of the last reboot in seconds.
+    /// Publishes this machine's `RebootdInfo`. `took` is the duration of the last reboot in seconds.
     async fn publish_info(&self, took: Option<u64>) -> Result<RebootdInfo, RebootError> {
         let strategy = match self.settings.strategy {
             RebootStrategy::Off => "off",
@@ -318,7 +327,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         };
         let mut published = self.published.lock().await;
         let now = RecordTime::new(wall_time());
-        let member = RebootdInfo {
+        let info = RebootdInfo {
             hostname: self.host.hostname(),
             strategy: strategy.into(),
             windows: self.settings.windows.iter().map(Into::into).collect(),
@@ -330,41 +339,42 @@ impl<H: RebootHost> RebootCoordinator<H> {
             has_agent: self.is_present(&self.id).await?,
             required: self.manual_reboot_reason().await.map(|reason| RequiredReboot { since: now, reason }),
         };
-        Ok(published.insert(self.records.put_member(&self.id, &member).await?).clone())
+        Ok(published.insert(self.records.put_rebootd_info(&self.id, &info).await?).clone())
     }
 
     /// Stores and logs what the reboot is waiting for, if that has changed.
-    async fn set_waiting(&self, way: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
-        self.report_waiting(way, waits_for, false).await
+    async fn set_waiting(&self, reboot: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
+        self.report_waiting(reboot, waits_for, false).await
     }
 
     /// Like `set_waiting`, but marks the machine as ready: it waits only for the lock or for its FleetLock client.
-    async fn set_ready_waiting(&self, way: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
-        self.report_waiting(way, waits_for, true).await
+    async fn set_ready_waiting(&self, reboot: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
+        self.report_waiting(reboot, waits_for, true).await
     }
 
     async fn report_waiting(
         &self,
-        way: &mut ActiveReboot,
+        reboot: &mut ActiveReboot,
         waits_for: &str,
         ready: bool,
     ) -> Result<(), RebootError> {
-        let is_said = way.record.waits_for.as_deref() == Some(waits_for) && way.record.ready == ready;
-        if is_said && !way.needs_write {
+        let is_reported =
+            reboot.record.waits_for.as_deref() == Some(waits_for) && reboot.record.ready == ready;
+        if is_reported && !reboot.needs_write {
             return Ok(());
         }
-        tracing::info!(phase = %way.record.phase, "reboot: {} waits: {waits_for}", way.record.phase);
-        notify::status(&format!("{}: {waits_for}", way.record.phase));
-        way.record.waits_for = Some(waits_for.to_string());
-        way.record.ready = ready;
-        self.write_record(way).await
+        tracing::info!(phase = %reboot.record.phase, "reboot: {} waits: {waits_for}", reboot.record.phase);
+        notify::status(&format!("{}: {waits_for}", reboot.record.phase));
+        reboot.record.waits_for = Some(waits_for.to_string());
+        reboot.record.ready = ready;
+        self.write_record(reboot).await
     }
 
-    async fn write_record(&self, way: &mut ActiveReboot) -> Result<(), RebootError> {
-        way.needs_write = true;
+    async fn write_record(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
+        reboot.needs_write = true;
         self.verify_id_claim().await?;
-        way.index = self.records.put_reboot(&self.id, &way.record).await?;
-        way.needs_write = false;
+        reboot.index = self.records.put_reboot(&self.id, &reboot.record).await?;
+        reboot.needs_write = false;
         Ok(())
     }
 
@@ -388,7 +398,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Whether a request or an active trigger still exists.
-    async fn still_wanted(&self) -> Result<bool, RebootError> {
-        Ok(self.records.request(&self.id).await?.0.is_some() || self.active_trigger().await?.is_some())
+    async fn is_still_wanted(&self) -> Result<bool, RebootError> {
+        Ok(self.records.read_request(&self.id).await?.0.is_some() || self.active_trigger().await?.is_some())
     }
 }

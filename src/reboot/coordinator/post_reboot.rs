@@ -20,15 +20,15 @@ struct HealthProblem {
 }
 
 impl From<String> for HealthProblem {
-    fn from(why: String) -> Self {
-        Self { reason: why, is_permanent: false }
+    fn from(reason: String) -> Self {
+        Self { reason, is_permanent: false }
     }
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs the `back` phase, which consists of the post-reboot hooks.
-    pub(super) async fn after_boot(&self, way: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
-        self.run_post_hooks(way).await?;
+    pub(super) async fn after_boot(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
+        self.run_post_hooks(reboot).await?;
         Ok(RebootEvent::Settled)
     }
 
@@ -36,27 +36,27 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// slot and stops the roll-out.
     pub(super) async fn wait_until_healthy(
         &self,
-        way: &mut ActiveReboot,
+        reboot: &mut ActiveReboot,
     ) -> Result<RebootEvent, RebootError> {
-        let began = Instant::now();
-        let mut well_since = None;
+        let started_at = Instant::now();
+        let mut healthy_since = None;
         loop {
-            match self.health_problem(way).await? {
+            match self.health_problem(reboot).await? {
                 None => {
-                    let well_for = well_since.get_or_insert_with(Instant::now).elapsed();
-                    if well_for >= self.settings.settle {
+                    let healthy_for = healthy_since.get_or_insert_with(Instant::now).elapsed();
+                    if healthy_for >= self.settings.settle {
                         return Ok(RebootEvent::Healthy);
                     }
-                    let left = self.settings.settle - well_for;
-                    self.set_waiting(way, "it is well, and has to be for a while yet").await?;
-                    tokio::time::sleep(left.min(self.settings.check_interval)).await;
+                    let remaining = self.settings.settle - healthy_for;
+                    self.set_waiting(reboot, "it is well, and has to be for a while yet").await?;
+                    tokio::time::sleep(remaining.min(self.settings.check_interval)).await;
                 }
-                Some(HealthProblem { reason: why, is_permanent: lasts }) => {
-                    well_since = None;
-                    if lasts || began.elapsed() >= self.settings.health_timeout {
-                        self.stop_rollout(way, &why).await?;
+                Some(HealthProblem { reason, is_permanent }) => {
+                    healthy_since = None;
+                    if is_permanent || started_at.elapsed() >= self.settings.health_timeout {
+                        self.stop_rollout(reboot, &reason).await?;
                     } else {
-                        self.set_waiting(way, &why).await?;
+                        self.set_waiting(reboot, &reason).await?;
                     }
                     tokio::time::sleep(self.settings.check_interval).await;
                 }
@@ -65,69 +65,69 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Marks the machine as stuck, which blocks the group's reboots, and runs `notify_command` once.
-    pub(super) async fn stop_rollout(&self, way: &mut ActiveReboot, why: &str) -> Result<(), RebootError> {
-        if way.record.stuck {
-            return self.set_waiting(way, why).await;
+    pub(super) async fn stop_rollout(&self, reboot: &mut ActiveReboot, why: &str) -> Result<(), RebootError> {
+        if reboot.record.stuck {
+            return self.set_waiting(reboot, why).await;
         }
-        (way.record.stuck, way.record.waits_for) = (true, Some(why.into()));
-        let written = self.write_record(way).await;
+        (reboot.record.stuck, reboot.record.waits_for) = (true, Some(why.into()));
+        let written = self.write_record(reboot).await;
         // Reset the flag after a failed write, so that the retry still notifies.
-        way.record.stuck = written.is_ok();
+        reboot.record.stuck = written.is_ok();
         written?;
         tracing::error!(
             reason = why,
             "this machine is unhealthy; the group's reboots are blocked until it recovers"
         );
-        if let Some(words) = &self.settings.notify_command
-            && let Err(failure) = self.run_configured("notify", words, why).await
+        if let Some(argv) = &self.settings.notify_command
+            && let Err(failure) = self.run_configured_command("notify", argv, why).await
         {
             tracing::error!(error = %failure, "notify_command failed; the stopped roll-out was not reported");
         }
         Ok(())
     }
 
-    async fn health_problem(&self, way: &ActiveReboot) -> Result<Option<HealthProblem>, RebootError> {
+    async fn health_problem(&self, reboot: &ActiveReboot) -> Result<Option<HealthProblem>, RebootError> {
         let state = match self.host.system_state().await {
             Ok(state) => state,
             Err(error) => return Ok(Some(error.to_string().into())),
         };
-        if let Err(why) = health::check_system_state(way.record.system_before.as_deref(), &state) {
-            return Ok(Some(HealthProblem { reason: why, is_permanent: !health::is_transitional(&state) }));
+        if let Err(reason) = health::check_system_state(reboot.record.system_before.as_deref(), &state) {
+            return Ok(Some(HealthProblem { reason, is_permanent: !health::is_transitional(&state) }));
         }
         let mut members = self.probe_members().await?;
         // The local member's host name may not resolve yet.
         for member in &mut members {
-            member.is_local |= way.record.member.as_ref() == Some(&member.id);
+            member.is_local |= reboot.record.member.as_ref() == Some(&member.id);
         }
-        if let Err(why) = health::check_local_member(&members) {
-            return Ok(Some(why.into()));
+        if let Err(reason) = health::check_local_member(&members) {
+            return Ok(Some(reason.into()));
         }
-        if let Some(why) = self.missing_unit().await? {
-            return Ok(Some(why.into()));
+        if let Some(reason) = self.describe_unstarted_unit().await? {
+            return Ok(Some(reason.into()));
         }
-        if let Some(words) = &self.settings.health_command
-            && let Err(why) = self.run_configured("health", words, &way.record.reason).await
+        if let Some(argv) = &self.settings.health_command
+            && let Err(reason) = self.run_configured_command("health", argv, &reboot.record.reason).await
         {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            return Ok(Some(why.into()));
+            return Ok(Some(reason.into()));
         }
         Ok(None)
     }
 
     /// Describes an assigned unit that has not started yet, if any.
-    async fn missing_unit(&self) -> Result<Option<String>, RebootError> {
-        let failed = RebootError::store;
-        let told = self.client.tree(&model::assignments_dir(&self.id)).await;
-        let told = told.map_err(failed("read what this machine has to do"))?;
-        let says = self.client.tree(&model::unit_states_dir(&self.id)).await;
-        let says = says.map_err(failed("read how this machine's units are"))?;
-        for (key, file) in &told.files {
+    async fn describe_unstarted_unit(&self) -> Result<Option<String>, RebootError> {
+        let store_error = RebootError::store;
+        let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
+        let assignments = assignments.map_err(store_error("read what this machine has to do"))?;
+        let unit_states = self.client.read_tree(&model::unit_states_dir(&self.id)).await;
+        let unit_states = unit_states.map_err(store_error("read how this machine's units are"))?;
+        for (key, file) in &assignments.files {
             let Some((_, unit)) = model::parse_assignment_key(key) else { continue };
             let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else { continue };
             if record.desired != DesiredUnitState::Launched || record.moved_to.is_some() {
                 continue;
             }
-            let state = says.files.get(&model::unit_state_key(&self.id, &unit));
+            let state = unit_states.files.get(&model::unit_state_key(&self.id, &unit));
             let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
             match state {
                 // The agent will never start a unit that it has refused.
@@ -143,19 +143,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Records the handled triggers, deletes the request, releases the lock and deletes the record. The record goes
     /// last, so that an interrupted coordinator can complete the rest.
-    pub(super) async fn release(&self, way: &mut ActiveReboot) -> Result<(), RebootError> {
+    pub(super) async fn release_and_clean_up(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         self.verify_id_claim().await?;
-        self.record_handled_triggers(way).await?;
-        if way.record.phase == RebootPhase::Releasing
-            && let Some(left) = way.record.left
+        self.record_handled_triggers(reboot).await?;
+        if reboot.record.phase == RebootPhase::Releasing
+            && let Some(shutdown_at) = reboot.record.left
         {
-            let took = Some(left.seconds_until(wall_time()));
+            let took = Some(shutdown_at.seconds_until(wall_time()));
             self.publish_info(took).await?;
         }
-        if let Some(index) = way.record.request_index {
+        if let Some(index) = reboot.record.request_index {
             self.records.remove_request(&self.id, Some(index)).await?;
         }
-        self.release_lock(way).await?;
+        self.release_lock(reboot).await?;
         self.records.remove_reboot(&self.id).await
     }
 }

@@ -15,17 +15,18 @@ use crate::reboot::lock::RebootLock;
 use crate::reboot::member_probe::members_at;
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Checks that the store keeps its quorum without this machine and other rebooting machines. Machines in `Back` or
-    /// `Checking` count as unavailable; `counts` decides for `Draining` and `Leaving`.
+    /// Checks that the store keeps its quorum without this machine and the other rebooting machines. Machines in `Back`
+    /// or `Checking` always count as down. Machines in `Draining` or `Leaving` count as down if `counts_as_down` returns
+    /// true.
     pub(super) async fn check_quorum(
         &self,
         members: &[StoreMemberHealth],
-        counts: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
+        counts_as_down: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
     ) -> Result<Result<(), String>, RebootError> {
         if !self.settings.keep_quorum || !members.iter().any(StoreMemberHealth::may_be_local) {
             return Ok(Ok(()));
         }
-        Ok(health::check_quorum(members, &self.rebooting_members(&self.id, counts).await?))
+        Ok(health::check_quorum(members, &self.rebooting_members(&self.id, counts_as_down).await?))
     }
 
     /// Checks that the store keeps its quorum if the remote machine `id` reboots.
@@ -36,54 +37,56 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if !self.settings.keep_quorum {
             return Ok(Ok(()));
         }
-        let own = self.members_on(&BTreeSet::from([id.clone()])).await?;
-        let mut seen = self.probe_members().await?;
-        for member in &mut seen {
-            member.is_local = own.contains(&member.id);
+        let member_ids = self.members_on(&BTreeSet::from([id.clone()])).await?;
+        let mut probed = self.probe_members().await?;
+        for member in &mut probed {
+            member.is_local = member_ids.contains(&member.id);
         }
-        Ok(health::check_quorum(&seen, &self.rebooting_members(id, |_, _, _| true).await?))
+        Ok(health::check_quorum(&probed, &self.rebooting_members(id, |_, _, _| true).await?))
     }
 
-    /// Returns the ids of the store members on rebooting machines other than `but`.
+    /// Returns the ids of the store members on rebooting machines other than `excluded`.
     async fn rebooting_members(
         &self,
-        but: &MachineId,
-        counts: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
+        excluded: &MachineId,
+        counts_as_down: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
     ) -> Result<BTreeSet<String>, RebootError> {
-        let records = self.client.tree(REBOOT).await;
+        let records = self.client.read_tree(REBOOT).await;
         let records = records.map_err(RebootError::store("list the records of reboots"))?;
-        let mut on_their_way: BTreeMap<MachineId, Option<String>> = BTreeMap::new();
+        let mut rebooting: BTreeMap<MachineId, Option<String>> = BTreeMap::new();
         // Machines without a recorded store member. Their members are found by address.
-        let mut silent = BTreeSet::new();
+        let mut member_unknown = BTreeSet::new();
         for (key, file) in &records.files {
             let Some(id) = parse_reboot_record_key(key) else { continue };
             // Assume that a machine with an unreadable record is rebooting.
-            let Ok(holder) = serde_json::from_str::<RebootRecord>(&file.value) else {
-                silent.extend((id != *but).then_some(id));
+            let Ok(record) = serde_json::from_str::<RebootRecord>(&file.value) else {
+                member_unknown.extend((id != *excluded).then_some(id));
                 continue;
             };
-            let is_away = match holder.phase {
-                RebootPhase::Draining | RebootPhase::Leaving => counts(&id, &holder, file.modified_index),
+            let is_down = match record.phase {
+                RebootPhase::Draining | RebootPhase::Leaving => {
+                    counts_as_down(&id, &record, file.modified_index)
+                }
                 RebootPhase::Back | RebootPhase::Checking => true,
                 _ => false,
             };
-            if is_away && holder.member.is_none() && id != *but {
-                silent.insert(id.clone());
+            if is_down && record.member.is_none() && id != *excluded {
+                member_unknown.insert(id.clone());
             }
-            on_their_way.insert(id, holder.member.filter(|_| is_away));
+            rebooting.insert(id, record.member.filter(|_| is_down));
         }
         // FleetLock clients can hold a slot without a reboot record.
         let groups = records.files.keys().filter_map(|key| group_of(key));
         let groups: BTreeSet<RebootGroup> = groups.chain([self.records.group().clone()]).collect();
         for group in groups {
             let semaphore = RebootLock::new(self.client.clone(), &group).read().await?.semaphore;
-            let holders = semaphore.holders().filter(|id| *id != but && !on_their_way.contains_key(*id));
-            silent.extend(holders.cloned());
+            let holders = semaphore.holders().filter(|id| *id != excluded && !rebooting.contains_key(*id));
+            member_unknown.extend(holders.cloned());
         }
-        let mut away = self.members_on(&silent).await?;
-        on_their_way.remove(but);
-        away.extend(on_their_way.into_values().flatten());
-        Ok(away)
+        let mut down = self.members_on(&member_unknown).await?;
+        rebooting.remove(excluded);
+        down.extend(rebooting.into_values().flatten());
+        Ok(down)
     }
 
     /// Returns the ids of the store members on `machines`.
@@ -91,8 +94,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if machines.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let callers = self.known_machines().await?;
-        let infos = callers.infos.iter().filter(|info| machines.contains(&info.id));
+        let cache = self.known_machines().await?;
+        let infos = cache.infos.iter().filter(|info| machines.contains(&info.id));
         let addresses: BTreeSet<IpAddr> =
             infos.flat_map(|info| &info.addresses).filter_map(|text| text.parse().ok()).collect();
         let members: Vec<MemberInfo> =

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::fleetlock::withdraw;
-use super::{ActiveReboot, RebootCoordinator};
+use super::fleetlock::withdraw_fleetlock_request;
+use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::ids::MachineId;
 use crate::model::reboot::{RebootMethod, RebootPhase, RebootRecord};
 use crate::reboot::RebootError;
@@ -22,73 +22,71 @@ const EXTERNAL_REBOOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Repeats the checks and shuts the machine down. Returns only on an error, or if the lock is lost or the reboot is
     /// cancelled or blocked. A blocked reboot releases the lock.
-    pub(super) async fn shut_down(&self, way: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
+    pub(super) async fn shut_down(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
         loop {
-            let asked = way.is_shutdown_requested;
-            if way.record.fleetlock
-                && way.record.ready
-                && let Some(event) = self.wait_for_external_reboot(way).await?
+            let is_shutdown_requested = reboot.is_shutdown_requested;
+            if reboot.record.fleetlock
+                && reboot.record.ready
+                && let Some(event) = self.wait_for_external_reboot(reboot).await?
             {
                 return Ok(event);
             }
-            if let Some(event) = self.abort_event(way, asked).await? {
+            if let Some(event) = self.abort_event(reboot, is_shutdown_requested).await? {
                 return Ok(event);
             }
-            if !asked {
-                let before = way.record.clone();
-                self.record_triggers(way).await?;
-                way.record.leaving_index.get_or_insert(way.index);
-                if way.record != before || way.needs_write {
-                    self.write_record(way).await?;
+            if !is_shutdown_requested {
+                let before = reboot.record.clone();
+                self.record_triggers(reboot).await?;
+                reboot.record.leaving_index.get_or_insert(reboot.index);
+                if reboot.record != before || reboot.needs_write {
+                    self.write_record(reboot).await?;
                 }
-                if let Some(inhibitor) = self.inhibitor().await?
+                if let Some(inhibitor) = self.describe_inhibitors().await?
                     && self.is_staying_up().await
                 {
-                    return self.yield_lock(way, inhibitor, self.settings.check_interval).await;
+                    return self.yield_lock(reboot, inhibitor, self.settings.check_interval).await;
                 }
             }
-            // Write the method before the quorum check: older versions order machines by their last write.
-            let method = match self.select_method(way).await? {
+            // Store the method before the quorum check, because older versions derive the shutdown order from each
+            // record's last write.
+            let method = match self.select_method(reboot).await? {
                 Ok(method) => method,
-                Err(why) => {
-                    return self.yield_lock(way, why.into(), super::BLOCKED_RETRY_DELAY).await;
-                }
+                Err(reason) => return self.yield_lock(reboot, reason.into(), BLOCKED_RETRY_DELAY).await,
             };
             let members = self.probe_members().await?;
-            // Two machines must not each assume that the other stays. Each writes its record before checking, so the
-            // later one sees the earlier one and waits.
-            let came_first = |_: &MachineId, other: &RebootRecord, index| leaves_first(other, index, way);
-            if let Err(obstacle) = self.check_quorum(&members, came_first).await? {
-                self.set_waiting(way, &obstacle).await?;
+            // Two machines must not both shut down on the assumption that the other stays up. Each writes its record
+            // before checking, so the second machine sees the first and waits.
+            let came_first = |_: &MachineId, other: &RebootRecord, index| leaves_first(other, index, reboot);
+            if let Err(blocker) = self.check_quorum(&members, came_first).await? {
+                self.set_waiting(reboot, &blocker).await?;
                 tokio::time::sleep(self.settings.check_interval).await;
                 continue;
             }
-            if way.record.fleetlock {
-                self.set_ready_waiting(way, "for the program that asked through FleetLock to reboot it")
+            if reboot.record.fleetlock {
+                self.set_ready_waiting(reboot, "for the program that asked through FleetLock to reboot it")
                     .await?;
                 continue;
             }
             self.verify_id_claim().await?;
             // Check once more: probing the members takes time, and a shutdown cannot be undone.
-            if let Some(event) = self.abort_event(way, asked).await? {
+            if let Some(event) = self.abort_event(reboot, is_shutdown_requested).await? {
                 return Ok(event);
             }
-            tracing::info!(%method, reason = %way.record.reason, "shutting down this machine");
-            if let Err(refusal) = self.request_shutdown(method, way).await {
+            tracing::info!(%method, reason = %reboot.record.reason, "shutting down this machine");
+            if let Err(refusal) = self.request_shutdown(method, reboot).await {
                 // The reply may have been lost because the shutdown already stopped D-Bus.
                 tokio::time::sleep(self.settings.check_interval).await;
                 if self.is_staying_up().await {
                     // Inhibitors are polled before the lock is taken again, so they need no backoff.
-                    let is_inhibited = matches!(self.inhibitor().await, Ok(Some(_)));
-                    let delay =
-                        if is_inhibited { self.settings.check_interval } else { super::BLOCKED_RETRY_DELAY };
-                    return self.yield_lock(way, refusal, delay).await;
+                    let is_inhibited = matches!(self.describe_inhibitors().await, Ok(Some(_)));
+                    let delay = if is_inhibited { self.settings.check_interval } else { BLOCKED_RETRY_DELAY };
+                    return self.yield_lock(reboot, refusal, delay).await;
                 }
             }
-            way.is_shutdown_requested = true;
+            reboot.is_shutdown_requested = true;
             tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
             let minutes = SHUTDOWN_TIMEOUT.as_secs() / 60;
-            self.set_waiting(way, &format!("the machine was to go down {minutes} min ago and still runs"))
+            self.set_waiting(reboot, &format!("the machine was to go down {minutes} min ago and still runs"))
                 .await?;
         }
     }
@@ -96,22 +94,22 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Waits for the FleetLock client to reboot the machine. Returns `None` if the request changed or was withdrawn.
     async fn wait_for_external_reboot(
         &self,
-        way: &mut ActiveReboot,
+        reboot: &mut ActiveReboot,
     ) -> Result<Option<RebootEvent>, RebootError> {
         let until = Instant::now() + EXTERNAL_REBOOT_TIMEOUT;
         loop {
-            if self.needs_lock() && !self.lock.read().await?.semaphore.holds(&self.id) {
+            if self.needs_lock() && !self.lock.read().await?.semaphore.is_held_by(&self.id) {
                 return Ok(Some(RebootEvent::LockLost));
             }
-            let (request, index) = self.records.request(&self.id).await?;
+            let (request, index) = self.records.read_request(&self.id).await?;
             if self.is_staying_up().await {
-                if request.map(|(_, index)| index) != way.record.request_index {
-                    (way.record.ready, way.record.waits_for) = (false, None);
+                if request.map(|(_, index)| index) != reboot.record.request_index {
+                    (reboot.record.ready, reboot.record.waits_for) = (false, None);
                     return Ok(None);
                 }
                 if Instant::now() >= until {
                     tracing::warn!(timeout = ?EXTERNAL_REBOOT_TIMEOUT, "the FleetLock client did not reboot this machine in time; withdrawing its request");
-                    withdraw(&self.records, &self.id).await?;
+                    withdraw_fleetlock_request(&self.records, &self.id).await?;
                     continue;
                 }
             }
@@ -127,38 +125,43 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Chooses the reboot method and stores it in the record before the shutdown.
     async fn select_method(
         &self,
-        way: &mut ActiveReboot,
+        reboot: &mut ActiveReboot,
     ) -> Result<Result<RebootMethod, &'static str>, RebootError> {
         // An explicit request does not state what changed, so assume everything.
-        let need = match way.record.request_index {
+        let scope = match reboot.record.request_index {
             Some(_) => RebootScope::All,
-            None => self.triggers().await.iter().map(|sign| sign.scope).max().unwrap_or_default(),
+            None => {
+                self.current_triggers().await.iter().map(|trigger| trigger.scope).max().unwrap_or_default()
+            }
         };
-        let (method, why) = match method::choose(self.settings.method, need, self.host.capabilities().await) {
+        let (method, why) = match method::choose(self.settings.method, scope, self.host.capabilities().await)
+        {
             Ok(chosen) => chosen,
             Err(why) => return Ok(Err(why)),
         };
-        if way.record.method != Some(method) || way.record.userspace.is_none() || way.needs_write {
+        if reboot.record.method != Some(method) || reboot.record.userspace.is_none() || reboot.needs_write {
             tracing::info!(%method, reason = why, "selected the reboot method");
-            way.record.method = Some(method);
+            reboot.record.method = Some(method);
             // Recorded for every method: a command or a FleetLock client may soft-reboot too, which keeps the boot id.
-            way.record.userspace = Some(self.host.userspace_start_us().await?);
-            self.write_record(way).await?;
+            reboot.record.userspace = Some(self.host.userspace_start_us().await?);
+            self.write_record(reboot).await?;
         }
         Ok(Ok(method))
     }
 
-    async fn request_shutdown(&self, method: RebootMethod, way: &ActiveReboot) -> Result<(), String> {
+    async fn request_shutdown(&self, method: RebootMethod, reboot: &ActiveReboot) -> Result<(), String> {
         match method {
             RebootMethod::Command => {
-                self.run_configured("method", &self.settings.method_command, &way.record.reason).await
+                self.run_configured_command("method", &self.settings.method_command, &reboot.record.reason)
+                    .await
             }
             _ => self.host.shut_down(method).await.map_err(|refusal| refusal.to_string()),
         }
     }
 }
 
-/// Whether the machine with the record `other`, last modified at `other_index`, leaves before this one.
+/// Returns whether another machine has priority to shut down before this one. `other` is its reboot record, and
+/// `other_index` is that record's modified index.
 fn leaves_first(other: &RebootRecord, other_index: u64, own: &ActiveReboot) -> bool {
     let is_earlier = match (other.leaving_index, own.record.leaving_index) {
         (Some(other), Some(own)) => other < own,
@@ -174,10 +177,10 @@ mod tests {
     use crate::model::RecordTime;
 
     fn leaving(leaving_index: Option<u64>, modified_index: u64) -> ActiveReboot {
-        let holder =
+        let record =
             RebootRecord::new(RecordTime::new(jiff::Timestamp::UNIX_EPOCH), "boot".into(), "test".into());
         ActiveReboot::new(
-            RebootRecord { phase: RebootPhase::Leaving, leaving_index, ..holder },
+            RebootRecord { phase: RebootPhase::Leaving, leaving_index, ..record },
             modified_index,
         )
     }

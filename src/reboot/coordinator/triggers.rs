@@ -43,43 +43,44 @@ pub(super) struct RebootTrigger {
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns all current triggers, including those that the policy ignores.
-    pub(super) async fn triggers(&self) -> Vec<RebootTrigger> {
+    pub(super) async fn current_triggers(&self) -> Vec<RebootTrigger> {
         if self.settings.strategy == RebootStrategy::Off {
             return Vec::new();
         }
-        let mut signs = self.update_triggers().await;
-        signs.extend(self.calendar_trigger().await);
-        signs
+        let mut triggers = self.file_and_command_triggers().await;
+        triggers.extend(self.calendar_trigger().await);
+        triggers
     }
 
-    /// Returns why the machine needs a reboot that `strategy = "off"` leaves to an operator.
+    /// Returns why the machine needs a reboot, if `strategy` is `off` and an operator must therefore request it.
     pub(super) async fn manual_reboot_reason(&self) -> Option<String> {
         if self.settings.strategy != RebootStrategy::Off {
             return None;
         }
-        self.update_triggers().await.into_iter().next().map(|trigger| trigger.name)
+        self.file_and_command_triggers().await.into_iter().next().map(|trigger| trigger.name)
     }
 
     /// Returns the sentinel files and the trigger command that currently ask for a reboot.
-    async fn update_triggers(&self) -> Vec<RebootTrigger> {
-        let (mut signs, mut seen) = (Vec::new(), BTreeSet::new());
+    async fn file_and_command_triggers(&self) -> Vec<RebootTrigger> {
+        let (mut triggers, mut seen) = (Vec::new(), BTreeSet::new());
         for path in &self.settings.sentinels {
             // Sentinel paths often resolve to the same file.
-            let place = tokio::fs::canonicalize(path).await.unwrap_or_else(|_| path.clone());
-            if seen.insert(place)
-                && let Some(sign) = file_trigger(path).await
+            let canonical = tokio::fs::canonicalize(path).await.unwrap_or_else(|_| path.clone());
+            if seen.insert(canonical)
+                && let Some(trigger) = file_trigger(path).await
             {
-                signs.push(sign);
+                triggers.push(trigger);
             }
         }
-        signs.extend(self.command_trigger().await);
+        triggers.extend(self.command_trigger().await);
         // A userspace update needs no reboot if no process uses the old files.
-        let renews =
-            |sign: &RebootTrigger| self.settings.method.is_none() && sign.scope == RebootScope::Userspace;
-        if signs.iter().any(renews) && !self.has_outdated_processes().await {
-            signs.retain(|sign| !renews(sign));
+        let is_userspace_only = |trigger: &RebootTrigger| {
+            self.settings.method.is_none() && trigger.scope == RebootScope::Userspace
+        };
+        if triggers.iter().any(is_userspace_only) && !self.has_outdated_processes().await {
+            triggers.retain(|trigger| !is_userspace_only(trigger));
         }
-        signs
+        triggers
     }
 
     /// Whether any process uses a replaced file.
@@ -87,34 +88,34 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let program = std::env::current_exe().map(|path| path.to_string_lossy().into_owned());
         let program = program.unwrap_or_else(|_| DEFAULT_EXECUTABLE.into());
         // Muster's own executable may have been replaced.
-        let words = [program.trim_end_matches(" (deleted)").into(), "reboot".into(), "outdated".into()];
+        let argv = [program.trim_end_matches(" (deleted)").into(), "reboot".into(), "outdated".into()];
         // If the check fails, assume that a reboot is needed.
-        self.cached_exit_status("outdated", &words, OUTDATED_CHECK_INTERVAL).await != Some(0)
+        self.cached_exit_status("outdated", &argv, OUTDATED_CHECK_INTERVAL).await != Some(0)
     }
 
-    /// Returns the exit status of a check command, cached for `every`. Returns `None` if it did not exit normally.
+    /// Returns the exit status of a check command, cached for `interval`. Returns `None` if it did not exit normally.
     async fn cached_exit_status(
         &self,
         purpose: &'static str,
-        words: &[String],
-        every: Duration,
+        argv: &[String],
+        interval: Duration,
     ) -> Option<i32> {
-        let mut asked = self.check_results.lock().await;
-        if let Some((_, status)) = asked.get(purpose).filter(|(at, _)| at.elapsed() < every) {
+        let mut cache = self.check_results.lock().await;
+        if let Some((_, status)) = cache.get(purpose).filter(|(at, _)| at.elapsed() < interval) {
             return *status;
         }
-        let status = match self.host.run(purpose, words, Default::default()).await {
+        let status = match self.host.run(purpose, argv, Default::default()).await {
             Ok(TransientOutcome::Exited(status)) => Some(status),
             Ok(other) => {
-                tracing::warn!(command = %words.join(" "), outcome = ?other, "reboot check command did not exit normally");
+                tracing::warn!(command = %argv.join(" "), outcome = ?other, "reboot check command did not exit normally");
                 None
             }
             Err(error) => {
-                tracing::warn!(command = %words.join(" "), %error, "cannot run the reboot check command");
+                tracing::warn!(command = %argv.join(" "), %error, "cannot run the reboot check command");
                 None
             }
         };
-        asked.insert(purpose, (Instant::now(), status));
+        cache.insert(purpose, (Instant::now(), status));
         status
     }
 
@@ -123,12 +124,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let schedule = self.schedule.lock().await.clone()?;
         let up_since = self.host.up_since().await.ok()?;
         let due = schedule.next(up_since).filter(|due| *due <= wall_time())?;
-        let state = TriggerFingerprint {
+        let fingerprint = TriggerFingerprint {
             content: unitfile::hash(&schedule.calendar),
             modified: i64::try_from(due.as_nanosecond()).unwrap_or(i64::MAX),
         };
         Some(RebootTrigger {
-            fingerprint: state,
+            fingerprint,
             name: format!("it is time by the schedule ({})", schedule.calendar),
             scope: RebootScope::All,
         })
@@ -136,23 +137,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns a trigger if the trigger command exits with the configured status.
     async fn command_trigger(&self) -> Option<RebootTrigger> {
-        let (words, status, every) = self.settings.trigger.as_ref()?;
-        let says = self.cached_exit_status("trigger", words, *every).await == Some(*status);
-        let name = format!("{} says so", words.join(" "));
-        let state = TriggerFingerprint { content: unitfile::hash(&name), modified: 0 };
-        says.then_some(RebootTrigger { fingerprint: state, name, scope: RebootScope::All })
+        let (argv, status, interval) = self.settings.trigger.as_ref()?;
+        let is_triggered = self.cached_exit_status("trigger", argv, *interval).await == Some(*status);
+        let name = format!("{} says so", argv.join(" "));
+        let fingerprint = TriggerFingerprint { content: unitfile::hash(&name), modified: 0 };
+        is_triggered.then_some(RebootTrigger { fingerprint, name, scope: RebootScope::All })
     }
 
-    /// Returns the first trigger that the policy accepts.
+    /// Returns the first trigger that should cause a reboot. Skips triggers that are already handled or rate-limited.
     pub(super) async fn active_trigger(&self) -> Result<Option<RebootTrigger>, RebootError> {
-        let signs = self.triggers().await;
-        if signs.is_empty() {
+        let triggers = self.current_triggers().await;
+        if triggers.is_empty() {
             return Ok(None);
         }
         let last = self.records.handled_triggers(&self.id).await?;
-        for sign in signs {
-            if self.evaluate_trigger(last.as_ref(), &sign)? == TriggerDecision::Reboot {
-                return Ok(Some(sign));
+        for trigger in triggers {
+            if self.evaluate_trigger(last.as_ref(), &trigger)? == TriggerDecision::Reboot {
+                return Ok(Some(trigger));
             }
         }
         Ok(None)
@@ -161,23 +162,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
     fn evaluate_trigger(
         &self,
         last: Option<&HandledTriggers>,
-        sign: &RebootTrigger,
+        trigger: &RebootTrigger,
     ) -> Result<TriggerDecision, RebootError> {
         let recent = last.map_or(0, |last| recent_reboots(last).count());
-        Ok(evaluate(last, &sign.fingerprint, &self.host.boot_id()?, self.started_at.elapsed(), recent))
+        Ok(evaluate(last, &trigger.fingerprint, &self.host.boot_id()?, self.started_at.elapsed(), recent))
     }
 
-    /// Waits for a trigger that the policy accepts. Meanwhile records why other triggers are ignored.
+    /// Waits for a trigger that should cause a reboot. While waiting, records why any other triggers are ignored.
     pub(super) async fn wait_for_trigger(&self) -> Result<(), RebootError> {
         if self.settings.strategy == RebootStrategy::Off {
             return std::future::pending().await;
         }
         let mut last = self.records.handled_triggers(&self.id).await?;
         loop {
-            let (signs, mut says) = (self.triggers().await, None);
-            for sign in &signs {
-                let name = &sign.name;
-                let why = match self.evaluate_trigger(last.as_ref(), sign)? {
+            let (triggers, mut ignore_reason) = (self.current_triggers().await, None);
+            for trigger in &triggers {
+                let name = &trigger.name;
+                let why = match self.evaluate_trigger(last.as_ref(), trigger)? {
                     TriggerDecision::Reboot => return Ok(()),
                     TriggerDecision::AlreadyHandled => {
                         format!(
@@ -191,20 +192,22 @@ impl<H: RebootHost> RebootCoordinator<H> {
                         format!("{name}, and there were enough reboots for such today")
                     }
                 };
-                says.get_or_insert(why);
+                ignore_reason.get_or_insert(why);
             }
-            if let Some(known) = &mut last {
+            if let Some(handled) = &mut last {
                 // Forget handled triggers that have disappeared or changed; they count as new next time.
-                let is_there =
-                    |left: &&TriggerFingerprint| signs.iter().any(|sign| sign.fingerprint == **left);
-                let left: Vec<TriggerFingerprint> = known.left.iter().filter(is_there).cloned().collect();
-                if (&known.left, &known.says) != (&left, &says) {
-                    if let Some(says) = &says {
-                        tracing::warn!(reason = %says, "ignoring a reboot trigger");
+                let is_active = |surviving: &&TriggerFingerprint| {
+                    triggers.iter().any(|trigger| trigger.fingerprint == **surviving)
+                };
+                let surviving: Vec<TriggerFingerprint> =
+                    handled.left.iter().filter(is_active).cloned().collect();
+                if (&handled.left, &handled.says) != (&surviving, &ignore_reason) {
+                    if let Some(ignore_reason) = &ignore_reason {
+                        tracing::warn!(reason = %ignore_reason, "ignoring a reboot trigger");
                     }
-                    (known.left, known.says) = (left, says);
+                    (handled.left, handled.says) = (surviving, ignore_reason);
                     self.verify_id_claim().await?;
-                    self.records.put_handled_triggers(&self.id, known).await?;
+                    self.records.put_handled_triggers(&self.id, handled).await?;
                 }
             }
             tokio::time::sleep(self.settings.check_interval).await;
@@ -217,28 +220,28 @@ impl<H: RebootHost> RebootCoordinator<H> {
             Ok(Some(_)) => {}
             _ => return std::future::pending().await,
         }
-        while !self.triggers().await.is_empty() {
+        while !self.current_triggers().await.is_empty() {
             tokio::time::sleep(self.settings.check_interval).await;
         }
     }
 
     /// Records this reboot and the triggers that survived it. A trigger that appeared or changed after the shutdown
     /// causes another reboot.
-    pub(super) async fn record_handled_triggers(&self, way: &ActiveReboot) -> Result<(), RebootError> {
-        if way.record.signs.is_empty() {
+    pub(super) async fn record_handled_triggers(&self, reboot: &ActiveReboot) -> Result<(), RebootError> {
+        if reboot.record.signs.is_empty() {
             return Ok(());
         }
         let before = self.records.handled_triggers(&self.id).await?;
         let now = RecordTime::new(wall_time());
-        let states = self.triggers().await.into_iter().map(|sign| sign.fingerprint);
-        let answered = HandledTriggers {
+        let fingerprints = self.current_triggers().await.into_iter().map(|trigger| trigger.fingerprint);
+        let handled = HandledTriggers {
             boot_id: self.host.boot_id()?,
             since: now,
-            left: states.filter(|state| way.record.signs.contains(state)).collect(),
+            left: fingerprints.filter(|fingerprint| reboot.record.signs.contains(fingerprint)).collect(),
             says: None,
             times: before.iter().flat_map(recent_reboots).chain([now]).collect(),
         };
-        self.records.put_handled_triggers(&self.id, &answered).await
+        self.records.put_handled_triggers(&self.id, &handled).await
     }
 }
 
@@ -260,28 +263,30 @@ async fn read_prefix(path: &Path) -> String {
 
 /// Returns the trigger for a sentinel file, if it exists.
 async fn file_trigger(path: &Path) -> Option<RebootTrigger> {
-    let about = tokio::fs::metadata(path).await.ok()?;
+    let metadata = tokio::fs::metadata(path).await.ok()?;
     let (mut content, mut packages) = (String::new(), String::new());
-    if about.is_file() {
+    if metadata.is_file() {
         content = read_prefix(path).await;
-        let mut beside = path.as_os_str().to_os_string();
-        beside.push(PACKAGES_SUFFIX);
-        packages = read_prefix(&PathBuf::from(beside)).await;
+        let mut packages_path = path.as_os_str().to_os_string();
+        packages_path.push(PACKAGES_SUFFIX);
+        packages = read_prefix(&PathBuf::from(packages_path)).await;
     }
     let path = path.display();
-    let says = if packages.trim().is_empty() { &content } else { &packages };
+    let description = if packages.trim().is_empty() { &content } else { &packages };
     // Debian appends a package to the list each time it is upgraded.
     let mut listed = BTreeSet::new();
-    let words = says.split_whitespace().filter(|word| packages.trim().is_empty() || listed.insert(*word));
-    let mut told = words.collect::<Vec<_>>().join(" ");
-    if let Some((end, _)) = told.char_indices().nth(MAX_REASON_CHARS) {
-        told.truncate(end);
-        told.push('…');
+    let words =
+        description.split_whitespace().filter(|word| packages.trim().is_empty() || listed.insert(*word));
+    let mut excerpt = words.collect::<Vec<_>>().join(" ");
+    if let Some((end, _)) = excerpt.char_indices().nth(MAX_REASON_CHARS) {
+        excerpt.truncate(end);
+        excerpt.push('…');
     }
-    let name = if told.is_empty() { format!("{path} exists") } else { format!("{path} exists ({told})") };
-    let state = TriggerFingerprint {
+    let name =
+        if excerpt.is_empty() { format!("{path} exists") } else { format!("{path} exists ({excerpt})") };
+    let fingerprint = TriggerFingerprint {
         content: unitfile::hash(&format!("{path}\n{content}")),
-        modified: about.mtime().saturating_mul(1_000_000_000).saturating_add(about.mtime_nsec()),
+        modified: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
     };
-    Some(RebootTrigger { fingerprint: state, name, scope: method::parse_scope(says) })
+    Some(RebootTrigger { fingerprint, name, scope: method::parse_scope(description) })
 }

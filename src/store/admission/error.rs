@@ -49,7 +49,7 @@ pub enum AdmissionError {
         "this machine was removed from the cluster: run `muster leave --force` on it, and join with another token"
     )]
     Revoked,
-    /// An expired certificate is accepted only for its own renewal.
+    /// The client's certificate has expired and can only be used to request its renewal.
     #[error("the certificate that was shown has expired: renew it first (muster cert renew)")]
     CertificateExpired,
     /// The certificate's user was deleted.
@@ -62,7 +62,7 @@ pub enum AdmissionError {
         "the certificate that was shown was not signed by the cluster's own authority: who signed it renews it"
     )]
     ForeignCa,
-    /// The CA key signed the certificate, but the cluster did not issue it or has replaced it.
+    /// The certificate has a valid CA signature, but the cluster has no record of issuing it or has since replaced it.
     #[error(
         "the certificate that was shown was not given by this cluster, or was replaced: it is another's copy, or was made with a copy of the \
          authority's key. If this machine has no other: muster leave --force, and muster join with a new token"

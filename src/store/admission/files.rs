@@ -8,7 +8,7 @@ use crate::model::certificate::{AUTHORITY, AuthorityRecord};
 use crate::store::{Consistency, Store};
 use crate::trust::authority::{CertificateAuthority, PrivateKey};
 
-/// Name of the unsealed CA key in the service's runtime directory (systemd.exec(5), RuntimeDirectory=).
+/// File name of the decrypted CA key in the service's runtime directory (systemd.exec(5), RuntimeDirectory=).
 const RUNTIME_KEY_FILE_NAME: &str = "authority.key";
 
 pub(super) struct CertificateSigner {
@@ -19,16 +19,17 @@ pub(super) struct CertificateSigner {
 
 impl Store {
     /// Loads the CA for signing. Fails if this node has no usable CA files.
-    pub(super) async fn signer(&self) -> Result<CertificateSigner, AdmissionError> {
+    pub(super) async fn load_signer(&self) -> Result<CertificateSigner, AdmissionError> {
         let trusted = self.local_ca_certificates().await?;
-        let keys = PrivateKey::read_all(&self.authority_keys().await?).map_err(AdmissionError::Authority)?;
-        let authority = CertificateAuthority::read(&trusted, &keys).map_err(AdmissionError::Authority)?;
+        let keys =
+            PrivateKey::all_from_pem(&self.authority_keys().await?).map_err(AdmissionError::Authority)?;
+        let authority = CertificateAuthority::from_pem(&trusted, &keys).map_err(AdmissionError::Authority)?;
         Ok(CertificateSigner { authority, trusted })
     }
 
     /// Returns the CA's private key in PEM, or two keys during a rotation. The key gives full access to the cluster.
     pub async fn authority_keys(&self) -> Result<String, AdmissionError> {
-        read_pem(key_file(&self.authority.key_file)).await
+        read_pem(resolve_key_file(&self.authority.key_file)).await
     }
 
     /// Returns the trusted CA certificates in PEM, the signing CA first. The read is linearizable.
@@ -39,7 +40,7 @@ impl Store {
 
     /// Like [`Store::trusted_certificates`], but reads the local state.
     async fn local_ca_certificates(&self) -> Result<String, AdmissionError> {
-        match self.record::<AuthorityRecord>(AUTHORITY)? {
+        match self.read_record::<AuthorityRecord>(AUTHORITY)? {
             Some(record) => Ok(record.value.certificates),
             // The CA is not recorded yet, or is external.
             None => read_pem(self.authority.cert_file.clone()).await,
@@ -47,11 +48,11 @@ impl Store {
     }
 }
 
-/// Returns the key file in the runtime directory if it exists, otherwise `given`.
-fn key_file(given: &Path) -> PathBuf {
-    let handed_over =
-        std::env::var_os("RUNTIME_DIRECTORY").map(|folder| Path::new(&folder).join(RUNTIME_KEY_FILE_NAME));
-    handed_over.filter(|path| path.exists()).unwrap_or_else(|| given.into())
+/// Returns the key file in the runtime directory if it exists, otherwise `configured`.
+fn resolve_key_file(configured: &Path) -> PathBuf {
+    let runtime_key = std::env::var_os("RUNTIME_DIRECTORY")
+        .map(|directory| Path::new(&directory).join(RUNTIME_KEY_FILE_NAME));
+    runtime_key.filter(|path| path.exists()).unwrap_or_else(|| configured.into())
 }
 
 async fn read_pem(path: PathBuf) -> Result<String, AdmissionError> {

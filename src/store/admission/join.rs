@@ -26,10 +26,11 @@ use crate::trust::token::JoinSecret;
 /// Delays the response to a wrong token, to slow down guessing. Other requests are not delayed.
 const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 
-/// Half of the time by which certificates are backdated.
+/// Largest accepted clock difference between a joining machine and this node. It is half of the time by which
+/// certificates are backdated.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(150);
 
-/// Matches no real boot id.
+/// Placeholder boot id that differs from every real one.
 const NO_BOOT_ID: &str = "";
 
 struct JoinSigningRequests {
@@ -43,34 +44,39 @@ impl Store {
     ///
     /// # Errors
     /// See [`AdmissionError`]. A wrong secret fails after a delay of one second.
-    pub async fn join(&self, asked: &JoinRequest) -> Result<JoinResponse, AdmissionError> {
+    pub async fn join(&self, request: &JoinRequest) -> Result<JoinResponse, AdmissionError> {
         self.wait_for(Consistency::Linearizable).await?;
-        let Some(key) = JoinSecret::read(&asked.secret).map(|secret| token::key(&secret.hash())) else {
+        let Some(key) = JoinSecret::from_base32(&request.secret).map(|secret| token::key(&secret.hash()))
+        else {
             return self.reject_unknown_token().await;
         };
-        let Some(token) = self.record::<JoinToken>(&key)? else { return self.reject_unknown_token().await };
-        let signer = self.signer().await?;
+        let Some(token) = self.read_record::<JoinToken>(&key)? else {
+            return self.reject_unknown_token().await;
+        };
+        let signer = self.load_signer().await?;
         let now = wall_time();
-        let wanted = JoinSigningRequests::read(&asked.requests).map_err(AdmissionError::Request)?;
-        check_clock(asked.time, now)?;
-        let key_hash = wanted.machine.key_id();
-        if !token.value.has_admitted(&asked.machine, &key_hash) {
-            self.require_unused_id(&asked.machine)?;
+        let signing_requests =
+            JoinSigningRequests::read(&request.requests).map_err(AdmissionError::Request)?;
+        check_clock(request.time, now)?;
+        let key_hash = signing_requests.machine.key_id();
+        if !token.value.has_admitted(&request.machine, &key_hash) {
+            self.require_unused_id(&request.machine)?;
         }
-        let (admission, token) = self.use_token(&key, asked, key_hash, now).await?;
-        if self.record::<RevocationRecord>(&certificate::revocation_key(&admission))?.is_some() {
+        let (admission, token) = self.use_token(&key, request, key_hash, now).await?;
+        if self.read_record::<RevocationRecord>(&certificate::revocation_key(&admission))?.is_some() {
             return Err(AdmissionError::Revoked);
         }
-        let members = self.assign_store_node(asked, &admission, token.part).await?;
+        let members = self.assign_store_node(request, &admission, token.part).await?;
         let has_store = members.is_some();
-        let answer = self.sign(&signer, asked, &wanted, &admission, members, now)?;
-        self.record_admission(asked, &wanted, &admission, has_store, now).await?;
-        self.ensure_users(&asked.machine, has_store).await?;
+        let response =
+            self.sign_certificates(&signer, request, &signing_requests, &admission, members, now)?;
+        self.record_admission(request, &signing_requests, &admission, has_store, now).await?;
+        self.ensure_users(&request.machine, has_store).await?;
         tracing::info!(
-            machine = %asked.machine, hostname = asked.hostname, %admission, store = has_store,
+            machine = %request.machine, hostname = request.hostname, %admission, store = has_store,
             "a machine has joined"
         );
-        Ok(answer)
+        Ok(response)
     }
 
     async fn reject_unknown_token(&self) -> Result<JoinResponse, AdmissionError> {
@@ -82,26 +88,26 @@ impl Store {
     async fn use_token(
         &self,
         key: &str,
-        asked: &JoinRequest,
+        request: &JoinRequest,
         key_hash: String,
         now: Timestamp,
     ) -> Result<(AdmissionId, JoinToken), AdmissionError> {
-        let user = TokenUse {
-            machine: asked.machine.clone(),
-            hostname: asked.hostname.clone(),
+        let token_use = TokenUse {
+            machine: request.machine.clone(),
+            hostname: request.hostname.clone(),
             key: key_hash,
             admission: new_admission_id().map_err(AdmissionError::Authority)?,
             at: RecordTime::new(now),
         };
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let Some(mut record) = self.record::<JoinToken>(key)? else {
+            let Some(mut record) = self.read_record::<JoinToken>(key)? else {
                 return Err(AdmissionError::UnknownToken);
             };
-            let has_ended = record.seconds_left().is_some_and(|left| left < TOKEN_RETENTION_SECONDS);
-            let admission = record.value.admit(user.clone(), has_ended)?;
+            let is_expired = record.seconds_left().is_some_and(|left| left < TOKEN_RETENTION_SECONDS);
+            let admission = record.value.admit(token_use.clone(), is_expired)?;
             // An id other than the one just generated means that this is a retry, which needs no write.
-            let known = admission != user.admission;
-            if known || self.replace_record(key, &record).await? {
+            let is_retry = admission != token_use.admission;
+            if is_retry || self.replace_record(key, &record).await? {
                 return Ok((admission, record.value));
             }
             self.wait_for(Consistency::Linearizable).await?;
@@ -109,10 +115,10 @@ impl Store {
         Err(AdmissionError::Contended)
     }
 
-    /// Fails if a machine that may be alive already has this id. A matching boot id proves nothing, because all machines
-    /// can read it; only the key identifies a machine.
+    /// Fails if a machine that may be alive already has this id. The boot id is ignored, because any machine can read
+    /// and copy it. Only a machine's key pair proves its identity.
     fn require_unused_id(&self, id: &MachineId) -> Result<(), AdmissionError> {
-        let info: Option<StoredRecord<MachineInfo>> = self.record(&model::machine_info_key(id))?;
+        let info: Option<StoredRecord<MachineInfo>> = self.read_record(&model::machine_info_key(id))?;
         // The machine record expires with its directory, which holds the TTL.
         match presence_owner(info.map(|record| record.value), true, NO_BOOT_ID) {
             PresenceOwner::Unowned | PresenceOwner::ThisBoot => Ok(()),
@@ -126,25 +132,26 @@ impl Store {
     /// concurrent joins.
     async fn assign_store_node(
         &self,
-        asked: &JoinRequest,
+        request: &JoinRequest,
         admission: &AdmissionId,
-        part: JoinRole,
+        role: JoinRole,
     ) -> Result<Option<usize>, AdmissionError> {
-        let seat = StoreNodeEntry { admission: admission.clone(), peer_url: asked.peer_url.clone() };
+        let entry = StoreNodeEntry { admission: admission.clone(), peer_url: request.peer_url.clone() };
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let barred = self.records_below::<RevocationRecord>(certificate::REVOCATIONS);
-            let barred = barred.iter().filter_map(|(key, _)| certificate::parse_admission_key(key)).collect();
-            let known = self.record::<StoreNodes>(STORE_NODES)?;
-            let mut seats = known.as_ref().map(|record| record.value.clone()).unwrap_or_default();
-            let others = seats.assign_node(part, &asked.machine, seat.clone(), &barred);
+            let revoked = self.records_below::<RevocationRecord>(certificate::REVOCATIONS);
+            let revoked =
+                revoked.iter().filter_map(|(key, _)| certificate::parse_admission_key(key)).collect();
+            let stored = self.read_record::<StoreNodes>(STORE_NODES)?;
+            let mut nodes = stored.as_ref().map(|record| record.value.clone()).unwrap_or_default();
+            let others = nodes.assign_node(role, &request.machine, entry.clone(), &revoked);
             let others = others
-                .map_err(|StoreNodeExists| AdmissionError::StoreNodeExists { id: asked.machine.clone() })?;
-            let written = match known {
-                Some(record) if record.value == seats => true,
+                .map_err(|StoreNodeExists| AdmissionError::StoreNodeExists { id: request.machine.clone() })?;
+            let written = match stored {
+                Some(record) if record.value == nodes => true,
                 Some(record) => {
-                    self.replace_record(STORE_NODES, &StoredRecord { value: seats, ..record }).await?
+                    self.replace_record(STORE_NODES, &StoredRecord { value: nodes, ..record }).await?
                 }
-                None => self.create_record(STORE_NODES, &seats).await?,
+                None => self.create_record(STORE_NODES, &nodes).await?,
             };
             if written {
                 return Ok(others);
@@ -156,11 +163,11 @@ impl Store {
 
     /// Signs the machine's certificates. `members` is the number of other store nodes, or `None` if the machine runs no
     /// store node.
-    fn sign(
+    fn sign_certificates(
         &self,
         signer: &CertificateSigner,
-        asked: &JoinRequest,
-        wanted: &JoinSigningRequests,
+        join_request: &JoinRequest,
+        signing_requests: &JoinSigningRequests,
         admission: &AdmissionId,
         members: Option<usize>,
         now: Timestamp,
@@ -168,15 +175,21 @@ impl Store {
         let sign = |request: &SigningRequest, subject: &CertificateSubject| {
             signer.authority.sign(request, subject, admission, now).map_err(AdmissionError::Authority)
         };
-        let machine = sign(&wanted.machine, &CertificateSubject::Machine(asked.machine.clone()))?;
+        let machine =
+            sign(&signing_requests.machine, &CertificateSubject::Machine(join_request.machine.clone()))?;
         let store = match members {
             None => None,
             Some(members) => {
-                let (id, hostname) = (asked.machine.clone(), asked.hostname.clone());
-                let node =
-                    CertificateSubject::Store { id, hostname, addresses: wanted.store.addresses().to_vec() };
-                let (store, root) =
-                    (sign(&wanted.store, &node)?, sign(&wanted.root, &CertificateSubject::Root)?);
+                let (id, hostname) = (join_request.machine.clone(), join_request.hostname.clone());
+                let node = CertificateSubject::Store {
+                    id,
+                    hostname,
+                    addresses: signing_requests.store.addresses().to_vec(),
+                };
+                let (store, root) = (
+                    sign(&signing_requests.store, &node)?,
+                    sign(&signing_requests.root, &CertificateSubject::Root)?,
+                );
                 Some(StoreCertificates { store, root, members })
             }
         };
@@ -188,32 +201,32 @@ impl Store {
     /// Records the names and public keys of the issued certificates.
     async fn record_admission(
         &self,
-        asked: &JoinRequest,
-        wanted: &JoinSigningRequests,
+        join_request: &JoinRequest,
+        signing_requests: &JoinSigningRequests,
         admission: &AdmissionId,
         has_store: bool,
         now: Timestamp,
     ) -> Result<(), AdmissionError> {
-        let id = &asked.machine;
-        let mut given = vec![(model::builtin_roles::machine_user_name(id), &wanted.machine)];
+        let id = &join_request.machine;
+        let mut issued = vec![(model::builtin_roles::machine_user_name(id), &signing_requests.machine)];
         if has_store {
-            given.push((model::builtin_roles::store_user_name(id), &wanted.store));
-            given.push((model::builtin_roles::ROOT.into(), &wanted.root));
+            issued.push((model::builtin_roles::store_user_name(id), &signing_requests.store));
+            issued.push((model::builtin_roles::ROOT.into(), &signing_requests.root));
         }
-        let admitted = AdmissionRecord {
-            names: given.iter().map(|(name, _)| name.clone()).collect(),
+        let record = AdmissionRecord {
+            names: issued.iter().map(|(name, _)| name.clone()).collect(),
             keys: Some(IssuedKeys {
                 cluster: self.cluster_id_hex(),
-                of: given.into_iter().map(|(name, request)| (name, vec![request.key_id()])).collect(),
+                of: issued.into_iter().map(|(name, request)| (name, vec![request.key_id()])).collect(),
             }),
             machine: Some(id.clone()),
-            hostname: asked.hostname.clone(),
+            hostname: join_request.hostname.clone(),
             since: RecordTime::new(now),
             until: RecordTime::new(now + CERTIFICATE_LIFETIME),
-            // The machine's agent reports this once it runs.
+            // The machine's agent reports which CAs it uses once it has started.
             holds: HeldAuthorities::default(),
         };
-        self.write_record(&certificate::admission_record_key(admission), &admitted, ADMISSION_TTL_SECONDS)
+        self.write_record(&certificate::admission_record_key(admission), &record, ADMISSION_TTL_SECONDS)
             .await?;
         Ok(())
     }
@@ -222,9 +235,9 @@ impl Store {
 impl JoinSigningRequests {
     fn read(requests: &CertificateRequests) -> Result<Self, crate::trust::authority::AuthorityError> {
         Ok(Self {
-            machine: SigningRequest::read(&requests.machine)?,
-            store: SigningRequest::read(&requests.store)?,
-            root: SigningRequest::read(&requests.root)?,
+            machine: SigningRequest::from_pem(&requests.machine)?,
+            store: SigningRequest::from_pem(&requests.store)?,
+            root: SigningRequest::from_pem(&requests.root)?,
         })
     }
 }

@@ -15,73 +15,84 @@ pub(super) struct StoredRecord<T> {
     pub value: T,
     /// Store index of the last modification.
     pub modified: u64,
-    /// `None` if the record is permanent.
+    /// TTL that was left at the time of the read; `None` if the record is permanent.
     pub remaining_ttl: Option<Ttl>,
 }
 
 impl<T> StoredRecord<T> {
     /// Returns the remaining TTL, rounded down.
     pub fn seconds_left(&self) -> Option<u64> {
-        self.remaining_ttl.map(|left| u64::try_from(left.nanos / NANOS_PER_SECOND).unwrap_or_default())
+        self.remaining_ttl
+            .map(|remaining_ttl| u64::try_from(remaining_ttl.nanos / NANOS_PER_SECOND).unwrap_or_default())
     }
 }
 
 impl Store {
     /// Reads a record from the local state. Fails if it exists but cannot be parsed.
-    pub(super) fn record<T: DeserializeOwned>(
+    pub(super) fn read_record<T: DeserializeOwned>(
         &self,
         key: &str,
     ) -> Result<Option<StoredRecord<T>>, AdmissionError> {
-        let place = parse(key);
+        let parsed_key = parse_record_key(key);
         let clock = self.node().read_clock();
         let found = {
             let replica = self.node().state().read();
-            replica.keyspace.find(&place).cloned()
+            replica.keyspace.find(&parsed_key).cloned()
         };
         let Ok(node) = found else { return Ok(None) };
-        let left = node.deadline.as_ref().map(|deadline| Ttl { nanos: (deadline.clock - clock).max(0) });
-        read(&node).map(|value| Some(StoredRecord { value, modified: node.modified, remaining_ttl: left }))
+        let remaining_ttl =
+            node.deadline.as_ref().map(|deadline| Ttl { nanos: (deadline.clock - clock).max(0) });
+        decode_record(&node).map(|value| Some(StoredRecord { value, modified: node.modified, remaining_ttl }))
     }
 
     /// Returns all records below `directory`, recursively, with their keys. Skips records that cannot be parsed.
     pub(super) fn records_below<T: DeserializeOwned>(&self, directory: &str) -> Vec<(String, T)> {
         let nodes: Vec<_> = {
             let replica = self.node().state().read();
-            replica.keyspace.below(directory.as_bytes()).filter(|node| !node.is_dir()).cloned().collect()
+            replica
+                .keyspace
+                .descendants(directory.as_bytes())
+                .filter(|node| !node.is_dir())
+                .cloned()
+                .collect()
         };
-        let record =
-            |node: &TreeNode| Some((String::from_utf8_lossy(node.key.as_bytes()).into(), read(node).ok()?));
+        let record = |node: &TreeNode| {
+            Some((String::from_utf8_lossy(node.key.as_bytes()).into(), decode_record(node).ok()?))
+        };
         nodes.iter().filter_map(|node| record(node)).collect()
     }
 
-    /// Writes a record unconditionally, with a TTL of `seconds`.
+    /// Writes a record unconditionally, with a TTL of `ttl_seconds`.
     pub(super) async fn write_record(
         &self,
         key: &str,
         value: &impl Serialize,
-        seconds: u64,
+        ttl_seconds: u64,
     ) -> Result<(), StoreError> {
-        let content =
-            WriteContent { value: json(value).into(), ttl: Some(Ttl::from_secs(seconds)), refresh: false };
-        self.propose(Command::Set { key: parse(key), dir: false, content }).await.map(drop)
+        let content = WriteContent {
+            value: encode_record(value).into(),
+            ttl: Some(Ttl::from_secs(ttl_seconds)),
+            refresh: false,
+        };
+        self.propose(Command::Set { key: parse_record_key(key), dir: false, content }).await.map(drop)
     }
 
-    /// Applies `change` to a record by compare-and-swap, retrying on conflict. Resets the TTL to `seconds` if given.
+    /// Applies `change` to a record by compare-and-swap, retrying on conflict. Resets the TTL to `ttl_seconds` if given.
     /// Does nothing if the record is missing.
     pub(super) async fn update_record<T: Serialize + DeserializeOwned + Clone + PartialEq>(
         &self,
         key: &str,
-        seconds: Option<u64>,
+        ttl_seconds: Option<u64>,
         change: impl Fn(&mut T),
     ) -> Result<(), AdmissionError> {
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let Some(mut record) = self.record::<T>(key)? else { return Ok(()) };
+            let Some(mut record) = self.read_record::<T>(key)? else { return Ok(()) };
             let before = record.value.clone();
             change(&mut record.value);
-            if record.value == before && seconds.is_none() {
+            if record.value == before && ttl_seconds.is_none() {
                 return Ok(());
             }
-            record.remaining_ttl = seconds.map(Ttl::from_secs).or(record.remaining_ttl);
+            record.remaining_ttl = ttl_seconds.map(Ttl::from_secs).or(record.remaining_ttl);
             if self.replace_record(key, &record).await? {
                 return Ok(());
             }
@@ -92,24 +103,27 @@ impl Store {
 
     /// Creates a permanent record. Returns false if the key exists.
     pub(super) async fn create_record(&self, key: &str, value: &impl Serialize) -> Result<bool, StoreError> {
-        let content = WriteContent { value: json(value).into(), ttl: None, refresh: false };
-        match self.propose(Command::Create { key: parse(key), dir: false, content }).await {
+        let content = WriteContent { value: encode_record(value).into(), ttl: None, refresh: false };
+        match self.propose(Command::Create { key: parse_record_key(key), dir: false, content }).await {
             Ok(_) => Ok(true),
             Err(StoreError::Refused(CommandError { error: KeyError::Exists { .. }, .. })) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Writes `seen` back with its remaining TTL. Returns false if the stored record has changed since it was read.
+    /// Writes `record` back with its remaining TTL. Returns false if the stored record has changed since it was read.
     pub(super) async fn replace_record<T: Serialize>(
         &self,
         key: &str,
-        seen: &StoredRecord<T>,
+        record: &StoredRecord<T>,
     ) -> Result<bool, StoreError> {
-        let content =
-            WriteContent { value: json(&seen.value).into(), ttl: seen.remaining_ttl, refresh: false };
-        let compare = CompareCondition { value: None, index: Some(seen.modified) };
-        match self.propose(Command::CompareAndSwap { key: parse(key), compare, content }).await {
+        let content = WriteContent {
+            value: encode_record(&record.value).into(),
+            ttl: record.remaining_ttl,
+            refresh: false,
+        };
+        let compare = CompareCondition { value: None, index: Some(record.modified) };
+        match self.propose(Command::CompareAndSwap { key: parse_record_key(key), compare, content }).await {
             Ok(_) => Ok(true),
             Err(StoreError::Refused(CommandError {
                 error: KeyError::CompareFailed(_) | KeyError::NotFound { .. },
@@ -120,17 +134,17 @@ impl Store {
     }
 }
 
-fn read<T: DeserializeOwned>(node: &TreeNode) -> Result<T, AdmissionError> {
+fn decode_record<T: DeserializeOwned>(node: &TreeNode) -> Result<T, AdmissionError> {
     let key = || String::from_utf8_lossy(node.key.as_bytes()).into();
     serde_json::from_slice(node.value()).map_err(|cause| AdmissionError::Record { key: key(), cause })
 }
 
-fn json(value: &impl Serialize) -> Vec<u8> {
+fn encode_record(value: &impl Serialize) -> Vec<u8> {
     // Serializing structs of strings and numbers cannot fail.
     serde_json::to_vec(value).unwrap_or_default()
 }
 
 /// Parses a record key. Cannot fail, because these keys consist of constants, hashes and ids.
-fn parse(key: &str) -> Key {
+fn parse_record_key(key: &str) -> Key {
     Key::parse(key.as_bytes()).expect("a key of the model is a key")
 }

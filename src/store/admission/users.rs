@@ -39,8 +39,8 @@ impl Store {
 
     /// Proposes an auth command and treats "already exists" as success.
     async fn propose_auth(&self, command: AuthCommand) -> Result<(), AdmissionError> {
-        let done = self.propose(Command::Auth(Box::new(command))).await?;
-        match done.auth.map(|result| *result) {
+        let applied = self.propose(Command::Auth(Box::new(command))).await?;
+        match applied.auth.map(|result| *result) {
             None | Some(Ok(_)) => Ok(()),
             Some(Err(AuthError::RoleExists { .. } | AuthError::UserExists { .. })) => Ok(()),
             Some(Err(error)) => Err(StoreError::FailedPrecondition(error.to_string()).into()),

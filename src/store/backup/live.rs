@@ -15,13 +15,14 @@ use crate::raft::drop_in_background;
 use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 use crate::store::{Consistency, ProposalResult, Store, StoreError};
 
-/// Limit per node, because each backup pins the data overwritten since it began.
+/// Maximum number of backups that one node streams at a time. Each backup keeps the data overwritten since its start in
+/// memory.
 const MAX_CONCURRENT_BACKUPS: usize = 4;
 
 /// Time that a reader may stall, or lag behind the minimum rate, before the backup is aborted.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Each chunk is about 1 MiB.
+/// Maximum number of encoded chunks that wait for the reader. Each chunk is about 1 MiB.
 const MAX_QUEUED_CHUNKS: usize = 2;
 
 /// A keyspace snapshot that is streamed as a backup while writes continue.
@@ -30,7 +31,7 @@ pub struct LiveBackup {
     index: u64,
     /// Version for which the records are encoded.
     version: Version,
-    /// `Some` until the backup is dropped.
+    /// The data to back up. It is an `Option` only so that `drop` can move it to another thread.
     snapshot: Option<KeyspaceSnapshot>,
     /// Cluster clock at the time of the snapshot.
     clock: i64,
@@ -59,7 +60,7 @@ impl BackupStream {
         }
         let next = self.chunks.recv().await;
         self.ended = next.as_ref().is_none_or(|(_, last)| *last);
-        Some(next.map(|(piece, _)| piece).ok_or(BackupAborted))
+        Some(next.map(|(chunk, _)| chunk).ok_or(BackupAborted))
     }
 }
 
@@ -99,40 +100,42 @@ impl LiveBackup {
     }
 
     /// Starts encoding in the background, at the rate at which the stream is read.
-    pub fn write(self) -> BackupStream {
-        let (to, pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    pub fn into_stream(self) -> BackupStream {
+        let (sender, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
         self.runtime.clone().spawn(async move {
-            if let Err(error) = self.write_to(&to).await {
+            if let Err(error) = self.write_to(&sender).await {
                 tracing::warn!(%error, "backup aborted; the client's copy is incomplete");
             }
         });
-        BackupStream { chunks: pieces, ended: false }
+        BackupStream { chunks, ended: false }
     }
 
-    async fn write_to(self, to: &mpsc::Sender<BackupChunk>) -> Result<(), BackupAbortReason> {
-        let mut pace = StallTimeout::new(READER_STALL_TIMEOUT);
+    async fn write_to(self, sender: &mpsc::Sender<BackupChunk>) -> Result<(), BackupAbortReason> {
+        let mut stall_timeout = StallTimeout::new(READER_STALL_TIMEOUT);
         let (mut writer, first) = BackupEncoder::begin(&self.info, self.version)?;
-        send(to, (first, false), &mut pace).await?;
-        for record in self.snapshot.iter().flat_map(|frozen| frozen.backup(self.clock)) {
-            if let Some(piece) = writer.push(&record)? {
-                send(to, (piece, false), &mut pace).await?;
+        send_chunk(sender, (first, false), &mut stall_timeout).await?;
+        for record in self.snapshot.iter().flat_map(|snapshot| snapshot.backup_records(self.clock)) {
+            if let Some(chunk) = writer.push(&record)? {
+                send_chunk(sender, (chunk, false), &mut stall_timeout).await?;
             }
         }
-        send(to, (writer.end()?, true), &mut pace).await
+        send_chunk(sender, (writer.end()?, true), &mut stall_timeout).await
     }
 }
 
 /// Queues a chunk. Fails if the reader is too slow or has disconnected.
-async fn send(
-    to: &mpsc::Sender<BackupChunk>,
-    piece: BackupChunk,
-    pace: &mut StallTimeout,
+async fn send_chunk(
+    sender: &mpsc::Sender<BackupChunk>,
+    chunk: BackupChunk,
+    stall_timeout: &mut StallTimeout,
 ) -> Result<(), BackupAbortReason> {
-    let (began, bytes) = (Instant::now(), piece.0.len());
-    let place = tokio::time::timeout(pace.left(), to.reserve()).await.map_err(|_| BackupAbortReason::Slow)?;
-    place.map_err(|_| BackupAbortReason::Disconnected)?.send(piece);
-    pace.record_wait(began.elapsed());
-    pace.record_bytes(bytes);
+    let (began, bytes) = (Instant::now(), chunk.0.len());
+    let permit = tokio::time::timeout(stall_timeout.remaining(), sender.reserve())
+        .await
+        .map_err(|_| BackupAbortReason::Slow)?;
+    permit.map_err(|_| BackupAbortReason::Disconnected)?.send(chunk);
+    stall_timeout.record_wait(began.elapsed());
+    stall_timeout.record_bytes(bytes);
     Ok(())
 }
 
@@ -142,7 +145,7 @@ impl Store {
         let slot = self.backup_permits.clone().try_acquire_owned().map_err(|_| LiveBackupError::Busy)?;
         self.wait_for(Consistency::Linearizable).await?;
         let identity = self.node.identity();
-        let (frozen, clock) = {
+        let (snapshot, clock) = {
             let replica = self.node.state().read();
             (replica.keyspace.snapshot_keys(), self.node.read_clock())
         };
@@ -152,14 +155,14 @@ impl Store {
             wall: wall_nanos(),
             version: env!("CARGO_PKG_VERSION").into(),
         };
-        let (index, version) = (frozen.index(), frozen.version());
+        let (index, version) = (snapshot.index(), snapshot.version());
         Ok(LiveBackup {
             info,
             index,
             version,
-            snapshot: Some(frozen),
+            snapshot: Some(snapshot),
             clock,
-            runtime: self.threads.responses.clone(),
+            runtime: self.runtimes.responses.clone(),
             _slot: slot,
         })
     }

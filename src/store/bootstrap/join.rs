@@ -13,7 +13,8 @@ use crate::store::members::list::{cluster_id, member_id};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Time to wait for a member that responds and knows the new node. A lagging member learns of an addition late.
+/// Time that a joining node waits until some member responds and lists the node as a member. Lagging members may take a
+/// while to learn of the new node.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
@@ -65,13 +66,13 @@ pub async fn joining_member_config(
     settings: &StoreSettings,
     dialer: &Dialer,
 ) -> Result<BootstrapConfig, JoinError> {
-    let mine = &settings.advertise_peer;
+    let own_urls = &settings.advertise_peer;
     let others: Vec<Vec<String>> = match &settings.join {
         Some(urls) => ensure_member(settings, urls).await?,
-        None => settings.initial_cluster.values().filter(|urls| *urls != mine).cloned().collect(),
+        None => settings.initial_cluster.values().filter(|urls| *urls != own_urls).cloned().collect(),
     };
-    let ClusterInfo { cluster, member, members } = request_identity(dialer, &others, mine).await?;
-    let Some(member) = member else { return Err(JoinError::NotAMember { mine: mine.join(",") }) };
+    let ClusterInfo { cluster, member, members } = request_identity(dialer, &others, own_urls).await?;
+    let Some(member) = member else { return Err(JoinError::NotAMember { mine: own_urls.join(",") }) };
     tracing::info!(
         member = format!("{member:x}"),
         cluster = format!("{cluster:x}"),
@@ -82,20 +83,20 @@ pub async fn joining_member_config(
     Ok(member_config(settings, dialer, identity, members, false))
 }
 
-/// Builds the configuration for entering a cluster of `members`. `founds` selects bootstrapping instead of joining.
+/// Builds the configuration for entering a cluster of `members`. `may_bootstrap` selects bootstrapping instead of joining.
 pub fn member_config(
     settings: &StoreSettings,
     dialer: &Dialer,
     identity: MemberIdentity,
     members: BTreeMap<u64, Peer>,
-    founds: bool,
+    may_bootstrap: bool,
 ) -> BootstrapConfig {
     BootstrapConfig {
         identity,
         peer_urls: settings.advertise_peer.clone(),
         members,
-        may_bootstrap: founds,
-        requires_all: founds && settings.wait_for_all_members,
+        may_bootstrap,
+        requires_all: may_bootstrap && settings.wait_for_all_members,
         heartbeat: settings.heartbeat_interval,
         election: settings.election_timeout,
         dialer: dialer.clone(),
@@ -106,27 +107,27 @@ pub fn member_config(
 async fn request_identity(
     dialer: &Dialer,
     others: &[Vec<String>],
-    mine: &[String],
+    own_urls: &[String],
 ) -> Result<ClusterInfo, JoinError> {
-    let until = Instant::now() + JOIN_TIMEOUT;
-    let mut stranger = None;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let mut last_response = None;
     let mut problem = "there is no other member in initial_cluster".to_string();
     loop {
         for urls in others {
-            match crate::raft::fetch_cluster_info(dialer, urls, mine).await {
-                Ok(introduction) if introduction.member.is_some() => return Ok(introduction),
-                Ok(introduction) => stranger = Some(introduction),
+            match crate::raft::fetch_cluster_info(dialer, urls, own_urls).await {
+                Ok(info) if info.member.is_some() => return Ok(info),
+                Ok(info) => last_response = Some(info),
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                     return Err(JoinError::TooOld(error.to_string()));
                 }
                 Err(error) => problem = error.to_string(),
             }
         }
-        if others.is_empty() || Instant::now() >= until {
+        if others.is_empty() || Instant::now() >= deadline {
             let asked = others.concat().join(", ");
-            return stranger.ok_or(JoinError::NoResponse { asked, problem });
+            return last_response.ok_or(JoinError::NoResponse { asked, problem });
         }
-        match &stranger {
+        match &last_response {
             Some(_) => tracing::info!("this node is not in the member list yet; retrying"),
             None => tracing::info!(problem, "no cluster member is reachable yet; retrying"),
         }
@@ -134,16 +135,16 @@ async fn request_identity(
     }
 }
 
-/// Adds this node to the cluster at the client URLs `at`, unless it is a member already. Retries indefinitely while the
+/// Adds this node to the cluster at the client URLs `endpoints`, unless it is a member already. Retries indefinitely while the
 /// cluster is unavailable. Returns the other members' peer URLs.
-async fn ensure_member(settings: &StoreSettings, at: &[Url]) -> Result<Vec<Vec<String>>, JoinError> {
+async fn ensure_member(settings: &StoreSettings, endpoints: &[Url]) -> Result<Vec<Vec<String>>, JoinError> {
     let refused = |error: &dyn std::fmt::Display| JoinError::Refused(error.to_string());
     let defaults = ClientSettings::try_from(ClientFragment::default()).map_err(|e| refused(&e))?;
     let credentials = settings.join_credentials.clone();
     let tls = settings.join_tls.clone();
-    let asked = ClientSettings { endpoints: at.to_vec(), credentials, tls, ..defaults };
-    let client = Client::new(&asked).map_err(|e| refused(&e))?;
-    let mine = &settings.advertise_peer;
+    let client_settings = ClientSettings { endpoints: endpoints.to_vec(), credentials, tls, ..defaults };
+    let client = Client::new(&client_settings).map_err(|e| refused(&e))?;
+    let own_urls = &settings.advertise_peer;
     loop {
         let problem = match try_ensure_member(&client, settings).await {
             Ok(Some(others)) => return Ok(others),
@@ -154,7 +155,7 @@ async fn ensure_member(settings: &StoreSettings, at: &[Url]) -> Result<Vec<Vec<S
             Err(error) if error.is_denied() => return Err(JoinError::Denied(error.to_string())),
             Err(error) => return Err(refused(&error)),
         };
-        tracing::info!(problem, peer_urls = mine.join(","), "cannot join the cluster yet; retrying");
+        tracing::info!(problem, peer_urls = own_urls.join(","), "cannot join the cluster yet; retrying");
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
@@ -164,7 +165,7 @@ async fn try_ensure_member(
     client: &Client,
     settings: &StoreSettings,
 ) -> Result<Option<Vec<Vec<String>>>, ClientError> {
-    let mine = &settings.advertise_peer;
+    let own_urls = &settings.advertise_peer;
     let Some(member_statuses) = client.member_statuses().await? else {
         // Stop before adding the node, because etcd would count it towards its quorum.
         let message = "what answers there is not Muster".into();
@@ -172,16 +173,16 @@ async fn try_ensure_member(
     };
     let members = member_statuses.members.into_iter().map(|status| status.member);
     let (own, others): (Vec<_>, Vec<_>) =
-        members.partition(|member| member.peer_urls.iter().any(|url| mine.contains(url)));
+        members.partition(|member| member.peer_urls.iter().any(|url| own_urls.contains(url)));
     if !own.is_empty() {
         return Ok(Some(others.into_iter().map(|member| member.peer_urls).collect()));
     }
-    match client.add_member(mine, settings.read_replica).await {
+    match client.add_member(own_urls, settings.read_replica).await {
         Ok(member) => {
             tracing::info!(member = member.id, replica = settings.read_replica, "added to the cluster");
             Ok(None)
         }
-        // Another client added the node, or an earlier attempt whose response was lost.
+        // The node was already added, by another client or by an earlier attempt whose response was lost.
         Err(ClientError::Http { status: 409, .. }) => Ok(None),
         Err(error) => Err(error),
     }

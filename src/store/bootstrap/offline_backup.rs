@@ -38,11 +38,11 @@ pub struct RestoredDataDir {
     pub index: u64,
 }
 
-/// Reads a whole backup and calls `each` on every chunk of records. On error the caller must discard the chunks it has
+/// Reads a whole backup and calls `on_chunk` on every chunk of records. On error the caller must discard the chunks it has
 /// received.
 pub fn read_backup<E: From<OfflineBackupError>>(
     input: &mut impl Read,
-    mut each: impl FnMut(&[u8]) -> Result<(), E>,
+    mut on_chunk: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<BackupSummary, E> {
     let mut reader = BackupReader::default();
     let mut bytes = vec![0; READ_BUFFER_BYTES];
@@ -55,46 +55,46 @@ pub fn read_backup<E: From<OfflineBackupError>>(
         };
         reader.push(&bytes[..length]);
         while let Some(chunk) = reader.next_chunk().map_err(OfflineBackupError::from)? {
-            each(&chunk)?;
+            on_chunk(&chunk)?;
         }
     }
 }
 
-/// Encodes a stopped node's data as a backup and passes the bytes to `each`. Includes log entries that may not have been
+/// Encodes a stopped node's data as a backup and passes the bytes to `on_chunk`. Includes log entries that may not have been
 /// committed.
 ///
 /// # Errors
-/// `ReadDataDir` if the directory is in use or unreadable, or the error of `each`.
+/// `ReadDataDir` if the directory is in use or unreadable, or the error of `on_chunk`.
 pub fn backup_data_dir<E: From<OfflineBackupError>>(
     data_dir: &Path,
-    mut each: impl FnMut(&[u8]) -> Result<(), E>,
+    mut on_chunk: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let unreadable = |cause| OfflineBackupError::ReadDataDir { folder: data_dir.into(), cause };
-    let (MemberIdentity { member, cluster }, frozen) = raft::read_folder(data_dir).map_err(unreadable)?;
+    let (MemberIdentity { member, cluster }, snapshot) = raft::read_keyspace(data_dir).map_err(unreadable)?;
     let info = BackupInfo { cluster, member, wall: wall_nanos(), version: env!("CARGO_PKG_VERSION").into() };
     let (mut writer, first) =
-        BackupEncoder::begin(&info, frozen.version()).map_err(OfflineBackupError::from)?;
-    each(&first)?;
-    for record in frozen.backup(0) {
-        if let Some(piece) = writer.push(&record).map_err(OfflineBackupError::from)? {
-            each(&piece)?;
+        BackupEncoder::begin(&info, snapshot.version()).map_err(OfflineBackupError::from)?;
+    on_chunk(&first)?;
+    for record in snapshot.backup_records(0) {
+        if let Some(chunk) = writer.push(&record).map_err(OfflineBackupError::from)? {
+            on_chunk(&chunk)?;
         }
     }
-    each(&writer.end().map_err(OfflineBackupError::from)?)
+    on_chunk(&writer.end().map_err(OfflineBackupError::from)?)
 }
 
-/// Creates the data directory of one initial member of a new cluster from a backup. `whole` is the summary from an
+/// Creates the data directory of one initial member of a new cluster from a backup. `summary` is the summary from an
 /// earlier pass over the file.
 ///
 /// All members must use the same backup. Its checksum is part of their ids, so they reject members of the original
 /// cluster and members restored from other backups.
 pub fn restore_data_dir(
     settings: &StoreSettings,
-    whole: &BackupSummary,
+    summary: &BackupSummary,
     input: &mut impl Read,
 ) -> Result<RestoredDataDir, OfflineBackupError> {
-    let sum: String = whole.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
-    let token = format!("{}/{sum}", settings.cluster_token);
+    let checksum: String = summary.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
+    let token = format!("{}/{checksum}", settings.cluster_token);
     let mut members = BTreeMap::new();
     for (name, peer_urls) in &settings.initial_cluster {
         let peer = Peer { name: name.clone(), peer_urls: peer_urls.clone() };
@@ -104,11 +104,11 @@ pub fn restore_data_dir(
     let identity = MemberIdentity { member, cluster: cluster_id(members.keys()) };
     let keyspace = Keyspace::from_backup::<OfflineBackupError>(
         settings.history_events,
-        whole.required_version,
-        |take| {
-            let read = read_backup(input, |chunk| take(chunk).map_err(OfflineBackupError::from))?;
+        summary.required_version,
+        |add_chunk| {
+            let read = read_backup(input, |chunk| add_chunk(chunk).map_err(OfflineBackupError::from))?;
             let changed = || BackupError::Damaged { what: "it changed while it was read".into() };
-            (read == *whole).then_some(()).ok_or_else(|| changed().into())
+            (read == *summary).then_some(()).ok_or_else(|| changed().into())
         },
     )?;
     let index = keyspace.index();

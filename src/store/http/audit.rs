@@ -5,7 +5,7 @@ use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
 use super::head::RequestHead;
-use super::response::{KeysApiError, message};
+use super::response::{KeysApiError, message_response};
 use super::{HandlerContext, authorization};
 use crate::keyspace::{Command, CompareCondition, WriteContent};
 use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
@@ -21,17 +21,18 @@ pub struct PendingAuditEntry<'a> {
 }
 
 impl<'a> PendingAuditEntry<'a> {
-    /// Reserves queue space for the entry. If `is_persons` (a human user), waits for space and fails on timeout.
+    /// Creates the entry and reserves space for it in the audit queue. If the queue is full, a human user's request
+    /// waits and fails on timeout; other requests get `None`.
     async fn begin(
         api: &'a HandlerContext,
         head: RequestHead<'_>,
-        (user, is_persons): (Option<String>, bool),
+        (user, is_human): (Option<String>, bool),
         action: &'static str,
         condition: &'static str,
     ) -> Result<Option<Self>, KeysApiError> {
         let audit = api.store.audit();
-        let place = audit.reserve_line(is_persons).await;
-        let Some(place) = place.map_err(|_| KeysApiError::request(300, QUEUE_FULL_MESSAGE))? else {
+        let permit = audit.reserve_line(is_human).await;
+        let Some(permit) = permit.map_err(|_| KeysApiError::new(300, QUEUE_FULL_MESSAGE))? else {
             return Ok(None);
         };
         let entry = AuditEntry {
@@ -44,7 +45,7 @@ impl<'a> PendingAuditEntry<'a> {
             outcome: AuditOutcome::Unknown,
             index: 0,
         };
-        Ok(Some(Self { audit, line: Some(Box::new((entry, place))) }))
+        Ok(Some(Self { audit, line: Some(Box::new((entry, permit))) }))
     }
 
     /// Starts the entry for a key write; `None` if it will not be logged.
@@ -65,9 +66,9 @@ impl<'a> PendingAuditEntry<'a> {
     }
 
     /// Logs the entry with the result of the write.
-    pub fn end(mut self, done: &Result<ProposalResult, StoreError>) {
-        match done {
-            Ok(done) => self.set_outcome(AuditOutcome::Done, done.index),
+    pub fn end(mut self, result: &Result<ProposalResult, StoreError>) {
+        match result {
+            Ok(result) => self.set_outcome(AuditOutcome::Done, result.index),
             Err(StoreError::Refused(refusal)) => self.set_outcome(AuditOutcome::Refused, refusal.index),
             Err(StoreError::TimedOut) => self.set_outcome(AuditOutcome::Unknown, 0),
             Err(_) => self.set_outcome(AuditOutcome::Refused, 0),
@@ -93,8 +94,8 @@ impl Drop for PendingAuditEntry<'_> {
 /// before they wait for the body.
 fn claimed_user(head: RequestHead<'_>) -> (Option<String>, bool) {
     let user = authorization::claimed_name(head);
-    let is_persons = is_human_user(user.as_deref());
-    (user, is_persons)
+    let is_human = is_human_user(user.as_deref());
+    (user, is_human)
 }
 
 /// Returns a key command's action name, its precondition, and whether it is a TTL refresh.
@@ -126,66 +127,66 @@ pub async fn log_denied(api: &HandlerContext, head: RequestHead<'_>) {
     }
     // Do not wait for queue space: the user is unverified, and nothing changed.
     let user = authorization::claimed_name(head);
-    if let Ok(Some(mut trail)) = PendingAuditEntry::begin(api, head, (user, false), "write", "").await {
-        trail.set_outcome(AuditOutcome::Denied, 0);
+    if let Ok(Some(mut entry)) = PendingAuditEntry::begin(api, head, (user, false), "write", "").await {
+        entry.set_outcome(AuditOutcome::Denied, 0);
     }
 }
 
 /// Runs a handler outside `/v2/keys` and audits the request if it changes state or reads secrets.
-pub async fn audited(
+pub async fn run_audited(
     api: &HandlerContext,
     head: RequestHead<'_>,
-    page: impl Future<Output = Response>,
+    handler: impl Future<Output = Response>,
 ) -> Response {
-    audited_as(api, head, claimed_user(head), page).await
+    run_audited_as(api, head, claimed_user(head), handler).await
 }
 
-/// Like [`audited`], for handlers that authenticate only by certificate or token. Any client can call them, so they do
-/// not use the queue space of human users.
-pub async fn audited_public(
+/// Like [`run_audited`], for handlers that authenticate only by certificate or token. Any client can call these handlers, so
+/// their entries must not take the audit queue space that is reserved for human users.
+pub async fn run_audited_public(
     api: &HandlerContext,
     head: RequestHead<'_>,
-    page: impl Future<Output = Response>,
+    handler: impl Future<Output = Response>,
 ) -> Response {
-    let shown = head.origin.certificate.as_ref().and_then(|shown| shown.common_name.clone());
-    audited_as(api, head, (shown, false), page).await
+    let presented = head.origin.certificate.as_ref().and_then(|presented| presented.common_name.clone());
+    run_audited_as(api, head, (presented, false), handler).await
 }
 
-async fn audited_as(
+async fn run_audited_as(
     api: &HandlerContext,
     head: RequestHead<'_>,
-    who: (Option<String>, bool),
-    page: impl Future<Output = Response>,
+    requester: (Option<String>, bool),
+    handler: impl Future<Output = Response>,
 ) -> Response {
     let action = action_name(head.path);
-    let reads = matches!(*head.method, Method::GET | Method::HEAD | Method::OPTIONS);
+    let is_read = matches!(*head.method, Method::GET | Method::HEAD | Method::OPTIONS);
     // Every machine reports its certificates periodically.
     let is_routine = head.path == b"/muster/v1/certificates";
     // Audit these reads too: a backup holds all data, and the CA key allows any impersonation.
-    let is_telling = matches!(action, "backup" | "authority's key");
-    if reads && !is_telling || !api.store.audit().should_log(is_routine) {
-        return page.await;
+    let reads_secrets = matches!(action, "backup" | "authority's key");
+    if is_read && !reads_secrets || !api.store.audit().should_log(is_routine) {
+        return handler.await;
     }
-    let was_checked = is_auth_enabled(&api.store);
-    let mut trail = match PendingAuditEntry::begin(api, head, who, action, "").await {
-        Ok(trail) => trail,
-        Err(_) if was_checked => {
-            return message(StatusCode::SERVICE_UNAVAILABLE, QUEUE_FULL_MESSAGE.as_bytes());
+    let was_auth_enabled = is_auth_enabled(&api.store);
+    let mut entry = match PendingAuditEntry::begin(api, head, requester, action, "").await {
+        Ok(entry) => entry,
+        Err(_) if was_auth_enabled => {
+            return message_response(StatusCode::SERVICE_UNAVAILABLE, QUEUE_FULL_MESSAGE.as_bytes());
         }
         Err(_) => None,
     };
-    let response = page.await;
+    let response = handler.await;
     let outcome = match response.status() {
         StatusCode::UNAUTHORIZED => AuditOutcome::Denied,
         status if status.is_success() => AuditOutcome::Done,
         status if status.is_server_error() => AuditOutcome::Unknown,
         _ => AuditOutcome::Refused,
     };
-    if let Some(trail) = &mut trail {
+    if let Some(entry) = &mut entry {
         let index = api.store.node().state().read().keyspace.index();
-        trail.set_outcome(outcome, if outcome == AuditOutcome::Done { index } else { 0 });
-        if !was_checked && !is_auth_enabled(&api.store) {
-            trail.line = None;
+        entry.set_outcome(outcome, if outcome == AuditOutcome::Done { index } else { 0 });
+        if !was_auth_enabled && !is_auth_enabled(&api.store) {
+            entry.line = None;
         }
     }
     response
@@ -209,7 +210,7 @@ fn action_name(path: &[u8]) -> &'static str {
         (b"/muster/v1/restore", "restore"),
         (b"/config", "setting"),
     ];
-    subjects.iter().find(|(begin, _)| path.starts_with(begin)).map_or("page", |(_, subject)| subject)
+    subjects.iter().find(|(prefix, _)| path.starts_with(prefix)).map_or("page", |(_, subject)| subject)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use warp::reply::Response;
 use super::HandlerContext;
 use super::head::RequestHead;
 use super::origin::ClientOrigin;
-use super::response::{KeysApiError, message};
+use super::response::{KeysApiError, message_response};
 use crate::clock;
 use crate::keyspace::OperationCount;
 use crate::keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
@@ -24,7 +24,7 @@ use crate::store::{Consistency, Store};
 /// Time to wait for the latest users and roles before denying a request.
 const AUTH_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Ignores trailing bits, like Go's decoder.
+/// Base64 decoder for Basic credentials. Ignores trailing bits, like Go's decoder.
 const BASE64: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
@@ -41,11 +41,13 @@ pub async fn require_operator(api: &HandlerContext, head: RequestHead<'_>) -> Re
 async fn authorize_root(
     api: &HandlerContext,
     head: RequestHead<'_>,
-    wish: RequiredAccess,
+    required: RequiredAccess,
 ) -> Result<(), Response> {
-    match Authorization::new(&api.store, head, wish).authorize().await {
+    match Authorization::new(&api.store, head, required).authorize().await {
         Ok(_) => Ok(()),
-        Err(AccessDenied) => Err(message(warp::http::StatusCode::UNAUTHORIZED, b"Insufficient credentials")),
+        Err(AccessDenied) => {
+            Err(message_response(warp::http::StatusCode::UNAUTHORIZED, b"Insufficient credentials"))
+        }
     }
 }
 
@@ -56,8 +58,8 @@ pub async fn authorize_key(
     recursive: bool,
     write: bool,
 ) -> Result<Authorization, KeysApiError> {
-    let wish = RequiredAccess::Key { path: head.path.to_vec(), recursive, write };
-    Authorization::new(&api.store, head, wish).authorize().await.map_err(KeysApiError::from)
+    let required = RequiredAccess::Key { path: head.path.to_vec(), recursive, write };
+    Authorization::new(&api.store, head, required).authorize().await.map_err(KeysApiError::from)
 }
 
 /// Authorizes a key write before its parameters are read. Call [`EarlyAuthorization::complete`] once they are known.
@@ -66,12 +68,12 @@ pub async fn authorize_early(
     api: &HandlerContext,
     head: RequestHead<'_>,
 ) -> Result<EarlyAuthorization, KeysApiError> {
-    let wish = RequiredAccess::Key { path: head.path.to_vec(), recursive: false, write: true };
-    let mut pass = Authorization::new(&api.store, head, wish);
-    if pass.check().await.0 {
-        return Ok(EarlyAuthorization(pass));
+    let required = RequiredAccess::Key { path: head.path.to_vec(), recursive: false, write: true };
+    let mut authorization = Authorization::new(&api.store, head, required);
+    if authorization.check_access().await.0 {
+        return Ok(EarlyAuthorization(authorization));
     }
-    pass.authorize().await.map(EarlyAuthorization).map_err(KeysApiError::from)
+    authorization.authorize().await.map(EarlyAuthorization).map_err(KeysApiError::from)
 }
 
 /// Provisional authorization of a write whose parameters are not known yet.
@@ -80,11 +82,11 @@ pub struct EarlyAuthorization(Authorization);
 impl EarlyAuthorization {
     /// Authorizes the write with its actual parameters. Fails with etcd error 110.
     pub async fn complete(self, recursive: bool) -> Result<Authorization, KeysApiError> {
-        let Self(mut pass) = self;
-        if let RequiredAccess::Key { recursive: known, .. } = &mut pass.required {
-            *known = recursive;
+        let Self(mut authorization) = self;
+        if let RequiredAccess::Key { recursive: required_recursive, .. } = &mut authorization.required {
+            *required_recursive = recursive;
         }
-        pass.authorize().await.map_err(KeysApiError::from)
+        authorization.authorize().await.map_err(KeysApiError::from)
     }
 }
 
@@ -93,7 +95,7 @@ pub struct AccessDenied;
 
 impl From<AccessDenied> for KeysApiError {
     fn from(_: AccessDenied) -> Self {
-        Self::request(110, "Insufficient credentials")
+        Self::new(110, "Insufficient credentials")
     }
 }
 
@@ -131,27 +133,29 @@ pub struct Authorization {
     auth: watch::Receiver<Arc<AuthState>>,
     required: RequiredAccess,
     requester: Box<Requester>,
-    /// An expired certificate is accepted only for its own renewal, so all checks fail.
+    /// Whether the client certificate has expired. If so, all access is denied, because such a certificate is good only
+    /// for its own renewal.
     certificate_expired: bool,
     /// Hash against which the password was verified.
-    verified: Option<PasswordHash>,
+    verified_hash: Option<PasswordHash>,
     auth_enabled: bool,
 }
 
 impl Authorization {
-    fn new(store: &Arc<Store>, head: RequestHead<'_>, wish: RequiredAccess) -> Self {
-        let caller = parse_credentials(head.headers, head.origin);
-        let shown = head.origin.certificate.as_ref();
-        let has_ended = shown.is_some_and(|shown| shown.is_expired(clock::wall_time().as_second()));
+    fn new(store: &Arc<Store>, head: RequestHead<'_>, required: RequiredAccess) -> Self {
+        let credentials = parse_credentials(head.headers, head.origin);
+        let certificate = head.origin.certificate.as_ref();
+        let certificate_expired =
+            certificate.is_some_and(|certificate| certificate.is_expired(clock::wall_time().as_second()));
         let (store, auth) = (store.clone(), store.auth());
-        let asker = Box::new(Requester { credentials: caller, on_behalf_of: on_behalf_of(head.headers) });
+        let requester = Box::new(Requester { credentials, on_behalf_of: on_behalf_of(head.headers) });
         Self {
             store,
             auth,
-            required: wish,
-            requester: asker,
-            certificate_expired: has_ended,
-            verified: None,
+            required,
+            requester,
+            certificate_expired,
+            verified_hash: None,
             auth_enabled: false,
         }
     }
@@ -159,17 +163,18 @@ impl Authorization {
     /// Checks access. Before denying it, catches up with the leader and checks again, so that a user just added on
     /// another node is accepted.
     async fn authorize(mut self) -> Result<Self, AccessDenied> {
-        let (allowed, lookups) = self.check().await;
+        let (allowed, lookups) = self.check_access().await;
         if !matches!(self.required, RequiredAccess::Operator) {
             self.store.count_gets(lookups);
         }
         if allowed {
             return Ok(self);
         }
-        let news = self.store.wait_for(Consistency::Linearizable);
+        let barrier = self.store.wait_for(Consistency::Linearizable);
         // Without a quorum, the local state decides.
-        let _ = tokio::time::timeout(self.store.node().timeouts().extend(AUTH_REFRESH_TIMEOUT), news).await;
-        if self.auth.has_changed().unwrap_or(false) && self.check().await.0 {
+        let _ =
+            tokio::time::timeout(self.store.node().timeouts().extend(AUTH_REFRESH_TIMEOUT), barrier).await;
+        if self.auth.has_changed().unwrap_or(false) && self.check_access().await.0 {
             Ok(self)
         } else {
             Err(AccessDenied)
@@ -198,11 +203,11 @@ impl Authorization {
     }
 
     pub async fn recheck(&mut self) -> Result<(), AccessDenied> {
-        if self.check().await.0 { Ok(()) } else { Err(AccessDenied) }
+        if self.check_access().await.0 { Ok(()) } else { Err(AccessDenied) }
     }
 
     /// Checks access against the local state. Also returns the lookups for the store statistics.
-    async fn check(&mut self) -> (bool, OperationCount) {
+    async fn check_access(&mut self) -> (bool, OperationCount) {
         let auth = self.auth.borrow_and_update().clone();
         let mut lookups = OperationCount::default();
         lookups.count(auth.is_initialized());
@@ -213,7 +218,7 @@ impl Authorization {
     }
 
     async fn is_allowed(&mut self, auth: &AuthState, lookups: &mut OperationCount) -> bool {
-        let who = match &self.requester.credentials {
+        let principal = match &self.requester.credentials {
             RequestCredentials::Malformed => return false,
             RequestCredentials::Guest => Principal::Guest,
             RequestCredentials::Certificate(name) => {
@@ -226,28 +231,30 @@ impl Authorization {
                 let user = auth.user(name);
                 lookups.count(user.is_some());
                 let Some((name, user)) = user else { return false };
-                if self.verified.as_ref() != Some(&user.hash) {
+                if self.verified_hash.as_ref() != Some(&user.hash) {
                     // A password change invalidates an existing authorization.
-                    if self.verified.is_some() || !self.store.passwords().check(&user.hash, password).await {
+                    if self.verified_hash.is_some()
+                        || !self.store.passwords().verify(&user.hash, password).await
+                    {
                         return false;
                     }
-                    self.verified = Some(user.hash.clone());
+                    self.verified_hash = Some(user.hash.clone());
                 }
                 Principal::User(name)
             }
         };
-        let who = match (&self.requester.on_behalf_of, who) {
-            (None, who) => who,
-            (Some(name), Principal::User(asker)) if auth.is_root(asker) => {
+        let principal = match (&self.requester.on_behalf_of, principal) {
+            (None, principal) => principal,
+            (Some(name), Principal::User(requester)) if auth.is_root(requester) => {
                 auth.user(name.as_bytes()).map_or(Principal::Guest, |(name, _)| Principal::User(name))
             }
             _ => return false,
         };
-        match (&self.required, who) {
+        match (&self.required, principal) {
             (RequiredAccess::Root | RequiredAccess::Operator, Principal::Guest) => false,
             (RequiredAccess::Root | RequiredAccess::Operator, Principal::User(name)) => auth.is_root(name),
-            (RequiredAccess::Key { path, recursive, write }, who) => {
-                auth.allows(who, KeyAccess { path, recursive: *recursive, write: *write }, lookups)
+            (RequiredAccess::Key { path, recursive, write }, principal) => {
+                auth.allows(principal, KeyAccess { path, recursive: *recursive, write: *write }, lookups)
             }
         }
     }
@@ -274,7 +281,7 @@ fn on_behalf_of(headers: &HeaderMap) -> Option<String> {
 fn parse_credentials(headers: &HeaderMap, origin: &ClientOrigin) -> RequestCredentials {
     let value = headers.get(AUTHORIZATION).map(|value| value.as_bytes()).unwrap_or_default();
     if value.is_empty() {
-        let name = origin.certificate.as_ref().and_then(|shown| shown.common_name.clone());
+        let name = origin.certificate.as_ref().and_then(|certificate| certificate.common_name.clone());
         return name.map_or(RequestCredentials::Guest, RequestCredentials::Certificate);
     }
     let basic = || {

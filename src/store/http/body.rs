@@ -20,7 +20,7 @@ use super::response::KeysApiError;
 use crate::store::limits::{ClientLimits, ResourcePermit, SMALL_BODY_BYTES};
 use crate::store::stall_timeout::StallTimeout;
 
-/// Go's inclusive size limit for forms.
+/// Largest accepted request body. Equals Go's size limit for forms.
 pub const MAX_BODY_BYTES: usize = 10 << 20;
 
 /// Limit on the unread body bytes that are discarded to keep the connection alive, as in Go's server.
@@ -58,8 +58,8 @@ where
             // Frames without data are trailers, which are ignored.
             match frame.map(|frame| frame.map(|frame| frame.into_data())) {
                 None => return Poll::Ready(None),
-                Some(Err(fault)) => return Poll::Ready(Some(Err(fault))),
-                Some(Ok(Ok(piece))) => return Poll::Ready(Some(Ok(piece))),
+                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                Some(Ok(Ok(data))) => return Poll::Ready(Some(Ok(data))),
                 Some(Ok(Err(_))) => {}
             }
         }
@@ -83,7 +83,8 @@ pub enum BodyError {
 }
 
 impl BodyError {
-    /// Returns the HTTP status to use if etcd defines none, and a message for timeouts and overload.
+    /// Returns the HTTP status for this error, for endpoints where etcd defines none. Timeouts and overload also get a
+    /// message.
     pub fn status(&self) -> (StatusCode, Option<&'static str>) {
         match self {
             Self::TooLarge | Self::Truncated => (StatusCode::BAD_REQUEST, None),
@@ -99,8 +100,8 @@ enum BodyOrAccessError<D> {
 }
 
 impl<D> From<BodyError> for BodyOrAccessError<D> {
-    fn from(broken: BodyError) -> Self {
-        Self::Body(broken)
+    fn from(error: BodyError) -> Self {
+        Self::Body(error)
     }
 }
 
@@ -116,24 +117,24 @@ pub async fn read(
     read_limited(body, MAX_BODY_BYTES, headers, limits).await
 }
 
-/// Reads a body of up to [`MAX_BODY_BYTES`]. Calls `admit` only for a large body, before reserving memory for it.
+/// Reads a body of up to [`MAX_BODY_BYTES`]. Calls `authorize` only for a large body, before reserving memory for it.
 ///
 /// # Errors
-/// etcd error 210 if the body is too large, truncated or too slow; 300 on overload; or the error of `admit`.
+/// etcd error 210 if the body is too large, truncated or too slow; 300 on overload; or the error of `authorize`.
 pub async fn read_authorized<'a>(
     body: impl BodyStream,
     headers: &HeaderMap,
     limits: &ClientLimits,
-    admit: impl FnOnce() -> AccessCheck<'a, KeysApiError> + Send,
+    authorize: impl FnOnce() -> AccessCheck<'a, KeysApiError> + Send,
 ) -> Result<BufferedBody, KeysApiError> {
-    let room = Some((expected_length(headers, MAX_BODY_BYTES), limits));
-    read_or_drain(body, MAX_BODY_BYTES, room, Some(admit)).await.map_err(|stop| match stop {
-        BodyOrAccessError::Body(BodyError::TooLarge) => KeysApiError::request(210, "http: POST too large"),
+    let budget = Some((expected_length(headers, MAX_BODY_BYTES), limits));
+    read_or_drain(body, MAX_BODY_BYTES, budget, Some(authorize)).await.map_err(|failure| match failure {
+        BodyOrAccessError::Body(BodyError::TooLarge) => KeysApiError::new(210, "http: POST too large"),
         BodyOrAccessError::Body(BodyError::Truncated | BodyError::TimedOut) => {
-            KeysApiError::request(210, "unexpected EOF")
+            KeysApiError::new(210, "unexpected EOF")
         }
         BodyOrAccessError::Body(BodyError::Busy) => KeysApiError::busy(),
-        BodyOrAccessError::Denied(why) => why,
+        BodyOrAccessError::Denied(reason) => reason,
     })
 }
 
@@ -155,21 +156,21 @@ fn expected_length(headers: &HeaderMap, limit: usize) -> usize {
     length.unwrap_or(limit).min(limit)
 }
 
-/// For callers that do their own authorization.
+/// Argument that skips the access check, for callers that authorize the request themselves.
 const NO_ACCESS_CHECK: Option<fn() -> AccessCheck<'static, Infallible>> = None;
 
 fn into_body_result(
     result: Result<BufferedBody, BodyOrAccessError<Infallible>>,
 ) -> Result<BufferedBody, BodyError> {
-    result.map_err(|stop| match stop {
-        BodyOrAccessError::Body(broken) => broken,
+    result.map_err(|failure| match failure {
+        BodyOrAccessError::Body(error) => error,
         BodyOrAccessError::Denied(never) => match never {},
     })
 }
 
 /// Reads a body of up to `limit` bytes without reserving memory, so `limit` must be small.
 pub async fn read_small(body: impl BodyStream, limit: usize) -> Result<Vec<u8>, BodyError> {
-    into_body_result(read_or_drain(body, limit, None, NO_ACCESS_CHECK).await).map(|whole| whole.bytes)
+    into_body_result(read_or_drain(body, limit, None, NO_ACCESS_CHECK).await).map(|buffered| buffered.bytes)
 }
 
 /// Reads a body. If it is rejected, discards up to [`MAX_BODY_BYTES`] more, because a client does not read the response
@@ -177,17 +178,17 @@ pub async fn read_small(body: impl BodyStream, limit: usize) -> Result<Vec<u8>, 
 async fn read_or_drain<'a, D>(
     body: impl BodyStream,
     limit: usize,
-    room: Option<(usize, &ClientLimits)>,
-    admit: Option<impl FnOnce() -> AccessCheck<'a, D> + Send>,
+    budget: Option<(usize, &ClientLimits)>,
+    authorize: Option<impl FnOnce() -> AccessCheck<'a, D> + Send>,
 ) -> Result<BufferedBody, BodyOrAccessError<D>> {
     let mut body = std::pin::pin!(body);
-    let result = read_to_buffer(&mut body, limit, room, admit).await;
+    let result = read_to_buffer(&mut body, limit, budget, authorize).await;
     if !matches!(result, Ok(_) | Err(BodyOrAccessError::Body(BodyError::Truncated | BodyError::TimedOut))) {
-        let mut passed = 0;
-        while passed < MAX_BODY_BYTES
-            && let Some(Ok(piece)) = body.next().await
+        let mut discarded = 0;
+        while discarded < MAX_BODY_BYTES
+            && let Some(Ok(data)) = body.next().await
         {
-            passed += piece.remaining();
+            discarded += data.remaining();
         }
     }
     result
@@ -200,42 +201,44 @@ async fn read_or_drain<'a, D>(
 async fn read_to_buffer<'a, D>(
     body: &mut (impl BodyStream + Unpin),
     limit: usize,
-    room: Option<(usize, &ClientLimits)>,
-    admit: Option<impl FnOnce() -> AccessCheck<'a, D> + Send>,
+    budget: Option<(usize, &ClientLimits)>,
+    authorize: Option<impl FnOnce() -> AccessCheck<'a, D> + Send>,
 ) -> Result<BufferedBody, BodyOrAccessError<D>> {
-    let mut whole = BufferedBody::default();
-    let (mut admit, mut held) = (admit, 0);
-    while let Some(piece) = body.next().await {
-        let mut piece = piece
-            .map_err(|fault| if is_timeout(&fault) { BodyError::TimedOut } else { BodyError::Truncated })?;
-        let size = whole.bytes.len() + piece.remaining();
+    let mut buffered = BufferedBody::default();
+    let (mut authorize, mut reserved) = (authorize, 0);
+    while let Some(data) = body.next().await {
+        let mut data = data
+            .map_err(|error| if is_timeout(&error) { BodyError::TimedOut } else { BodyError::Truncated })?;
+        let size = buffered.bytes.len() + data.remaining();
         if size > limit {
             return Err(BodyError::TooLarge.into());
         }
-        if let Some((length, limits)) = room
-            && size > SMALL_BODY_BYTES.max(held)
+        if let Some((length, limits)) = budget
+            && size > SMALL_BODY_BYTES.max(reserved)
         {
-            let wanted = INITIAL_PERMIT_BYTES.max(2 * held).min(length).max(size);
-            match &mut whole.permit {
-                Some(room) => room.merge(limits.try_acquire_body(wanted - held).ok_or(BodyError::Busy)?),
+            let capacity = INITIAL_PERMIT_BYTES.max(2 * reserved).min(length).max(size);
+            match &mut buffered.permit {
+                Some(budget) => {
+                    budget.merge(limits.try_acquire_body(capacity - reserved).ok_or(BodyError::Busy)?)
+                }
                 None => {
-                    if let Some(admit) = admit.take() {
-                        admit().await.map_err(BodyOrAccessError::Denied)?;
+                    if let Some(authorize) = authorize.take() {
+                        authorize().await.map_err(BodyOrAccessError::Denied)?;
                     }
-                    whole.permit = Some(limits.acquire_body(wanted).await.ok_or(BodyError::Busy)?);
+                    buffered.permit = Some(limits.acquire_body(capacity).await.ok_or(BodyError::Busy)?);
                 }
             }
-            held = wanted;
-            whole.bytes.reserve_exact(wanted - whole.bytes.len());
+            reserved = capacity;
+            buffered.bytes.reserve_exact(capacity - buffered.bytes.len());
         }
-        while piece.has_remaining() {
-            let chunk = piece.chunk();
-            whole.bytes.extend_from_slice(chunk);
+        while data.has_remaining() {
+            let chunk = data.chunk();
+            buffered.bytes.extend_from_slice(chunk);
             let length = chunk.len();
-            piece.advance(length);
+            data.advance(length);
         }
     }
-    Ok(whole)
+    Ok(buffered)
 }
 
 /// A request body that tracks its read state and fails if the client is too slow.
@@ -243,31 +246,31 @@ pub struct TimedBody<'a, S> {
     stream: Pin<&'a mut S>,
     begun: bool,
     ended: bool,
-    watch: StallTimer,
+    stall_timer: StallTimer,
 }
 
 /// Enforces the minimum transfer rate of a body.
 struct StallTimer {
-    pace: StallTimeout,
+    budget: StallTimeout,
     /// Start and timer of the current wait. Created on demand, because most bodies need no wait.
     timer: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
 impl StallTimer {
     fn new() -> Self {
-        Self { pace: StallTimeout::new(BODY_STALL_TIMEOUT), timer: None }
+        Self { budget: StallTimeout::new(BODY_STALL_TIMEOUT), timer: None }
     }
 
     fn record_bytes(&mut self, bytes: usize) {
         if let Some((since, _)) = self.timer.take() {
-            self.pace.record_wait(since.elapsed());
+            self.budget.record_wait(since.elapsed());
         }
-        self.pace.record_bytes(bytes);
+        self.budget.record_bytes(bytes);
     }
 
     /// Resolves when the client has stalled for too long. Call it while no data is available.
     fn poll_timeout(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let begin = || (Instant::now(), Box::pin(tokio::time::sleep(self.pace.left())));
+        let begin = || (Instant::now(), Box::pin(tokio::time::sleep(self.budget.remaining())));
         let (_, timer) = self.timer.get_or_insert_with(begin);
         timer.as_mut().poll(context)
     }
@@ -286,14 +289,14 @@ pub enum BodyStreamError<E> {
 pub struct BodyTimeout;
 
 /// Whether any error in the source chain is a [`BodyTimeout`].
-fn is_timeout(fault: &(dyn Error + 'static)) -> bool {
-    std::iter::successors(Some(fault), |fault: &&(dyn Error + 'static)| (*fault).source())
-        .any(|fault| fault.is::<BodyTimeout>())
+fn is_timeout(error: &(dyn Error + 'static)) -> bool {
+    std::iter::successors(Some(error), |error: &&(dyn Error + 'static)| (*error).source())
+        .any(|error| error.is::<BodyTimeout>())
 }
 
 impl<'a, S> TimedBody<'a, S> {
     pub fn new(stream: Pin<&'a mut S>) -> Self {
-        Self { stream, begun: false, ended: false, watch: StallTimer::new() }
+        Self { stream, begun: false, ended: false, stall_timer: StallTimer::new() }
     }
 }
 
@@ -307,11 +310,11 @@ impl<S: BodyStream> Stream for TimedBody<'_, S> {
         self.begun = true;
         if let Poll::Ready(next) = self.stream.as_mut().poll_next(context) {
             self.ended = matches!(next, None | Some(Err(_)));
-            let came = next.as_ref().and_then(|piece| piece.as_ref().ok()).map_or(0, Buf::remaining);
-            self.watch.record_bytes(came);
-            return Poll::Ready(next.map(|piece| piece.map_err(BodyStreamError::Truncated)));
+            let received = next.as_ref().and_then(|data| data.as_ref().ok()).map_or(0, Buf::remaining);
+            self.stall_timer.record_bytes(received);
+            return Poll::Ready(next.map(|data| data.map_err(BodyStreamError::Truncated)));
         }
-        ready!(self.watch.poll_timeout(context));
+        ready!(self.stall_timer.poll_timeout(context));
         Poll::Ready(Some(Err(BodyStreamError::TimedOut(BodyTimeout))))
     }
 }
@@ -327,7 +330,7 @@ pub enum ConnectionReuse {
 
 impl ConnectionReuse {
     /// Adds `Connection: close` if the connection cannot be reused.
-    pub fn mark(self, response: &mut Response) {
+    pub fn set_header(self, response: &mut Response) {
         if self == Self::Close {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -339,12 +342,12 @@ impl<S: BodyStream> TimedBody<'_, S> {
     /// for `100 Continue`.
     pub async fn drain(&mut self, headers: &HeaderMap) -> ConnectionReuse {
         let empty = headers.get(CONTENT_LENGTH).is_some_and(|length| length == "0");
-        let waits = !self.begun && !empty && headers.contains_key(EXPECT);
-        let mut left = MAX_DRAINED_BYTES;
-        while !waits && left > 0 {
+        let expects_continue = !self.begun && !empty && headers.contains_key(EXPECT);
+        let mut remaining = MAX_DRAINED_BYTES;
+        while !expects_continue && remaining > 0 {
             match self.next().await {
                 None => return ConnectionReuse::KeepAlive,
-                Some(Ok(piece)) => left = left.saturating_sub(piece.remaining()),
+                Some(Ok(data)) => remaining = remaining.saturating_sub(data.remaining()),
                 Some(Err(_)) => break,
             }
         }
@@ -360,7 +363,7 @@ struct SharedBodyState {
     body: Incoming,
     begun: bool,
     ended: bool,
-    watch: StallTimer,
+    stall_timer: StallTimer,
 }
 
 impl SharedBody {
@@ -369,19 +372,19 @@ impl SharedBody {
             body,
             begun: false,
             ended: false,
-            watch: StallTimer::new(),
+            stall_timer: StallTimer::new(),
         })))
     }
 
     /// Drains the body after the handler has run, and adds `Connection: close` if that fails.
     pub async fn drain(self, headers: &HeaderMap, response: &mut Response) {
         let (begun, ended) = {
-            let lent = self.0.lock().expect("lent body lock poisoned");
-            (lent.begun, lent.ended)
+            let state = self.0.lock().expect("lent body lock poisoned");
+            (state.begun, state.ended)
         };
         let mut rest = pin!(data_stream(self));
-        let mut rest = TimedBody { stream: rest.as_mut(), begun, ended, watch: StallTimer::new() };
-        rest.drain(headers).await.mark(response);
+        let mut rest = TimedBody { stream: rest.as_mut(), begun, ended, stall_timer: StallTimer::new() };
+        rest.drain(headers).await.set_header(response);
     }
 }
 
@@ -393,19 +396,19 @@ impl Body for SharedBody {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let mut lent = self.0.lock().expect("lent body lock poisoned");
-        if lent.ended {
+        let mut state = self.0.lock().expect("lent body lock poisoned");
+        if state.ended {
             return Poll::Ready(None);
         }
-        lent.begun = true;
-        if let Poll::Ready(next) = Pin::new(&mut lent.body).poll_frame(context) {
-            lent.ended = matches!(next, None | Some(Err(_)));
+        state.begun = true;
+        if let Poll::Ready(next) = Pin::new(&mut state.body).poll_frame(context) {
+            state.ended = matches!(next, None | Some(Err(_)));
             let data = next.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
-            let came = data.map_or(0, Bytes::len);
-            lent.watch.record_bytes(came);
+            let received = data.map_or(0, Bytes::len);
+            state.stall_timer.record_bytes(received);
             return Poll::Ready(next.map(|frame| frame.map_err(BodyStreamError::Truncated)));
         }
-        ready!(lent.watch.poll_timeout(context));
+        ready!(state.stall_timer.poll_timeout(context));
         Poll::Ready(Some(Err(BodyStreamError::TimedOut(BodyTimeout))))
     }
 }

@@ -72,8 +72,8 @@ async fn who_holds_room_is_told_that_there_is_no_more_and_who_holds_none_waits()
 #[tokio::test]
 async fn a_body_that_takes_too_long_is_told_apart_from_one_that_breaks_off() {
     let mut body = std::pin::pin!(begun(100));
-    let watch = StallTimer { pace: StallTimeout::new(Duration::ZERO), timer: None };
-    let impatient = TimedBody { stream: body.as_mut(), begun: false, ended: false, watch };
+    let watch = StallTimer { budget: StallTimeout::new(Duration::ZERO), timer: None };
+    let impatient = TimedBody { stream: body.as_mut(), begun: false, ended: false, stall_timer: watch };
     let late = read(impatient, &HeaderMap::new(), &limits()).await.unwrap_err();
     assert_eq!((late.status().0, &late), (StatusCode::REQUEST_TIMEOUT, &BodyError::TimedOut));
     let cut = stream::iter([Err::<Bytes, _>(std::io::Error::other("gone"))]);

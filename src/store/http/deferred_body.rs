@@ -18,8 +18,8 @@ pub enum DeferredBody {
 pub struct DeferredBodySlot(Arc<Mutex<Option<DeferredBody>>>);
 
 impl DeferredBodySlot {
-    pub fn new(work: DeferredBody) -> Self {
-        Self(Arc::new(Mutex::new(Some(work))))
+    pub fn new(body: DeferredBody) -> Self {
+        Self(Arc::new(Mutex::new(Some(body))))
     }
 
     pub fn take(self) -> Option<DeferredBody> {

@@ -39,13 +39,13 @@ pub fn request(input: &[u8]) {
     let Some((method, uri, headers, body)) = read(input) else { return };
     let query = uri.query().unwrap_or_default();
     let Some(path) = path::percent_decode(uri.path().as_bytes()) else { return };
-    let path = match path::clean(path, query, &method) {
+    let path = match path::require_canonical(path, query, &method) {
         Ok(path) => path,
         Err(redirect) => {
             let location = redirect.headers().get(LOCATION).expect("a redirect leads somewhere");
             let there = Uri::try_from(location.as_bytes()).expect("a location is one");
             let there = path::percent_decode(there.path().as_bytes()).expect("it was encoded");
-            assert!(path::clean(there, query, &method).is_ok(), "{location:?} leads on");
+            assert!(path::require_canonical(there, query, &method).is_ok(), "{location:?} leads on");
             return;
         }
     };
@@ -59,7 +59,7 @@ pub fn request(input: &[u8]) {
         }
     } else if let Some(below) = head.strip_prefix(b"/v2/members") {
         let rest = below.path.strip_prefix(b"/").unwrap_or_default();
-        let _ = (members::member_id(rest).is_ok(), members::check_content_type(&headers).is_ok());
+        let _ = (members::parse_member_id(rest).is_ok(), members::check_content_type(&headers).is_ok());
         let _ = members::parse_input(body);
         let is_json = serde_json::from_slice::<IgnoredAny>(body).is_ok();
         assert_eq!(json::parse(body).is_ok(), is_json, "{}", String::from_utf8_lossy(body));
@@ -77,9 +77,9 @@ fn of_key(head: RequestHead<'_>, body: &[u8]) -> Result<(), KeysApiError> {
     let form = RequestForm::parse(form.then_some(body), head.query)?;
     let params = KeyRequestParams::parse(&form, head.method)?;
     let key = Key::parse(head.path).expect("a clean path is a key");
-    keys::check_size(&key, *head.method == Method::POST)?;
+    keys::check_key_size(&key, *head.method == Method::POST)?;
     if matches!(*head.method, Method::PUT | Method::POST | Method::DELETE) {
-        let commands = [keys::command(head.method, key, params)];
+        let commands = [keys::build_command(head.method, key, params)];
         let written = batch::encode(&commands, CURRENT_VERSION).expect("a command can be written");
         assert_eq!(batch::decode(&written).expect("and read"), commands);
     }
@@ -93,7 +93,7 @@ fn sifted(input: &[u8], step: usize) -> Vec<u8> {
         while !part.is_empty() {
             let taken = targets.rewrite(part, || Some(Some(0)));
             let (now, later) = part.split_at(taken.length);
-            out.extend(taken.changed.as_deref().unwrap_or(now));
+            out.extend(taken.replacement.as_deref().unwrap_or(now));
             part = later;
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use warp::http::{Method, StatusCode};
 
-use crate::raft::metrics::{counter, duration, observe, registered};
+use crate::raft::metrics::{duration_options, new_counter, observe_duration, register_metric};
 
 /// Value of the `route` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ type CounterGrid = [[OnceLock<IntCounter>; CLASSES.len()]; METHODS.len()];
 
 impl RouteLabel {
     /// Classifies a raw request path.
-    pub fn of(path: &str) -> Self {
+    pub fn from_path(path: &str) -> Self {
         let rest = path.strip_prefix("/v2/").unwrap_or_default();
         match rest.split('/').next().unwrap_or_default() {
             "keys" => Self::Keys,
@@ -76,28 +76,28 @@ pub struct HttpMetrics {
 impl HttpMetrics {
     pub fn new(r: &Registry) -> prometheus::Result<Self> {
         let opts = Opts::new("muster_http_requests_total", "Requests answered; watches when accepted.");
-        let requests = registered(r, IntCounterVec::new(opts, &["route", "method", "status"])?)?;
-        let opts = duration(
+        let requests = register_metric(r, IntCounterVec::new(opts, &["route", "method", "status"])?)?;
+        let opts = duration_options(
             "muster_http_request_duration_seconds",
             "From the head of a request until its answer was ready; not for watches.",
             14,
         )?;
-        let durations = registered(r, HistogramVec::new(opts, &["route"])?)?;
+        let durations = register_metric(r, HistogramVec::new(opts, &["route"])?)?;
         Ok(Self {
             requests,
             grid: array::from_fn(|_| array::from_fn(|_| array::from_fn(|_| OnceLock::new()))),
             durations: ROUTES.map(|route| durations.with_label_values(&[route])),
-            refused: counter(
+            refused: new_counter(
                 r,
                 "muster_http_connections_refused_total",
                 "Connections refused because there were too many.",
             )?,
-            handshakes_failed: counter(
+            handshakes_failed: new_counter(
                 r,
                 "muster_tls_handshakes_failed_total",
                 "Connections refused at their handshake, or because one end spoke TLS and the other did not.",
             )?,
-            certificate_seconds: registered(
+            certificate_seconds: register_metric(
                 r,
                 IntGaugeVec::new(
                     Opts::new(
@@ -107,17 +107,17 @@ impl HttpMetrics {
                     &["listener"],
                 )?,
             )?,
-            head_timeouts: counter(
+            head_timeouts: new_counter(
                 r,
                 "muster_http_head_timeouts_total",
                 "Connections closed because the head of a request took too long.",
             )?,
-            slow_readers: counter(
+            slow_readers: new_counter(
                 r,
                 "muster_http_slow_readers_total",
                 "Connections closed because the reader of a large answer was too slow.",
             )?,
-            busy: counter(
+            busy: new_counter(
                 r,
                 "muster_http_busy_total",
                 "Requests refused because too many large ones were under way.",
@@ -125,13 +125,15 @@ impl HttpMetrics {
         })
     }
 
-    pub fn record_response(&self, route: RouteLabel, method: &Method, status: StatusCode, took: Duration) {
-        let at = METHODS.iter().position(|m| *m == method.as_str()).unwrap_or(METHODS.len() - 1);
+    pub fn record_response(&self, route: RouteLabel, method: &Method, status: StatusCode, elapsed: Duration) {
+        let method_index = METHODS.iter().position(|m| *m == method.as_str()).unwrap_or(METHODS.len() - 1);
         let class = usize::from(status.as_u16() / 100).clamp(1, CLASSES.len()) - 1;
-        let labels = || [ROUTES[route as usize], METHODS[at], CLASSES[class]];
-        self.grid[route as usize][at][class].get_or_init(|| self.requests.with_label_values(&labels())).inc();
+        let labels = || [ROUTES[route as usize], METHODS[method_index], CLASSES[class]];
+        self.grid[route as usize][method_index][class]
+            .get_or_init(|| self.requests.with_label_values(&labels()))
+            .inc();
         if route != RouteLabel::Watch {
-            observe(&self.durations[route as usize], took);
+            observe_duration(&self.durations[route as usize], elapsed);
         }
     }
 }
@@ -153,7 +155,7 @@ mod tests {
             ("/debug/vars", RouteLabel::Admin),
             ("/", RouteLabel::Other),
         ] {
-            assert_eq!(RouteLabel::of(path), route, "{path}");
+            assert_eq!(RouteLabel::from_path(path), route, "{path}");
         }
     }
 

@@ -71,7 +71,7 @@ pub async fn serve(
     connections: TaskTracker,
 ) {
     let _guard = store.node().state().panic_signal().guard("the client listener");
-    let pages = Arc::new(Router::new(store.clone(), stop.clone()));
+    let router = Arc::new(Router::new(store.clone(), stop.clone()));
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -85,19 +85,25 @@ pub async fn serve(
                 }
                 // While this waits, further clients queue in the listen backlog instead of being closed.
                 match stop.run_until_cancelled(store.limits().acquire_connection()).await {
-                    Some(ClientConnectionPermit::Client(room)) => {
+                    Some(ClientConnectionPermit::Client(permit)) => {
                         connections.spawn(serve_connection(
                             stream,
                             peer,
-                            room,
+                            permit,
                             tls.clone(),
-                            pages.clone(),
+                            router.clone(),
                             stop.clone(),
                         ));
                     }
-                    Some(ClientConnectionPermit::Refusal(room)) => {
+                    Some(ClientConnectionPermit::Refusal(permit)) => {
                         store.metrics().http.refused.inc();
-                        connections.spawn(refuse_connection(stream, peer, room, tls.clone(), store.clone()));
+                        connections.spawn(refuse_connection(
+                            stream,
+                            peer,
+                            permit,
+                            tls.clone(),
+                            store.clone(),
+                        ));
                     }
                     None => return,
                 }
@@ -113,11 +119,12 @@ pub async fn serve(
     }
 }
 
-/// Sends the "too many connections" response, over TLS if configured, while holding a refusal permit.
+/// Sends the "too many connections" response, over TLS if configured. The permit limits how many connections are being
+/// refused at a time.
 async fn refuse_connection(
     stream: TcpStream,
     peer: SocketAddr,
-    _room: ResourcePermit,
+    _permit: ResourcePermit,
     tls: Option<trust::TlsServer>,
     store: Arc<Store>,
 ) {

@@ -14,7 +14,7 @@ use crate::store::StoreError;
 /// etcd's message for an overloaded server.
 const BUSY_MESSAGE: &str = "etcdserver: too many requests";
 
-/// Enough for all headers of a response, so that the map is allocated once.
+/// Initial capacity of a response's header map. It fits all headers, so the map is allocated once.
 const HEADER_CAPACITY: usize = 12;
 
 // Static, so that they are not validated again for each response.
@@ -37,7 +37,7 @@ pub struct KeysApiError {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum KeysErrorCause {
-    /// Usually a key.
+    /// Plain text of the cause, usually a key.
     Text(Vec<u8>),
     /// A failed comparison, whose text contains whole values.
     Mismatch(Box<CompareMismatch>),
@@ -45,17 +45,17 @@ enum KeysErrorCause {
 
 impl KeysApiError {
     /// Creates an error with store index 0, for a request that did not reach the keyspace.
-    pub fn request(code: u16, cause: impl Into<Vec<u8>>) -> Self {
+    pub fn new(code: u16, cause: impl Into<Vec<u8>>) -> Self {
         Self { code, cause: KeysErrorCause::Text(cause.into()), index: 0 }
     }
 
     /// Creates the error for a request that was not executed because of overload.
     pub fn busy() -> Self {
-        Self::request(300, BUSY_MESSAGE)
+        Self::new(300, BUSY_MESSAGE)
     }
 
     pub fn is_busy(&self) -> bool {
-        matches!(&self.cause, KeysErrorCause::Text(words) if words == BUSY_MESSAGE.as_bytes())
+        matches!(&self.cause, KeysErrorCause::Text(text) if text == BUSY_MESSAGE.as_bytes())
     }
 
     /// Whether the error is an authorization failure.
@@ -94,10 +94,10 @@ impl KeysApiError {
                 .as_bytes(),
         );
         let key = match &self.cause {
-            KeysErrorCause::Text(words) => {
-                if !words.is_empty() {
+            KeysErrorCause::Text(text) => {
+                if !text.is_empty() {
                     let mut cause = b",\"cause\":".to_vec();
-                    json_string(&mut cause, words);
+                    json_string(&mut cause, text);
                     body.push(&cause);
                 }
                 None
@@ -113,19 +113,19 @@ impl KeysApiError {
     }
 
     /// Returns the status and a body that omits the compared values.
-    pub fn summary(&self) -> (StatusCode, serde_json::Value) {
+    pub fn status_and_short_body(&self) -> (StatusCode, serde_json::Value) {
         let (status, message) = self.status_and_message();
         let cause = match &self.cause {
-            KeysErrorCause::Text(words) => String::from_utf8_lossy(words).into_owned(),
+            KeysErrorCause::Text(text) => String::from_utf8_lossy(text).into_owned(),
             KeysErrorCause::Mismatch(_) => String::new(),
         };
         let body = serde_json::json!({ "errorCode": self.code, "message": message, "cause": cause, "index": self.index });
         (status, body)
     }
 
-    pub fn response(&self, cluster: u64, body: Bytes) -> Response {
+    pub fn to_response(&self, cluster: u64, body: Bytes) -> Response {
         let mut response = json(self.status_and_message().0, body);
-        cluster_header(response.headers_mut(), cluster);
+        set_cluster_header(response.headers_mut(), cluster);
         response.headers_mut().insert(ETCD_INDEX.clone(), self.index.into());
         response
     }
@@ -142,12 +142,12 @@ impl From<StoreError> for KeysApiError {
                 };
                 Self { code, cause, index }
             }
-            StoreError::TimedOut => Self::request(300, "etcdserver: request timed out"),
-            StoreError::FailedPrecondition(why) => Self::request(300, why),
-            StoreError::NoLeader => Self::request(300, "etcdserver: no leader"),
+            StoreError::TimedOut => Self::new(300, "etcdserver: request timed out"),
+            StoreError::FailedPrecondition(reason) => Self::new(300, reason),
+            StoreError::NoLeader => Self::new(300, "etcdserver: no leader"),
             StoreError::Busy => Self::busy(),
-            error @ StoreError::TooManyWatches(_) => Self::request(300, format!("etcdserver: {error}")),
-            StoreError::Stopping => Self::request(300, "etcdserver: server stopped"),
+            error @ StoreError::TooManyWatches(_) => Self::new(300, format!("etcdserver: {error}")),
+            StoreError::Stopping => Self::new(300, "etcdserver: server stopped"),
         }
     }
 }
@@ -167,7 +167,7 @@ pub fn json(status: StatusCode, body: Bytes) -> Response {
     with_content_type(status, "application/json", body)
 }
 
-fn untyped(status: StatusCode, body: Bytes) -> Response {
+fn base_response(status: StatusCode, body: Bytes) -> Response {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     *response.headers_mut() = HeaderMap::with_capacity(HEADER_CAPACITY);
@@ -175,13 +175,13 @@ fn untyped(status: StatusCode, body: Bytes) -> Response {
 }
 
 pub fn with_content_type(status: StatusCode, content_type: &'static str, body: Bytes) -> Response {
-    let mut response = untyped(status, body);
+    let mut response = base_response(status, body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
 /// Builds the error response of endpoints other than `/v2/keys`: `{"message":…}` without a newline.
-pub fn message(status: StatusCode, text: &[u8]) -> Response {
+pub fn message_response(status: StatusCode, text: &[u8]) -> Response {
     let mut body = b"{\"message\":".to_vec();
     json_string(&mut body, text);
     body.push(b'}');
@@ -189,23 +189,23 @@ pub fn message(status: StatusCode, text: &[u8]) -> Response {
 }
 
 /// Builds a successful `/v2/keys` response.
-pub fn keys(status: StatusCode, body: Bytes, cluster: u64, indexes: IndexHeaders) -> Response {
-    let mut response = untyped(status, body);
-    keys_headers(response.headers_mut(), cluster, indexes);
+pub fn keys_response(status: StatusCode, body: Bytes, cluster: u64, indexes: IndexHeaders) -> Response {
+    let mut response = base_response(status, body);
+    set_keys_headers(response.headers_mut(), cluster, indexes);
     response
 }
 
 /// Sets the headers of a successful `/v2/keys` response.
-pub fn keys_headers(headers: &mut HeaderMap, cluster: u64, indexes: IndexHeaders) {
+pub fn set_keys_headers(headers: &mut HeaderMap, cluster: u64, indexes: IndexHeaders) {
     headers.insert(CONTENT_TYPE, JSON.clone());
-    cluster_header(headers, cluster);
+    set_cluster_header(headers, cluster);
     headers.insert(ETCD_INDEX.clone(), indexes.etcd.into());
     headers.insert(RAFT_INDEX.clone(), indexes.raft.into());
     headers.insert(RAFT_TERM.clone(), indexes.term.into());
 }
 
 /// Sets `X-Etcd-Cluster-Id`, in hex without leading zeros.
-pub fn cluster_header(headers: &mut HeaderMap, cluster: u64) {
+pub fn set_cluster_header(headers: &mut HeaderMap, cluster: u64) {
     if let Ok(value) = HeaderValue::from_str(&format!("{cluster:x}")) {
         headers.insert(CLUSTER_ID.clone(), value);
     }

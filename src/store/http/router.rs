@@ -38,9 +38,9 @@ impl Router {
         let api = Arc::new(HandlerContext { store, stop });
         let service = TowerToHyperService::new(warp::service(routes(&api)));
         let filters = move |request| -> BoxFuture<'static, Response> {
-            let answer = service.call(request);
+            let reply = service.call(request);
             Box::pin(async move {
-                match answer.await {
+                match reply.await {
                     Ok(response) => response,
                     Err(never) => match never {},
                 }
@@ -58,24 +58,24 @@ impl Router {
         // `CONNECT host:port` has no path.
         let raw = parts.uri.path_and_query().map_or("/", |_| parts.uri.path());
         // `OPTIONS *` is answered by Go's server itself.
-        let whole_server = raw == "*";
+        let is_asterisk_form = raw == "*";
         let Some(path) = path::percent_decode(raw.as_bytes()) else { return path::invalid_escape_response() };
         let path = if parts.method == Method::OPTIONS {
             Err(Box::new(warp::reply().into_response()))
         } else {
-            path::clean(path, parts.uri.query().unwrap_or_default(), &parts.method)
+            path::require_canonical(path, parts.uri.query().unwrap_or_default(), &parts.method)
         };
         let response = match path {
             Ok(path) if v3::is_gateway_path(&path) => {
                 let rejection = Box::new(v3::reject_gateway_request(origin.address));
                 self.handle_direct(&parts, Err(rejection), body, origin).await
             }
-            Ok(path) if !is_direct(&path) => {
+            Ok(path) if !bypasses_warp(&path) => {
                 Box::pin(self.handle_with_warp(parts, &path, body, origin)).await
             }
             path => self.handle_direct(&parts, path, body, origin).await,
         };
-        if whole_server { response } else { with_cors(response) }
+        if is_asterisk_form { response } else { with_cors(response) }
     }
 
     /// Runs a handler that bypasses warp. If `path` is `Err`, returns that response instead.
@@ -88,24 +88,25 @@ impl Router {
     ) -> Response {
         let mut body = pin!(data_stream(body));
         let mut body = TimedBody::new(body.as_mut());
-        let (headers, mut rest) = (&parts.headers, None);
+        let (headers, mut reuse) = (&parts.headers, None);
         let mut response = match path {
             Ok(path) => {
                 if !reads_body(&parts.method, &path, headers) {
-                    // Drain first, because the response may hold a permit that other requests wait for.
-                    rest = Some(body.drain(headers).await);
+                    // Discard the request body before the handler runs. The response may reserve shared memory, which
+                    // must not be held while waiting for a slow client.
+                    reuse = Some(body.drain(headers).await);
                 }
                 let query = parts.uri.query().unwrap_or_default();
                 let head = RequestHead { method: &parts.method, path: &path, query, headers, origin };
                 route_direct(&self.api, head, &mut body).await
             }
-            Err(answer) => *answer,
+            Err(reply) => *reply,
         };
-        let rest = match rest {
-            Some(rest) => rest,
+        let reuse = match reuse {
+            Some(reuse) => reuse,
             None => body.drain(headers).await,
         };
-        rest.mark(&mut response);
+        reuse.set_header(&mut response);
         response
     }
 
@@ -142,10 +143,10 @@ pub(super) fn canonical_uri(uri: &Uri, path: &[u8]) -> Option<Uri> {
 }
 
 /// Whether the handler for `path` bypasses warp.
-fn is_direct(path: &[u8]) -> bool {
-    let begins =
+fn bypasses_warp(path: &[u8]) -> bool {
+    let has_prefix =
         |prefix: &[u8]| path.strip_prefix(prefix).is_some_and(|rest| matches!(rest, [] | [b'/', ..]));
-    [&b"/v2/keys"[..], b"/v2/auth", b"/v2/members"].into_iter().any(begins)
+    [&b"/v2/keys"[..], b"/v2/auth", b"/v2/members"].into_iter().any(has_prefix)
 }
 
 /// Whether the direct handler for this request reads the body.
@@ -163,18 +164,18 @@ async fn route_direct(api: &HandlerContext, head: RequestHead<'_>, body: impl Bo
     }
     // Boxed, to keep the future of key requests small.
     if let Some(rest) = head.strip_prefix(b"/v2/auth") {
-        return Box::pin(audit::audited(api, head, auth::handle(api, rest, body))).await;
+        return Box::pin(audit::run_audited(api, head, auth::handle(api, rest, body))).await;
     }
     match head.strip_prefix(b"/v2/members") {
-        Some(rest) => Box::pin(audit::audited(api, head, handle_members(api, rest, body))).await,
+        Some(rest) => Box::pin(audit::run_audited(api, head, handle_members(api, rest, body))).await,
         None => not_found(),
     }
 }
 
 /// Requires root for membership changes. As in etcd, this precedes all other checks.
 async fn handle_members(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
-    let changes = matches!(*head.method, Method::POST | Method::PUT | Method::DELETE);
-    if changes && let Err(denied) = authorization::require_root(api, head).await {
+    let is_write = matches!(*head.method, Method::POST | Method::PUT | Method::DELETE);
+    if is_write && let Err(denied) = authorization::require_root(api, head).await {
         return denied;
     }
     members::handle(&api.store, head, body).await
@@ -198,10 +199,10 @@ mod tests {
     #[test]
     fn prefixes_of_direct_pages_end_at_a_slash() {
         for path in ["/v2/keys", "/v2/keys/a", "/v2/auth/users", "/v2/members/"] {
-            assert!(is_direct(path.as_bytes()), "{path}");
+            assert!(bypasses_warp(path.as_bytes()), "{path}");
         }
         for path in ["/v2/keysX", "/v2", "/v2/machines", "/version", "/"] {
-            assert!(!is_direct(path.as_bytes()), "{path}");
+            assert!(!bypasses_warp(path.as_bytes()), "{path}");
         }
     }
 }

@@ -25,102 +25,106 @@ type RouteFilter = BoxedFilter<(Response,)>;
 pub fn routes(
     api: &Arc<HandlerContext>,
 ) -> impl Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static {
-    let alone = machines(api)
-        .or(stats(api))
+    let exact_routes = machines_route(api)
+        .or(stats_routes(api))
         .unify()
-        .or(monitoring(api))
+        .or(monitoring_routes(api))
         .unify()
-        .or(log_level(api))
+        .or(log_level_route(api))
         .unify()
-        .or(new_registry(api))
+        .or(new_registry_route(api))
         .unify()
         .or(bulk_write_route(api))
         .unify();
-    let known = no_trailing_slash().and(alone).or(muster_routes(api)).unify();
-    known.or(warp::any().map(not_found)).unify()
+    let all_routes = no_trailing_slash().and(exact_routes).or(muster_routes(api)).unify();
+    all_routes.or(warp::any().map(not_found)).unify()
 }
 
-fn machines(api: &Arc<HandlerContext>) -> RouteFilter {
-    let page =
-        with_context(api).then(|api: Arc<HandlerContext>| async move { info::machines(&api.store).await });
-    let read = warp::get().or(warp::head()).unify().and(page);
+fn machines_route(api: &Arc<HandlerContext>) -> RouteFilter {
+    let handler = with_context(api)
+        .then(|api: Arc<HandlerContext>| async move { info::serve_machines(&api.store).await });
+    let read = warp::get().or(warp::head()).unify().and(handler);
     warp::path!("v2" / "machines").and(read.or(reject_method("GET,HEAD")).unify()).boxed()
 }
 
-fn stats(api: &Arc<HandlerContext>) -> RouteFilter {
-    let node = with_context(api).map(|api: Arc<HandlerContext>| info::stats(&api.store));
+fn stats_routes(api: &Arc<HandlerContext>) -> RouteFilter {
+    let node = with_context(api).map(|api: Arc<HandlerContext>| info::self_stats(&api.store));
     let store = with_context(api).map(|api: Arc<HandlerContext>| statistics::store_stats(&api.store));
     let leader = with_context(api).map(|api: Arc<HandlerContext>| info::leader_stats(&api.store));
-    let below = warp::path!("self")
-        .and(get(node))
-        .or(warp::path!("store").and(get(store)))
+    let subroutes = warp::path!("self")
+        .and(get_only(node))
+        .or(warp::path!("store").and(get_only(store)))
         .unify()
-        .or(warp::path!("leader").and(get(leader)))
+        .or(warp::path!("leader").and(get_only(leader)))
         .unify();
-    warp::path("v2").and(warp::path("stats")).and(below).boxed()
+    warp::path("v2").and(warp::path("stats")).and(subroutes).boxed()
 }
 
 /// Routes `/version`, `/health`, `/debug/vars` and `/metrics`.
-fn monitoring(api: &Arc<HandlerContext>) -> RouteFilter {
-    let version = warp::path!("version").and(get(warp::any().map(info::version)));
-    let health = with_context(api).then(async |api: Arc<HandlerContext>| info::health(&api.store).await);
-    let variables = with_context(api).map(|api: Arc<HandlerContext>| admin::variables(&api.store));
+fn monitoring_routes(api: &Arc<HandlerContext>) -> RouteFilter {
+    let version = warp::path!("version").and(get_only(warp::any().map(info::serve_version)));
+    let health =
+        with_context(api).then(async |api: Arc<HandlerContext>| info::serve_health(&api.store).await);
+    let variables = with_context(api).map(|api: Arc<HandlerContext>| admin::serve_debug_vars(&api.store));
     // Go's Prometheus handler accepts any method.
-    let metrics = with_context(api).then(async |api: Arc<HandlerContext>| admin::metrics(&api.store).await);
+    let metrics =
+        with_context(api).then(async |api: Arc<HandlerContext>| admin::serve_metrics(&api.store).await);
     version
-        .or(warp::path!("health").and(get(health)))
+        .or(warp::path!("health").and(get_only(health)))
         .unify()
-        .or(warp::path!("debug" / "vars").and(get(variables)))
+        .or(warp::path!("debug" / "vars").and(get_only(variables)))
         .unify()
         .or(warp::path!("metrics").and(metrics))
         .unify()
         .boxed()
 }
 
-fn log_level(api: &Arc<HandlerContext>) -> RouteFilter {
-    let set = async |asked: RoutedRequest, body| {
-        let page = async {
-            match authorization::require_operator(&asked.api, asked.head()).await {
+fn log_level_route(api: &Arc<HandlerContext>) -> RouteFilter {
+    let set = async |request: RoutedRequest, body| {
+        let handler = async {
+            match authorization::require_operator(&request.api, request.head()).await {
                 Ok(()) => admin::set_level(body).await,
                 Err(denied) => denied,
             }
         };
-        audit::audited(&asked.api, asked.head(), page).await
+        audit::run_audited(&request.api, request.head(), handler).await
     };
-    let page = warp::put().and(routed_request(api)).and(warp::body::stream()).then(set);
-    warp::path!("config" / "local" / "log").and(page.or(reject_method("PUT")).unify()).boxed()
+    let handler = warp::put().and(routed_request(api)).and(warp::body::stream()).then(set);
+    warp::path!("config" / "local" / "log").and(handler.or(reject_method("PUT")).unify()).boxed()
 }
 
-fn new_registry(api: &Arc<HandlerContext>) -> RouteFilter {
-    let page = async |asked: RoutedRequest| discovery::new_registry(&asked.api, asked.head()).await;
-    warp::path!("new").and(routed_request(api)).then(page).boxed()
+fn new_registry_route(api: &Arc<HandlerContext>) -> RouteFilter {
+    let handler = async |request: RoutedRequest| discovery::new_registry(&request.api, request.head()).await;
+    warp::path!("new").and(routed_request(api)).then(handler).boxed()
 }
 
 /// Routes bulk writes separately from the rest of `/muster/v1`, because each write is authorized and audited on its own.
 fn bulk_write_route(api: &Arc<HandlerContext>) -> RouteFilter {
-    let page = async |asked: RoutedRequest, body| bulk_writes::handle(&asked.api, asked.head(), body).await;
-    let page = warp::post().and(routed_request(api)).and(warp::body::stream()).then(page);
-    warp::path!("muster" / "v1" / "writes").and(page.or(reject_method("POST")).unify()).boxed()
+    let handler =
+        async |request: RoutedRequest, body| bulk_writes::handle(&request.api, request.head(), body).await;
+    let handler = warp::post().and(routed_request(api)).and(warp::body::stream()).then(handler);
+    warp::path!("muster" / "v1" / "writes").and(handler.or(reject_method("POST")).unify()).boxed()
 }
 
 /// Routes the endpoints below `/muster/v1`, which etcd does not have.
 fn muster_routes(api: &Arc<HandlerContext>) -> RouteFilter {
-    let page = warp::path("muster").and(warp::path("v1")).and(routed_request(api)).and(warp::body::stream());
-    let page = page.then(async |asked: RoutedRequest, body| {
-        let (api, head) = (&asked.api, asked.head());
-        let page = handle_muster(&asked, body);
+    let handler =
+        warp::path("muster").and(warp::path("v1")).and(routed_request(api)).and(warp::body::stream());
+    let handler = handler.then(async |request: RoutedRequest, body| {
+        let (api, head) = (&request.api, request.head());
+        let handler = handle_muster(&request, body);
         match head.strip_prefix(b"/muster/v1").is_some_and(|head| admission::is_public(head.path)) {
-            true => audit::audited_public(api, head, page).await,
-            false => audit::audited(api, head, page).await,
+            true => audit::run_audited_public(api, head, handler).await,
+            false => audit::run_audited(api, head, handler).await,
         }
     });
-    page.boxed()
+    handler.boxed()
 }
 
-async fn handle_muster(asked: &RoutedRequest, body: impl BodyStream) -> Response {
-    let (api, head) = (&asked.api, asked.head());
+async fn handle_muster(request: &RoutedRequest, body: impl BodyStream) -> Response {
+    let (api, head) = (&request.api, request.head());
     let Some(head) = head.strip_prefix(b"/muster/v1") else { return not_found() };
-    if admission::handles(head.path) {
+    if admission::handles_path(head.path) {
         return admission::handle(api, head, body).await;
     }
     if head.path == b"/rights" {
@@ -174,12 +178,12 @@ fn with_context(
     warp::any().map(move || api.clone())
 }
 
-/// Serves GET with `page` and other methods with 405.
-fn get<P>(page: P) -> RouteFilter
+/// Serves GET with `handler` and other methods with 405.
+fn get_only<P>(handler: P) -> RouteFilter
 where
     P: Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static,
 {
-    warp::get().and(page).or(reject_method("GET")).unify().boxed()
+    warp::get().and(handler).or(reject_method("GET")).unify().boxed()
 }
 
 fn reject_method(
@@ -224,9 +228,9 @@ mod tests {
     }
 
     async fn answer(method: &str, path: &str) -> (StatusCode, Option<String>) {
-        let page = warp::any().map(|| Response::new("page".into()));
-        let known = no_trailing_slash().and(warp::path!("a" / "b").and(get(page)));
-        let pages = known.or(warp::any().map(not_found)).unify();
+        let handler = warp::any().map(|| Response::new("page".into()));
+        let all_routes = no_trailing_slash().and(warp::path!("a" / "b").and(get_only(handler)));
+        let pages = all_routes.or(warp::any().map(not_found)).unify();
         let request = Request::builder().method(method).uri(path).body(NoBody).unwrap();
         let response = TowerToHyperService::new(warp::service(pages)).call(request).await.unwrap();
         let allowed = response.headers().get("allow").map(|allowed| allowed.to_str().unwrap().to_string());

@@ -44,7 +44,7 @@ const GRPC_CONTENT_TYPES: [&[u8]; 2] = [b"application/grpc", b"\x1d\x75\xd0\x62\
 
 static LOGGED_CLIENTS: LogThrottle<(IpAddr, &str)> = LogThrottle::new();
 
-fn log(peer: SocketAddr, protocol: &'static str) {
+fn log_v3_client(peer: SocketAddr, protocol: &'static str) {
     if let Some(suppressed) = LOGGED_CLIENTS.should_log(&(peer.ip(), protocol)) {
         tracing::warn!(%peer, protocol, suppressed, "the etcd v3 API is not served; configure the client for the v2 API");
     }
@@ -55,34 +55,35 @@ pub fn is_gateway_path(path: &[u8]) -> bool {
     matches!(path.split(|byte| *byte == b'/').nth(1), Some(b"v3" | b"v3beta" | b"v3alpha"))
 }
 
-/// The reply keeps Go's "404 page not found", by which clients such as APISIX detect a missing gateway.
+/// Logs and rejects a request to etcd's v3 JSON gateway. The reply contains Go's "404 page not found", by which clients
+/// such as APISIX detect a missing gateway.
 pub fn reject_gateway_request(peer: SocketAddr) -> Response {
-    log(peer, "JSON gateway");
+    log_v3_client(peer, "JSON gateway");
     let body = Bytes::from(format!("404 page not found\n{NOT_SERVED}\n"));
     with_content_type(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", body)
 }
 
 /// Fails all calls on an HTTP/2 connection. `received` holds the bytes already read, starting with the preface.
 pub async fn reject_grpc(mut stream: impl AsyncRead + AsyncWrite + Unpin, received: &[u8], peer: SocketAddr) {
-    log(peer, "gRPC (HTTP/2)");
+    log_v3_client(peer, "gRPC (HTTP/2)");
     let (input, output) = tokio::io::split(&mut stream);
     match tokio::time::timeout(CONNECTION_TIMEOUT, fail_calls(received.chain(input), output)).await {
         Ok(Ok(code)) => {
             let payload = [0, code].map(u32::to_be_bytes).concat();
-            trust::send_and_close(stream, &frame(GOAWAY, 0, 0, &payload)).await;
+            trust::send_and_close(stream, &encode_frame(GOAWAY, 0, 0, &payload)).await;
         }
         Ok(Err(error)) => tracing::debug!(%peer, %error, "HTTP/2 connection ended"),
         Err(_) => tracing::debug!(%peer, "HTTP/2 connection timed out"),
     }
 }
 
-/// Returns the error code with which to close the connection.
+/// Answers every gRPC call with `UNIMPLEMENTED`. Returns the HTTP/2 error code with which to close the connection.
 async fn fail_calls(
     mut input: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
 ) -> io::Result<u32> {
     input.read_exact(&mut [0; HTTP2_PREFACE.len()]).await?;
-    output.write_all(&frame(SETTINGS, 0, 0, &[])).await?;
+    output.write_all(&encode_frame(SETTINGS, 0, 0, &[])).await?;
     // Only the first call spells out the content type; later calls refer to it by index.
     let mut is_grpc = false;
     loop {
@@ -97,17 +98,17 @@ async fn fail_calls(
         let mut payload = vec![0; length];
         input.read_exact(&mut payload).await?;
         let reply = match kind {
-            SETTINGS if flags & ACK == 0 => frame(SETTINGS, ACK, 0, &[]),
-            PING if flags & ACK == 0 => frame(PING, ACK, 0, &payload),
+            SETTINGS if flags & ACK == 0 => encode_frame(SETTINGS, ACK, 0, &[]),
+            PING if flags & ACK == 0 => encode_frame(PING, ACK, 0, &payload),
             HEADERS => {
                 is_grpc |= GRPC_CONTENT_TYPES
                     .iter()
                     .any(|text| payload.windows(text.len()).any(|part| part == *text));
-                // Any other client would take the status 200 of a failed gRPC call for success.
+                // A failed gRPC call has HTTP status 200, which a plain HTTP/2 client would mistake for success.
                 if !is_grpc {
                     return Ok(HTTP_1_1_REQUIRED);
                 }
-                frame(
+                encode_frame(
                     HEADERS,
                     END_STREAM | END_HEADERS,
                     u32::from_be_bytes(stream_id),
@@ -140,7 +141,7 @@ fn unimplemented_headers() -> Vec<u8> {
     block
 }
 
-fn frame(kind: u8, flags: u8, stream_id: u32, payload: &[u8]) -> Vec<u8> {
+fn encode_frame(kind: u8, flags: u8, stream_id: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream_id.to_be_bytes(), payload].concat()
 }
 
@@ -156,19 +157,20 @@ mod tests {
     #[tokio::test]
     async fn every_grpc_call_on_a_connection_fails() {
         let calls = [
-            frame(HEADERS, END_HEADERS, 1, b"\x5f\x10application/grpc"),
-            frame(HEADERS, END_HEADERS, 3, b"\xbe"),
+            encode_frame(HEADERS, END_HEADERS, 1, b"\x5f\x10application/grpc"),
+            encode_frame(HEADERS, END_HEADERS, 3, b"\xbe"),
         ];
-        let replies = [1, 3].map(|id| frame(HEADERS, END_STREAM | END_HEADERS, id, &unimplemented_headers()));
+        let replies =
+            [1, 3].map(|id| encode_frame(HEADERS, END_STREAM | END_HEADERS, id, &unimplemented_headers()));
         assert!(exchange(&calls).await.1.ends_with(&replies.concat()));
     }
 
     #[tokio::test]
     async fn other_http2_requests_and_oversized_frames_close_the_connection() {
-        let get = frame(HEADERS, END_HEADERS, 1, b"\x82\x84\x86");
-        assert_eq!(exchange(&[get]).await, (Some(HTTP_1_1_REQUIRED), frame(SETTINGS, 0, 0, &[])));
+        let get = encode_frame(HEADERS, END_HEADERS, 1, b"\x82\x84\x86");
+        assert_eq!(exchange(&[get]).await, (Some(HTTP_1_1_REQUIRED), encode_frame(SETTINGS, 0, 0, &[])));
         for (length, code) in [(MAX_FRAME_BYTES, None), (MAX_FRAME_BYTES + 1, Some(FRAME_SIZE_ERROR))] {
-            assert_eq!(exchange(&[frame(0, 0, 1, &vec![0; length])]).await.0, code);
+            assert_eq!(exchange(&[encode_frame(0, 0, 1, &vec![0; length])]).await.0, code);
         }
     }
 }

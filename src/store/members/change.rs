@@ -13,7 +13,7 @@ use crate::raft::{MemberProgress, NodeError, has_quorum};
 use crate::store::batcher::WRITE_TIMEOUT;
 use crate::store::{Consistency, Store, StoreError};
 
-/// Attempts of a membership change that conflicts with other changes.
+/// Maximum number of attempts for a membership change that conflicts with other changes.
 const MAX_ATTEMPTS: usize = 8;
 
 /// Time to wait for the leader's report of replication progress.
@@ -26,7 +26,7 @@ impl From<NodeError> for StoreError {
         match error {
             NodeError::TimedOut | NodeError::NoLeader | NodeError::Unreached(_) => Self::TimedOut,
             NodeError::Stopped(_) => Self::Stopping,
-            NodeError::FailedPrecondition(why) => Self::FailedPrecondition(why),
+            NodeError::FailedPrecondition(reason) => Self::FailedPrecondition(reason),
         }
     }
 }
@@ -87,15 +87,15 @@ impl Store {
     pub async fn remove_member(&self, id: u64, force: bool) -> Result<(), StoreError> {
         for _ in 0..MAX_ATTEMPTS {
             self.wait_for(Consistency::Linearizable).await?;
-            let seen = self.node.state().read().keyspace.member_list().version();
-            let harm = self.quorum_loss_without(id).await?;
-            if let Some(why) = harm.clone().filter(|_| !force) {
-                return Err(StoreError::FailedPrecondition(why));
+            let list_version = self.node.state().read().keyspace.member_list().version();
+            let quorum_loss = self.quorum_loss_without(id).await?;
+            if let Some(reason) = quorum_loss.clone().filter(|_| !force) {
+                return Err(StoreError::FailedPrecondition(reason));
             }
-            match self.propose(Command::RemoveMember { id, seen: Some(seen) }).await {
+            match self.propose(Command::RemoveMember { id, seen: Some(list_version) }).await {
                 Err(error) if is_member_error(&error, &[MemberError::ListChanged]) => continue,
                 Err(error) => return Err(error),
-                Ok(_) if harm.is_some() => return Ok(()),
+                Ok(_) if quorum_loss.is_some() => return Ok(()),
                 Ok(_) => {
                     let dropped = self.node.wait_until_removed(id, WRITE_TIMEOUT).await;
                     return if dropped { Ok(()) } else { Err(StoreError::TimedOut) };
@@ -113,41 +113,42 @@ impl Store {
         let mut voters = progress.voters();
         {
             let replica = self.node.state().read();
-            let roster = replica.keyspace.member_list();
+            let member_list = replica.keyspace.member_list();
             // Exclude voters whose removal is still in progress.
-            voters.retain(|voter| roster.get(*voter).is_some());
+            voters.retain(|voter| member_list.get(*voter).is_some());
         }
         if !voters.remove(&id) {
             return Ok(None);
         }
-        let lately: BTreeSet<u64> = voters.intersection(&progress.responding()).copied().collect();
+        let recently_active: BTreeSet<u64> = voters.intersection(&progress.responding()).copied().collect();
         // Ping the voters, because a configuration change without a quorum blocks all writes until it is aborted.
-        let alive = self.node.responding_members(&lately, self.node.timeouts().extend(PING_TIMEOUT)).await;
+        let alive =
+            self.node.responding_members(&recently_active, self.node.timeouts().extend(PING_TIMEOUT)).await;
         if has_quorum(&voters, &alive) {
             return Ok(None);
         }
         if alive.is_empty() {
-            let why = "no member would be left that votes and runs: start or promote another one first";
-            return Err(StoreError::FailedPrecondition(why.into()));
+            let reason = "no member would be left that votes and runs: start or promote another one first";
+            return Err(StoreError::FailedPrecondition(reason.into()));
         }
         let (alive, all, needed) = (alive.len(), voters.len(), voters.len() / 2 + 1);
-        let why = format!(
+        let reason = format!(
             "without member {id:x} only {alive} of {all} voters would be running, and {needed} are needed: start or \
              remove those that do not run first, or use --force"
         );
-        Ok(Some(why))
+        Ok(Some(reason))
     }
 
-    /// Transfers leadership to `to`, or to the most up-to-date voter if `None`. Returns the new leader.
+    /// Transfers leadership to `target`, or to the most up-to-date voter if `None`. Returns the new leader.
     ///
     /// # Errors
     /// `Refused` if the member does not exist. `FailedPrecondition` if it cannot lead.
-    pub async fn move_leader(&self, to: Option<u64>) -> Result<MemberInfo, StoreError> {
-        let known = |id: u64| self.node.state().read().keyspace.member_list().get(id).is_some();
-        if to.is_some_and(|id| !known(id)) {
+    pub async fn move_leader(&self, target: Option<u64>) -> Result<MemberInfo, StoreError> {
+        let is_member = |id: u64| self.node.state().read().keyspace.member_list().get(id).is_some();
+        if target.is_some_and(|id| !is_member(id)) {
             return Err(MemberError::NoSuchMember.into());
         }
-        let leader = format!("{:x}", self.node.move_leader(to).await?);
+        let leader = format!("{:x}", self.node.move_leader(target).await?);
         self.members().into_iter().find(|member| member.id == leader).ok_or(StoreError::TimedOut)
     }
 
@@ -156,15 +157,16 @@ impl Store {
     pub async fn member_statuses(&self) -> MemberStatuses {
         let deadline = Instant::now() + self.node.timeouts().extend(PROGRESS_TIMEOUT);
         // Read the list linearizably if there is a quorum, because joining nodes rely on it.
-        let (asked, _) = tokio::join!(self.node.member_progress(deadline), self.node.read_barrier(deadline));
-        let asked = asked.ok();
-        if let Some(progress) = &asked {
+        let (leader_report, _) =
+            tokio::join!(self.node.member_progress(deadline), self.node.read_barrier(deadline));
+        let leader_report = leader_report.ok();
+        if let Some(progress) = &leader_report {
             self.node.retry_failed_pings(&progress.responding()).await;
         }
-        let leader = asked.as_ref().map(|progress| format!("{:x}", progress.leader));
+        let leader = leader_report.as_ref().map(|progress| format!("{:x}", progress.leader));
         let progress_of = |id: &str| {
             let id = u64::from_str_radix(id, 16).ok()?;
-            asked.as_ref()?.member(id).cloned()
+            leader_report.as_ref()?.member(id).cloned()
         };
         let replica_voters = self.node.voters();
         let replica_version = |id: u64| {
@@ -172,18 +174,18 @@ impl Store {
             replica.keyspace.members().get(id).map(|attributes| attributes.version.to_string())
         };
         let status = |member: MemberInfo| {
-            let known: Option<MemberProgress> = progress_of(&member.id);
+            let peer: Option<MemberProgress> = progress_of(&member.id);
             let id = u64::from_str_radix(&member.id, 16).unwrap_or_default();
-            let votes = known.as_ref().map_or_else(|| replica_voters.contains(&id), |known| known.voter);
-            let role = match (member.is_learner, votes) {
+            let is_voter = peer.as_ref().map_or_else(|| replica_voters.contains(&id), |peer| peer.voter);
+            let role = match (member.is_learner, is_voter) {
                 (_, true) => ReportedMemberRole::Voter,
                 (true, false) => ReportedMemberRole::Replica,
                 (false, false) => ReportedMemberRole::Learner,
             };
-            let lag = asked
+            let lag = leader_report
                 .as_ref()
-                .and_then(|progress| Some(progress.last.saturating_sub(known.as_ref()?.matched?)));
-            let running = asked.as_ref().map(|_| known.as_ref().is_some_and(|known| known.running));
+                .and_then(|progress| Some(progress.last.saturating_sub(peer.as_ref()?.matched?)));
+            let running = leader_report.as_ref().map(|_| peer.as_ref().is_some_and(|peer| peer.running));
             let version = replica_version(id);
             let ping = self.node.ping_result(id);
             let reachability = ping.map(|result| match result {

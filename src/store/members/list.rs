@@ -34,21 +34,21 @@ fn id_from_hash(hash: Sha1) -> u64 {
 }
 
 /// Whether there are members and each has published its client URLs.
-pub fn is_complete(members: &[MemberInfo]) -> bool {
+pub fn all_published(members: &[MemberInfo]) -> bool {
     !members.is_empty() && members.iter().all(|member| !member.client_urls.is_empty())
 }
 
 /// Returns the members from the local state, sorted by id.
-pub fn list(node: &RaftNode) -> Vec<MemberInfo> {
+pub fn local_members(node: &RaftNode) -> Vec<MemberInfo> {
     let replica = node.state().read();
-    let view = |(id, seat): (&u64, &MemberEntry)| {
+    let view = |(id, entry): (&u64, &MemberEntry)| {
         let attributes = replica.keyspace.members().get(*id);
         MemberInfo {
             id: format!("{id:x}"),
-            name: replica.name_of(*id),
-            peer_urls: seat.peer_urls.clone(),
+            name: replica.member_name(*id),
+            peer_urls: entry.peer_urls.clone(),
             client_urls: attributes.map_or_else(Vec::new, |a| a.client_urls.clone()),
-            is_learner: seat.replica,
+            is_learner: entry.replica,
         }
     };
     replica.keyspace.member_list().members().iter().map(view).collect()
@@ -78,6 +78,6 @@ mod tests {
             client_urls,
             is_learner: false,
         });
-        assert_eq!([0, 1, 2].map(|count| is_complete(&members[..count])), [false, true, false]);
+        assert_eq!([0, 1, 2].map(|count| all_published(&members[..count])), [false, true, false]);
     }
 }

@@ -11,11 +11,11 @@ use crate::store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs until `stop`.
+/// Checks periodically whether the cluster version can be raised and proposes the change, until `stop` is cancelled.
 pub async fn run(store: Arc<Store>, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
         #[cfg(debug_assertions)]
-        remark(&store).await;
+        propose_test_remark(&store).await;
         if !store.node().is_leader() {
             continue;
         }
@@ -29,16 +29,17 @@ pub async fn run(store: Arc<Store>, stop: CancellationToken) {
     }
 }
 
-/// Proposes the simulated next version's command once the cluster has reached that version. For upgrade tests.
+/// Proposes the dummy command with which upgrade tests simulate a newer Muster, once the cluster has reached that
+/// version.
 #[cfg(debug_assertions)]
-async fn remark(store: &Store) {
+async fn propose_test_remark(store: &Store) {
     let id = store.node().identity().member;
-    let said = {
+    let has_remark = {
         let replica = store.node().state().read();
         replica.keyspace.members().get(id).is_none_or(|attributes| attributes.remark.is_some())
     };
-    if let Some(text) = crate::format::remark("said")
-        && !said
+    if let Some(text) = crate::format::simulated_attribute("said")
+        && !has_remark
         && store.node().state().cluster_version().current() >= crate::format::NEXT
         && let Err(error) = store.propose(Command::Remark { id, text }).await
     {

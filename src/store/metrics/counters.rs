@@ -6,7 +6,7 @@ use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
 use super::gauges::StoreGauges;
 use crate::keyspace::{AppliedChange, Command, EventAction};
-use crate::raft::metrics::{counter, gauge, registered};
+use crate::raft::metrics::{new_counter, new_gauge, register_metric};
 use crate::store::http::HttpMetrics;
 
 /// The store's metrics. Recording costs a few atomic additions.
@@ -17,10 +17,10 @@ pub struct StoreMetrics {
     pub gauges: StoreGauges,
     /// Checks of this node's health.
     pub health: OutcomeCounters,
-    /// Writes that wait for their result.
-    pub pending: IntGauge,
+    /// Pending writes.
+    pub proposals_pending: IntGauge,
     /// Writes that failed for lack of a leader or quorum, or because of overload.
-    pub failed: IntCounter,
+    pub proposals_failed: IntCounter,
     /// Linearizable reads that failed.
     pub reads_failed: IntCounter,
     /// Non-recursive reads.
@@ -34,11 +34,11 @@ pub struct StoreMetrics {
     /// Events delivered to watchers directly, not from the history.
     pub events_sent: IntCounter,
     /// Overflows of the fan-out queue, after which watchers continued from the history.
-    pub skipped: IntCounter,
+    pub fanout_overflows: IntCounter,
     /// Watches closed because the client stopped reading.
-    pub stalled: IntCounter,
+    pub watches_stalled: IntCounter,
     /// Watches closed because their next events had left the history.
-    pub cleared: IntCounter,
+    pub watches_cleared: IntCounter,
     writes: [OutcomeCounters; WRITE_ACTIONS.len()],
 }
 
@@ -49,15 +49,15 @@ pub struct OutcomeCounters {
 }
 
 impl OutcomeCounters {
-    pub fn count(&self, good: bool) {
-        if good { self.success.inc() } else { self.failure.inc() }
+    pub fn count(&self, succeeded: bool) {
+        if succeeded { self.success.inc() } else { self.failure.inc() }
     }
 }
 
 /// Values of the `action` label for writes, as in etcd.
 const WRITE_ACTIONS: [&str; 6] = ["set", "create", "update", "compareAndSwap", "delete", "compareAndDelete"];
 
-fn kind(command: &Command) -> Option<usize> {
+fn write_action_index(command: &Command) -> Option<usize> {
     let name = match command {
         Command::Set { .. } => EventAction::Set,
         Command::Create { .. } | Command::CreateInOrder { .. } => EventAction::Create,
@@ -73,12 +73,21 @@ fn kind(command: &Command) -> Option<usize> {
 
 impl StoreMetrics {
     pub fn new(r: &Registry) -> prometheus::Result<Arc<Self>> {
-        let slow = labelled(r, "muster_watch_closed_total", "Watches closed by this node.", "reason")?;
-        let reads =
-            pair(r, "etcd_debugging_store_reads", "Reads of keys from this node, by kind.", "reads of keys")?;
-        let writes =
-            pair(r, "etcd_debugging_store_writes", "Writes applied by this node, by kind.", "writes")?;
-        let of = |pair: &[IntCounterVec; 2], kind: &str| OutcomeCounters {
+        let closed_watches =
+            register_counter_vec(r, "muster_watch_closed_total", "Watches closed by this node.", "reason")?;
+        let reads = register_outcome_counters(
+            r,
+            "etcd_debugging_store_reads",
+            "Reads of keys from this node, by kind.",
+            "reads of keys",
+        )?;
+        let writes = register_outcome_counters(
+            r,
+            "etcd_debugging_store_writes",
+            "Writes applied by this node, by kind.",
+            "writes",
+        )?;
+        let for_action = |pair: &[IntCounterVec; 2], kind: &str| OutcomeCounters {
             success: pair[0].with_label_values(&[kind]),
             failure: pair[1].with_label_values(&[kind]),
         };
@@ -86,46 +95,58 @@ impl StoreMetrics {
             http: HttpMetrics::new(r)?,
             gauges: StoreGauges::new(r)?,
             health: OutcomeCounters {
-                success: counter(r, "etcd_server_health_success", "Checks that found this node healthy.")?,
-                failure: counter(r, "etcd_server_health_failures", "Checks that found it not healthy.")?,
+                success: new_counter(r, "etcd_server_health_success", "Successful health checks.")?,
+                failure: new_counter(r, "etcd_server_health_failures", "Failed health checks.")?,
             },
-            pending: gauge(r, "etcd_server_proposals_pending", "Writes that wait for their result.")?,
-            failed: counter(r, "etcd_server_proposals_failed_total", "Writes that got no result in time.")?,
-            reads_failed: counter(
+            proposals_pending: new_gauge(
+                r,
+                "etcd_server_proposals_pending",
+                "Writes that wait for their result.",
+            )?,
+            proposals_failed: new_counter(
+                r,
+                "etcd_server_proposals_failed_total",
+                "Writes that got no result in time.",
+            )?,
+            reads_failed: new_counter(
                 r,
                 "etcd_server_read_indexes_failed_total",
                 "Linearizable reads that were not possible in time.",
             )?,
-            gets: of(&reads, "get"),
-            recursive_gets: of(&reads, "getRecursive"),
-            expires: counter(r, "etcd_debugging_store_expires_total", "Keys that ran out.")?,
-            watch_requests: counter(r, "etcd_debugging_store_watch_requests_total", "Watches asked for.")?,
-            watches_refused: counter(
+            gets: for_action(&reads, "get"),
+            recursive_gets: for_action(&reads, "getRecursive"),
+            expires: new_counter(r, "etcd_debugging_store_expires_total", "Keys that ran out.")?,
+            watch_requests: new_counter(r, "etcd_debugging_store_watch_requests_total", "Watch requests.")?,
+            watches_refused: new_counter(
                 r,
                 "muster_watch_refused_total",
                 "Watches not accepted because there were too many.",
             )?,
-            events_sent: counter(
+            events_sent: new_counter(
                 r,
                 "muster_watch_events_total",
                 "Times that a watcher was told of an event live.",
             )?,
-            skipped: counter(
+            fanout_overflows: new_counter(
                 r,
                 "muster_watch_skipped_total",
                 "Times that too much waited to be told: watchers went on from the history.",
             )?,
-            stalled: slow.with_label_values(&["stalled"]),
-            cleared: slow.with_label_values(&["cleared"]),
-            writes: WRITE_ACTIONS.map(|kind| of(&writes, kind)),
+            watches_stalled: closed_watches.with_label_values(&["stalled"]),
+            watches_cleared: closed_watches.with_label_values(&["cleared"]),
+            writes: WRITE_ACTIONS.map(|kind| for_action(&writes, kind)),
         }))
     }
 
     /// Counts the writes and expiries of an applied batch.
-    pub fn applied<'a>(&self, results: impl Iterator<Item = (&'a Command, bool)>, changes: &[AppliedChange]) {
-        for (command, good) in results {
-            if let Some(kind) = kind(command) {
-                self.writes[kind].count(good);
+    pub fn record_applied<'a>(
+        &self,
+        results: impl Iterator<Item = (&'a Command, bool)>,
+        changes: &[AppliedChange],
+    ) {
+        for (command, succeeded) in results {
+            if let Some(kind) = write_action_index(command) {
+                self.writes[kind].count(succeeded);
             }
         }
         let expired = changes.iter().filter(|change| change.event.action == EventAction::Expire).count();
@@ -133,14 +154,28 @@ impl StoreMetrics {
     }
 }
 
-fn labelled(registry: &Registry, name: &str, help: &str, label: &str) -> prometheus::Result<IntCounterVec> {
-    registered(registry, IntCounterVec::new(Opts::new(name, help), &[label])?)
+fn register_counter_vec(
+    registry: &Registry,
+    name: &str,
+    help: &str,
+    label: &str,
+) -> prometheus::Result<IntCounterVec> {
+    register_metric(registry, IntCounterVec::new(Opts::new(name, help), &[label])?)
 }
 
 /// Registers a success and a failure counter, both labelled by `action`.
-fn pair(registry: &Registry, name: &str, help: &str, what: &str) -> prometheus::Result<[IntCounterVec; 2]> {
-    let good = labelled(registry, &format!("{name}_total"), help, "action")?;
-    let bad =
-        labelled(registry, &format!("{name}_failed_total"), &format!("Refused {what}, by kind."), "action")?;
-    Ok([good, bad])
+fn register_outcome_counters(
+    registry: &Registry,
+    name: &str,
+    help: &str,
+    operation: &str,
+) -> prometheus::Result<[IntCounterVec; 2]> {
+    let succeeded = register_counter_vec(registry, &format!("{name}_total"), help, "action")?;
+    let failed = register_counter_vec(
+        registry,
+        &format!("{name}_failed_total"),
+        &format!("Refused {operation}, by kind."),
+        "action",
+    )?;
+    Ok([succeeded, failed])
 }

@@ -3,7 +3,7 @@
 use prometheus::{Encoder, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
 use super::process::ProcessMetrics;
-use crate::raft::metrics::{gauge, registered};
+use crate::raft::metrics::{new_gauge, register_metric};
 use crate::store::Store;
 
 #[derive(Debug)]
@@ -39,34 +39,38 @@ impl StoreGauges {
     /// Registers the store's gauges and the process metrics.
     pub fn new(r: &Registry) -> prometheus::Result<Self> {
         let info = IntGaugeVec::new(Opts::new("muster_build_info", "1, with the version."), &["version"])?;
-        registered(r, info)?.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
+        register_metric(r, info)?.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
         let matched = Opts::new("muster_raft_matched_index", "On the leader: how far a member's log agrees.");
         Ok(Self {
             process: ProcessMetrics::new(r)?,
-            has_leader: gauge(r, "etcd_server_has_leader", "1 if a leader is known.")?,
-            is_leader: gauge(r, "etcd_server_is_leader", "1 if this member leads.")?,
-            is_learner: gauge(r, "etcd_server_is_learner", "1 if this member has no vote.")?,
-            committed: gauge(r, "etcd_server_proposals_committed_total", "The last index known committed.")?,
-            applied: gauge(r, "etcd_server_proposals_applied_total", "The last index applied.")?,
-            term: gauge(r, "muster_raft_term", "Raft's term.")?,
-            last_log: gauge(r, "muster_raft_last_log_index", "The last index of the log.")?,
-            snapshot: gauge(r, "muster_raft_snapshot_index", "The last index in the newest snapshot.")?,
-            matched: registered(r, IntGaugeVec::new(matched, &["To"])?)?,
-            log_size: gauge(r, "muster_disk_log_size_bytes", "Bytes of the log on disk.")?,
-            snapshot_size: gauge(r, "muster_disk_snapshot_size_bytes", "Bytes of the newest snapshot.")?,
-            watchers: gauge(r, "etcd_debugging_store_watchers", "Watches that wait on this node.")?,
-            history_events: gauge(r, "muster_history_events", "Changes that are remembered.")?,
-            history_bytes: gauge(r, "muster_history_bytes", "Bytes that they take, about.")?,
-            history_oldest: gauge(r, "muster_history_oldest_index", "The oldest index to watch from.")?,
-            files: gauge(r, "muster_keyspace_files", "Files.")?,
-            directories: gauge(r, "muster_keyspace_directories", "Directories without the root.")?,
-            keys_with_ttl: gauge(r, "muster_keyspace_ttl_keys", "Files and directories with a TTL.")?,
-            bytes: gauge(r, "muster_keyspace_bytes", "Bytes of all keys and values.")?,
-            index: gauge(r, "muster_keyspace_index", "The store's index.")?,
-            connections: gauge(r, "muster_http_connections", "Client connections.")?,
-            connections_limit: gauge(r, "muster_http_connections_limit", "How many there may be.")?,
-            large_bodies: gauge(r, "muster_http_large_bodies_bytes", "Room that large requests take.")?,
-            large_responses: gauge(r, "muster_http_large_answers", "Large answers that are being sent.")?,
+            has_leader: new_gauge(r, "etcd_server_has_leader", "1 if a leader is known.")?,
+            is_leader: new_gauge(r, "etcd_server_is_leader", "1 if this member leads.")?,
+            is_learner: new_gauge(r, "etcd_server_is_learner", "1 if this member has no vote.")?,
+            committed: new_gauge(
+                r,
+                "etcd_server_proposals_committed_total",
+                "The last index known committed.",
+            )?,
+            applied: new_gauge(r, "etcd_server_proposals_applied_total", "The last index applied.")?,
+            term: new_gauge(r, "muster_raft_term", "Raft's term.")?,
+            last_log: new_gauge(r, "muster_raft_last_log_index", "The last index of the log.")?,
+            snapshot: new_gauge(r, "muster_raft_snapshot_index", "The last index in the newest snapshot.")?,
+            matched: register_metric(r, IntGaugeVec::new(matched, &["To"])?)?,
+            log_size: new_gauge(r, "muster_disk_log_size_bytes", "Bytes of the log on disk.")?,
+            snapshot_size: new_gauge(r, "muster_disk_snapshot_size_bytes", "Bytes of the newest snapshot.")?,
+            watchers: new_gauge(r, "etcd_debugging_store_watchers", "Watches that wait on this node.")?,
+            history_events: new_gauge(r, "muster_history_events", "Changes that are remembered.")?,
+            history_bytes: new_gauge(r, "muster_history_bytes", "Bytes that they take, about.")?,
+            history_oldest: new_gauge(r, "muster_history_oldest_index", "The oldest index to watch from.")?,
+            files: new_gauge(r, "muster_keyspace_files", "Files.")?,
+            directories: new_gauge(r, "muster_keyspace_directories", "Directories without the root.")?,
+            keys_with_ttl: new_gauge(r, "muster_keyspace_ttl_keys", "Files and directories with a TTL.")?,
+            bytes: new_gauge(r, "muster_keyspace_bytes", "Bytes of all keys and values.")?,
+            index: new_gauge(r, "muster_keyspace_index", "The store's index.")?,
+            connections: new_gauge(r, "muster_http_connections", "Client connections.")?,
+            connections_limit: new_gauge(r, "muster_http_connections_limit", "How many there may be.")?,
+            large_bodies: new_gauge(r, "muster_http_large_bodies_bytes", "Room that large requests take.")?,
+            large_responses: new_gauge(r, "muster_http_large_answers", "Large answers that are being sent.")?,
         })
     }
 
@@ -75,11 +79,11 @@ impl StoreGauges {
         self.update_raft(store).map_err(|error| error.to_string())?;
         self.update_keyspace(store);
         self.process.update().map_err(|error| error.to_string())?;
-        let (open, most) = store.limits().connections();
-        set(&self.connections, open as u64);
-        set(&self.connections_limit, most as u64);
-        set(&self.large_bodies, store.limits().bodies_bytes() as u64);
-        set(&self.large_responses, store.limits().large_responses() as u64);
+        let (open, limit) = store.limits().connections();
+        set_gauge(&self.connections, open as u64);
+        set_gauge(&self.connections_limit, limit as u64);
+        set_gauge(&self.large_bodies, store.limits().reserved_body_bytes() as u64);
+        set_gauge(&self.large_responses, store.limits().large_responses() as u64);
         let mut text = Vec::new();
         let families = store.node().metrics().registry().gather();
         TextEncoder::new().encode(&families, &mut text).map_err(|error| error.to_string())?;
@@ -88,39 +92,39 @@ impl StoreGauges {
 
     fn update_raft(&self, store: &Store) -> std::io::Result<()> {
         let status = store.node().status();
-        set(&self.has_leader, u64::from(store.node().acting_leader().is_some()));
-        set(&self.is_leader, u64::from(status.is_leader));
-        set(&self.is_learner, u64::from(status.is_learner));
-        set(&self.committed, status.committed);
-        set(&self.applied, status.applied);
-        set(&self.term, status.term);
-        set(&self.last_log, status.last_log);
-        set(&self.snapshot, status.snapshot);
+        set_gauge(&self.has_leader, u64::from(store.node().acting_leader().is_some()));
+        set_gauge(&self.is_leader, u64::from(status.is_leader));
+        set_gauge(&self.is_learner, u64::from(status.is_learner));
+        set_gauge(&self.committed, status.committed);
+        set_gauge(&self.applied, status.applied);
+        set_gauge(&self.term, status.term);
+        set_gauge(&self.last_log, status.last_log);
+        set_gauge(&self.snapshot, status.snapshot);
         self.matched.reset();
         for (id, index) in &status.matched {
-            set(&self.matched.with_label_values(&[&format!("{id:x}")]), *index);
+            set_gauge(&self.matched.with_label_values(&[&format!("{id:x}")]), *index);
         }
-        set(&self.log_size, store.node().log_size());
-        set(&self.snapshot_size, store.node().snapshot_size()?);
+        set_gauge(&self.log_size, store.node().log_size());
+        set_gauge(&self.snapshot_size, store.node().snapshot_size()?);
         Ok(())
     }
 
     fn update_keyspace(&self, store: &Store) {
-        set(&self.watchers, store.watchers());
+        set_gauge(&self.watchers, store.watcher_count());
         let replica = store.node().state().read();
         let keyspace = &replica.keyspace;
-        let (history, extent) = (keyspace.history(), keyspace.size());
-        set(&self.history_events, history.len() as u64);
-        set(&self.history_bytes, history.bytes());
-        set(&self.history_oldest, history.oldest(keyspace.index()));
-        set(&self.files, (keyspace.len() - extent.directories) as u64);
-        set(&self.directories, extent.directories as u64);
-        set(&self.keys_with_ttl, keyspace.keys_with_ttl() as u64);
-        set(&self.bytes, extent.bytes);
-        set(&self.index, keyspace.index());
+        let (history, size) = (keyspace.history(), keyspace.size());
+        set_gauge(&self.history_events, history.len() as u64);
+        set_gauge(&self.history_bytes, history.bytes());
+        set_gauge(&self.history_oldest, history.oldest_index(keyspace.index()));
+        set_gauge(&self.files, (keyspace.len() - size.directories) as u64);
+        set_gauge(&self.directories, size.directories as u64);
+        set_gauge(&self.keys_with_ttl, keyspace.keys_with_ttl() as u64);
+        set_gauge(&self.bytes, size.bytes);
+        set_gauge(&self.index, keyspace.index());
     }
 }
 
-fn set(gauge: &IntGauge, value: u64) {
+fn set_gauge(gauge: &IntGauge, value: u64) {
     gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
 }

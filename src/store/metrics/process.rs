@@ -8,7 +8,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{SysconfVar, sysconf};
 use prometheus::{Counter, IntGauge, Opts, Registry};
 
-use crate::raft::metrics::{gauge, registered};
+use crate::raft::metrics::{new_gauge, register_metric};
 
 #[derive(Debug)]
 pub struct ProcessMetrics {
@@ -25,13 +25,13 @@ impl ProcessMetrics {
     pub fn new(r: &Registry) -> prometheus::Result<Self> {
         let cpu = Opts::new("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.");
         Ok(Self {
-            cpu: Mutex::new(registered(r, Counter::with_opts(cpu)?)?),
-            open_files: gauge(r, "process_open_fds", "Number of open file descriptors.")?,
-            max_files: gauge(r, "process_max_fds", "Maximum number of open file descriptors.")?,
-            address_space: gauge(r, "process_virtual_memory_bytes", "Virtual memory size in bytes.")?,
-            resident: gauge(r, "process_resident_memory_bytes", "Resident memory size in bytes.")?,
-            threads: gauge(r, "process_threads", "Number of OS threads in the process.")?,
-            started: gauge(
+            cpu: Mutex::new(register_metric(r, Counter::with_opts(cpu)?)?),
+            open_files: new_gauge(r, "process_open_fds", "Number of open file descriptors.")?,
+            max_files: new_gauge(r, "process_max_fds", "Maximum number of open file descriptors.")?,
+            address_space: new_gauge(r, "process_virtual_memory_bytes", "Virtual memory size in bytes.")?,
+            resident: new_gauge(r, "process_resident_memory_bytes", "Resident memory size in bytes.")?,
+            threads: new_gauge(r, "process_threads", "Number of OS threads in the process.")?,
+            started: new_gauge(
                 r,
                 "process_start_time_seconds",
                 "Start time of the process since unix epoch in seconds.",
@@ -53,18 +53,18 @@ impl ProcessMetrics {
             let cpu = self.cpu.lock().expect("adding to a counter does not panic");
             cpu.inc_by((seconds - cpu.get()).max(0.0));
         }
-        let (most, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
-        set(&self.open_files, fs::read_dir("/proc/self/fd")?.count() as u64);
-        set(&self.max_files, most);
-        set(&self.address_space, stat.address_space);
-        set(&self.resident, stat.resident_pages * page);
-        set(&self.threads, stat.threads);
-        set(&self.started, boot_time(&fs::read_to_string("/proc/stat")?)? + stat.started / tick);
+        let (max_files, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
+        set_gauge(&self.open_files, fs::read_dir("/proc/self/fd")?.count() as u64);
+        set_gauge(&self.max_files, max_files);
+        set_gauge(&self.address_space, stat.address_space);
+        set_gauge(&self.resident, stat.resident_pages * page);
+        set_gauge(&self.threads, stat.threads);
+        set_gauge(&self.started, boot_time(&fs::read_to_string("/proc/stat")?)? + stat.started / tick);
         Ok(())
     }
 }
 
-fn set(gauge: &IntGauge, value: u64) {
+fn set_gauge(gauge: &IntGauge, value: u64) {
     gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
 }
 
@@ -76,7 +76,7 @@ struct ProcStat {
     threads: u64,
     /// Process start time, in clock ticks since boot.
     started: u64,
-    /// In bytes.
+    /// Virtual memory size in bytes.
     address_space: u64,
     resident_pages: u64,
 }

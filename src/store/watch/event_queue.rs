@@ -9,10 +9,11 @@ use bytes::Bytes;
 
 use crate::keyspace::KeyspaceEvent;
 
-/// A watcher that lags further continues from the history, which bounds the memory of slow readers.
+/// Maximum number of events queued per watcher, which bounds the memory used by slow readers. A watcher that lags
+/// further continues from the history.
 pub const MAX_QUEUED_EVENTS: usize = 100;
 
-/// Limit per watcher. An empty queue accepts an event of any size.
+/// Maximum size of the events queued per watcher. An empty queue accepts an event of any size.
 pub const MAX_QUEUED_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,21 +69,21 @@ impl EventQueue {
         self.0.lock().expect("mailbox lock poisoned")
     }
 
-    /// Queues an event, and ends the queue if it is the `last`. On overflow, ends the queue with `ContinueFromHistory`
+    /// Queues an event, and ends the queue if it is the `is_last`. On overflow, ends the queue with `ContinueFromHistory`
     /// instead. Returns the task to wake and whether the queue is still open.
-    pub fn push(&self, told: &QueuedEvent, last: bool) -> (Option<Waker>, bool) {
+    pub fn push(&self, event: &QueuedEvent, is_last: bool) -> (Option<Waker>, bool) {
         let mut state = self.state();
         if state.end.is_some() {
             return (None, false);
         }
         let full =
-            state.queue.len() >= MAX_QUEUED_EVENTS || state.bytes + told.line.size() > MAX_QUEUED_BYTES;
+            state.queue.len() >= MAX_QUEUED_EVENTS || state.bytes + event.line.size() > MAX_QUEUED_BYTES;
         match state.queue.back().filter(|_| full) {
             Some(newest) => state.end = Some(WatchEndReason::ContinueFromHistory(newest.index)),
             None => {
-                state.bytes += told.line.size();
-                state.queue.push_back(told.clone());
-                state.end = last.then_some(WatchEndReason::Done);
+                state.bytes += event.line.size();
+                state.queue.push_back(event.clone());
+                state.end = is_last.then_some(WatchEndReason::Done);
             }
         }
         (state.waker.take(), state.end.is_none())
@@ -99,12 +100,12 @@ impl EventQueue {
     pub async fn next(&self) -> Result<QueuedEvent, WatchEndReason> {
         poll_fn(|cx| {
             let mut state = self.state();
-            if let Some(told) = state.queue.pop_front() {
-                state.bytes -= told.line.size();
+            if let Some(event) = state.queue.pop_front() {
+                state.bytes -= event.line.size();
                 if state.queue.is_empty() {
                     state.queue = VecDeque::new();
                 }
-                return Poll::Ready(Ok(told));
+                return Poll::Ready(Ok(event));
             }
             if let Some(end) = state.end {
                 return Poll::Ready(Err(end));

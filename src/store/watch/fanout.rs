@@ -11,8 +11,8 @@ use crate::store::metrics::counters::StoreMetrics;
 /// Approximate limit on queued events. An empty queue accepts a batch of any size.
 const MAX_QUEUED_BYTES: u64 = 64 << 20;
 
-/// If there are no watchers, batches up to this size are dropped immediately. Larger ones are freed on the fan-out
-/// thread.
+/// Largest event batch that the calling thread frees itself when there are no watchers. Larger batches are freed on the
+/// fan-out thread.
 const MAX_INLINE_DROP_BYTES: u64 = 64 << 10;
 
 /// Handle to the fan-out thread. Accepts events in apply order and never waits for watchers.
@@ -43,9 +43,9 @@ impl EventBatch {
     fn publish(&self, hub: &WatcherHub) -> u64 {
         let Some(replaced_after) = self.replaced_after else { return hub.publish(&self.changes) };
         let (before, after) = self.changes.split_at(replaced_after);
-        let heard = hub.publish(before);
+        let deliveries = hub.publish(before);
         hub.close_all();
-        heard + hub.publish(after)
+        deliveries + hub.publish(after)
     }
 }
 
@@ -62,7 +62,7 @@ enum FanoutItem {
 #[derive(Debug, Default)]
 struct FanoutQueue {
     state: Mutex<FanoutState>,
-    filled: Condvar,
+    not_empty: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -76,16 +76,16 @@ struct FanoutState {
 
 impl FanoutState {
     /// Queues a batch, or records a gap if the queue is full.
-    fn add(&mut self, batch: EventBatch, weight: u64) {
+    fn add(&mut self, batch: EventBatch, batch_bytes: u64) {
         // Stop the node, or watchers would silently keep stale data.
         assert!(!self.failed, "the thread that tells watchers has panicked");
         if let Some(FanoutItem::Gap { replaced }) = self.items.back_mut() {
             *replaced |= batch.replaced_after.is_some();
-        } else if self.bytes > 0 && self.bytes + weight > MAX_QUEUED_BYTES {
+        } else if self.bytes > 0 && self.bytes + batch_bytes > MAX_QUEUED_BYTES {
             self.items.push_back(FanoutItem::Gap { replaced: batch.replaced_after.is_some() });
         } else {
-            self.bytes += weight;
-            self.items.push_back(FanoutItem::Batch(batch, weight));
+            self.bytes += batch_bytes;
+            self.items.push_back(FanoutItem::Batch(batch, batch_bytes));
         }
     }
 }
@@ -100,15 +100,15 @@ impl FanoutQueue {
         let mut state = self.state();
         loop {
             if let Some(item) = state.items.pop_front() {
-                if let FanoutItem::Batch(_, weight) = &item {
-                    state.bytes -= weight;
+                if let FanoutItem::Batch(_, batch_bytes) = &item {
+                    state.bytes -= batch_bytes;
                 }
                 return Some(item);
             }
             if state.ended {
                 return None;
             }
-            state = self.filled.wait(state).expect("fan-out lock poisoned");
+            state = self.not_empty.wait(state).expect("fan-out lock poisoned");
         }
     }
 }
@@ -117,10 +117,10 @@ impl Fanout {
     /// Starts the thread, which exits when the handle is dropped.
     pub fn start(hub: Arc<WatcherHub>, metrics: Arc<StoreMetrics>) -> std::io::Result<Self> {
         let queue = Arc::new(FanoutQueue::default());
-        let (told, waiting) = (hub.clone(), queue.clone());
+        let (thread_hub, thread_queue) = (hub.clone(), queue.clone());
         std::thread::Builder::new().name("watch-fanout".into()).spawn(move || {
-            let _alive = FanoutPanicGuard(&waiting);
-            run(&told, &metrics, &waiting);
+            let _panic_guard = FanoutPanicGuard(&thread_queue);
+            run(&thread_hub, &metrics, &thread_queue);
         })?;
         Ok(Self { hub, queue })
     }
@@ -130,19 +130,22 @@ impl Fanout {
         if batch.is_empty() {
             return;
         }
-        let weight = batch.approx_bytes();
-        if self.hub.watchers() == 0 && weight <= MAX_INLINE_DROP_BYTES && batch.replaced_after.is_none() {
+        let batch_bytes = batch.approx_bytes();
+        if self.hub.watcher_count() == 0
+            && batch_bytes <= MAX_INLINE_DROP_BYTES
+            && batch.replaced_after.is_none()
+        {
             batch.publish(&self.hub);
             return;
         }
-        self.queue.state().add(batch, weight);
-        self.queue.filled.notify_one();
+        self.queue.state().add(batch, batch_bytes);
+        self.queue.not_empty.notify_one();
     }
 
     /// Reports an installed snapshot at store index `index`. Watchers continue from its history.
-    pub fn replaced(&self, index: u64) {
+    pub fn notify_snapshot_installed(&self, index: u64) {
         self.queue.state().items.push_back(FanoutItem::Replaced(index));
-        self.queue.filled.notify_one();
+        self.queue.not_empty.notify_one();
     }
 }
 
@@ -166,7 +169,7 @@ impl Drop for Fanout {
         let Ok(mut state) = self.queue.state.lock() else { return };
         state.ended = true;
         drop(state);
-        self.queue.filled.notify_one();
+        self.queue.not_empty.notify_one();
     }
 }
 
@@ -174,11 +177,11 @@ fn run(hub: &WatcherHub, metrics: &StoreMetrics, queue: &FanoutQueue) {
     while let Some(item) = queue.next() {
         match item {
             FanoutItem::Batch(batch, _) => metrics.events_sent.inc_by(batch.publish(hub)),
-            FanoutItem::Replaced(index) => hub.replaced(index),
+            FanoutItem::Replaced(index) => hub.resume_after_snapshot(index),
             FanoutItem::Gap { replaced } => {
-                metrics.skipped.inc();
+                metrics.fanout_overflows.inc();
                 tracing::info!("watch event queue overflowed; watchers continue from the history");
-                if replaced { hub.close_all() } else { hub.skipped() }
+                if replaced { hub.close_all() } else { hub.resume_after_overflow() }
             }
         }
     }
@@ -222,8 +225,8 @@ mod tests {
             let mut changes = Vec::new();
             self.keyspace.apply(&command, Stamp::default(), &mut changes).unwrap();
             let batch = EventBatch { changes, replaced_after: None };
-            let weight = batch.approx_bytes();
-            (batch, weight)
+            let batch_bytes = batch.approx_bytes();
+            (batch, batch_bytes)
         }
 
         /// Delivers all queued items on the current thread.
@@ -239,33 +242,33 @@ mod tests {
         let mut f = Fixture::new();
         let mut watch = f.watch();
         for n in 0..40 {
-            let (batch, weight) = f.write(vec![b'x'; 2 << 20]);
-            f.queue.state().add(batch, weight);
+            let (batch, batch_bytes) = f.write(vec![b'x'; 2 << 20]);
+            f.queue.state().add(batch, batch_bytes);
             assert!(f.queue.state().bytes <= MAX_QUEUED_BYTES, "{n}");
         }
         // Each value counts in two events, as new and as previous value. One gap stands for the remaining batches.
         assert_eq!(f.queue.state().items.len(), 17);
         // A watcher that starts within the gap gets each later event exactly once.
         let mut late = f.watch();
-        let (batch, weight) = f.write(b"last".to_vec());
-        f.queue.state().add(batch, weight);
+        let (batch, batch_bytes) = f.write(b"last".to_vec());
+        f.queue.state().add(batch, batch_bytes);
         f.drain();
-        assert_eq!(f.metrics.skipped.get(), 1);
-        let (batch, weight) = f.write(b"behind".to_vec());
-        f.queue.state().add(batch, weight);
+        assert_eq!(f.metrics.fanout_overflows.get(), 1);
+        let (batch, batch_bytes) = f.write(b"behind".to_vec());
+        f.queue.state().add(batch, batch_bytes);
         f.drain();
         for (watch, from) in [(&mut watch, 1), (&mut late, 41)] {
-            let mut heard = Vec::new();
-            while heard.last() != Some(&42) {
+            let mut deliveries = Vec::new();
+            while deliveries.last() != Some(&42) {
                 if watch.is_behind() {
                     f.hub.advance(watch, || &f.keyspace, |k| (k.history(), k.index())).unwrap();
                 }
                 match watch.next().await {
-                    Ok(told) => heard.push(told.index),
+                    Ok(thread_hub) => deliveries.push(thread_hub.index),
                     Err(end) => assert!(matches!(end, WatchEndReason::ContinueFromHistory(_)), "{end:?}"),
                 }
             }
-            assert_eq!(heard, (from..=42).collect::<Vec<_>>());
+            assert_eq!(deliveries, (from..=42).collect::<Vec<_>>());
         }
     }
 
@@ -274,8 +277,8 @@ mod tests {
         let mut f = Fixture::new();
         let mut watch = f.watch();
         for replaced_after in [None, None, Some(1)] {
-            let (batch, weight) = f.write(vec![b'x'; 40 << 20]);
-            f.queue.state().add(EventBatch { replaced_after, ..batch }, weight);
+            let (batch, batch_bytes) = f.write(vec![b'x'; 40 << 20]);
+            f.queue.state().add(EventBatch { replaced_after, ..batch }, batch_bytes);
         }
         f.drain();
         assert!(watch.next().await.is_ok());
@@ -289,12 +292,12 @@ mod tests {
         let _watch = f.watch();
         // Block the fan-out thread.
         let hub = f.hub.clone();
-        let _held = hub.hold();
+        let _held = hub.block_publishing();
         let began = Instant::now();
         for _ in 0..3000 {
             fanout.send(f.write(vec![b'x'; 64 << 10]).0);
         }
-        fanout.replaced(5000);
+        fanout.notify_snapshot_installed(5000);
         assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
         assert!(fanout.queue.state().bytes <= MAX_QUEUED_BYTES);
     }

@@ -8,8 +8,8 @@ use std::task::Waker;
 use super::event_queue::{EventQueue, EventText, MAX_QUEUED_EVENTS, QueuedEvent, WatchEndReason};
 use crate::keyspace::{AppliedChange, CommandError, History, KeyspaceEvent};
 
-/// Value bytes that a watcher reads from the history at a time. Small, because each watcher holds its own encoded copy.
-/// A larger event is queued alone and encoded while it is sent.
+/// Limit on the total size of the values that a watcher fetches from the history at a time. It is small because each
+/// watcher holds its own encoded copy. A larger event is queued alone and encoded while it is sent.
 const MAX_HISTORY_CHUNK_BYTES: usize = 64 << 10;
 
 /// Determines when a watch ends.
@@ -59,7 +59,8 @@ pub struct Subscription {
     /// Lowest index not yet delivered.
     next: u64,
     stage: SubscriptionStage,
-    /// False only for a watch that the history satisfied immediately.
+    /// Whether this watch counts toward the node's watch limit. A watch that was answered from the history at once does
+    /// not.
     counts_toward_limit: bool,
 }
 
@@ -80,17 +81,17 @@ impl Subscription {
     /// # Errors
     /// The reason why the queue ended. After `ContinueFromHistory` the watch is behind and can continue.
     pub async fn next(&mut self) -> Result<QueuedEvent, WatchEndReason> {
-        let told = self.queue.next().await;
-        match &told {
-            Ok(told) => self.next = self.next.max(told.index + 1),
-            Err(WatchEndReason::ContinueFromHistory(told)) => {
-                self.next = self.next.max(told + 1);
+        let received = self.queue.next().await;
+        match &received {
+            Ok(received) => self.next = self.next.max(received.index + 1),
+            Err(WatchEndReason::ContinueFromHistory(received)) => {
+                self.next = self.next.max(received + 1);
                 self.queue = Arc::default();
                 self.stage = SubscriptionStage::Behind;
             }
             Err(WatchEndReason::Done | WatchEndReason::Closed) => {}
         }
-        told
+        received
     }
 
     /// Whether the caller must fetch more events with [`WatcherHub::advance`].
@@ -127,13 +128,13 @@ impl Drop for Subscription {
         let SubscriptionStage::Live(id) = self.stage else { return };
         // If the lock is poisoned the node is stopping; avoid a double panic.
         let Ok(mut state) = self.hub.state.lock() else { return };
-        let Some(here) = state.watchers.get_mut(&self.path) else { return };
+        let Some(watchers) = state.watchers.get_mut(&self.path) else { return };
         // The hub may have removed the watcher after its last event.
-        if let Ok(at) = here.binary_search_by_key(&id, |watcher| watcher.id) {
-            here.remove(at);
+        if let Ok(at) = watchers.binary_search_by_key(&id, |watcher| watcher.id) {
+            watchers.remove(at);
             self.hub.count.fetch_sub(1, Ordering::Relaxed);
         }
-        if here.is_empty() {
+        if watchers.is_empty() {
             state.watchers.remove(&self.path);
         }
     }
@@ -154,7 +155,8 @@ pub struct WatcherHub {
     limit: u64,
     /// Store index of the last published event.
     published_index: AtomicU64,
-    /// Exclusive start of the index range that the last installed snapshot skipped. The end is inclusive.
+    /// Index of the last event published before the latest Raft snapshot was installed. The snapshot skipped the later
+    /// events, up to and including `snapshot_gap_end`.
     snapshot_gap_start: AtomicU64,
     snapshot_gap_end: AtomicU64,
 }
@@ -163,7 +165,7 @@ pub struct WatcherHub {
 struct HubState {
     /// Watchers by path, each list sorted by id.
     watchers: HashMap<Arc<[u8]>, Vec<Watcher>>,
-    next: u64,
+    last_watcher_id: u64,
 }
 
 #[derive(Debug)]
@@ -194,45 +196,50 @@ impl<'a> EventDelivery<'a> {
 }
 
 fn encode_event(event: &KeyspaceEvent) -> QueuedEvent {
-    QueuedEvent { index: event.index, line: EventText::Encoded(event.encoded().into()) }
+    QueuedEvent { index: event.index, line: EventText::Encoded(event.to_json_line().into()) }
 }
 
 impl HubState {
-    /// Notifies the watchers at `path` that satisfy `wanted`. Unregisters those that are finished or too slow.
-    fn notify(&mut self, path: &[u8], post: &mut EventDelivery<'_>, wanted: impl Fn(&Watcher) -> bool) {
-        let Some(here) = self.watchers.get_mut(path) else { return };
-        let before = here.len();
-        here.retain(|watcher| {
-            if post.event.index < watcher.since || !wanted(watcher) {
+    /// Notifies the watchers at `path` that satisfy `predicate`. Unregisters those that are finished or too slow.
+    fn notify(
+        &mut self,
+        path: &[u8],
+        delivery: &mut EventDelivery<'_>,
+        predicate: impl Fn(&Watcher) -> bool,
+    ) {
+        let Some(watchers) = self.watchers.get_mut(path) else { return };
+        let before = watchers.len();
+        watchers.retain(|watcher| {
+            if delivery.event.index < watcher.since || !predicate(watcher) {
                 return true;
             }
-            let told = post.encoded.get_or_insert_with(|| encode_event(post.event));
-            let (waker, more) = watcher.queue.push(told, !watcher.stream);
-            post.wake.extend(waker);
-            post.notified += 1;
-            more
+            let queued = delivery.encoded.get_or_insert_with(|| encode_event(delivery.event));
+            let (waker, is_open) = watcher.queue.push(queued, !watcher.stream);
+            delivery.wake.extend(waker);
+            delivery.notified += 1;
+            is_open
         });
-        post.removed += (before - here.len()) as u64;
-        if here.is_empty() {
+        delivery.removed += (before - watchers.len()) as u64;
+        if watchers.is_empty() {
             self.watchers.remove(path);
         }
     }
 
-    fn publish(&mut self, change: &AppliedChange, post: &mut EventDelivery<'_>) {
+    fn publish(&mut self, change: &AppliedChange, delivery: &mut EventDelivery<'_>) {
         let key = change.event.key();
         let path = key.as_bytes();
-        self.notify(path, post, |_| true);
+        self.notify(path, delivery, |_| true);
         if !key.is_root() {
             // Search only once, because a key can have thousands of components.
             let hidden = path.windows(2).rposition(|pair| pair == b"/_");
-            for above in std::iter::once(&b""[..]).chain(key.ancestors()) {
-                if hidden.is_none_or(|at| at < above.len()) {
-                    self.notify(above, post, |watcher| watcher.recursive);
+            for ancestor in std::iter::once(&b""[..]).chain(key.ancestors()) {
+                if hidden.is_none_or(|at| at < ancestor.len()) {
+                    self.notify(ancestor, delivery, |watcher| watcher.recursive);
                 }
             }
         }
-        for gone in &change.removed {
-            self.notify(gone.as_bytes(), post, |_| true);
+        for removed_key in &change.removed {
+            self.notify(removed_key.as_bytes(), delivery, |_| true);
         }
     }
 }
@@ -256,7 +263,7 @@ impl WatcherHub {
     }
 
     /// Returns the number of registered watchers.
-    pub fn watchers(&self) -> u64 {
+    pub fn watcher_count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
 
@@ -265,11 +272,11 @@ impl WatcherHub {
     /// `read` locks the state machine; `view` gets the history and store index from the guard.
     pub fn subscribe<R>(
         self: &Arc<Self>,
-        interest: WatchRequest,
+        request: WatchRequest,
         read: impl Fn() -> R,
         view: impl Fn(&R) -> (&History, u64),
     ) -> Result<Subscription, SubscribeError> {
-        let WatchRequest { path, recursive, mode: extent, since } = interest;
+        let WatchRequest { path, recursive, mode, since } = request;
         let index = view(&read()).1;
         let mut subscription = Subscription {
             index,
@@ -277,16 +284,16 @@ impl WatcherHub {
             hub: self.clone(),
             path: path.into(),
             recursive,
-            mode: extent,
+            mode,
             next: since.filter(|since| *since > 0).unwrap_or(index + 1),
             stage: SubscriptionStage::Behind,
             counts_toward_limit: false,
         };
         self.advance(&mut subscription, read, view)?;
         if subscription.stage != SubscriptionStage::Done {
-            let more = |count| Some(count + 1).filter(|count| *count <= self.limit);
+            let increment = |count| Some(count + 1).filter(|count| *count <= self.limit);
             self.watches
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment)
                 .map_err(SubscribeError::Full)?;
             subscription.counts_toward_limit = true;
         }
@@ -322,10 +329,10 @@ impl WatcherHub {
                 break (state, replica);
             }
         };
-        state.next += 1;
-        let id = state.next;
-        let Subscription { recursive, mode: extent, next: since, .. } = *subscription;
-        let stream = extent != WatchMode::One;
+        state.last_watcher_id += 1;
+        let id = state.last_watcher_id;
+        let Subscription { recursive, mode, next: since, .. } = *subscription;
+        let stream = mode != WatchMode::One;
         let watcher = Watcher { id, recursive, stream, since, queue: subscription.queue.clone() };
         state.watchers.entry(subscription.path.clone()).or_default().push(watcher);
         self.count.fetch_add(1, Ordering::Relaxed);
@@ -346,7 +353,7 @@ impl WatcherHub {
             if subscription.next > index {
                 return Ok(());
             }
-            (history.since(subscription.next), index)
+            (history.clone_since(subscription.next), index)
         };
         let (mut events, mut bytes) = (0, 0);
         while subscription.stage == SubscriptionStage::Behind && subscription.next <= index {
@@ -361,13 +368,13 @@ impl WatcherHub {
             if events > MAX_QUEUED_EVENTS || events > 1 && bytes > MAX_HISTORY_CHUNK_BYTES {
                 return Ok(());
             }
-            let told = match event.value_bytes() > MAX_HISTORY_CHUNK_BYTES {
+            let queued = match event.value_bytes() > MAX_HISTORY_CHUNK_BYTES {
                 true => QueuedEvent { index: event.index, line: EventText::Lazy(event.clone()) },
                 false => encode_event(&event),
             };
             let is_last = subscription.mode == WatchMode::One;
-            let (_, more) = subscription.queue.push(&told, is_last);
-            assert_ne!(more, is_last, "a mailbox took less than a pass may put into it");
+            let (_, is_open) = subscription.queue.push(&queued, is_last);
+            assert_ne!(is_open, is_last, "a mailbox took less than a pass may put into it");
             subscription.next = event.index + 1;
             if is_last {
                 subscription.stage = SubscriptionStage::Done;
@@ -379,13 +386,14 @@ impl WatcherHub {
     /// Delivers applied events to the matching watchers in order. Returns the number of deliveries.
     pub fn publish(&self, changes: &[AppliedChange]) -> u64 {
         let Some(last) = changes.last() else { return 0 };
-        // A watcher that registers now has seen these events in the history, because registration blocks applying.
-        if self.watchers() == 0 {
+        // Skipping delivery is safe even if a watcher is registering right now. Registration holds the state machine's
+        // lock, so that watcher has already seen these events in the history.
+        if self.watcher_count() == 0 {
             self.published_index.fetch_max(last.event.index, Ordering::Relaxed);
             return 0;
         }
         let mut wake = Vec::new();
-        let mut heard = 0;
+        let mut deliveries = 0;
         let mut state = self.state();
         for change in changes {
             let event = &*change.event;
@@ -393,14 +401,14 @@ impl WatcherHub {
             if event.silent {
                 continue;
             }
-            let mut post = EventDelivery::new(event, &mut wake);
-            state.publish(change, &mut post);
-            heard += post.notified;
-            self.count.fetch_sub(post.removed, Ordering::Relaxed);
+            let mut delivery = EventDelivery::new(event, &mut wake);
+            state.publish(change, &mut delivery);
+            deliveries += delivery.notified;
+            self.count.fetch_sub(delivery.removed, Ordering::Relaxed);
         }
         drop(state);
         wake.into_iter().for_each(Waker::wake);
-        heard
+        deliveries
     }
 
     /// Ends all watches after a restore. Clients that resume get a "history cleared" error and must read again.
@@ -409,7 +417,7 @@ impl WatcherHub {
     }
 
     /// Makes all watchers continue from the history after events were skipped.
-    pub fn skipped(&self) {
+    pub fn resume_after_overflow(&self) {
         let state = self.state();
         self.end_all(
             WatchEndReason::ContinueFromHistory(self.published_index.load(Ordering::Relaxed)),
@@ -418,18 +426,18 @@ impl WatcherHub {
     }
 
     /// Makes all watchers continue from the history of a snapshot installed at `index`.
-    pub fn replaced(&self, index: u64) {
+    pub fn resume_after_snapshot(&self, index: u64) {
         let state = self.state();
-        let told = self.published_index.fetch_max(index, Ordering::Relaxed);
-        self.snapshot_gap_start.store(told, Ordering::Relaxed);
+        let last_published = self.published_index.fetch_max(index, Ordering::Relaxed);
+        self.snapshot_gap_start.store(last_published, Ordering::Relaxed);
         self.snapshot_gap_end.store(index, Ordering::Relaxed);
-        self.end_all(WatchEndReason::ContinueFromHistory(told), state);
+        self.end_all(WatchEndReason::ContinueFromHistory(last_published), state);
     }
 
     /// Unregisters all watchers and ends their queues with `end`.
     fn end_all(&self, end: WatchEndReason, mut state: MutexGuard<'_, HubState>) {
         let mut wake = Vec::new();
-        for watcher in state.watchers.drain().flat_map(|(_, here)| here) {
+        for watcher in state.watchers.drain().flat_map(|(_, watchers)| watchers) {
             wake.extend(watcher.queue.end(end));
         }
         self.count.store(0, Ordering::Relaxed);
@@ -441,7 +449,7 @@ impl WatcherHub {
 #[cfg(test)]
 impl WatcherHub {
     /// Blocks publishing and registration until the guard is dropped.
-    pub(super) fn hold(&self) -> impl Drop + '_ {
+    pub(super) fn block_publishing(&self) -> impl Drop + '_ {
         self.state()
     }
 }
@@ -476,10 +484,10 @@ mod tests {
         }
 
         fn watch(&self, path: &str, recursive: bool, stream: bool, since: Option<u64>) -> Subscription {
-            let extent = if stream { WatchMode::Stream } else { WatchMode::One };
-            let interest = WatchRequest { path: path.into(), recursive, mode: extent, since };
+            let mode = if stream { WatchMode::Stream } else { WatchMode::One };
+            let request = WatchRequest { path: path.into(), recursive, mode, since };
             let keyspace = &self.keyspace;
-            self.hub.subscribe(interest, || keyspace, |k| (k.history(), k.index())).unwrap()
+            self.hub.subscribe(request, || keyspace, |k| (k.history(), k.index())).unwrap()
         }
     }
 
@@ -492,7 +500,7 @@ mod tests {
     }
 
     fn take(subscription: &mut Subscription) -> Option<Result<u64, WatchEndReason>> {
-        subscription.next().now_or_never().map(|told| told.map(|told| told.index))
+        subscription.next().now_or_never().map(|queued| queued.map(|queued| queued.index))
     }
 
     fn indexes(subscription: &mut Subscription) -> Vec<u64> {
@@ -561,13 +569,13 @@ mod tests {
         for _ in 0..MAX_QUEUED_EVENTS + 5 {
             f.set("/a");
         }
-        assert_eq!(f.hub.watchers(), 0);
-        let mut heard = Vec::new();
-        while heard.len() < MAX_QUEUED_EVENTS + 5 {
-            heard.extend(indexes(&mut slow));
+        assert_eq!(f.hub.watcher_count(), 0);
+        let mut deliveries = Vec::new();
+        while deliveries.len() < MAX_QUEUED_EVENTS + 5 {
+            deliveries.extend(indexes(&mut slow));
             f.advance(&mut slow);
         }
-        assert_eq!(heard, (1..=heard.len() as u64).collect::<Vec<u64>>());
+        assert_eq!(deliveries, (1..=deliveries.len() as u64).collect::<Vec<u64>>());
         f.advance(&mut slow);
         f.set("/a");
         assert_eq!(indexes(&mut slow), [MAX_QUEUED_EVENTS as u64 + 6]);
@@ -580,15 +588,15 @@ mod tests {
             f.set("/a");
         }
         let mut stream = f.watch("/a", false, true, Some(1));
-        let mut heard = Vec::new();
+        let mut deliveries = Vec::new();
         for _ in 0..4 {
-            heard.extend(indexes(&mut stream));
+            deliveries.extend(indexes(&mut stream));
             f.set("/a");
             f.advance(&mut stream);
         }
-        heard.extend(indexes(&mut stream));
+        deliveries.extend(indexes(&mut stream));
         let last = f.keyspace.index();
-        assert_eq!(heard, (1..=last).collect::<Vec<u64>>());
+        assert_eq!(deliveries, (1..=last).collect::<Vec<u64>>());
     }
 
     #[test]
@@ -603,18 +611,18 @@ mod tests {
             put(bytes);
         }
         let mut stream = f.watch("/a", false, true, Some(1));
-        let mut heard = Vec::new();
+        let mut deliveries = Vec::new();
         loop {
             f.advance(&mut stream);
             let mut bytes = 0;
             let mut events = 0;
-            while let Some(told) = stream.next().now_or_never() {
-                let told = told.unwrap();
-                heard.push(told.index);
-                bytes += told.line.size();
+            while let Some(queued) = stream.next().now_or_never() {
+                let queued = queued.unwrap();
+                deliveries.push(queued.index);
+                bytes += queued.line.size();
                 events += 1;
-                let is_small = told.line.size() < MAX_HISTORY_CHUNK_BYTES + 1000;
-                assert!(is_small || matches!(told.line, EventText::Lazy(_)), "it is in memory once");
+                let is_small = queued.line.size() < MAX_HISTORY_CHUNK_BYTES + 1000;
+                assert!(is_small || matches!(queued.line, EventText::Lazy(_)), "it is in memory once");
             }
             if events == 0 {
                 break;
@@ -624,7 +632,7 @@ mod tests {
                 "{events} with {bytes} bytes at a time"
             );
         }
-        assert_eq!(heard, [1, 2, 3, 4, 5, 6, 7]);
+        assert_eq!(deliveries, [1, 2, 3, 4, 5, 6, 7]);
         f.set("/a");
         assert_eq!(indexes(&mut stream), [8]);
     }
@@ -637,10 +645,10 @@ mod tests {
         let behind = f.watch("/a", false, true, Some(1));
         let mut once = f.watch("/a", false, false, None);
         f.set("/a");
-        let interest =
+        let request =
             WatchRequest { path: b"/a".to_vec(), recursive: false, mode: WatchMode::Stream, since: Some(1) };
-        let again = || f.hub.subscribe(interest.clone(), || &f.keyspace, |k| (k.history(), k.index()));
-        assert_eq!(f.hub.watchers(), 0, "nobody waits");
+        let again = || f.hub.subscribe(request.clone(), || &f.keyspace, |k| (k.history(), k.index()));
+        assert_eq!(f.hub.watcher_count(), 0, "nobody waits");
         assert_eq!(again().unwrap_err(), SubscribeError::Full(2));
         assert_eq!(
             indexes(&mut f.watch("/a", false, false, Some(1))),
@@ -650,7 +658,7 @@ mod tests {
         assert_eq!(indexes(&mut once), [2]);
         drop(once);
         assert!(again().is_ok());
-        let cleared = WatchRequest { since: Some(1), ..interest.clone() };
+        let cleared = WatchRequest { since: Some(1), ..request.clone() };
         let empty = History::new(5_u64.into());
         assert!(matches!(
             f.hub.subscribe(cleared, || &empty, |empty| (empty, 900)),
@@ -665,9 +673,9 @@ mod tests {
     fn so_many_watchers_and_no_more() {
         let f = Fixture::new();
         let watches: Vec<Subscription> = (0..100).map(|_| f.watch("/a", false, false, None)).collect();
-        let interest =
+        let request =
             WatchRequest { path: b"/a".to_vec(), recursive: false, mode: WatchMode::One, since: None };
-        let again = || f.hub.subscribe(interest.clone(), || &f.keyspace, |k| (k.history(), k.index()));
+        let again = || f.hub.subscribe(request.clone(), || &f.keyspace, |k| (k.history(), k.index()));
         assert_eq!(again().unwrap_err(), SubscribeError::Full(100));
         drop(watches);
         assert!(again().is_ok());
@@ -685,7 +693,7 @@ mod tests {
         assert_eq!(take(&mut stream), Some(Ok(1)));
         assert_eq!(take(&mut stream), Some(Err(WatchEndReason::Closed)));
         assert_eq!(take(&mut idle), Some(Err(WatchEndReason::Closed)));
-        assert_eq!(f.hub.watchers(), 0);
+        assert_eq!(f.hub.watcher_count(), 0);
     }
 
     #[test]
@@ -704,7 +712,7 @@ mod tests {
         let set = Command::Set { key, dir: false, content: WriteContent::default() };
         let mut late = Vec::new();
         f.keyspace.apply(&set, Stamp::default(), &mut late).unwrap();
-        f.hub.replaced(f.keyspace.index());
+        f.hub.resume_after_snapshot(f.keyspace.index());
         f.hub.publish(&late);
         assert_eq!(take(&mut stream), Some(Err(WatchEndReason::ContinueFromHistory(9))));
         assert_eq!(take(&mut idle), Some(Err(WatchEndReason::ContinueFromHistory(9))));
@@ -735,7 +743,7 @@ mod tests {
         for _ in 0..9 {
             f.keyspace.apply(&set, Stamp::default(), &mut Vec::new()).unwrap();
         }
-        f.hub.replaced(f.keyspace.index());
+        f.hub.resume_after_snapshot(f.keyspace.index());
         assert_eq!(take(&mut good), Some(Err(WatchEndReason::ContinueFromHistory(4))));
         assert!(good.skipped_by_snapshot());
         assert_eq!(take(&mut slow), Some(Ok(2)));

@@ -12,7 +12,8 @@ use super::wakeup::{self, JournalWaker};
 use crate::ids::UnitName;
 use crate::systemd::boot_id;
 
-/// Longer entries are skipped. Lines of service output have at most 48 KiB (`LineMax=` in journald.conf(5)).
+/// Size above which a journal entry is skipped. Lines of service output have at most 48 KiB (`LineMax=` in
+/// journald.conf(5)).
 const MAX_ENTRY_BYTES: u64 = 1 << 20;
 
 /// Fields included in JSON entries.
@@ -66,7 +67,7 @@ pub struct JournalEntries {
     partial_entry: Vec<u8>,
     /// The cursor of the last entry that was read.
     last_cursor: Option<String>,
-    /// Cursor of the entry that the reader has already.
+    /// Cursor of an entry to omit, because the caller received it in an earlier query.
     skip: Option<String>,
     _waker: Option<Arc<JournalWaker>>,
 }
@@ -79,27 +80,27 @@ struct EntryCursor {
 
 impl JournalQuery {
     /// Starts journalctl for this query.
-    pub fn read(&self, how: &JournalReadMode) -> Result<JournalEntries, JournalError> {
+    pub fn read(&self, mode: &JournalReadMode) -> Result<JournalEntries, JournalError> {
         let mut command = Command::new("journalctl");
-        command.args(["--no-pager", "--quiet"]).args(self.options());
-        if *how == JournalReadMode::Once && self.is_reversed() {
+        command.args(["--no-pager", "--quiet"]).args(self.journalctl_args());
+        if *mode == JournalReadMode::Once && self.is_reversed() {
             command.arg("--reverse");
         }
-        let (form, follows) = match how {
+        let (output_mode, follows) = match mode {
             JournalReadMode::Once => ("json", false),
             JournalReadMode::Follow => ("json", true),
-            JournalReadMode::Formatted(form, follows) => (form.as_str(), *follows),
+            JournalReadMode::Formatted(output_mode, follows) => (output_mode.as_str(), *follows),
         };
-        command.arg(format!("--output={form}"));
-        if form == "json" {
+        command.arg(format!("--output={output_mode}"));
+        if output_mode == "json" {
             // Without `--all`, JSON omits long messages. In other formats it would pass terminal control sequences.
             command.args(["--all".to_string(), format!("--output-fields={FIELDS}")]);
         }
         // Before systemd 254, --after-cursor skips the first matching entry even if the cursor is another unit's.
-        let skip = self.after.clone().filter(|_| form == "json" && self.lines.is_none());
+        let skip = self.after.clone().filter(|_| output_mode == "json" && self.lines.is_none());
         let option = if skip.is_some() { "--cursor" } else { "--after-cursor" };
         command.args(self.after.as_ref().map(|cursor| format!("{option}={cursor}")));
-        let mut woken = None;
+        let mut waker = None;
         if follows {
             command.arg("--follow");
             if self.lines.is_none() {
@@ -107,9 +108,9 @@ impl JournalQuery {
             }
             let machine_id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
             match wakeup::prepare_follow(machine_id.trim()) {
-                Ok((folder, bell)) => {
-                    command.arg(format!("--directory={}", folder.display()));
-                    woken = Some(bell);
+                Ok((directory, shared_waker)) => {
+                    command.arg(format!("--directory={}", directory.display()));
+                    waker = Some(shared_waker);
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot set up journal wakeups; new entries arrive later")
@@ -126,11 +127,11 @@ impl JournalQuery {
             partial_entry: Vec::new(),
             last_cursor: None,
             skip,
-            _waker: woken,
+            _waker: waker,
         })
     }
 
-    fn options(&self) -> Vec<String> {
+    fn journalctl_args(&self) -> Vec<String> {
         let mut options: Vec<String> = self.units.iter().map(|unit| format!("--unit={unit}")).collect();
         let seconds =
             |micros: i64| format!("@{}.{:06}", micros.div_euclid(1_000_000), micros.rem_euclid(1_000_000));
@@ -163,8 +164,8 @@ impl JournalEntries {
     /// Returns the next entry or line with its newline, or `None` at the end. Skips oversized entries. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, JournalError> {
         loop {
-            let room = MAX_ENTRY_BYTES - self.partial_entry.len() as u64;
-            (&mut self.lines).take(room).read_until(b'\n', &mut self.partial_entry).await?;
+            let remaining = MAX_ENTRY_BYTES - self.partial_entry.len() as u64;
+            (&mut self.lines).take(remaining).read_until(b'\n', &mut self.partial_entry).await?;
             if self.partial_entry.is_empty() {
                 return self.wait_for_exit().await;
             }
@@ -198,16 +199,16 @@ impl JournalEntries {
 
     /// Waits for journalctl to exit, and returns its stderr as an error if it failed.
     async fn wait_for_exit(&mut self) -> Result<Option<Vec<u8>>, JournalError> {
-        let mut words = String::new();
+        let mut stderr = String::new();
         if let Some(errors) = self.journalctl.stderr.take() {
-            errors.take(MAX_ENTRY_BYTES).read_to_string(&mut words).await?;
+            errors.take(MAX_ENTRY_BYTES).read_to_string(&mut stderr).await?;
         }
         let status = self.journalctl.wait().await?;
         // Since systemd 254, journalctl fails without a message if a pattern matches nothing.
-        if status.success() || words.trim().is_empty() {
+        if status.success() || stderr.trim().is_empty() {
             return Ok(None);
         }
-        Err(JournalError::Refused(words.trim().into()))
+        Err(JournalError::Refused(stderr.trim().into()))
     }
 }
 
@@ -244,8 +245,8 @@ mod tests {
             "--since=@1700000000.000001",
             "--grep=a b",
         ];
-        assert_eq!(query.options(), options);
-        assert!(JournalQuery::default().options().is_empty());
+        assert_eq!(query.journalctl_args(), options);
+        assert!(JournalQuery::default().journalctl_args().is_empty());
     }
 
     #[tokio::test]

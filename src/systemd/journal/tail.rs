@@ -14,30 +14,31 @@ const MAX_LINE_CHARS: usize = 300;
 
 const JOURNALCTL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An empty result is retried, because journald stores output with a short delay.
+/// Number of attempts to read a unit's last lines. An empty result is retried, because journald stores output with a
+/// short delay.
 const MAX_READ_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns a unit's last journal lines of this boot, oldest first. Returns none if the journal cannot be read.
 pub async fn last_lines(unit: &UnitName) -> Vec<String> {
     for _ in 1..MAX_READ_ATTEMPTS {
-        let lines = read(unit).await;
+        let lines = read_unit_tail(unit).await;
         if !lines.is_empty() {
             return lines;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
-    read(unit).await
+    read_unit_tail(unit).await
 }
 
 /// Syncs the journal and returns the last lines from the unit's processes, without systemd's own messages.
 pub async fn last_output(unit: &UnitName) -> Vec<String> {
-    sync().await;
-    journal(&[&format!("_SYSTEMD_UNIT={unit}")]).await
+    sync_journal().await;
+    read_tail(&[&format!("_SYSTEMD_UNIT={unit}")]).await
 }
 
 /// Waits up to [`JOURNALCTL_TIMEOUT`] for journald to store pending entries.
-async fn sync() {
+async fn sync_journal() {
     let mut journal = Command::new("journalctl");
     let done = journal.arg("--sync").stdin(Stdio::null()).kill_on_drop(true).output();
     if !matches!(tokio::time::timeout(JOURNALCTL_TIMEOUT, done).await, Ok(Ok(_))) {
@@ -45,12 +46,12 @@ async fn sync() {
     }
 }
 
-async fn read(unit: &UnitName) -> Vec<String> {
-    journal(&["--unit", unit.as_str()]).await
+async fn read_unit_tail(unit: &UnitName) -> Vec<String> {
+    read_tail(&["--unit", unit.as_str()]).await
 }
 
 /// Returns the last lines of this boot that the journalctl arguments `such` select.
-async fn journal(such: &[&str]) -> Vec<String> {
+async fn read_tail(such: &[&str]) -> Vec<String> {
     // Pass the boot id explicitly: in a container, a sandboxed service sees a different one than systemd.
     let boot = boot_id().unwrap_or_default().replace('-', "");
     let boot = format!("--boot={boot}");
@@ -58,7 +59,7 @@ async fn journal(such: &[&str]) -> Vec<String> {
     journal.args([&boot, "--quiet", "--no-pager", "--output=cat", "--lines", TAIL_LINES]).args(such);
     let read = journal.stdin(Stdio::null()).kill_on_drop(true).output();
     match tokio::time::timeout(JOURNALCTL_TIMEOUT, read).await {
-        Ok(Ok(output)) => lines(&String::from_utf8_lossy(&output.stdout)),
+        Ok(Ok(output)) => sanitize_lines(&String::from_utf8_lossy(&output.stdout)),
         Ok(Err(error)) => {
             tracing::debug!(?such, %error, "cannot read a unit's last journal lines");
             Vec::new()
@@ -67,7 +68,7 @@ async fn journal(such: &[&str]) -> Vec<String> {
     }
 }
 
-fn lines(text: &str) -> Vec<String> {
+fn sanitize_lines(text: &str) -> Vec<String> {
     let plain = |line: &str| line.chars().filter(|c| !c.is_control()).take(MAX_LINE_CHARS).collect();
     text.lines().map(plain).collect()
 }
@@ -80,7 +81,7 @@ mod tests {
     fn lines_are_cut_short_and_steer_no_terminal() {
         let long = "x".repeat(1000);
         assert_eq!(
-            lines(&format!("a\u{1b}[2Jb\n{long}\n")),
+            sanitize_lines(&format!("a\u{1b}[2Jb\n{long}\n")),
             ["a[2Jb".to_string(), "x".repeat(MAX_LINE_CHARS)]
         );
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio_util::task::AbortOnDropHandle;
 
-/// The directory that followers read; writable by the agent.
+/// Directory that `journalctl --follow` is told to read. The agent can write to it.
 const FOLLOW_DIR: &str = "/run/muster/journal";
 
 /// The persistent and the volatile journal. Each has a subdirectory named after the machine id.
@@ -21,52 +21,53 @@ const JOURNAL_DIRS: [&str; 2] = ["/var/log/journal", "/run/log/journal"];
 
 const WAKE_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Wakes journal followers periodically until dropped.
+/// Periodically wakes the `journalctl --follow` processes, until dropped.
 #[derive(Debug)]
 pub(super) struct JournalWaker {
     _task: AbortOnDropHandle<()>,
 }
 
-/// Returns the directory to follow and the waker, which all followers share.
+/// Prepares a directory for `journalctl --follow`. Returns it with the waker, which all journalctl processes share.
 ///
 /// # Errors
-/// The directory cannot be created, or no journal exists. Following still works without it, at a higher latency.
+/// The directory cannot be created, or no journal exists. journalctl can still follow the journal directly, at a higher
+/// latency.
 pub(super) fn prepare_follow(machine_id: &str) -> io::Result<(&'static Path, Arc<JournalWaker>)> {
     static BELL: Mutex<Weak<JournalWaker>> = Mutex::new(Weak::new());
-    let folder = Path::new(FOLLOW_DIR);
+    let directory = Path::new(FOLLOW_DIR);
     let mut shared = BELL.lock().expect("nobody panics with it");
-    link(folder, machine_id)?;
-    if let Some(bell) = shared.upgrade() {
-        return Ok((folder, bell));
+    link_journals(directory, machine_id)?;
+    if let Some(waker) = shared.upgrade() {
+        return Ok((directory, waker));
     }
-    let clapper = File::create(folder.join("bell"))?;
-    let ringing = tokio::spawn(async move {
+    let wake_file = File::create(directory.join("bell"))?;
+    let task = tokio::spawn(async move {
         // Ignore errors such as a full disk: they only delay followers.
         loop {
             tokio::time::sleep(WAKE_INTERVAL).await;
-            let _ = clapper.set_len(0);
+            let _ = wake_file.set_len(0);
         }
     });
-    let bell = Arc::new(JournalWaker { _task: AbortOnDropHandle::new(ringing) });
-    *shared = Arc::downgrade(&bell);
-    Ok((folder, bell))
+    let waker = Arc::new(JournalWaker { _task: AbortOnDropHandle::new(task) });
+    *shared = Arc::downgrade(&waker);
+    Ok((directory, waker))
 }
 
-/// Links the journals that exist now. The persistent one may appear later.
-fn link(folder: &Path, machine_id: &str) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
+/// Creates symlinks to the journal directories that currently exist. The persistent journal may appear later.
+fn link_journals(directory: &Path, machine_id: &str) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
     // journalctl only reads subdirectories named like a machine id.
-    let backwards: String = machine_id.chars().rev().collect();
+    let reversed_id: String = machine_id.chars().rev().collect();
     let mut found = false;
-    for (journals, name) in JOURNAL_DIRS.iter().zip([machine_id, &backwards]) {
-        let (journal, link): (PathBuf, _) = (Path::new(journals).join(machine_id), folder.join(name));
+    for (journals, name) in JOURNAL_DIRS.iter().zip([machine_id, &reversed_id]) {
+        let (journal, link): (PathBuf, _) = (Path::new(journals).join(machine_id), directory.join(name));
         if !journal.is_dir() {
             continue;
         }
         found = true;
         match symlink(&journal, &link) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            made => made?,
+            result => result?,
         }
     }
     if found { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }

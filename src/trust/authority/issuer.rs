@@ -39,32 +39,33 @@ impl CertificateAuthority {
     /// Creates a CA that is valid for ten years from `now`.
     pub fn create(now: Timestamp) -> Result<Self, AuthorityError> {
         let key = PrivateKey::generate()?;
-        let mut wish = params(now, CA_LIFETIME)?;
+        let mut params = base_params(now, CA_LIFETIME)?;
         // A random suffix distinguishes the old and the new CA during a rotation.
         let number: [u8; 4] = random_bytes()?;
         let name = format!("{COMMON_NAME_PREFIX}{:08x}", u32::from_be_bytes(number));
-        wish.distinguished_name.push(DnType::CommonName, name);
-        wish.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        wish.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = wish.self_signed(&key.0).map_err(AuthorityError::Sign)?;
-        Self::read(&certificate.pem(), &[key])
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let certificate = params.self_signed(&key.0).map_err(AuthorityError::Sign)?;
+        Self::from_pem(&certificate.pem(), &[key])
     }
 
     /// Loads the signing CA, which is the first in `certificates` (PEM). Its private key must be in `keys`.
-    pub fn read(certificates: &str, keys: &[PrivateKey]) -> Result<Self, AuthorityError> {
-        let first = pem::certificates(certificates).and_then(|all| all.into_iter().next());
+    pub fn from_pem(certificates: &str, keys: &[PrivateKey]) -> Result<Self, AuthorityError> {
+        let first = pem::parse_certificates(certificates).and_then(|all| all.into_iter().next());
         let certificate = first.ok_or(AuthorityError::Certificate)?;
-        let key =
-            find_key(&certificate, keys)?.ok_or(AuthorityError::NoKey(Fingerprint::of(&certificate)))?;
+        let key = find_key(&certificate, keys)?
+            .ok_or(AuthorityError::NoKey(Fingerprint::from_der(&certificate)))?;
         let (_, parsed) = X509Certificate::from_der(&certificate).map_err(|_| AuthorityError::Certificate)?;
-        let moment = |time: x509_parser::time::ASN1Time| {
+        let to_timestamp = |time: x509_parser::time::ASN1Time| {
             Timestamp::from_second(time.timestamp()).map_err(|_| AuthorityError::Certificate)
         };
-        let valid = (moment(parsed.validity().not_before)?, moment(parsed.validity().not_after)?);
-        let own = PrivateKey::read(&key.pem())?.0;
-        let issuer = Issuer::from_ca_cert_der(&certificate, own).map_err(AuthorityError::Sign)?;
+        let validity =
+            (to_timestamp(parsed.validity().not_before)?, to_timestamp(parsed.validity().not_after)?);
+        let key_pair = PrivateKey::from_pem(&key.to_pem())?.0;
+        let issuer = Issuer::from_ca_cert_der(&certificate, key_pair).map_err(AuthorityError::Sign)?;
         let pem = pem::encode(&certificate);
-        Ok(Self { issuer, pem, certificate, validity: valid })
+        Ok(Self { issuer, pem, certificate, validity })
     }
 
     /// Returns the CA certificate as PEM.
@@ -74,7 +75,7 @@ impl CertificateAuthority {
 
     /// Returns the fingerprint by which joining machines verify the CA.
     pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::of(&self.certificate)
+        Fingerprint::from_der(&self.certificate)
     }
 
     /// Returns the CA's private key as PEM. It grants full access to the cluster and must stay secret.
@@ -95,7 +96,7 @@ impl CertificateAuthority {
         &self,
         request: &SigningRequest,
         subject: &CertificateSubject,
-        admission: &AdmissionId,
+        admission_id: &AdmissionId,
         now: Timestamp,
     ) -> Result<String, AuthorityError> {
         let (from, until) = self.validity;
@@ -103,17 +104,17 @@ impl CertificateAuthority {
             return Err(AuthorityError::Invalid { from, until, now });
         }
         // A certificate must not outlive its CA.
-        let left = Duration::try_from(now.duration_until(until)).unwrap_or_default();
-        let mut wish = params(now, CERTIFICATE_LIFETIME.min(left))?;
-        wish.distinguished_name.push(DnType::CommonName, subject.common_name()?);
-        wish.distinguished_name.push(DnType::OrganizationalUnitName, admission.to_string());
-        wish.subject_alt_names = subject.alternative_names()?;
-        wish.is_ca = IsCa::ExplicitNoCa;
-        wish.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        wish.extended_key_usages =
+        let remaining = Duration::try_from(now.duration_until(until)).unwrap_or_default();
+        let mut params = base_params(now, CERTIFICATE_LIFETIME.min(remaining))?;
+        params.distinguished_name.push(DnType::CommonName, subject.common_name()?);
+        params.distinguished_name.push(DnType::OrganizationalUnitName, admission_id.to_string());
+        params.subject_alt_names = subject.alternative_names()?;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        wish.use_authority_key_identifier_extension = true;
-        let certificate = wish.signed_by(&request.key, &self.issuer).map_err(AuthorityError::Sign)?;
+        params.use_authority_key_identifier_extension = true;
+        let certificate = params.signed_by(&request.key, &self.issuer).map_err(AuthorityError::Sign)?;
         Ok(certificate.pem())
     }
 }
@@ -124,13 +125,13 @@ impl fmt::Debug for CertificateAuthority {
     }
 }
 
-/// Generates a random admission id for a machine's or user's first certificate.
+/// Generates the random id for a machine's or user's first certificate. Renewed certificates keep this id.
 pub fn new_admission_id() -> Result<AdmissionId, AuthorityError> {
     random_bytes().map(|bytes| AdmissionId::new(u64::from_be_bytes(bytes)))
 }
 
 /// Returns certificate parameters with a validity period and a random serial number.
-fn params(now: Timestamp, lifetime: Duration) -> Result<CertificateParams, AuthorityError> {
+fn base_params(now: Timestamp, lifetime: Duration) -> Result<CertificateParams, AuthorityError> {
     let mut params = CertificateParams::default();
     let since_1970 = Duration::from_secs(now.as_second().try_into().unwrap_or_default());
     params.not_before = date_time_ymd(1970, 1, 1) + since_1970.saturating_sub(CLOCK_SKEW_ALLOWANCE);

@@ -20,15 +20,15 @@ impl PrivateKey {
     }
 
     /// Parses a PKCS#8 PEM key. Fails for key types other than ECDSA P-256.
-    pub fn read(pem: &str) -> Result<Self, AuthorityError> {
+    pub fn from_pem(pem: &str) -> Result<Self, AuthorityError> {
         KeyPair::from_pkcs8_pem_and_sign_algo(pem, &PKCS_ECDSA_P256_SHA256)
             .map(Self)
             .map_err(AuthorityError::Key)
     }
 
     /// Parses all keys in `pem`, which may be empty. During a CA rotation there are two.
-    pub fn read_all(pem: &str) -> Result<Vec<Self>, AuthorityError> {
-        pem.split_inclusive(PEM_END).filter(|part| part.contains(PEM_BEGIN)).map(Self::read).collect()
+    pub fn all_from_pem(pem: &str) -> Result<Vec<Self>, AuthorityError> {
+        pem.split_inclusive(PEM_END).filter(|part| part.contains(PEM_BEGIN)).map(Self::from_pem).collect()
     }
 
     /// Returns the id of the public key, which matches the `key_id` of its certificates.
@@ -37,17 +37,17 @@ impl PrivateKey {
     }
 
     /// Returns the secret key as PKCS#8 PEM.
-    pub fn pem(&self) -> String {
+    pub fn to_pem(&self) -> String {
         self.0.serialize_pem()
     }
 
     /// Creates a PEM signing request without a subject, since the CA chooses the name. `addresses` are a store node's IP
     /// addresses.
     pub fn signing_request(&self, addresses: &[IpAddr]) -> Result<String, AuthorityError> {
-        let mut wish = CertificateParams::default();
-        wish.distinguished_name = DistinguishedName::new();
-        wish.subject_alt_names = addresses.iter().map(|address| SanType::IpAddress(*address)).collect();
-        let request = wish.serialize_request(&self.0).map_err(AuthorityError::Sign)?;
+        let mut params = CertificateParams::default();
+        params.distinguished_name = DistinguishedName::new();
+        params.subject_alt_names = addresses.iter().map(|address| SanType::IpAddress(*address)).collect();
+        let request = params.serialize_request(&self.0).map_err(AuthorityError::Sign)?;
         request.pem().map_err(AuthorityError::Sign)
     }
 }

@@ -9,7 +9,7 @@ use super::AuthorityError;
 use crate::trust::Certificate;
 use crate::trust::certificate::key_id;
 
-/// Limit on the PEM text. Muster's own requests take about 500 bytes, plus 20 per address.
+/// Maximum size of a signing request in PEM. Muster's own requests take about 500 bytes, plus 20 per address.
 const MAX_REQUEST_BYTES: usize = 8 << 10;
 
 /// A signing request with a verified signature, which proves possession of the private key.
@@ -24,7 +24,7 @@ impl SigningRequest {
     ///
     /// # Errors
     /// The request is invalid, exceeds 8 KiB, or is not for an ECDSA P-256 key.
-    pub fn read(pem: &str) -> Result<Self, AuthorityError> {
+    pub fn from_pem(pem: &str) -> Result<Self, AuthorityError> {
         if pem.len() > MAX_REQUEST_BYTES {
             return Err(AuthorityError::Request(rcgen::Error::CouldNotParseCertificationRequest));
         }

@@ -27,17 +27,17 @@ pub fn machine_dns_name(id: &MachineId) -> String {
 /// Holder of a certificate. Its common name is the user name for the store's access control.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateSubject {
-    /// A machine's helper daemons, named `machine:ID`.
+    /// The agent and the other client daemons of a machine. The common name is `machine:ID`.
     Machine(MachineId),
     /// A store node, named `store:ID`.
     Store {
         id: MachineId,
-        /// Omitted from the certificate if it is not a valid DNS name.
+        /// Host name of the node. It is omitted from the certificate if it is not a valid DNS name.
         hostname: String,
         /// The node's IP addresses. Loopback is always added.
         addresses: Vec<IpAddr>,
     },
-    /// The root user's command line on a store machine.
+    /// The `root` user, for commands that root runs on a store member.
     Root,
     User(String),
 }
@@ -49,17 +49,19 @@ impl CertificateSubject {
     /// The name is empty, longer than 64 bytes, `root`, `.` or `..`. Or it contains a colon (the separator in Basic
     /// authentication), a slash, white space or a control character.
     pub fn user(name: &str) -> Result<Self, AuthorityError> {
-        let bad = |why| Err(AuthorityError::Name { name: name.into(), why });
+        let invalid = |reason| Err(AuthorityError::Name { name: name.into(), why: reason });
         if name.is_empty() || name.len() > MAX_COMMON_NAME_BYTES {
-            return bad("it must have 1 to 64 bytes");
+            return invalid("it must have 1 to 64 bytes");
         }
         if name == "root" {
-            return bad("it stands for the command lines of root on members of the store");
+            return invalid("it stands for the command lines of root on members of the store");
         }
         if matches!(name, "." | "..")
             || name.chars().any(|c| c.is_control() || c.is_whitespace() || ":/".contains(c))
         {
-            return bad("it must not be . or .., nor contain colons, slashes, spaces or control characters");
+            return invalid(
+                "it must not be . or .., nor contain colons, slashes, spaces or control characters",
+            );
         }
         Ok(Self::User(name.into()))
     }
@@ -71,8 +73,8 @@ impl CertificateSubject {
         addresses: Vec<IpAddr>,
     ) -> Result<Self, AuthorityError> {
         let machine = |id: &str| {
-            let why = "a machine's id has 32 hexadecimal digits (/etc/machine-id)";
-            id.parse().map_err(|_| AuthorityError::Name { name: name.into(), why })
+            let reason = "a machine's id has 32 hexadecimal digits (/etc/machine-id)";
+            id.parse().map_err(|_| AuthorityError::Name { name: name.into(), why: reason })
         };
         match name.split_once(':') {
             Some(("machine", id)) => machine(id).map(Self::Machine),
@@ -82,12 +84,12 @@ impl CertificateSubject {
         }
     }
 
-    /// Fails if the subject's machine id is not 32 lower-case hex digits.
+    /// Returns the common name for the subject's certificate. Fails if the machine id is not 32 lower-case hex digits.
     pub fn common_name(&self) -> Result<String, AuthorityError> {
-        let of = |kind: &str, id: &MachineId| {
-            let digits = id.as_str().bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        let prefixed_name = |kind: &str, id: &MachineId| {
+            let is_hex = id.as_str().bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
             let name = format!("{kind}:{id}");
-            if digits && id.as_str().len() == 32 {
+            if is_hex && id.as_str().len() == 32 {
                 return Ok(name);
             }
             Err(AuthorityError::Name {
@@ -96,8 +98,8 @@ impl CertificateSubject {
             })
         };
         match self {
-            Self::Machine(id) => of("machine", id),
-            Self::Store { id, .. } => of("store", id),
+            Self::Machine(id) => prefixed_name("machine", id),
+            Self::Store { id, .. } => prefixed_name("store", id),
             Self::Root => Ok("root".into()),
             Self::User(name) => Ok(name.clone()),
         }
@@ -106,7 +108,7 @@ impl CertificateSubject {
     /// Returns the subject alternative names, under which the holder may act as a server.
     pub(super) fn alternative_names(&self) -> Result<Vec<SanType>, AuthorityError> {
         let mut hosts: Vec<String> = Vec::new();
-        let mut reached: Vec<IpAddr> = Vec::new();
+        let mut ip_addresses: Vec<IpAddr> = Vec::new();
         match self {
             // A machine gets no store names, so it cannot impersonate a store node.
             Self::Machine(id) => hosts.push(machine_dns_name(id)),
@@ -115,17 +117,17 @@ impl CertificateSubject {
                 if is_hostname(hostname) && !hosts.contains(hostname) {
                     hosts.push(hostname.clone());
                 }
-                reached.extend([IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST)]);
+                ip_addresses.extend([IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST)]);
                 let own =
                     addresses.iter().filter(|address| !address.is_unspecified() && !address.is_loopback());
-                reached.extend(own.take(MAX_CERTIFICATE_ADDRESSES));
+                ip_addresses.extend(own.take(MAX_CERTIFICATE_ADDRESSES));
             }
             Self::Root | Self::User(_) => {}
         }
         let hosts = hosts.into_iter().map(|host| host.try_into().map(SanType::DnsName));
         let hosts: Result<Vec<SanType>, rcgen::Error> = hosts.collect();
         let mut names = hosts.map_err(AuthorityError::Sign)?;
-        names.extend(reached.into_iter().map(SanType::IpAddress));
+        names.extend(ip_addresses.into_iter().map(SanType::IpAddress));
         Ok(names)
     }
 }
@@ -133,8 +135,8 @@ impl CertificateSubject {
 /// Whether `text` is a valid DNS host name and not an IP address.
 fn is_hostname(text: &str) -> bool {
     let label = |label: &str| {
-        let known = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        known && (1..=63).contains(&label.len()) && !label.starts_with('-') && !label.ends_with('-')
+        let has_valid_chars = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        has_valid_chars && (1..=63).contains(&label.len()) && !label.starts_with('-') && !label.ends_with('-')
     };
     // An IPv4 address ends in a numeric label; a domain name never does.
     let last = text.rsplit('.').next().unwrap_or_default();

@@ -47,7 +47,7 @@ fn facts(pem: &str) -> (String, String, Vec<String>, i64, i64) {
 
 fn signed(authority: &CertificateAuthority, subject: &CertificateSubject, asked: &[IpAddr]) -> String {
     let request =
-        SigningRequest::read(&PrivateKey::generate().unwrap().signing_request(asked).unwrap()).unwrap();
+        SigningRequest::from_pem(&PrivateKey::generate().unwrap().signing_request(asked).unwrap()).unwrap();
     authority.sign(&request, subject, &AdmissionId::new(0xabc), at(NOON)).unwrap()
 }
 
@@ -85,11 +85,11 @@ fn a_host_name_that_no_certificate_may_have_is_left_out() {
 fn the_first_authority_signs_and_its_key_is_found_among_several() {
     let (old, new) =
         (CertificateAuthority::create(at(NOON)).unwrap(), CertificateAuthority::create(at(NOON)).unwrap());
-    let keys = PrivateKey::read_all(&format!("{}{}", old.key_pem(), new.key_pem())).unwrap();
+    let keys = PrivateKey::all_from_pem(&format!("{}{}", old.key_pem(), new.key_pem())).unwrap();
     assert_eq!(keys.len(), 2);
     for (first, second) in [(&old, &new), (&new, &old)] {
         let both = format!("{}{}", first.pem(), second.pem());
-        let read = CertificateAuthority::read(&both, &keys).unwrap();
+        let read = CertificateAuthority::from_pem(&both, &keys).unwrap();
         assert_eq!((read.fingerprint(), read.pem()), (first.fingerprint(), first.pem()));
         let known = match_keys(&both, &keys[..1]).unwrap();
         assert_eq!(known.iter().filter(|(_, key)| key.is_some()).count(), 1);
@@ -97,9 +97,9 @@ fn the_first_authority_signs_and_its_key_is_found_among_several() {
         assert_eq!(issuer_fingerprint(&leaf, &both), Some(first.fingerprint()));
         assert_eq!(issuer_fingerprint(&leaf, second.pem()), None);
     }
-    assert!(matches!(CertificateAuthority::read(new.pem(), &keys[..1]), Err(AuthorityError::NoKey(_))));
-    assert!(matches!(CertificateAuthority::read("", &keys), Err(AuthorityError::Certificate)));
-    assert!(PrivateKey::read_all("").unwrap().is_empty());
+    assert!(matches!(CertificateAuthority::from_pem(new.pem(), &keys[..1]), Err(AuthorityError::NoKey(_))));
+    assert!(matches!(CertificateAuthority::from_pem("", &keys), Err(AuthorityError::Certificate)));
+    assert!(PrivateKey::all_from_pem("").unwrap().is_empty());
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn certificates_are_known_by_the_authorities_that_were_replaced() {
     let lineage = |authorities: &[&CertificateAuthority]| {
         TrustedAuthorities::from_pem(&authorities.iter().map(|authority| authority.pem()).collect::<String>())
     };
-    let shown = Certificate::read_pem(&signed(&old, &CertificateSubject::Root, &[])).unwrap();
+    let shown = Certificate::from_pem(&signed(&old, &CertificateSubject::Root, &[])).unwrap();
     for (lineage, replaced, forgotten) in [
         (lineage(&[&old, &new]), false, false),
         (lineage(&[&new, &old]), true, false),
@@ -127,7 +127,7 @@ fn certificates_are_known_by_the_authorities_that_were_replaced() {
 fn nothing_outlives_the_authority_or_is_signed_when_it_is_not_valid() {
     let authority = CertificateAuthority::create(at(NOON)).unwrap();
     let request =
-        SigningRequest::read(&PrivateKey::generate().unwrap().signing_request(&[]).unwrap()).unwrap();
+        SigningRequest::from_pem(&PrivateKey::generate().unwrap().signing_request(&[]).unwrap()).unwrap();
     let sign = |now| authority.sign(&request, &CertificateSubject::Root, &AdmissionId::new(1), now);
     let late = authority.not_after() - 24.hours();
     assert_eq!(facts(&sign(late).unwrap()).4, authority.not_after().as_second());
@@ -138,10 +138,10 @@ fn nothing_outlives_the_authority_or_is_signed_when_it_is_not_valid() {
 #[test]
 fn a_renewal_has_the_same_key_and_another_number() {
     let authority = CertificateAuthority::create(at(NOON)).unwrap();
-    let key = PrivateKey::read(&PrivateKey::generate().unwrap().pem()).unwrap();
+    let key = PrivateKey::from_pem(&PrivateKey::generate().unwrap().to_pem()).unwrap();
     let numbers: Vec<Vec<u8>> = (0..2)
         .map(|_| {
-            let request = SigningRequest::read(&key.signing_request(&[]).unwrap()).unwrap();
+            let request = SigningRequest::from_pem(&key.signing_request(&[]).unwrap()).unwrap();
             let pem =
                 authority.sign(&request, &CertificateSubject::Root, &AdmissionId::new(1), at(NOON)).unwrap();
             let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
@@ -188,9 +188,9 @@ fn requests_that_are_none_are_refused() {
     let good = PrivateKey::generate().unwrap().signing_request(&[]).unwrap();
     let changed = good.replacen("MI", "MJ", 1);
     for text in ["", "x", &changed, &format!("{good}{}", " ".repeat(9000))] {
-        assert!(matches!(SigningRequest::read(text), Err(AuthorityError::Request(_))), "{text}");
+        assert!(matches!(SigningRequest::from_pem(text), Err(AuthorityError::Request(_))), "{text}");
     }
     let foreign = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let foreign = rcgen::CertificateParams::default().serialize_request(&foreign).unwrap().pem().unwrap();
-    assert!(matches!(SigningRequest::read(&foreign), Err(AuthorityError::KeyType)));
+    assert!(matches!(SigningRequest::from_pem(&foreign), Err(AuthorityError::KeyType)));
 }

@@ -10,45 +10,52 @@ use crate::trust::{Certificate, pem};
 /// Prefix of the common name of every CA that Muster creates. A random number follows.
 pub(super) const COMMON_NAME_PREFIX: &str = "Muster authority ";
 
-/// Common names of the cluster's trusted CAs; the first one signs. Empty if certificates are managed externally.
+/// Common names of the CAs that the cluster trusts. The first CA signs new certificates. The list is empty if
+/// certificates are managed externally.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustedAuthorities(Vec<String>);
 
 impl TrustedAuthorities {
     pub fn from_pem(text: &str) -> Self {
-        Self(Certificate::read_all(text).into_iter().filter_map(|authority| authority.common_name).collect())
+        Self(
+            Certificate::all_from_pem(text)
+                .into_iter()
+                .filter_map(|authority| authority.common_name)
+                .collect(),
+        )
     }
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether the issuer of `certificate` is one of these CAs, rather than another CA that a listener trusts. Always
-    /// true if the list is empty.
+    /// Whether `certificate` names one of these CAs as its issuer. A listener may trust other CAs as well. Always true
+    /// if the list is empty.
     pub fn may_have_issued(&self, certificate: &Certificate) -> bool {
         self.0.is_empty() || certificate.issuer.as_ref().is_some_and(|issuer| self.0.contains(issuer))
     }
 
     /// Whether `certificate` is from a Muster CA other than the current signing CA.
     pub fn is_from_previous_ca(&self, certificate: &Certificate) -> bool {
-        issuer(certificate).is_some_and(|issuer| self.0.first().is_some_and(|first| first != issuer))
+        muster_issuer_name(certificate)
+            .is_some_and(|issuer| self.0.first().is_some_and(|first| first != issuer))
     }
 
     /// Whether `certificate` is from a Muster CA that the cluster does not trust. Always false if the list is empty.
     pub fn is_from_removed_ca(&self, certificate: &Certificate) -> bool {
-        issuer(certificate)
+        muster_issuer_name(certificate)
             .is_some_and(|issuer| !self.0.is_empty() && !self.0.iter().any(|known| known == issuer))
     }
 }
 
 /// Whether the first certificate in `text` (PEM) is a CA created by Muster.
 pub fn is_cluster_ca(text: &str) -> bool {
-    Certificate::read_pem(text)
+    Certificate::from_pem(text)
         .is_ok_and(|first| first.common_name.is_some_and(|name| name.starts_with(COMMON_NAME_PREFIX)))
 }
 
 /// Returns the issuer's common name if it is a CA created by Muster.
-fn issuer(certificate: &Certificate) -> Option<&String> {
+fn muster_issuer_name(certificate: &Certificate) -> Option<&String> {
     certificate.issuer.as_ref().filter(|issuer| issuer.starts_with(COMMON_NAME_PREFIX))
 }
 
@@ -70,14 +77,14 @@ pub fn match_keys<'a>(
     certificates: &str,
     keys: &'a [PrivateKey],
 ) -> Result<Vec<(Fingerprint, Option<&'a PrivateKey>)>, AuthorityError> {
-    let all = pem::certificates(certificates).filter(|all| !all.is_empty());
+    let all = pem::parse_certificates(certificates).filter(|all| !all.is_empty());
     let all = all.ok_or(AuthorityError::Certificate)?;
-    all.iter().map(|der| Ok((Fingerprint::of(der), find_key(der, keys)?))).collect()
+    all.iter().map(|der| Ok((Fingerprint::from_der(der), find_key(der, keys)?))).collect()
 }
 
 /// Returns the fingerprint of the CA in `authorities` that signed the first certificate in `text`. Both are PEM.
 pub fn issuer_fingerprint(text: &str, authorities: &str) -> Option<Fingerprint> {
-    let (chain, authorities) = (pem::certificates(text)?, pem::certificates(authorities)?);
+    let (chain, authorities) = (pem::parse_certificates(text)?, pem::parse_certificates(authorities)?);
     let (_, leaf) = X509Certificate::from_der(chain.first()?).ok()?;
     let has_signed = |der: &&CertificateDer<'_>| {
         X509Certificate::from_der(der).is_ok_and(|(_, authority)| {
@@ -85,5 +92,5 @@ pub fn issuer_fingerprint(text: &str, authorities: &str) -> Option<Fingerprint> 
                 && leaf.verify_signature(Some(authority.public_key())).is_ok()
         })
     };
-    authorities.iter().find(has_signed).map(Fingerprint::of)
+    authorities.iter().find(has_signed).map(Fingerprint::from_der)
 }

@@ -35,7 +35,7 @@ struct ClientCertificates {
     tls: ClientTls,
     provider: Arc<CryptoProvider>,
     current: Mutex<Option<LoadedClientFiles>>,
-    /// Held while the files are read; handshakes take only `current`.
+    /// Lock that serializes reloads. It is separate from `current`, so handshakes do not wait for file reads.
     reloading: Mutex<()>,
 }
 
@@ -44,7 +44,7 @@ struct LoadedClientFiles {
     verifier: Arc<ServerVerifier>,
     material: TlsMaterial,
     /// Earliest expiry of a trusted CA, in Unix seconds.
-    until: Option<i64>,
+    earliest_expiry: Option<i64>,
     stamps: FileStamps,
 }
 
@@ -64,7 +64,7 @@ impl TlsClient {
             files::load_key_pair(identity)?;
         }
         let mut config = ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(provider::versions(tls.min_version))?
+            .with_protocol_versions(provider::protocol_versions(tls.min_version))?
             .dangerous()
             .with_custom_certificate_verifier(files.clone())
             .with_client_cert_resolver(files.clone());
@@ -84,81 +84,89 @@ impl TlsClient {
         }
     }
 
-    /// Returns the configuration for libraries that open their own connections. Call [`TlsClient::reload`] before each
-    /// one.
+    /// Returns the rustls configuration, for libraries that open their own connections. Call [`TlsClient::reload`]
+    /// before each connection.
     pub fn config(&self) -> ClientConfig {
         (*self.config).clone()
     }
 
     /// Returns the client certificate as of the last reload. Servers identify the client by its common name.
     pub fn client_certificate(&self) -> Option<Certificate> {
-        let shown = self.config.client_auth_cert_resolver.resolve(&[], &[])?;
-        Certificate::read(shown.cert.first()?).ok()
+        let presented = self.config.client_auth_cert_resolver.resolve(&[], &[])?;
+        Certificate::from_der(presented.cert.first()?).ok()
     }
 
-    /// Performs the handshake with `host`, a DNS name or IP address. [`super::explain()`] describes the errors.
+    /// Performs the handshake with `host`, a DNS name or IP address. Use [`super::describe_tls_error`] to turn an error
+    /// into a message.
     pub async fn connect(&self, stream: TcpStream, host: &str) -> io::Result<MaybeTlsStream> {
         let host = host.trim_matches(['[', ']']).to_string();
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
         self.reload().await;
         let io = TlsConnector::from(self.config.clone()).connect(name, stream).await?;
-        let shown = io.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let certificate = shown.map(|leaf| Certificate::read(leaf)).transpose().map_err(io::Error::other)?;
+        let presented = io.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        let certificate =
+            presented.map(|leaf| Certificate::from_der(leaf)).transpose().map_err(io::Error::other)?;
         Ok(MaybeTlsStream::from_tls(TlsStream::Client(io), certificate))
     }
 }
 
 impl ClientCertificates {
-    fn cached(&self) -> Option<LoadedClientFiles> {
+    fn cached_files(&self) -> Option<LoadedClientFiles> {
         self.current.lock().expect("certificates lock poisoned").clone()
     }
 
-    /// The result of the last reload. Reads the files only if none has succeeded, so that the handshake names the cause.
-    fn loaded(&self) -> Result<LoadedClientFiles, TrustError> {
-        self.cached().map_or_else(|| self.reload_if_changed(), Ok)
+    /// Returns the cached TLS files. If they were never loaded successfully, tries to load them now, so that the
+    /// handshake error names the cause.
+    fn get_or_load(&self) -> Result<LoadedClientFiles, TrustError> {
+        self.cached_files().map_or_else(|| self.reload_if_changed(), Ok)
     }
 
     fn reload_if_changed(&self) -> Result<LoadedClientFiles, TrustError> {
         let _reloading = self.reloading.lock().expect("certificate reload lock poisoned");
-        let stamps = FileStamps::of(self.watched());
+        let stamps = FileStamps::from_paths(self.watched_files());
         let now = clock::wall_time().as_second();
-        let current = self.cached();
-        if let Some(known) = &current
-            && known.stamps == stamps
-            && known.until.is_none_or(|until| until >= now)
+        let current = self.cached_files();
+        if let Some(cached) = &current
+            && cached.stamps == stamps
+            && cached.earliest_expiry.is_none_or(|earliest_expiry| earliest_expiry >= now)
         {
-            return Ok(known.clone());
+            return Ok(cached.clone());
         }
-        let before = current.as_ref().map(|known| &known.material);
-        let (loaded, faults) = self.load(stamps, now, before)?;
-        for error in &faults {
+        let previous = current.as_ref().map(|cached| &cached.material);
+        let (loaded, errors) = self.load(stamps, now, previous)?;
+        for error in &errors {
             tracing::warn!(%error, "cannot reload a TLS client file; keeping its previous contents");
         }
         *self.current.lock().expect("certificates lock poisoned") = Some(loaded.clone());
         Ok(loaded)
     }
 
-    /// Loads the files. An unusable file keeps its contents from `before`, and its error is returned in the list.
+    /// Loads the client's TLS files. If a file is unusable, its contents are taken from `previous` and its error is
+    /// added to the returned list.
     fn load(
         &self,
         stamps: FileStamps,
         now: i64,
-        before: Option<&TlsMaterial>,
+        previous: Option<&TlsMaterial>,
     ) -> Result<(LoadedClientFiles, Vec<TrustError>), TrustError> {
-        let places = TlsPaths {
+        let paths = TlsPaths {
             identity: self.tls.identity.as_ref(),
-            verifies: !self.tls.skip_verification,
+            verifies_peer: !self.tls.skip_verification,
             trusted_ca_file: self.tls.trusted_ca_file.as_deref(),
             crl_file: self.tls.crl_file.as_deref(),
         };
-        let (material, faults) = TlsMaterial::read(places, now, before)?;
-        let called = Arc::new(verify::server_verifier(&self.tls, &self.provider, &material)?);
+        let (material, errors) = TlsMaterial::read(paths, now, previous)?;
+        let verifier = Arc::new(verify::server_verifier(&self.tls, &self.provider, &material)?);
         // Ignore a past expiry, which would trigger a reload on every handshake.
-        let until = material.trusted.as_ref().and_then(|trusted| trusted.until).filter(|until| *until >= now);
-        Ok((LoadedClientFiles { verifier: called, material, until, stamps }, faults))
+        let earliest_expiry = material
+            .trusted
+            .as_ref()
+            .and_then(|trusted| trusted.earliest_expiry)
+            .filter(|earliest_expiry| *earliest_expiry >= now);
+        Ok((LoadedClientFiles { verifier, material, earliest_expiry, stamps }, errors))
     }
 
-    fn watched(&self) -> impl Iterator<Item = &PathBuf> {
+    fn watched_files(&self) -> impl Iterator<Item = &PathBuf> {
         let pair = self.tls.identity.iter().flat_map(|files| [&files.cert, &files.key]);
         pair.chain(&self.tls.trusted_ca_file).chain(&self.tls.crl_file)
     }
@@ -172,12 +180,12 @@ impl ServerCertVerifier for ClientCertificates {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.loaded().map_err(to_rustls_error)?.verifier.verify(leaf, between, host, ocsp, now)
+        self.get_or_load().map_err(to_rustls_error)?.verifier.verify(leaf, intermediates, host, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -207,7 +215,7 @@ impl ServerCertVerifier for ClientCertificates {
 
 impl ResolvesClientCert for ClientCertificates {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        match self.loaded() {
+        match self.get_or_load() {
             Ok(current) => current.material.identity,
             Err(error) => {
                 tracing::warn!(%error, "cannot load the client certificate; connecting without one");

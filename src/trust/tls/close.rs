@@ -10,10 +10,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Idle time after which draining the peer's data stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Sends `words`, which may be empty, and closes the connection.
-pub async fn send_and_close(mut stream: impl AsyncRead + AsyncWrite + Unpin, words: &[u8]) {
-    let parting = async {
-        stream.write_all(words).await?;
+/// Sends `message`, which may be empty, and closes the connection.
+pub async fn send_and_close(mut stream: impl AsyncRead + AsyncWrite + Unpin, message: &[u8]) {
+    let shutdown = async {
+        stream.write_all(message).await?;
         stream.shutdown().await?;
         // Closing with unread data would reset the connection, and the peer might never read the message.
         let mut unread = [0; 4 << 10];
@@ -25,5 +25,5 @@ pub async fn send_and_close(mut stream: impl AsyncRead + AsyncWrite + Unpin, wor
         io::Result::Ok(())
     };
     // Best effort.
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, parting).await;
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, shutdown).await;
 }

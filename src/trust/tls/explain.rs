@@ -6,8 +6,8 @@ use std::io;
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
 /// Describes the TLS error in the source chain of `error`; `None` if there is none.
-pub fn explain(error: &(dyn Error + 'static)) -> Option<String> {
-    find(error).map(error_text)
+pub fn describe_tls_error(error: &(dyn Error + 'static)) -> Option<String> {
+    find_rustls_error(error).map(error_text)
 }
 
 /// Whether the server refused a missing or invalid client certificate. With TLS 1.3 the alert can arrive after a request
@@ -15,7 +15,7 @@ pub fn explain(error: &(dyn Error + 'static)) -> Option<String> {
 pub fn is_client_certificate_rejected(error: &(dyn Error + 'static)) -> bool {
     use AlertDescription::*;
     matches!(
-        find(error),
+        find_rustls_error(error),
         Some(rustls::Error::AlertReceived(
             CertificateRequired
                 | CertificateExpired
@@ -29,7 +29,7 @@ pub fn is_client_certificate_rejected(error: &(dyn Error + 'static)) -> bool {
     )
 }
 
-fn find<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+fn find_rustls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(error) = error.downcast_ref::<rustls::Error>() {
@@ -50,7 +50,9 @@ fn error_text(error: &rustls::Error) -> String {
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the other end does not speak TLS".into()
         }
-        rustls::Error::PeerIncompatible(why) => format!("no version or cipher suite in common ({why:?})"),
+        rustls::Error::PeerIncompatible(reason) => {
+            format!("no version or cipher suite in common ({reason:?})")
+        }
         error => error.to_string(),
     }
 }
@@ -81,7 +83,7 @@ fn alert_text(alert: AlertDescription) -> &'static str {
 }
 
 fn certificate_error_text(error: &CertificateError) -> String {
-    let why = match error {
+    let reason = match error {
         CertificateError::UnknownIssuer => "is not of an authority that is trusted here",
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired",
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
@@ -100,7 +102,7 @@ fn certificate_error_text(error: &CertificateError) -> String {
         CertificateError::ApplicationVerificationFailure => "has a name that is not let in here",
         error => return format!("the certificate of the other end cannot be taken: {error}"),
     };
-    format!("the certificate of the other end {why}")
+    format!("the certificate of the other end {reason}")
 }
 
 #[cfg(test)]
@@ -114,7 +116,7 @@ mod tests {
         struct Outer(#[source] io::Error);
         let inner = rustls::Error::InvalidCertificate(CertificateError::Revoked);
         let outer = Outer(io::Error::new(io::ErrorKind::InvalidData, inner));
-        assert_eq!(explain(&outer).unwrap(), "the certificate of the other end was revoked");
-        assert_eq!(explain(&Outer(io::ErrorKind::TimedOut.into())), None);
+        assert_eq!(describe_tls_error(&outer).unwrap(), "the certificate of the other end was revoked");
+        assert_eq!(describe_tls_error(&Outer(io::ErrorKind::TimedOut.into())), None);
     }
 }

@@ -16,7 +16,7 @@ use super::provider::provider;
 use crate::config::KeyPairFiles;
 use crate::trust::{Certificate, TrustError};
 
-/// Large enough for a CRL with many entries.
+/// Maximum size of a certificate, key or CRL file. It is large enough for a CRL with many entries.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// Inode, size and modification time of each watched file; `None` for a missing file.
@@ -24,7 +24,7 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 pub struct FileStamps(Vec<Option<(u64, u64, i64, i64)>>);
 
 impl FileStamps {
-    pub fn of<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Self {
+    pub fn from_paths<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Self {
         let stamp = |path: &PathBuf| {
             let data = fs::metadata(path).ok()?;
             Some((data.ino(), data.len(), data.mtime(), data.mtime_nsec()))
@@ -33,17 +33,17 @@ impl FileStamps {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TrustError> {
-    let length = fs::metadata(path).map_err(TrustError::read(path))?.len();
+fn read_limited(path: &Path) -> Result<Vec<u8>, TrustError> {
+    let length = fs::metadata(path).map_err(TrustError::read_error(path))?.len();
     if length > MAX_FILE_BYTES {
         return Err(TrustError::invalid_file(path, format!("has more than {} MiB", MAX_FILE_BYTES >> 20)));
     }
-    fs::read(path).map_err(TrustError::read(path))
+    fs::read(path).map_err(TrustError::read_error(path))
 }
 
 /// Loads a PEM file, which must hold at least one certificate.
 pub fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TrustError> {
-    let text = read(path)?;
+    let text = read_limited(path)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match all {
         Ok(all) if all.is_empty() => Err(TrustError::invalid_file(path, "holds no certificate (PEM)")),
@@ -63,9 +63,9 @@ pub fn load_key_pair(files: &KeyPairFiles) -> Result<Arc<CertifiedKey>, TrustErr
     let leaf = leaf.map_err(|error| unusable(&error))?.map(|(_, leaf)| leaf.public_key().raw.to_vec());
     // During a renewal the file holds both the current and the next key.
     let mut has_key = false;
-    for key in PrivateKeyDer::pem_slice_iter(&read(&files.key)?) {
+    for key in PrivateKeyDer::pem_slice_iter(&read_limited(&files.key)?) {
         // Discard the parser's message, which could quote the key.
-        let key = key.map_err(|_| no_key(&files.key))?;
+        let key = key.map_err(|_| missing_key_error(&files.key))?;
         let key = provider().key_provider.load_private_key(key).map_err(|error| unusable(&error))?;
         if key.public_key().is_none_or(|public| leaf.as_ref().is_none_or(|leaf| *leaf == *public)) {
             return Ok(Arc::new(CertifiedKey::new(chain, key)));
@@ -73,18 +73,18 @@ pub fn load_key_pair(files: &KeyPairFiles) -> Result<Arc<CertifiedKey>, TrustErr
         has_key = true;
     }
     if !has_key {
-        return Err(no_key(&files.key));
+        return Err(missing_key_error(&files.key));
     }
     Err(TrustError::invalid_file(&files.key, format!("is not the key of {}", files.cert.display())))
 }
 
-fn no_key(path: &Path) -> TrustError {
+fn missing_key_error(path: &Path) -> TrustError {
     TrustError::invalid_file(path, "holds no key (PEM, not encrypted)")
 }
 
 /// Loads CRLs in the formats that etcd accepts: PEM, or a single list in DER. Fails if there is none.
 pub fn load_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TrustError> {
-    let bytes = read(path)?;
+    let bytes = read_limited(path)?;
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
     match lists {
         Ok(lists) if !lists.is_empty() => Ok(lists),
@@ -99,11 +99,11 @@ pub struct TrustedRoots {
     /// The unexpired certificates of the CA file; empty with system CAs.
     pub certificates: Vec<CertificateDer<'static>>,
     /// Earliest expiry among `certificates`, in Unix seconds.
-    pub until: Option<i64>,
+    pub earliest_expiry: Option<i64>,
 }
 
-/// Loads the CAs in `path`, or the system CAs if `None`. Skips file entries expired at `now` (Unix seconds), which
-/// webpki would accept but etcd does not.
+/// Loads the CAs in `path`, or the system CAs if `path` is `None`. CAs in the file that have expired at `now` (Unix
+/// seconds) are skipped, as in etcd; webpki would accept them.
 ///
 /// # Errors
 /// The file is unreadable or invalid, or no CA remains.
@@ -113,44 +113,45 @@ pub fn load_roots(path: Option<&Path>, now: i64) -> Result<TrustedRoots, TrustEr
         let found = rustls_native_certs::load_native_certs();
         roots.add_parsable_certificates(found.certs);
         if roots.is_empty() {
-            let why = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+            let reason = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
             let message =
-                format!("this system trusts no authority{why}: install ca-certificates, or name one");
+                format!("this system trusts no authority{reason}: install ca-certificates, or name one");
             return Err(TrustError::Setup(message));
         }
-        return Ok(TrustedRoots { roots: Arc::new(roots), certificates: Vec::new(), until: None });
+        return Ok(TrustedRoots { roots: Arc::new(roots), certificates: Vec::new(), earliest_expiry: None });
     };
     let unusable = |error: &dyn std::fmt::Display| {
         TrustError::invalid_file(path, format!("holds a certificate that cannot be used: {error}"))
     };
-    let (mut good, mut until) = (Vec::new(), None::<i64>);
+    let (mut certificates, mut earliest_expiry) = (Vec::new(), None::<i64>);
     for certificate in load_certificates(path)? {
-        let ends = Certificate::read(&certificate).map_err(|error| unusable(&error))?.not_after;
-        if ends < now {
+        let not_after = Certificate::from_der(&certificate).map_err(|error| unusable(&error))?.not_after;
+        if not_after < now {
             continue;
         }
         roots.add(certificate.clone()).map_err(|error| unusable(&error))?;
-        until = Some(until.map_or(ends, |until| until.min(ends)));
-        good.push(certificate);
+        earliest_expiry =
+            Some(earliest_expiry.map_or(not_after, |earliest_expiry| earliest_expiry.min(not_after)));
+        certificates.push(certificate);
     }
-    if good.is_empty() {
+    if certificates.is_empty() {
         return Err(TrustError::invalid_file(path, "holds only authorities that have expired"));
     }
-    Ok(TrustedRoots { roots: Arc::new(roots), certificates: good, until })
+    Ok(TrustedRoots { roots: Arc::new(roots), certificates, earliest_expiry })
 }
 
 /// Atomically writes a file with mode 0600.
 pub fn write_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;
-    let unfinished = path.with_extension("new");
+    let temp_path = path.with_extension("new");
     // Remove any leftover, because the mode applies only to a newly created file.
-    match fs::remove_file(&unfinished) {
+    match fs::remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&unfinished, path)
+    fs::rename(&temp_path, path)
 }

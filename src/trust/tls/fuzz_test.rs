@@ -25,7 +25,7 @@ pub fn certificate(input: &[u8]) {
     thread_local! {
         static LISTENER: (Signer, Arc<dyn ClientCertVerifier>) = (Signer::of_authority(), listener());
     }
-    let Ok(read) = Certificate::read(&sealed(input, UNSIGNED)) else { return };
+    let Ok(read) = Certificate::from_der(&sealed(input, UNSIGNED)) else { return };
     let _ = (read.is_for_host("m1.example.org"), read.is_expired(NOW));
     if let Some(name) = &read.common_name
         && let Ok(subject) = CertificateSubject::from_common_name(name, "m1".into(), read.addresses.clone())
@@ -58,7 +58,8 @@ fn listener() -> Arc<dyn ClientCertVerifier> {
         server_name: None,
         renewal_grace: Duration::ZERO,
     };
-    let places = TlsPaths { identity: None, verifies: true, trusted_ca_file: Some(&file), crl_file: None };
+    let places =
+        TlsPaths { identity: None, verifies_peer: true, trusted_ca_file: Some(&file), crl_file: None };
     let (material, _) = TlsMaterial::read(places, NOW, None).expect("a certificate");
     let listener = client_verifier(&tls, &provider(), &material).expect("it is set up well");
     std::fs::remove_file(&file).expect("it was there");
@@ -69,7 +70,7 @@ fn listener() -> Arc<dyn ClientCertVerifier> {
 pub fn revocation_list(input: &[u8]) {
     thread_local! {
         static SIGNER: (Signer, Vec<CertificateDer<'static>>) =
-            (Signer::of_authority(), pem::certificates(AUTHORITY).expect("a certificate"));
+            (Signer::of_authority(), pem::parse_certificates(AUTHORITY).expect("a certificate"));
     }
     let unsigned = sealed(input, UNSIGNED);
     let Ok((_, list)) = CertificateRevocationList::from_der(&unsigned) else { return };
@@ -84,7 +85,7 @@ pub fn revocation_list(input: &[u8]) {
         let listed =
             list.iter_revoked_certificates().any(|revoked| revoked.raw_serial() == authority.raw_serial());
         let expected = if listed { Err(CertificateError::Revoked) } else { Ok(()) };
-        assert_eq!(revocations.check(&authorities[0], &[]), expected);
+        assert_eq!(revocations.check_not_revoked(&authorities[0], &[]), expected);
         let forged = RevocationLists::from_der(&[unsigned.clone().into()], authorities);
         assert!(forged.is_err(), "nobody has signed it");
     });

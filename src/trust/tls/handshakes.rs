@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 /// Maximum concurrent handshakes per listener.
 const MAX_HANDSHAKES: usize = 1024;
 
-/// Keeps one IP address from using all permits.
+/// Maximum concurrent handshakes from one IP address, so that one client cannot exhaust the listener's limit.
 const MAX_HANDSHAKES_PER_ADDRESS: usize = 256;
 
 /// Counts running handshakes by IP address. Clones share the counts.
@@ -21,14 +21,14 @@ pub struct HandshakePermit {
 }
 
 impl HandshakeLimiter {
-    /// Returns `None` if a limit is reached.
+    /// Acquires a permit for one handshake with the client at `from`. Returns `None` if a limit is reached.
     pub fn try_acquire(&self, from: IpAddr) -> Option<HandshakePermit> {
         let mut open = self.0.lock().expect("handshakes lock poisoned");
-        let of_address = open.get(&from).copied().unwrap_or_default();
-        if of_address >= MAX_HANDSHAKES_PER_ADDRESS || open.values().sum::<usize>() >= MAX_HANDSHAKES {
+        let address_count = open.get(&from).copied().unwrap_or_default();
+        if address_count >= MAX_HANDSHAKES_PER_ADDRESS || open.values().sum::<usize>() >= MAX_HANDSHAKES {
             return None;
         }
-        open.insert(from, of_address + 1);
+        open.insert(from, address_count + 1);
         Some(HandshakePermit { limiter: self.clone(), from })
     }
 }

@@ -16,8 +16,8 @@ pub struct TlsPaths<'a> {
     /// This endpoint's own certificate and key.
     pub identity: Option<&'a KeyPairFiles>,
     /// Whether the peer's certificate is verified.
-    pub verifies: bool,
-    /// `None` selects the system CAs.
+    pub verifies_peer: bool,
+    /// File with the trusted CAs. `None` selects the system CAs.
     pub trusted_ca_file: Option<&'a Path>,
     pub crl_file: Option<&'a Path>,
 }
@@ -26,42 +26,45 @@ pub struct TlsPaths<'a> {
 pub struct TlsMaterial {
     /// This endpoint's own certificate and key.
     pub identity: Option<Arc<CertifiedKey>>,
-    /// `None` if peers are not verified.
+    /// CAs used to verify peers; `None` if verification is disabled.
     pub trusted: Option<TrustedRoots>,
     pub revocations: RevocationLists,
 }
 
 impl TlsMaterial {
-    /// Loads the files at `now` (Unix seconds). An unusable file keeps its contents from `before`, and its error is
-    /// returned in the list. Without `before`, an unusable file fails the call.
+    /// Loads the key pair, CAs and CRLs. `now` is in Unix seconds. If a file is unusable, its contents are taken from
+    /// `previous` and its error is added to the returned list. If `previous` is `None`, the call fails instead.
     pub fn read(
-        places: TlsPaths<'_>,
+        paths: TlsPaths<'_>,
         now: i64,
-        before: Option<&Self>,
+        previous: Option<&Self>,
     ) -> Result<(Self, Vec<TrustError>), TrustError> {
-        let mut faults = Vec::new();
-        let identity = places.identity.map(files::load_key_pair).transpose();
-        let identity = or_previous(identity, before.map(|before| &before.identity), &mut faults)?;
-        let trusted = places.verifies.then(|| load_roots(places.trusted_ca_file, now)).transpose();
-        let trusted = or_previous(trusted, before.map(|before| &before.trusted), &mut faults)?;
-        let known = trusted.as_ref().map(|trusted| trusted.certificates.as_slice()).unwrap_or_default();
-        let lists = places.crl_file.filter(|_| places.verifies);
+        let mut errors = Vec::new();
+        let identity = paths.identity.map(files::load_key_pair).transpose();
+        let identity = or_previous(identity, previous.map(|previous| &previous.identity), &mut errors)?;
+        let trusted = paths.verifies_peer.then(|| load_roots(paths.trusted_ca_file, now)).transpose();
+        let trusted = or_previous(trusted, previous.map(|previous| &previous.trusted), &mut errors)?;
+        let authorities = trusted.as_ref().map(|trusted| trusted.certificates.as_slice()).unwrap_or_default();
+        let crl_file = paths.crl_file.filter(|_| paths.verifies_peer);
+        let revocations = crl_file
+            .map(|path| RevocationLists::read(path, authorities))
+            .transpose()
+            .map(Option::unwrap_or_default);
         let revocations =
-            lists.map(|path| RevocationLists::read(path, known)).transpose().map(Option::unwrap_or_default);
-        let revocations = or_previous(revocations, before.map(|before| &before.revocations), &mut faults)?;
-        Ok((Self { identity, trusted, revocations }, faults))
+            or_previous(revocations, previous.map(|previous| &previous.revocations), &mut errors)?;
+        Ok((Self { identity, trusted, revocations }, errors))
     }
 }
 
 fn or_previous<T: Clone>(
     read: Result<T, TrustError>,
-    before: Option<&T>,
-    faults: &mut Vec<TrustError>,
+    previous: Option<&T>,
+    errors: &mut Vec<TrustError>,
 ) -> Result<T, TrustError> {
-    match (read, before) {
-        (Err(fault), Some(before)) => {
-            faults.push(fault);
-            Ok(before.clone())
+    match (read, previous) {
+        (Err(error), Some(previous)) => {
+            errors.push(error);
+            Ok(previous.clone())
         }
         (read, _) => read,
     }

@@ -24,6 +24,6 @@ mod verify;
 
 pub use client::TlsClient;
 pub use close::send_and_close;
-pub use explain::{explain, is_client_certificate_rejected};
+pub use explain::{describe_tls_error, is_client_certificate_rejected};
 pub use server::{TLS_HANDSHAKE_RECORD, TlsServer, ValidityPeriod};
 pub use stream::{MaybeTlsStream, ReadHalf, WriteHalf};

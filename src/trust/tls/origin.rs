@@ -15,11 +15,11 @@ pub fn matches_address(certificate: &Certificate, from: IpAddr) -> bool {
         let host = dns_lookup::lookup_addr(&from.to_canonical()).ok();
         host.is_some_and(|host| certificate.is_for_host(&host))
     };
-    let leads_there = |name: &String| {
+    let resolves_to_peer = |name: &String| {
         let found = (name.as_str(), 0).to_socket_addrs();
         found.is_ok_and(|mut found| found.any(|address| address.ip().to_canonical() == from.to_canonical()))
     };
-    !dns_names.is_empty() && (dns_names.iter().any(leads_there) || reverse())
+    !dns_names.is_empty() && (dns_names.iter().any(resolves_to_peer) || reverse())
 }
 
 #[cfg(test)]

@@ -18,8 +18,8 @@ pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     let quickest_first = || {
         let mut provider = library::default_provider();
-        let place = |suite: &SupportedCipherSuite| SUITES.iter().position(|(_, id)| *id == suite.suite());
-        provider.cipher_suites.sort_by_key(|suite| place(suite).unwrap_or(SUITES.len()));
+        let rank = |suite: &SupportedCipherSuite| SUITES.iter().position(|(_, id)| *id == suite.suite());
+        provider.cipher_suites.sort_by_key(|suite| rank(suite).unwrap_or(SUITES.len()));
         Arc::new(provider)
     };
     PROVIDER.get_or_init(quickest_first).clone()
@@ -35,7 +35,7 @@ pub fn with_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> 
     if names.is_empty() {
         return Ok(all);
     }
-    let named = names.iter().map(|name| find(name)).collect::<Result<Vec<_>, _>>()?;
+    let named = names.iter().map(|name| find_cipher_suite(name)).collect::<Result<Vec<_>, _>>()?;
     let is_13 = |suite: &SupportedCipherSuite| suite.tls13().is_some();
     let names_13 = named.iter().any(is_13);
     let mut suites: Vec<SupportedCipherSuite> = named;
@@ -46,7 +46,7 @@ pub fn with_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> 
     Ok(Arc::new(CryptoProvider { cipher_suites: suites, ..(*all).clone() }))
 }
 
-fn find(name: &str) -> Result<SupportedCipherSuite, TrustError> {
+fn find_cipher_suite(name: &str) -> Result<SupportedCipherSuite, TrustError> {
     let all = &provider().cipher_suites;
     let known = SUITES.iter().find(|(known, ..)| *known == name);
     // Go also accepts the ChaCha20 names without the hash suffix.
@@ -75,10 +75,10 @@ const SUITES: [(&str, rustls::CipherSuite); 9] = {
     ]
 };
 
-/// Returns the supported TLS versions that are at least `lowest`.
-pub fn versions(lowest: MinTlsVersion) -> &'static [&'static SupportedProtocolVersion] {
+/// Returns the supported TLS versions that are at least `min_version`.
+pub fn protocol_versions(min_version: MinTlsVersion) -> &'static [&'static SupportedProtocolVersion] {
     static ALL: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
-    match lowest {
+    match min_version {
         MinTlsVersion::Tls12 => &ALL,
         MinTlsVersion::Tls13 => &ALL[..1],
     }
@@ -104,7 +104,7 @@ mod tests {
             "{error}"
         );
         for (name, _) in SUITES {
-            assert!(find(name).is_ok(), "{name}");
+            assert!(find_cipher_suite(name).is_ok(), "{name}");
         }
     }
 }

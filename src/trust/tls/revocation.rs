@@ -11,7 +11,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use super::files;
 use crate::trust::TrustError;
 
-/// Revoked serial numbers by the issuer's DER-encoded distinguished name.
+/// Maps each issuer's distinguished name (DER) to the serial numbers that it has revoked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RevocationLists(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
 
@@ -20,7 +20,7 @@ impl RevocationLists {
     /// CA's list is accepted unverified, as in etcd.
     pub fn read(path: &Path, authorities: &[CertificateDer<'_>]) -> Result<Self, TrustError> {
         Self::from_der(&files::load_crls(path)?, authorities)
-            .map_err(|why| TrustError::invalid_file(path, why))
+            .map_err(|reason| TrustError::invalid_file(path, reason))
     }
 
     /// Parses and verifies `lists`. The error text is meant to follow a file name.
@@ -34,10 +34,10 @@ impl RevocationLists {
                 .map_err(|error| format!("holds a bad revocation list: {error}"))?;
             let issuer = list.issuer().as_raw();
             let parsed = authorities.iter().filter_map(|der| X509Certificate::from_der(der).ok());
-            let of_issuer: Vec<_> =
+            let issuer_cas: Vec<_> =
                 parsed.map(|(_, known)| known).filter(|c| c.subject().as_raw() == issuer).collect();
-            if !of_issuer.is_empty()
-                && !of_issuer.iter().any(|c| list.verify_signature(c.public_key()).is_ok())
+            if !issuer_cas.is_empty()
+                && !issuer_cas.iter().any(|c| list.verify_signature(c.public_key()).is_ok())
             {
                 return Err(format!("holds a revocation list that is not signed by {}", list.issuer()));
             }
@@ -47,26 +47,26 @@ impl RevocationLists {
         Ok(Self(all))
     }
 
-    /// Checks that neither `leaf` nor an intermediate in `between` is revoked.
+    /// Checks that neither `leaf` nor an intermediate in `intermediates` is revoked.
     ///
     /// # Errors
     /// `Revoked`, or `UnknownRevocationStatus` if CRLs are loaded but none is from the leaf's issuer.
-    pub fn check(
+    pub fn check_not_revoked(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
     ) -> Result<(), CertificateError> {
         if self.0.is_empty() {
             return Ok(());
         }
-        for (at, der) in std::iter::once(leaf).chain(between).enumerate() {
+        for (index, der) in std::iter::once(leaf).chain(intermediates).enumerate() {
             let (_, certificate) =
                 X509Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding)?;
             match self.0.get(certificate.issuer().as_raw()) {
                 Some(revoked) if revoked.contains(certificate.raw_serial()) => {
                     return Err(CertificateError::Revoked);
                 }
-                None if at == 0 => return Err(CertificateError::UnknownRevocationStatus),
+                None if index == 0 => return Err(CertificateError::UnknownRevocationStatus),
                 _ => {}
             }
         }

@@ -15,29 +15,30 @@ use crate::trust::{Certificate, TrustError};
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
-/// Returns the key pair in `folder`. Generates one for `hosts` if it is missing, unusable or expired.
-pub fn ensure(folder: &Path, hosts: &[String], years: u32) -> Result<KeyPairFiles, TrustError> {
-    let pair = KeyPairFiles { cert: folder.join("cert.pem"), key: folder.join("key.pem") };
+/// Returns the key pair in `directory`. Generates one for `hosts` if it is missing, unusable or expired.
+pub fn load_or_generate(directory: &Path, hosts: &[String], years: u32) -> Result<KeyPairFiles, TrustError> {
+    let pair = KeyPairFiles { cert: directory.join("cert.pem"), key: directory.join("key.pem") };
     let now = clock::wall_time().as_second();
-    let is_good = files::load_key_pair(&pair).is_ok_and(|identity| {
-        let leaf = identity.cert.first().and_then(|leaf| Certificate::read(leaf).ok());
+    let is_usable = files::load_key_pair(&pair).is_ok_and(|identity| {
+        let leaf = identity.cert.first().and_then(|leaf| Certificate::from_der(leaf).ok());
         leaf.is_some_and(|leaf| !leaf.is_expired(now))
     });
-    if is_good {
+    if is_usable {
         return Ok(pair);
     }
-    let (cert, key) = generate(hosts, years, now).map_err(|error| TrustError::Setup(error.to_string()))?;
-    let written = |path: &Path, text: &str| write_secret(path, text.as_bytes());
+    let (cert, key) =
+        generate_certificate(hosts, years, now).map_err(|error| TrustError::Setup(error.to_string()))?;
+    let write_file = |path: &Path, text: &str| write_secret(path, text.as_bytes());
     let write = || -> io::Result<()> {
-        std::fs::create_dir_all(folder)?;
-        written(&pair.key, &key)?;
-        written(&pair.cert, &cert)
+        std::fs::create_dir_all(directory)?;
+        write_file(&pair.key, &key)?;
+        write_file(&pair.cert, &cert)
     };
-    write().map_err(TrustError::read(folder))?;
+    write().map_err(TrustError::read_error(directory))?;
     Ok(pair)
 }
 
-fn generate(hosts: &[String], years: u32, now: i64) -> Result<(String, String), rcgen::Error> {
+fn generate_certificate(hosts: &[String], years: u32, now: i64) -> Result<(String, String), rcgen::Error> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::OrganizationName, "muster");
     let since_1970 = Duration::from_secs(u64::try_from(now).unwrap_or_default());
@@ -56,17 +57,17 @@ mod tests {
 
     #[test]
     fn it_is_made_once_and_again_when_it_has_ended() {
-        let folder = tempfile::tempdir().unwrap();
-        let inside = folder.path().join("fixtures/client");
+        let directory = tempfile::tempdir().unwrap();
+        let inside = directory.path().join("fixtures/client");
         let hosts = ["127.0.0.1".to_string(), "localhost".into()];
-        let pair = ensure(&inside, &hosts, 1).unwrap();
+        let pair = load_or_generate(&inside, &hosts, 1).unwrap();
         let first = std::fs::read(&pair.cert).unwrap();
-        assert_eq!(ensure(&inside, &hosts, 1).unwrap(), pair);
+        assert_eq!(load_or_generate(&inside, &hosts, 1).unwrap(), pair);
         assert_eq!(std::fs::read(&pair.cert).unwrap(), first);
-        let (ended, key) = generate(&hosts, 1, 0).unwrap();
+        let (ended, key) = generate_certificate(&hosts, 1, 0).unwrap();
         std::fs::write(&pair.cert, &ended).unwrap();
         std::fs::write(&pair.key, key).unwrap();
-        ensure(&inside, &hosts, 1).unwrap();
+        load_or_generate(&inside, &hosts, 1).unwrap();
         assert_ne!(std::fs::read(&pair.cert).unwrap(), ended.as_bytes());
     }
 }

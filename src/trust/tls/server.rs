@@ -26,8 +26,8 @@ pub const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// ALPN protocols (RFC 7301) of client listeners. `h2` is last, so only gRPC clients, which offer nothing else, get it.
-/// They are then told that the v3 API is not served.
+/// ALPN protocols (RFC 7301) of client listeners, in order of preference. `h2` is negotiated only with gRPC clients,
+/// which offer nothing else, so that the server can tell them that the v3 API is unsupported.
 const ALPN_PROTOCOLS: [&[u8]; 3] = [b"http/1.1", b"http/1.0", b"h2"];
 
 /// Performs the server handshakes of one listener. Clones share the state.
@@ -47,7 +47,7 @@ struct TlsServerState {
 #[derive(Debug)]
 struct LoadedServerFiles {
     loaded: ServerTlsConfig,
-    /// File stamps at the last load attempt, even if it failed.
+    /// Metadata of the TLS files at the last load attempt, successful or not. Used to detect changes.
     stamps: FileStamps,
 }
 
@@ -57,7 +57,7 @@ struct ServerTlsConfig {
     material: TlsMaterial,
     lifetime: ValidityPeriod,
     /// Earliest expiry of a trusted CA or the self-signed certificate, in Unix seconds. Triggers a reload.
-    until: Option<i64>,
+    earliest_expiry: Option<i64>,
 }
 
 /// Validity period of a certificate, in Unix seconds.
@@ -68,7 +68,7 @@ pub struct ValidityPeriod {
 }
 
 impl ValidityPeriod {
-    /// Returns 0 after expiry.
+    /// Returns the seconds from `now` until expiry, or 0 if the certificate has expired.
     pub fn remaining_seconds(self, now: i64) -> i64 {
         (self.not_after - now).max(0)
     }
@@ -82,8 +82,8 @@ impl ValidityPeriod {
 impl TlsServer {
     /// Loads the TLS files. `hosts` is used only for a self-signed certificate.
     pub fn new(tls: ListenerTls, listener: ListenerKind, hosts: Vec<String>) -> Result<Self, TrustError> {
-        let stamps = FileStamps::of(watched_files(&tls));
-        let (loaded, _) = load(&tls, listener, &hosts, None)?;
+        let stamps = FileStamps::from_paths(watched_files(&tls));
+        let (loaded, _) = load_server_config(&tls, listener, &hosts, None)?;
         let current = Mutex::new(LoadedServerFiles { loaded, stamps });
         Ok(Self(Arc::new(TlsServerState {
             tls,
@@ -95,12 +95,12 @@ impl TlsServer {
     }
 
     /// Returns the validity period of the current server certificate.
-    pub fn lifetime(&self) -> ValidityPeriod {
+    pub fn validity_period(&self) -> ValidityPeriod {
         self.0.current.lock().expect("certificates lock poisoned").loaded.lifetime
     }
 
     /// Whether a client certificate's common name authenticates a user.
-    pub fn names_users(&self) -> bool {
+    pub fn common_name_is_user(&self) -> bool {
         self.0.tls.common_name_is_user
     }
 
@@ -121,15 +121,15 @@ impl TlsServer {
     /// Performs the handshake with a client at `from`. A refused client gets time to read the alert.
     ///
     /// # Errors
-    /// The handshake fails or times out, or too many are running. [`super::explain()`] describes TLS errors.
+    /// The handshake fails or times out, or too many handshakes are running. See [`super::describe_tls_error`].
     pub async fn accept(&self, stream: TcpStream, from: IpAddr) -> io::Result<MaybeTlsStream> {
         let Some(handshake) = self.0.handshakes.try_acquire(from) else {
             return Err(io::Error::other("too many handshakes are under way"));
         };
-        let late = || io::Error::new(io::ErrorKind::TimedOut, "the handshake took too long");
-        let met = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, from)).await;
+        let timeout_error = || io::Error::new(io::ErrorKind::TimedOut, "the handshake took too long");
+        let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, from)).await;
         drop(handshake);
-        match met.map_err(|_| late())? {
+        match result.map_err(|_| timeout_error())? {
             Ok(stream) => Ok(stream),
             Err((error, refused)) => {
                 if let Some(stream) = refused {
@@ -140,7 +140,8 @@ impl TlsServer {
         }
     }
 
-    /// On failure, also returns the socket if an alert was sent on it.
+    /// Performs the TLS handshake and checks the client's certificate. If an alert was sent, the error includes the
+    /// socket, so the caller can close it gracefully.
     async fn handshake(
         &self,
         stream: TcpStream,
@@ -159,27 +160,29 @@ impl TlsServer {
         io: &tokio_rustls::server::TlsStream<TcpStream>,
         from: IpAddr,
     ) -> io::Result<Option<Certificate>> {
-        let shown = io.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let certificate = shown.map(|leaf| Certificate::read(leaf)).transpose().map_err(io::Error::other)?;
+        let presented = io.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        let certificate =
+            presented.map(|leaf| Certificate::from_der(leaf)).transpose().map_err(io::Error::other)?;
         if let Some(certificate) = &certificate {
-            self.check(certificate, from).await?;
+            self.check_client_certificate(certificate, from).await?;
         }
         Ok(certificate)
     }
 
-    /// Checks expiry, which session resumption skips, and on peer listeners the source address.
-    async fn check(&self, certificate: &Certificate, from: IpAddr) -> io::Result<()> {
+    /// Checks that the client's certificate has not expired, because a resumed session skips that check. On peer
+    /// listeners, also checks that the certificate matches the source address.
+    async fn check_client_certificate(&self, certificate: &Certificate, from: IpAddr) -> io::Result<()> {
         let tls = &self.0.tls;
-        let refused = |why: &str| Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+        let refused = |reason: &str| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         let grace = i64::try_from(tls.renewal_grace.as_secs()).unwrap_or(i64::MAX);
         if certificate.is_expired(clock::wall_time().as_second().saturating_sub(grace)) {
             return refused("the certificate of the other end has expired");
         }
         if self.0.listener == ListenerKind::Peers && !tls.skip_address_check {
             let certificate = certificate.clone();
-            let looked =
+            let matched =
                 tokio::task::spawn_blocking(move || origin::matches_address(&certificate, from)).await;
-            if !looked.unwrap_or_default() {
+            if !matched.unwrap_or_default() {
                 return refused(
                     "the certificate of the other end is for other addresses than the one it comes from",
                 );
@@ -192,27 +195,31 @@ impl TlsServer {
 impl TlsServerState {
     /// Returns the current configuration, or the last usable one if reloading fails.
     fn reload_if_changed(&self) -> Arc<ServerConfig> {
-        let stamps = FileStamps::of(watched_files(&self.tls));
+        let stamps = FileStamps::from_paths(watched_files(&self.tls));
         let now = clock::wall_time().as_second();
         let mut current = self.current.lock().expect("certificates lock poisoned");
-        let has_ended = current.loaded.until.is_some_and(|until| until < now);
-        if current.stamps != stamps || has_ended {
+        let has_expired = current.loaded.earliest_expiry.is_some_and(|until| until < now);
+        if current.stamps != stamps || has_expired {
             let table = self.listener.table();
-            let loaded = load(&self.tls, self.listener, &self.hosts, Some(&current.loaded.material));
-            let faults = match loaded {
-                Ok((loaded, faults)) => {
+            let loaded =
+                load_server_config(&self.tls, self.listener, &self.hosts, Some(&current.loaded.material));
+            let errors = match loaded {
+                Ok((loaded, errors)) => {
                     current.loaded = loaded;
-                    faults
+                    errors
                 }
                 Err(error) => vec![error],
             };
-            for error in &faults {
+            for error in &errors {
                 tracing::warn!(table, %error, "cannot reload a listener's TLS file; keeping its previous contents");
             }
-            match faults.is_empty() {
+            match errors.is_empty() {
                 true => tracing::info!(table, "listener certificates reloaded"),
                 // Ignore a past expiry, which would trigger a reload on every handshake.
-                false => current.loaded.until = current.loaded.until.filter(|until| *until >= now),
+                false => {
+                    current.loaded.earliest_expiry =
+                        current.loaded.earliest_expiry.filter(|until| *until >= now)
+                }
             }
             current.stamps = stamps;
         }
@@ -228,46 +235,52 @@ fn watched_files(tls: &ListenerTls) -> impl Iterator<Item = &PathBuf> {
     pair.into_iter().chain(&tls.trusted_ca_file).chain(&tls.crl_file)
 }
 
-/// Loads the files. An unusable file keeps its contents from `before`, and its error is returned in the list.
-fn load(
+/// Loads a listener's TLS files. If a file is unusable, its contents are taken from `previous` and its error is added to
+/// the returned list.
+fn load_server_config(
     tls: &ListenerTls,
     listener: ListenerKind,
     hosts: &[String],
-    before: Option<&TlsMaterial>,
+    previous: Option<&TlsMaterial>,
 ) -> Result<(ServerTlsConfig, Vec<TrustError>), TrustError> {
     let now = clock::wall_time().as_second();
     let pair = match &tls.identity {
         CertificateSource::Files(files) => files.clone(),
-        CertificateSource::SelfSigned { dir: folder, years } => self_signed::ensure(folder, hosts, *years)?,
+        CertificateSource::SelfSigned { dir: directory, years } => {
+            self_signed::load_or_generate(directory, hosts, *years)?
+        }
     };
-    let places = TlsPaths {
+    let paths = TlsPaths {
         identity: Some(&pair),
-        verifies: tls.auth != ClientCertAuth::Off,
+        verifies_peer: tls.auth != ClientCertAuth::Off,
         trusted_ca_file: tls.trusted_ca_file.as_deref(),
         crl_file: tls.crl_file.as_deref(),
     };
-    let (material, faults) = TlsMaterial::read(places, now, before)?;
+    let (material, errors) = TlsMaterial::read(paths, now, previous)?;
     let identity = material.identity.clone();
     let identity = identity.ok_or_else(|| TrustError::Setup("there is no certificate to show".into()))?;
-    let leaf = identity.cert.first().map(|leaf| Certificate::read(leaf)).transpose()?;
+    let leaf = identity.cert.first().map(|leaf| Certificate::from_der(leaf)).transpose()?;
     let lifetime = leaf.map_or(ValidityPeriod { not_before: now, not_after: now }, |leaf| ValidityPeriod {
         not_before: leaf.not_before,
         not_after: leaf.not_after,
     });
     let provider = provider::with_suites(&tls.cipher_suites)?;
-    let callers = verify::client_verifier(tls, &provider, &material)?;
-    let mut until = material.trusted.as_ref().and_then(|trusted| trusted.until);
+    let verifier = verify::client_verifier(tls, &provider, &material)?;
+    let mut earliest_expiry = material.trusted.as_ref().and_then(|trusted| trusted.earliest_expiry);
     if matches!(tls.identity, CertificateSource::SelfSigned { .. }) {
-        until = Some(until.map_or(lifetime.not_after, |until| until.min(lifetime.not_after)));
+        earliest_expiry = Some(
+            earliest_expiry
+                .map_or(lifetime.not_after, |earliest_expiry| earliest_expiry.min(lifetime.not_after)),
+        );
     }
     let mut config = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(provider::versions(tls.min_version))?
-        .with_client_cert_verifier(callers)
+        .with_protocol_versions(provider::protocol_versions(tls.min_version))?
+        .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
     // New ticket keys prevent resuming sessions that were verified with the old files.
     config.ticketer = Ticketer::new()?;
     if listener == ListenerKind::Clients {
         config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
     }
-    Ok((ServerTlsConfig { config: Arc::new(config), material, lifetime, until }, faults))
+    Ok((ServerTlsConfig { config: Arc::new(config), material, lifetime, earliest_expiry }, errors))
 }

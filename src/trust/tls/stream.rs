@@ -20,7 +20,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub enum MaybeTlsStream {
     Plain(TcpStream),
-    /// Boxed to keep plain connections small.
+    /// A TLS connection. It is boxed to keep the enum small for plain connections.
     Tls(Box<TlsSession>),
 }
 
@@ -61,13 +61,13 @@ impl MaybeTlsStream {
     }
 
     /// Reads without waiting. Fails with `WouldBlock` if no data is available.
-    pub fn try_read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+    pub fn try_read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
-            Self::Plain(stream) => stream.try_read(into),
+            Self::Plain(stream) => stream.try_read(buffer),
             Self::Tls(session) => {
-                let (mut now, mut into) = (Context::from_waker(Waker::noop()), ReadBuf::new(into));
-                match Pin::new(&mut session.io).poll_read(&mut now, &mut into) {
-                    Poll::Ready(read) => read.map(|()| into.filled().len()),
+                let (mut context, mut buffer) = (Context::from_waker(Waker::noop()), ReadBuf::new(buffer));
+                match Pin::new(&mut session.io).poll_read(&mut context, &mut buffer) {
+                    Poll::Ready(read) => read.map(|()| buffer.filled().len()),
                     Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
                 }
             }
@@ -91,8 +91,8 @@ impl MaybeTlsStream {
             Self::Plain(stream) => stream.try_write_vectored(parts),
             Self::Tls(session) => {
                 // No waker is needed: callers wait with `writable`.
-                let mut now = Context::from_waker(Waker::noop());
-                match Pin::new(&mut session.io).poll_write_vectored(&mut now, parts) {
+                let mut context = Context::from_waker(Waker::noop());
+                match Pin::new(&mut session.io).poll_write_vectored(&mut context, parts) {
                     Poll::Ready(written) => written,
                     Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
                 }
@@ -154,10 +154,14 @@ macro_rules! either {
 }
 
 impl AsyncRead for MaybeTlsStream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_read(cx, into),
-            Self::Tls(session) => Pin::new(&mut session.io).poll_read(cx, into),
+            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buffer),
+            Self::Tls(session) => Pin::new(&mut session.io).poll_read(cx, buffer),
         }
     }
 }
@@ -207,8 +211,12 @@ impl AsyncWrite for MaybeTlsStream {
 }
 
 impl AsyncRead for ReadHalf {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        either!(self, stream => Pin::new(stream).poll_read(cx, into))
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        either!(self, stream => Pin::new(stream).poll_read(cx, buffer))
     }
 }
 

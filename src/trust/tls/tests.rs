@@ -49,7 +49,7 @@ async fn meet(
 ) -> (Result<Option<String>, String>, Result<(), String>) {
     let tcp = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let address = tcp.local_addr().unwrap();
-    let words = |error: std::io::Error| explain(&error).unwrap_or_else(|| error.to_string());
+    let words = |error: std::io::Error| describe_tls_error(&error).unwrap_or_else(|| error.to_string());
     let called = async {
         let (stream, from) = tcp.accept().await.unwrap();
         let mut stream = server.accept(stream, from.ip()).await.map_err(words)?;
@@ -77,9 +77,9 @@ struct Scene {
 
 impl Scene {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let [ours, theirs] = ["ours", "theirs"].map(|name| Authority::new(folder.path(), name));
-        Self { folder, ours, theirs }
+        let directory = tempfile::tempdir().unwrap();
+        let [ours, theirs] = ["ours", "theirs"].map(|name| Authority::new(directory.path(), name));
+        Self { folder: directory, ours, theirs }
     }
 
     fn server(&self, change: impl FnOnce(&mut ListenerTls)) -> TlsServer {
@@ -140,7 +140,7 @@ async fn who_is_refused_reads_why_although_a_request_is_on_its_way() {
         tokio::task::yield_now().await;
     }
     let error = stream.read_exact(&mut [0]).await.unwrap_err();
-    assert!(explain(&error).unwrap().contains("does not trust the authority"), "{error}");
+    assert!(describe_tls_error(&error).unwrap().contains("does not trust the authority"), "{error}");
     drop(stream);
     refused.await.unwrap();
 }
@@ -403,7 +403,7 @@ async fn what_speaks_no_tls_is_known_as_such() {
     let calling = async {
         let error =
             client.connect(TcpStream::connect(address).await.unwrap(), "127.0.0.1").await.unwrap_err();
-        explain(&error).unwrap()
+        describe_tls_error(&error).unwrap()
     };
     assert_eq!(tokio::join!(plain, calling).1, "the other end does not speak TLS");
     let server = scene.server(|_| {});
@@ -412,7 +412,7 @@ async fn what_speaks_no_tls_is_known_as_such() {
     });
     other.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let error = server.accept(one, IpAddr::from([127, 0, 0, 1])).await.unwrap_err();
-    assert_eq!(explain(&error).unwrap(), "the other end does not speak TLS");
+    assert_eq!(describe_tls_error(&error).unwrap(), "the other end does not speak TLS");
 }
 
 #[test]

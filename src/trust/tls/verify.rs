@@ -30,9 +30,9 @@ pub fn client_verifier(
         builder = builder.allow_unauthenticated();
     }
     let chains = builder.build().map_err(|error| TrustError::Setup(error.to_string()))?;
-    let own = ExtraChecks::new(material, KeyPurpose::ClientAuth, tls.allowed.clone());
+    let extra = ExtraChecks::new(material, KeyPurpose::ClientAuth, tls.allowed.clone());
     let algorithms = provider.signature_verification_algorithms;
-    Ok(Arc::new(ClientVerifier { chains, extra: own, grace: tls.renewal_grace, algorithms }))
+    Ok(Arc::new(ClientVerifier { chains, extra, grace: tls.renewal_grace, algorithms }))
 }
 
 pub fn server_verifier(
@@ -59,8 +59,8 @@ pub fn server_verifier(
 /// Checks beyond webpki's: CA constraints, CRLs and allowed names.
 #[derive(Debug)]
 struct ExtraChecks {
-    /// Certificates of the CA file. Each is also accepted as a leaf, since a self-signed certificate often serves as
-    /// both.
+    /// Certificates from the CA file. A peer may also present one of them directly, because a self-signed certificate
+    /// often serves as both CA and leaf.
     certificates: Vec<CertificateDer<'static>>,
     revocations: RevocationLists,
     purpose: KeyPurpose,
@@ -74,22 +74,26 @@ impl ExtraChecks {
         Self { certificates: certificates.unwrap_or_default(), revocations, purpose, allowed }
     }
 
-    fn check(&self, leaf: &CertificateDer<'_>, between: &[CertificateDer<'_>]) -> Result<(), Error> {
+    fn check_certificate(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<(), Error> {
         if !self.certificates.iter().any(|known| **known == **leaf)
-            && !chain::has_valid_chain(leaf, between, &self.certificates, self.purpose)
+            && !chain::has_valid_chain(leaf, intermediates, &self.certificates, self.purpose)
         {
-            return Err(refused(CertificateError::UnknownIssuer));
+            return Err(certificate_error(CertificateError::UnknownIssuer));
         }
-        self.revocations.check(leaf, between).map_err(refused)?;
-        match self.is_allowed(leaf) {
+        self.revocations.check_not_revoked(leaf, intermediates).map_err(certificate_error)?;
+        match self.has_allowed_name(leaf) {
             true => Ok(()),
-            false => Err(refused(CertificateError::ApplicationVerificationFailure)),
+            false => Err(certificate_error(CertificateError::ApplicationVerificationFailure)),
         }
     }
 
-    fn is_allowed(&self, leaf: &CertificateDer<'_>) -> bool {
+    fn has_allowed_name(&self, leaf: &CertificateDer<'_>) -> bool {
         let Some(allowed) = &self.allowed else { return true };
-        Certificate::read(leaf).is_ok_and(|leaf| match allowed {
+        Certificate::from_der(leaf).is_ok_and(|leaf| match allowed {
             AllowedName::CommonName(name) => leaf.common_name.as_ref() == Some(name),
             AllowedName::Hostname(name) => match name.parse() {
                 Ok(address) => leaf.addresses.contains(&address),
@@ -102,15 +106,15 @@ impl ExtraChecks {
     fn is_directly_trusted(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let is_valid = |leaf: Certificate| leaf.not_before <= now && !leaf.is_expired(now);
-        let is_for_this =
-            |der| X509Certificate::from_der(der).is_ok_and(|(_, leaf)| self.purpose.is_covered_by(&leaf));
-        let is_known = self.certificates.iter().any(|known| **known == **leaf) && is_for_this(leaf);
-        (is_known || self.has_signed(leaf)) && Certificate::read(leaf).is_ok_and(is_valid)
+        let has_purpose =
+            |der| X509Certificate::from_der(der).is_ok_and(|(_, leaf)| self.purpose.is_allowed_by(&leaf));
+        let is_known = self.certificates.iter().any(|known| **known == **leaf) && has_purpose(leaf);
+        (is_known || self.is_trusted_v1(leaf)) && Certificate::from_der(leaf).is_ok_and(is_valid)
     }
 
     /// Whether `leaf` is an X.509 v1 certificate signed by a trusted CA. OpenSSL creates these by default, and webpki
     /// rejects them.
-    fn has_signed(&self, leaf: &CertificateDer<'_>) -> bool {
+    fn is_trusted_v1(&self, leaf: &CertificateDer<'_>) -> bool {
         let Some(leaf) = parse_v1(leaf) else { return false };
         let authorities = self.certificates.iter().filter_map(|der| X509Certificate::from_der(der).ok());
         authorities.map(|(_, authority)| authority).any(|authority| {
@@ -126,7 +130,7 @@ fn parse_v1<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     (certificate.version() == X509Version::V1).then_some(certificate)
 }
 
-fn refused(error: CertificateError) -> Error {
+fn certificate_error(error: CertificateError) -> Error {
     Error::InvalidCertificate(error)
 }
 
@@ -139,13 +143,13 @@ struct ClientVerifier {
 }
 
 impl ClientVerifier {
-    fn chain(
+    fn verify_chain(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.chains.verify_client_cert(leaf, between, now);
+        let verified = self.chains.verify_client_cert(leaf, intermediates, now);
         let Err(error) = verified else { return verified };
         if self.extra.is_directly_trusted(leaf, now) {
             return Ok(ClientCertVerified::assertion());
@@ -155,11 +159,13 @@ impl ClientVerifier {
             Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. })
         );
         // Within the grace period an expired certificate passes the handshake, but it authorizes only its own renewal.
-        let ended = Certificate::read(leaf).ok().and_then(|leaf| u64::try_from(leaf.not_after).ok());
-        match ended {
-            Some(ended) if has_expired && now.as_secs() <= ended.saturating_add(self.grace.as_secs()) => {
-                let then = UnixTime::since_unix_epoch(Duration::from_secs(ended));
-                self.chains.verify_client_cert(leaf, between, then)
+        let not_after = Certificate::from_der(leaf).ok().and_then(|leaf| u64::try_from(leaf.not_after).ok());
+        match not_after {
+            Some(not_after)
+                if has_expired && now.as_secs() <= not_after.saturating_add(self.grace.as_secs()) =>
+            {
+                let last_valid_time = UnixTime::since_unix_epoch(Duration::from_secs(not_after));
+                self.chains.verify_client_cert(leaf, intermediates, last_valid_time)
             }
             _ => Err(error),
         }
@@ -182,11 +188,11 @@ impl ClientCertVerifier for ClientVerifier {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.chain(leaf, between, now)?;
-        self.extra.check(leaf, between)?;
+        let verified = self.verify_chain(leaf, intermediates, now)?;
+        self.extra.check_certificate(leaf, intermediates)?;
         Ok(verified)
     }
 
@@ -221,7 +227,7 @@ impl ClientCertVerifier for ClientVerifier {
 
 #[derive(Debug)]
 pub struct ServerVerifier {
-    /// `None` disables verification.
+    /// webpki's chain verifier; `None` if verification is disabled.
     chains: Option<Arc<WebPkiServerVerifier>>,
     extra: ExtraChecks,
     name: Option<ServerName<'static>>,
@@ -232,20 +238,20 @@ impl ServerVerifier {
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(chains) = &self.chains else { return Ok(ServerCertVerified::assertion()) };
         let name = self.name.as_ref().unwrap_or(host);
-        if let Err(error) = chains.verify_server_cert(leaf, between, name, ocsp, now) {
+        if let Err(error) = chains.verify_server_cert(leaf, intermediates, name, ocsp, now) {
             if !self.extra.is_directly_trusted(leaf, now) {
                 return Err(error);
             }
             rustls::client::verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         }
-        self.extra.check(leaf, between)?;
+        self.extra.check_certificate(leaf, intermediates)?;
         Ok(ServerCertVerified::assertion())
     }
 }

@@ -3,24 +3,24 @@
 
 use serde_json::{Value, json};
 
-pub fn document() -> Value {
-    let page = |of: &str, name: &str| {
-        let items = json!({ "type": "array", "items": { "$ref": of } });
-        object(&format!("{of}Page"), json!({ name: items, "nextPageToken": text() }))
+pub fn discovery_document() -> Value {
+    let page = |item_type: &str, name: &str| {
+        let items = json!({ "type": "array", "items": { "$ref": item_type } });
+        object_schema(&format!("{item_type}Page"), json!({ name: items, "nextPageToken": string_schema() }))
     };
     let state = json!({ "type": "string", "enum": ["inactive", "loaded", "launched"] });
     let options = json!({ "type": "array", "items": { "$ref": "UnitOption" } });
-    let metadata = json!({ "type": "object", "additionalProperties": text() });
+    let metadata = json!({ "type": "object", "additionalProperties": string_schema() });
     let unit = json!({
-        "name": text(), "options": options, "desiredState": state, "currentState": state, "machineID": text(),
+        "name": string_schema(), "options": options, "desiredState": state, "currentState": state, "machineID": string_schema(),
     });
     let unit_state = json!({
-        "name": text(), "hash": text(), "machineID": text(),
-        "systemdLoadState": text(), "systemdActiveState": text(), "systemdSubState": text(),
+        "name": string_schema(), "hash": string_schema(), "machineID": string_schema(),
+        "systemdLoadState": string_schema(), "systemdActiveState": string_schema(), "systemdSubState": string_schema(),
     });
-    let next = json!({ "nextPageToken": parameter("query") });
+    let next = json!({ "nextPageToken": parameter_schema("query") });
     let filters = json!({
-        "nextPageToken": parameter("query"), "unitName": parameter("query"), "machineID": parameter("query"),
+        "nextPageToken": parameter_schema("query"), "unitName": parameter_schema("query"), "machineID": parameter_schema("query"),
     });
     json!({
         "kind": "discovery#restDescription",
@@ -38,57 +38,57 @@ pub fn document() -> Value {
         "batchPath": "batch",
         "parameters": {},
         "schemas": {
-            "Machine": object("Machine", json!({ "id": text(), "primaryIP": text(), "metadata": metadata })),
+            "Machine": object_schema("Machine", json!({ "id": string_schema(), "primaryIP": string_schema(), "metadata": metadata })),
             "MachinePage": page("Machine", "machines"),
-            "UnitOption": object("UnitOption", json!({ "section": text(), "name": text(), "value": text() })),
-            "Unit": object("Unit", unit),
+            "UnitOption": object_schema("UnitOption", json!({ "section": string_schema(), "name": string_schema(), "value": string_schema() })),
+            "Unit": object_schema("Unit", unit),
             "UnitPage": page("Unit", "units"),
-            "UnitState": object("UnitState", unit_state),
+            "UnitState": object_schema("UnitState", unit_state),
             "UnitStatePage": page("UnitState", "states"),
         },
         "resources": {
             "Machines": { "methods": {
-                "List": method("Machine.List", "GET", "machines", &next, Some("MachinePage")),
+                "List": method_schema("Machine.List", "GET", "machines", &next, Some("MachinePage")),
             } },
             "Units": { "methods": {
-                "List": method("Unit.List", "GET", "units", &next, Some("UnitPage")),
+                "List": method_schema("Unit.List", "GET", "units", &next, Some("UnitPage")),
                 "Get": unit_method("Unit.Get", "GET", "units", Some("Unit")),
                 "Delete": unit_method("Unit.Delete", "DELETE", "units", None),
                 "Set": with_body(unit_method("Unit.Set", "PUT", "units", None)),
             } },
             "UnitState": { "methods": {
-                "List": method("UnitState.List", "GET", "state", &filters, Some("UnitStatePage")),
+                "List": method_schema("UnitState.List", "GET", "state", &filters, Some("UnitStatePage")),
                 "Get": unit_method("UnitState.Get", "GET", "state", Some("UnitState")),
             } },
         },
     })
 }
 
-fn text() -> Value {
+fn string_schema() -> Value {
     json!({ "type": "string" })
 }
 
-fn object(id: &str, properties: Value) -> Value {
+fn object_schema(id: &str, properties: Value) -> Value {
     json!({ "id": id, "type": "object", "properties": properties })
 }
 
-fn parameter(location: &str) -> Value {
+fn parameter_schema(location: &str) -> Value {
     json!({ "type": "string", "location": location, "required": location == "path" })
 }
 
-fn method(id: &str, verb: &str, path: &str, parameters: &Value, answer: Option<&str>) -> Value {
+fn method_schema(id: &str, verb: &str, path: &str, parameters: &Value, response_type: Option<&str>) -> Value {
     let id = format!("fleet.{id}");
     let mut method = json!({ "id": id, "httpMethod": verb, "path": path, "parameters": parameters });
-    if let Some(answer) = answer {
-        method["response"] = json!({ "$ref": answer });
+    if let Some(response_type) = response_type {
+        method["response"] = json!({ "$ref": response_type });
     }
     method
 }
 
 /// Describes a method that takes a unit name as a path parameter.
-fn unit_method(id: &str, verb: &str, path: &str, answer: Option<&str>) -> Value {
-    let name = json!({ "unitName": parameter("path") });
-    let mut method = method(id, verb, &format!("{path}/{{unitName}}"), &name, answer);
+fn unit_method(id: &str, verb: &str, path: &str, response_type: Option<&str>) -> Value {
+    let name = json!({ "unitName": parameter_schema("path") });
+    let mut method = method_schema(id, verb, &format!("{path}/{{unitName}}"), &name, response_type);
     method["parameterOrder"] = json!(["unitName"]);
     method
 }

@@ -10,10 +10,10 @@ use crate::model::unitfile::is_continued;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct FleetApiUnit {
-    /// `inactive`, `loaded` or `launched`; `None` for a global unit.
+    /// State that the unit has reached: `inactive`, `loaded` or `launched`. Global units have none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current_state: Option<String>,
-    /// `inactive`, `loaded` or `launched`.
+    /// Requested state of the unit: `inactive`, `loaded` or `launched`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub desired_state: Option<String>,
     #[serde(rename = "machineID", skip_serializing_if = "Option::is_none")]
@@ -31,7 +31,7 @@ pub struct FleetApiUnit {
 pub struct UnitOption {
     pub name: String,
     pub section: String,
-    /// Continuation lines keep their backslashes and newlines.
+    /// The text after `=`. Continuation lines keep their backslashes and newlines.
     pub value: String,
 }
 
@@ -44,11 +44,11 @@ pub struct FleetApiUnitState {
     #[serde(rename = "machineID")]
     pub machine_id: MachineId,
     pub name: String,
-    /// `active`, `failed`, …
+    /// systemd's active state, such as `active` or `failed`.
     pub systemd_active_state: String,
-    /// `loaded`, …
+    /// systemd's load state, such as `loaded`.
     pub systemd_load_state: String,
-    /// `running`, …
+    /// systemd's sub-state, such as `running`.
     pub systemd_sub_state: String,
 }
 
@@ -70,13 +70,13 @@ pub fn parse_options(text: &str) -> Vec<UnitOption> {
     let mut section = String::new();
     let mut lines = text.trim_start_matches('\u{feff}').lines();
     while let Some(line) = lines.next() {
-        let begin = line.trim_start();
-        if is_comment(begin) {
+        let trimmed = line.trim_start();
+        if is_comment(trimmed) {
             continue;
         }
-        if let Some(name) = begin.strip_prefix('[') {
+        if let Some(name) = trimmed.strip_prefix('[') {
             section = name.split(']').next().unwrap_or_default().into();
-        } else if let Some((name, value)) = begin.split_once('=') {
+        } else if let Some((name, value)) = trimmed.split_once('=') {
             let mut value = value.to_string();
             while is_continued(&value) {
                 // Like systemd, skip comments between continuation lines.
@@ -102,7 +102,7 @@ fn is_comment(line: &str) -> bool {
 /// An option would not parse back as exactly one option.
 pub fn format_options(options: &[UnitOption]) -> Result<String, String> {
     let mut sections: Vec<(&str, String)> = Vec::new();
-    let mut places = BTreeMap::new();
+    let mut section_indexes = BTreeMap::new();
     for UnitOption { name, section, value } in options {
         let is_plain = |text: &str| !text.is_empty() && !text.contains(char::is_control);
         if !is_plain(section) || section.contains(']') {
@@ -120,11 +120,11 @@ pub fn format_options(options: &[UnitOption]) -> Result<String, String> {
         if is_broken || is_hidden {
             return Err(format!("{name}= has a value that breaks off or goes on in a line of its own"));
         }
-        let place = *places.entry(section).or_insert_with(|| {
+        let index = *section_indexes.entry(section).or_insert_with(|| {
             sections.push((section, String::new()));
             sections.len() - 1
         });
-        sections[place].1.push_str(&format!("{name}={value}\n"));
+        sections[index].1.push_str(&format!("{name}={value}\n"));
     }
     let sections = sections.into_iter().map(|(name, lines)| format!("[{name}]\n{lines}"));
     Ok(sections.collect::<Vec<_>>().join("\n"))

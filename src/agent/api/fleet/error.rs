@@ -10,7 +10,7 @@ use crate::serve;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentApiError {
     pub status: StatusCode,
-    /// Human-readable; may be empty.
+    /// Human-readable description of the error. It may be empty.
     pub message: String,
 }
 
@@ -54,8 +54,8 @@ impl From<RegistryError> for AgentApiError {
             RegistryError::Store(error) => error.into(),
             RegistryError::UnknownUnit(_) => Self::not_found("unit does not exist"),
             RegistryError::Conflict(_) => Self::new(StatusCode::CONFLICT, error.to_string()),
-            RegistryError::Refused(why) => Self::bad_request(why),
-            RegistryError::Corrupt(why) => Self::internal(why),
+            RegistryError::Refused(reason) => Self::bad_request(reason),
+            RegistryError::Corrupt(reason) => Self::internal(reason),
         }
     }
 }

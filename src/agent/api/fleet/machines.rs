@@ -17,7 +17,8 @@ struct PatchOperation {
     op: String,
     #[serde(default)]
     path: String,
-    /// Either a string, as fleet documents it, or `{"value":"…"}`, as fleet's server expects it.
+    /// The new metadata value. Both a string (as fleet documents it) and `{"value":"…"}` (as fleet's server expects it)
+    /// are accepted.
     #[serde(default)]
     value: Value,
 }
@@ -29,13 +30,14 @@ type MetadataChanges = BTreeMap<MachineId, BTreeMap<String, String>>;
 ///
 /// # Errors
 /// An operation is invalid or names an unknown machine.
-pub async fn patch(client: &Client, body: &[u8]) -> Result<(), AgentApiError> {
+pub async fn patch_metadata(client: &Client, body: &[u8]) -> Result<(), AgentApiError> {
     let changes = parse_patch(body)?;
-    let (machines, settings) = tokio::try_join!(client.tree(MACHINES), client.tree(MACHINE_SETTINGS))?;
+    let (machines, settings) =
+        tokio::try_join!(client.read_tree(MACHINES), client.read_tree(MACHINE_SETTINGS))?;
     for id in changes.keys() {
-        let is_there =
+        let is_registered =
             machines.files.keys().any(|key| parse_machine_key(key) == Some((id.clone(), MachineKey::Info)));
-        if !is_there && !settings.files.contains_key(&model::machine_settings_key(id)) {
+        if !is_registered && !settings.files.contains_key(&model::machine_settings_key(id)) {
             return Err(AgentApiError::not_found(format!("machine {id} does not exist")));
         }
     }
@@ -100,7 +102,7 @@ mod tests {
 
     #[test]
     fn what_makes_no_sense_is_refused_in_fleets_words() {
-        for (body, why) in [
+        for (body, reason) in [
             ("{", "unable to decode body"),
             (
                 r#"[{"op":"move","path":"/m/metadata/a","value":"1"}]"#,
@@ -111,7 +113,7 @@ mod tests {
             (r#"[{"op":"add","path":"/m/metadata/a"}]"#, "invalid value: add and replace require a value"),
         ] {
             let problem = parse_patch(body.as_bytes()).unwrap_err();
-            assert!(problem.status == 400 && problem.message.starts_with(why), "{body}: {problem:?}");
+            assert!(problem.status == 400 && problem.message.starts_with(reason), "{body}: {problem:?}");
         }
     }
 }

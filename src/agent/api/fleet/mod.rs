@@ -29,16 +29,16 @@ const PREFIXES: [&str; 2] = ["/fleet/v1", "/v1-alpha"];
 /// Value of the `Server` header: the fleet version whose API is implemented.
 const SERVER_NAME: &str = "fleetd/1.0.0";
 
-pub(super) async fn handle(api: &AgentApi, request: &Request<Bytes>) -> Response<String> {
-    let mut response = match route(api, request).await {
+pub(super) async fn handle_request(api: &AgentApi, request: &Request<Bytes>) -> Response<String> {
+    let mut response = match route_request(api, request).await {
         Ok(response) => response,
-        Err(problem) => problem.response(),
+        Err(error) => error.response(),
     };
     response.headers_mut().insert(SERVER, HeaderValue::from_static(SERVER_NAME));
     response
 }
 
-async fn route(api: &AgentApi, request: &Request<Bytes>) -> Result<Response<String>, AgentApiError> {
+async fn route_request(api: &AgentApi, request: &Request<Bytes>) -> Result<Response<String>, AgentApiError> {
     let path = request.uri().path();
     let inner = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
     let (method, client) = (request.method(), api.clients.for_request(request).await?);
@@ -51,21 +51,21 @@ async fn route(api: &AgentApi, request: &Request<Bytes>) -> Result<Response<Stri
     };
     let decoded = percent_decode(inner);
     match decoded.split_once('/') {
-        None => collection(api, &client, &decoded, method, request).await,
-        Some(("units", name)) if is_item(name) => unit(&client, name, method, request).await,
-        Some(("state", name)) if is_item(name) => {
+        None => handle_collection(api, &client, &decoded, method, request).await,
+        Some(("units", name)) if is_item_name(name) => handle_unit(&client, name, method, request).await,
+        Some(("state", name)) if is_item_name(name) => {
             require_method(method, &[Method::GET])?;
             let found = match name.parse() {
-                Ok(unit) => read::state(&client, &unit).await?,
+                Ok(unit) => read::get_unit_state(&client, &unit).await?,
                 Err(_) => None,
             };
-            document(&found.ok_or_else(|| AgentApiError::not_found("unit state does not exist"))?)
+            serialize_response(&found.ok_or_else(|| AgentApiError::not_found("unit state does not exist"))?)
         }
         Some(_) => Err(AgentApiError::not_found("")),
     }
 }
 
-fn is_item(name: &str) -> bool {
+fn is_item_name(name: &str) -> bool {
     !name.is_empty() && !name.contains('/')
 }
 
@@ -75,7 +75,7 @@ fn percent_decode(path: &str) -> String {
     form_urlencoded::parse(text.as_bytes()).next().map(|(name, _)| name.into_owned()).unwrap_or_default()
 }
 
-async fn collection(
+async fn handle_collection(
     api: &AgentApi,
     client: &Client,
     name: &str,
@@ -95,34 +95,36 @@ async fn collection(
     let page = match name {
         "units" => {
             require_method(method, &[Method::GET])?;
-            api.pages.page(FleetListKind::Units, token, async || read::units(client).await).await?
+            api.pages.get_page(FleetListKind::Units, token, async || read::list_units(client).await).await?
         }
         "state" => {
             require_method(method, &[Method::GET])?;
             let (unit, machine) = (parameter("unitName"), parameter("machineID"));
-            let read = async || read::states(client, unit.as_deref(), machine.as_deref()).await;
-            api.pages.page(FleetListKind::States, token, read).await?
+            let read = async || read::list_unit_states(client, unit.as_deref(), machine.as_deref()).await;
+            api.pages.get_page(FleetListKind::States, token, read).await?
         }
         "machines" if method == Method::PATCH => {
-            machines::patch(client, request.body()).await?;
-            return Ok(empty(StatusCode::NO_CONTENT));
+            machines::patch_metadata(client, request.body()).await?;
+            return Ok(empty_response(StatusCode::NO_CONTENT));
         }
         "machines" => {
             require_method(method, &[Method::GET, Method::PATCH])?;
-            api.pages.page(FleetListKind::Machines, token, async || read::machines(client).await).await?
+            api.pages
+                .get_page(FleetListKind::Machines, token, async || read::list_machines(client).await)
+                .await?
         }
         "discovery" => {
             if method != Method::GET {
                 return Err(AgentApiError::bad_request("only HTTP GET supported against this resource"));
             }
-            return Ok(serve::json_response(StatusCode::OK, &discovery::document()));
+            return Ok(serve::json_response(StatusCode::OK, &discovery::discovery_document()));
         }
         _ => return Err(AgentApiError::not_found("")),
     };
-    Ok(json(page))
+    Ok(raw_json_response(page))
 }
 
-async fn unit(
+async fn handle_unit(
     client: &Client,
     name: &str,
     method: &Method,
@@ -131,21 +133,22 @@ async fn unit(
     require_method(method, &[Method::GET, Method::PUT, Method::DELETE])?;
     let missing = || AgentApiError::not_found("unit does not exist");
     if method == Method::PUT {
-        let kind =
+        let content_type =
             request.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        if !kind.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case("application/json") {
-            let why = "only acceptable Content-Type is application/json";
-            return Err(AgentApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
+        if !content_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case("application/json")
+        {
+            let reason = "only acceptable Content-Type is application/json";
+            return Err(AgentApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason));
         }
-        let wish = serde_json::from_slice(request.body())
+        let requested = serde_json::from_slice(request.body())
             .map_err(|error| AgentApiError::bad_request(format!("unable to decode body: {error}")))?;
-        return Ok(empty(write::put(client, name, wish).await?));
+        return Ok(empty_response(write::put_unit(client, name, requested).await?));
     }
     let unit = name.parse().map_err(|_| missing())?;
     if method == Method::DELETE {
-        return Ok(empty(write::delete(client, &unit).await?));
+        return Ok(empty_response(write::delete_unit(client, &unit).await?));
     }
-    document(&read::unit(client, &unit).await?.ok_or_else(missing)?)
+    serialize_response(&read::get_unit(client, &unit).await?.ok_or_else(missing)?)
 }
 
 /// Fails with 405 unless `method` is one of `methods`.
@@ -159,21 +162,23 @@ fn require_method(method: &Method, methods: &[Method]) -> Result<(), AgentApiErr
         Some((last, others)) => format!("{} and {last}", others.join(", ")),
         None => String::new(),
     };
-    let why = format!("only {names} supported against this resource");
-    Err(AgentApiError::new(StatusCode::METHOD_NOT_ALLOWED, why))
+    let reason = format!("only {names} supported against this resource");
+    Err(AgentApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason))
 }
 
-fn document(thing: &impl serde::Serialize) -> Result<Response<String>, AgentApiError> {
-    serde_json::to_string(thing).map(json).map_err(|error| AgentApiError::internal(error.to_string()))
+fn serialize_response(value: &impl serde::Serialize) -> Result<Response<String>, AgentApiError> {
+    serde_json::to_string(value)
+        .map(raw_json_response)
+        .map_err(|error| AgentApiError::internal(error.to_string()))
 }
 
-fn json(text: String) -> Response<String> {
+fn raw_json_response(text: String) -> Response<String> {
     let mut response = Response::new(text);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
-fn empty(status: StatusCode) -> Response<String> {
+fn empty_response(status: StatusCode) -> Response<String> {
     let mut response = Response::new(String::new());
     *response.status_mut() = status;
     response

@@ -14,7 +14,8 @@ use super::error::AgentApiError;
 const PAGE_SIZE: usize = 100;
 /// Time for which a list stays cached for requests of later pages.
 const LIST_TTL: Duration = Duration::from_secs(60);
-/// Total size of cached lists. An evicted list is read again and resumes after the last key returned.
+/// Limit on the total size of cached lists. If a list was evicted, the next page request reads it again and continues
+/// after the last key returned.
 const MAX_CACHED_BYTES: usize = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub enum FleetListKind {
 
 impl FleetListKind {
     /// Returns the name of the JSON field that holds the items.
-    fn name(self) -> &'static str {
+    fn field_name(self) -> &'static str {
         match self {
             Self::Units => "units",
             Self::States => "states",
@@ -42,8 +43,8 @@ pub type SortedItems = Vec<(String, String)>;
 #[derive(Default)]
 pub struct ListCache {
     lists: Mutex<VecDeque<CachedList>>,
-    /// Serializes store reads, because a list may be large.
-    reading: tokio::sync::Mutex<()>,
+    /// Lock that allows only one list to be read from the store at a time, because a list may be large.
+    read_lock: tokio::sync::Mutex<()>,
 }
 
 struct CachedList {
@@ -56,7 +57,7 @@ struct CachedList {
 #[derive(Debug, PartialEq, Eq)]
 struct PageToken {
     kind: String,
-    /// Random, so that a client cannot guess the id of another client's list.
+    /// Id of the cached list. It is random, so that a client cannot guess the id of another client's list.
     list_id: u64,
     /// Sort key of the last item returned.
     after: String,
@@ -70,9 +71,9 @@ impl PageToken {
     fn decode(text: &str) -> Option<Self> {
         let text = String::from_utf8(URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()?).ok()?;
         let (kind, rest) = text.split_once(' ')?;
-        let (ticket, after) = rest.split_once(' ')?;
-        let ticket = u64::from_str_radix(ticket, 16).ok()?;
-        Some(Self { kind: kind.into(), list_id: ticket, after: after.into() })
+        let (list_id, after) = rest.split_once(' ')?;
+        let list_id = u64::from_str_radix(list_id, 16).ok()?;
+        Some(Self { kind: kind.into(), list_id, after: after.into() })
     }
 }
 
@@ -81,7 +82,7 @@ impl ListCache {
     ///
     /// # Errors
     /// The token is invalid for `kind`, or `read` fails.
-    pub async fn page(
+    pub async fn get_page(
         &self,
         kind: FleetListKind,
         token: Option<&str>,
@@ -91,15 +92,15 @@ impl ListCache {
             None => None,
             Some(text) => Some(
                 PageToken::decode(text)
-                    .filter(|token| token.kind == kind.name())
+                    .filter(|token| token.kind == kind.field_name())
                     .ok_or_else(|| AgentApiError::bad_request("invalid value of nextPageToken"))?,
             ),
         };
-        let kept = token.as_ref().and_then(|token| Some((token.list_id, self.find(token.list_id)?)));
-        let (ticket, list) = match kept {
-            Some((ticket, list)) => (ticket, list),
+        let cached = token.as_ref().and_then(|token| Some((token.list_id, self.find(token.list_id)?)));
+        let (list_id, list) = match cached {
+            Some((list_id, list)) => (list_id, list),
             None => {
-                let _turn = self.reading.lock().await;
+                let _read_guard = self.read_lock.lock().await;
                 (random_list_id()?, Arc::new(read().await?))
             }
         };
@@ -108,35 +109,35 @@ impl ListCache {
         let mut document = String::from("{");
         if begin < end {
             let items: Vec<&str> = list[begin..end].iter().map(|(_, item)| item.as_str()).collect();
-            document.push_str(&format!("\"{}\":[{}]", kind.name(), items.join(",")));
+            document.push_str(&format!("\"{}\":[{}]", kind.field_name(), items.join(",")));
         }
         if end < list.len() {
-            let next =
-                PageToken { kind: kind.name().into(), list_id: ticket, after: list[end - 1].0.clone() };
+            let next = PageToken { kind: kind.field_name().into(), list_id, after: list[end - 1].0.clone() };
             document.push_str(&format!(",\"nextPageToken\":\"{}\"", next.encode()));
-            self.insert(ticket, list);
+            self.insert(list_id, list);
         }
         document.push('}');
         Ok(document)
     }
 
-    fn find(&self, ticket: u64) -> Option<Arc<SortedItems>> {
-        let kept = self.lists.lock().expect("nobody panics with it");
-        let found = kept.iter().find(|kept| kept.list_id == ticket && kept.since.elapsed() < LIST_TTL)?;
+    fn find(&self, list_id: u64) -> Option<Arc<SortedItems>> {
+        let cached = self.lists.lock().expect("nobody panics with it");
+        let found =
+            cached.iter().find(|cached| cached.list_id == list_id && cached.since.elapsed() < LIST_TTL)?;
         Some(found.list.clone())
     }
 
-    fn insert(&self, ticket: u64, list: Arc<SortedItems>) {
-        let mut kept = self.lists.lock().expect("nobody panics with it");
-        kept.retain(|kept| kept.since.elapsed() < LIST_TTL);
-        if kept.iter().any(|kept| kept.list_id == ticket) {
+    fn insert(&self, list_id: u64, list: Arc<SortedItems>) {
+        let mut cached = self.lists.lock().expect("nobody panics with it");
+        cached.retain(|cached| cached.since.elapsed() < LIST_TTL);
+        if cached.iter().any(|cached| cached.list_id == list_id) {
             return;
         }
         let bytes = list.iter().map(|(key, item)| key.len() + item.len()).sum();
-        kept.push_front(CachedList { list_id: ticket, since: Instant::now(), bytes, list });
+        cached.push_front(CachedList { list_id, since: Instant::now(), bytes, list });
         let mut sum = 0;
-        kept.retain(|kept| {
-            sum += kept.bytes;
+        cached.retain(|cached| {
+            sum += cached.bytes;
             sum <= MAX_CACHED_BYTES
         });
     }
@@ -160,7 +161,7 @@ mod tests {
         let (mut lengths, mut numbers, mut token) = (Vec::new(), Vec::new(), None);
         loop {
             let read = async || Ok(list(if token.is_none() { first } else { later }));
-            let page = pages.page(FleetListKind::Units, token.as_deref(), read).await.unwrap();
+            let page = pages.get_page(FleetListKind::Units, token.as_deref(), read).await.unwrap();
             let page: Value = serde_json::from_str(&page).unwrap();
             let units = page["units"].as_array().cloned().unwrap_or_default();
             lengths.push(units.len());
@@ -180,7 +181,7 @@ mod tests {
             assert_eq!(numbers.len(), count);
         }
         assert_eq!(
-            ListCache::default().page(FleetListKind::Units, None, async || Ok(list(0))).await.unwrap(),
+            ListCache::default().get_page(FleetListKind::Units, None, async || Ok(list(0))).await.unwrap(),
             "{}"
         );
     }
@@ -188,18 +189,18 @@ mod tests {
     #[tokio::test]
     async fn a_list_that_is_not_kept_any_more_goes_on_behind_what_was_told() {
         let pages = ListCache::default();
-        let first = pages.page(FleetListKind::Units, None, async || Ok(list(250))).await.unwrap();
+        let first = pages.get_page(FleetListKind::Units, None, async || Ok(list(250))).await.unwrap();
         let first: Value = serde_json::from_str(&first).unwrap();
         let token = first["nextPageToken"].as_str();
         let elsewhere = ListCache::default();
-        let next = elsewhere.page(FleetListKind::Units, token, async || Ok(list(120))).await.unwrap();
+        let next = elsewhere.get_page(FleetListKind::Units, token, async || Ok(list(120))).await.unwrap();
         assert!(next.starts_with("{\"units\":[{\"n\":100}") && next.ends_with("{\"n\":119}]}"), "{next}");
         for (kind, token) in [
             (FleetListKind::States, token),
             (FleetListKind::Units, Some("ZAABAA==")),
             (FleetListKind::Units, Some("%")),
         ] {
-            let refused = pages.page(kind, token, async || Ok(Vec::new())).await.unwrap_err();
+            let refused = pages.get_page(kind, token, async || Ok(Vec::new())).await.unwrap_err();
             assert_eq!(refused.status, 400);
         }
     }

@@ -30,15 +30,22 @@ struct UnitsSnapshot {
 
 impl UnitsSnapshot {
     async fn load(client: &Client) -> Result<Self, AgentApiError> {
-        let (units, schedule, machines) =
-            tokio::try_join!(client.tree(UNITS), client.tree(SCHEDULE), client.tree(MACHINES))?;
+        let (units, schedule, machines) = tokio::try_join!(
+            client.read_tree(UNITS),
+            client.read_tree(SCHEDULE),
+            client.read_tree(MACHINES)
+        )?;
         let mut records = parse_entries(&units, parse_unit_key);
         replicas::expand_templates(&mut records);
-        Ok(Self { records, schedule: parse_entries(&schedule, parse_unit_key), states: states_in(&machines) })
+        Ok(Self {
+            records,
+            schedule: parse_entries(&schedule, parse_unit_key),
+            states: parse_unit_states(&machines),
+        })
     }
 
     /// Converts a unit to fleet's representation.
-    fn entity(&self, name: &UnitName, record: &UnitRecord, text: &str) -> FleetApiUnit {
+    fn to_fleet_unit(&self, name: &UnitName, record: &UnitRecord, text: &str) -> FleetApiUnit {
         let placed = self.schedule.get(name).and_then(|placed| placed.machine.clone());
         FleetApiUnit {
             current_state: (!record.options.global).then(|| self.current_state(name, record).to_string()),
@@ -51,33 +58,33 @@ impl UnitsSnapshot {
 
     /// Returns fleet's `currentState` of a unit. A replicated template has the state of its least advanced replica.
     fn current_state(&self, name: &UnitName, record: &UnitRecord) -> DesiredUnitState {
-        let one = |name: &UnitName, record: &UnitRecord| {
+        let state_of = |name: &UnitName, record: &UnitRecord| {
             let placed = self.schedule.get(name).and_then(|placed| placed.machine.clone());
             current_state(record, placed.and_then(|id| self.states.get(&(name.clone(), id))))
         };
         match replicas::count(name, record) {
-            None => one(name, record),
+            None => state_of(name, record),
             Some(count) => {
-                let known = replicas::names(name, count)
-                    .filter_map(|name| Some(one(&name, self.records.get(&name)?)));
-                known.min().unwrap_or(record.desired)
+                let replica_states = replicas::instance_names(name, count)
+                    .filter_map(|name| Some(state_of(&name, self.records.get(&name)?)));
+                replica_states.min().unwrap_or(record.desired)
             }
         }
     }
 }
 
 /// Returns all units, sorted by name.
-pub async fn units(client: &Client) -> Result<SortedItems, AgentApiError> {
+pub async fn list_units(client: &Client) -> Result<SortedItems, AgentApiError> {
     let units = UnitsSnapshot::load(client).await?;
     let texts = fetch_unit_files(client, &units.records).await?;
     let unit = |(name, record): (&UnitName, &UnitRecord)| {
         let text = texts.get(&record.hash).map(String::as_str).unwrap_or_default();
-        item(name.to_string(), &units.entity(name, record, text))
+        serialize_item(name.to_string(), &units.to_fleet_unit(name, record, text))
     };
     units.records.iter().map(unit).collect()
 }
 
-pub async fn unit(client: &Client, name: &UnitName) -> Result<Option<FleetApiUnit>, AgentApiError> {
+pub async fn get_unit(client: &Client, name: &UnitName) -> Result<Option<FleetApiUnit>, AgentApiError> {
     let units = match registry::read_record(client, name).await? {
         // Read only this unit's keys, because clients poll single units.
         Some(stored) if !name.is_template() => {
@@ -102,83 +109,90 @@ pub async fn unit(client: &Client, name: &UnitName) -> Result<Option<FleetApiUni
     };
     let Some(record) = units.records.get(name) else { return Ok(None) };
     let text = registry::read_text(client, name, &record.hash).await?;
-    Ok(Some(units.entity(name, record, &text)))
+    Ok(Some(units.to_fleet_unit(name, record, &text)))
 }
 
 /// Returns the reported unit states, sorted by unit name and optionally filtered by unit and machine.
-pub async fn states(
+pub async fn list_unit_states(
     client: &Client,
     unit: Option<&str>,
     machine: Option<&str>,
 ) -> Result<SortedItems, AgentApiError> {
-    let machines = client.tree(MACHINES).await?;
-    let states = states_in(&machines).into_iter().filter(|((name, id), _)| {
+    let machines = client.read_tree(MACHINES).await?;
+    let states = parse_unit_states(&machines).into_iter().filter(|((name, id), _)| {
         unit.is_none_or(|unit| unit == name.as_str()) && machine.is_none_or(|machine| machine == id.as_str())
     });
     states
-        .map(|((name, id), state)| item(format!("{name} {id}"), &to_fleet_state(&name, &id, &state)))
+        .map(|((name, id), state)| {
+            serialize_item(format!("{name} {id}"), &to_fleet_state(&name, &id, &state))
+        })
         .collect()
 }
 
 /// Returns a reported state of the unit, preferring that from the machine where it is placed.
-pub async fn state(client: &Client, name: &UnitName) -> Result<Option<FleetApiUnitState>, AgentApiError> {
+pub async fn get_unit_state(
+    client: &Client,
+    name: &UnitName,
+) -> Result<Option<FleetApiUnitState>, AgentApiError> {
     let placed: Option<ScheduleRecord> = get_json(client, &model::placement_key(name)).await?;
     let placed = placed.and_then(|placed| placed.machine);
-    let machines = client.tree(MACHINES).await?;
-    let mut found: Vec<_> = states_in(&machines).into_iter().filter(|((unit, _), _)| unit == name).collect();
+    let machines = client.read_tree(MACHINES).await?;
+    let mut found: Vec<_> =
+        parse_unit_states(&machines).into_iter().filter(|((unit, _), _)| unit == name).collect();
     found.sort_by_key(|((_, id), _)| Some(id) != placed.as_ref());
     Ok(found.first().map(|((unit, id), state)| to_fleet_state(unit, id, state)))
 }
 
 /// Returns the registered machines, sorted by id.
-pub async fn machines(client: &Client) -> Result<SortedItems, AgentApiError> {
-    let (machines, settings) = tokio::try_join!(client.tree(MACHINES), client.tree(MACHINE_SETTINGS))?;
+pub async fn list_machines(client: &Client) -> Result<SortedItems, AgentApiError> {
+    let (machines, settings) =
+        tokio::try_join!(client.read_tree(MACHINES), client.read_tree(MACHINE_SETTINGS))?;
     let settings: BTreeMap<MachineId, MachineSettings> =
         parse_entries(&settings, model::parse_machine_settings_key);
     let infos: BTreeMap<MachineId, MachineInfo> = parse_entries(&machines, |key| {
-        parse_machine_key(key).filter(|(_, what)| *what == MachineKey::Info).map(|(id, _)| id)
+        parse_machine_key(key).filter(|(_, kind)| *kind == MachineKey::Info).map(|(id, _)| id)
     });
     let machine = |(id, info): (&MachineId, &MachineInfo)| {
-        let set = settings.get(id).cloned().unwrap_or_default();
+        let overrides = settings.get(id).cloned().unwrap_or_default();
         let primary_ip = info.addresses.first().cloned();
-        item(
+        serialize_item(
             id.to_string(),
-            &FleetApiMachine { id: id.clone(), metadata: effective_metadata(info, &set), primary_ip },
+            &FleetApiMachine { id: id.clone(), metadata: effective_metadata(info, &overrides), primary_ip },
         )
     };
     infos.iter().map(machine).collect()
 }
 
-fn item(key: String, thing: &impl Serialize) -> Result<(String, String), AgentApiError> {
-    let json = serde_json::to_string(thing).map_err(|error| AgentApiError::internal(error.to_string()))?;
+fn serialize_item(key: String, value: &impl Serialize) -> Result<(String, String), AgentApiError> {
+    let json = serde_json::to_string(value).map_err(|error| AgentApiError::internal(error.to_string()))?;
     Ok((key, json))
 }
 
-/// Parses the values in a directory, mapping keys with `about`. Skips invalid entries.
+/// Parses the values in a directory, mapping keys with `parse_key`. Skips invalid entries.
 fn parse_entries<K: Ord, T: DeserializeOwned>(
     tree: &DirectoryTree,
-    about: impl Fn(&str) -> Option<K>,
+    parse_key: impl Fn(&str) -> Option<K>,
 ) -> BTreeMap<K, T> {
     let files = tree.files.iter();
-    files.filter_map(|(key, file)| Some((about(key)?, serde_json::from_str(&file.value).ok()?))).collect()
+    files.filter_map(|(key, file)| Some((parse_key(key)?, serde_json::from_str(&file.value).ok()?))).collect()
 }
 
 /// Returns the JSON value of `key`, or `None` if it is missing or invalid.
 async fn get_json<T: DeserializeOwned>(client: &Client, key: &str) -> Result<Option<T>, AgentApiError> {
     match client.get(key, &GetOptions::linearizable()).await {
-        Ok(answer) => Ok(answer.node.value.and_then(|value| serde_json::from_str(&value).ok())),
+        Ok(response) => Ok(response.node.value.and_then(|value| serde_json::from_str(&value).ok())),
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Returns the reported unit states, except for units whose name the machine refused.
-fn states_in(machines: &DirectoryTree) -> BTreeMap<(UnitName, MachineId), unit::UnitState> {
-    let about = |key: &str| match parse_machine_key(key)? {
+/// Parses the unit states that machines report. Omits a state if the machine refused the unit because of its name.
+fn parse_unit_states(machines: &DirectoryTree) -> BTreeMap<(UnitName, MachineId), unit::UnitState> {
+    let parse_key = |key: &str| match parse_machine_key(key)? {
         (id, MachineKey::Unit(unit)) => Some((unit, id)),
         (_, MachineKey::Info) => None,
     };
-    let mut states: BTreeMap<_, unit::UnitState> = parse_entries(machines, about);
+    let mut states: BTreeMap<_, unit::UnitState> = parse_entries(machines, parse_key);
     states.retain(|_, state| !state.is_name_refused());
     states
 }
@@ -190,7 +204,7 @@ async fn fetch_unit_files(
 ) -> Result<BTreeMap<String, String>, AgentApiError> {
     let mut texts = BTreeMap::new();
     if records.len() > MAX_SINGLE_READS {
-        let files = client.tree(UNIT_FILES).await?.files;
+        let files = client.read_tree(UNIT_FILES).await?.files;
         let hash = |key: &str| key.rsplit('/').next().unwrap_or_default().to_string();
         return Ok(files.into_iter().map(|(key, file)| (hash(&key), file.value)).collect());
     }

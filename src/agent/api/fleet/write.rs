@@ -14,7 +14,7 @@ use crate::model::{self, RecordTime, replicas};
 use crate::registry::{self, ParsedUnit, RegistryError, StoredUnit};
 use crate::schedule::budget::{self, BudgetError};
 
-/// Same limit as in fleet.
+/// Maximum length of a unit name, the same as in fleet.
 const MAX_UNIT_NAME_BYTES: usize = 256;
 /// Unit types that fleet's name validation accepts.
 const UNIT_TYPES: [&str; 12] = [
@@ -34,7 +34,7 @@ const UNIT_TYPES: [&str; 12] = [
 
 /// Validates a unit name with fleet's rules and error messages.
 pub fn parse_unit_name(text: &str) -> Result<UnitName, AgentApiError> {
-    let refuse = |why: String| Err(AgentApiError::bad_request(why));
+    let refuse = |reason: String| Err(AgentApiError::bad_request(reason));
     if text.is_empty() {
         return refuse("unit name cannot be empty".into());
     }
@@ -63,23 +63,27 @@ pub fn parse_unit_name(text: &str) -> Result<UnitName, AgentApiError> {
 ///
 /// # Errors
 /// fleet would reject the request, or a budget has no free slot.
-pub async fn put(client: &Client, path: &str, wish: FleetApiUnit) -> Result<StatusCode, AgentApiError> {
-    let named = wish.name.as_deref().filter(|named| !named.is_empty()).unwrap_or(path);
-    if named != path {
+pub async fn put_unit(
+    client: &Client,
+    path: &str,
+    requested: FleetApiUnit,
+) -> Result<StatusCode, AgentApiError> {
+    let name = requested.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(path);
+    if name != path {
         return Err(AgentApiError::bad_request(format!(
-            "name in URL \"{path}\" differs from unit name in request body \"{named}\""
+            "name in URL \"{path}\" differs from unit name in request body \"{name}\""
         )));
     }
-    let unit = parse_unit_name(named)?;
+    let unit = parse_unit_name(name)?;
     if unit.as_str().starts_with('_') {
         return Err(AgentApiError::bad_request("a unit whose name begins with _ would be in no list"));
     }
-    if let Some(why) = reserved_reason(&unit) {
-        return Err(AgentApiError::bad_request(format!("{unit} is refused: {why}")));
+    if let Some(reason) = reserved_reason(&unit) {
+        return Err(AgentApiError::bad_request(format!("{unit} is refused: {reason}")));
     }
-    let desired = parse_desired_state(wish.desired_state.as_deref())?;
+    let desired = parse_desired_state(requested.desired_state.as_deref())?;
     let stored = registry::read_record(client, &unit).await?;
-    let options = wish.options.unwrap_or_default();
+    let options = requested.options.unwrap_or_default();
     let text = match options.is_empty() {
         true => None,
         false => {
@@ -98,19 +102,19 @@ pub async fn put(client: &Client, path: &str, wish: FleetApiUnit) -> Result<Stat
         return Err(AgentApiError::bad_request(format!("cannot activate template \"{unit}\"")));
     }
     match (stored, text) {
-        (None, None) => Err(conflict("unit does not exist and options field empty")),
+        (None, None) => Err(conflict_error("unit does not exist and options field empty")),
         (None, Some(mut text)) => {
             text.record.desired = desired.unwrap_or(DesiredUnitState::Inactive);
             match registry::create_unit(client, &unit, text).await? {
                 Some(_) => Ok(StatusCode::CREATED),
-                None => Err(conflict("somebody else has just made that unit")),
+                None => Err(conflict_error("somebody else has just made that unit")),
             }
         }
-        (Some(stored), text) => update(client, &unit, &stored, text, desired).await,
+        (Some(stored), text) => update_unit(client, &unit, &stored, text, desired).await,
     }
 }
 
-async fn update(
+async fn update_unit(
     client: &Client,
     unit: &UnitName,
     stored: &StoredUnit,
@@ -126,20 +130,20 @@ async fn update(
         _ => None,
     };
     if text.is_none() && desired.is_none() {
-        return Err(conflict("must provide DesiredState to update existing unit"));
+        return Err(conflict_error("must provide DesiredState to update existing unit"));
     }
-    let is_news = desired.is_some_and(|desired| desired != stored.record.desired);
-    if is_news && stored.record.desired == DesiredUnitState::Launched {
+    let state_changes = desired.is_some_and(|desired| desired != stored.record.desired);
+    if state_changes && stored.record.desired == DesiredUnitState::Launched {
         reserve_budget_slots(client, unit, &stored.record).await?;
     }
     // Change only what the request specifies, because the unit may have been stopped concurrently.
-    let want = |record: &mut UnitRecord| record.desired = desired.unwrap_or(record.desired);
+    let set_desired = |record: &mut UnitRecord| record.desired = desired.unwrap_or(record.desired);
     if let Some(text) = text {
-        registry::replace_text(client, unit, &text, want).await?;
+        registry::replace_text(client, unit, &text, set_desired).await?;
         return Ok(StatusCode::CREATED);
     }
-    if is_news {
-        registry::change(client, unit, want).await?;
+    if state_changes {
+        registry::change(client, unit, set_desired).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -148,7 +152,7 @@ async fn update(
 ///
 /// # Errors
 /// The unit does not exist, or a budget has no free slot.
-pub async fn delete(client: &Client, unit: &UnitName) -> Result<StatusCode, AgentApiError> {
+pub async fn delete_unit(client: &Client, unit: &UnitName) -> Result<StatusCode, AgentApiError> {
     let stored = registry::read_raw_record(client, unit)
         .await?
         .ok_or_else(|| RegistryError::UnknownUnit(unit.clone()))?;
@@ -172,13 +176,14 @@ async fn reserve_budget_slots(
     record: &UnitRecord,
 ) -> Result<(), AgentApiError> {
     // Test write permission with a delete that never matches, so that an unauthorized caller uses no slot.
-    let never = DeleteOptions { prev_value: Some("nobody writes this".into()), ..DeleteOptions::default() };
-    match client.delete(&model::unit_record_key(unit), &never).await {
+    let never_matches =
+        DeleteOptions { prev_value: Some("nobody writes this".into()), ..DeleteOptions::default() };
+    match client.delete(&model::unit_record_key(unit), &never_matches).await {
         Err(error) if !error.is_compare_failed() && !error.is_not_found() => return Err(error.into()),
         _ => {}
     }
     let units: Vec<UnitName> = match replicas::count(unit, record) {
-        Some(count) => replicas::names(unit, count).collect(),
+        Some(count) => replicas::instance_names(unit, count).collect(),
         None => vec![unit.clone()],
     };
     let slot = |unit: &UnitName| BudgetSlot {
@@ -190,16 +195,16 @@ async fn reserve_budget_slots(
     };
     let slots: Vec<BudgetSlot> = units.iter().map(slot).collect();
     budget::reserve_slots(client, &slots).await.map_err(|error| match error {
-        BudgetError::Exhausted { .. } => {
-            conflict(format!("nothing was done: {error}; muster unit stop --force does it all the same"))
-        }
+        BudgetError::Exhausted { .. } => conflict_error(format!(
+            "nothing was done: {error}; muster unit stop --force does it all the same"
+        )),
         BudgetError::Store(error) => error.into(),
         error => AgentApiError::internal(error.to_string()),
     })
 }
 
-fn conflict(why: impl Into<String>) -> AgentApiError {
-    AgentApiError::new(StatusCode::CONFLICT, why)
+fn conflict_error(reason: impl Into<String>) -> AgentApiError {
+    AgentApiError::new(StatusCode::CONFLICT, reason)
 }
 
 fn parse_desired_state(text: Option<&str>) -> Result<Option<DesiredUnitState>, AgentApiError> {
@@ -216,15 +221,15 @@ fn parse_desired_state(text: Option<&str>) -> Result<Option<DesiredUnitState>, A
 
 /// Rewords an error about mutually exclusive options to match fleet's message.
 fn to_fleet_wording(error: RegistryError) -> AgentApiError {
-    let problem = AgentApiError::from(error);
-    let exclusive = problem.message.split_once("[X-Fleet]: ").and_then(|(_, rest)| {
+    let api_error = AgentApiError::from(error);
+    let exclusive = api_error.message.split_once("[X-Fleet]: ").and_then(|(_, rest)| {
         let (one, other) = rest.strip_suffix("= cannot be combined")?.split_once("= and ")?;
         let peers = |name: &str| if name == "MachineOf" { "Peers".to_string() } else { name.into() };
         Some(format!("{} cannot be used with {}", peers(one), peers(other)))
     });
     match exclusive {
-        Some(message) => AgentApiError { message, ..problem },
-        None => problem,
+        Some(message) => AgentApiError { message, ..api_error },
+        None => api_error,
     }
 }
 
@@ -234,15 +239,15 @@ mod tests {
 
     #[test]
     fn names_are_refused_in_fleets_words() {
-        for (text, why) in [
+        for (text, reason) in [
             ("a", "unit name must contain \".\""),
             ("a.foo", "invalid unit type: \"foo\""),
             ("a b.service", "invalid character ' ' in unit name"),
             ("a.", "unit name cannot end in \".\""),
             ("@a.service", "unit name cannot start in \"@\""),
         ] {
-            let problem = parse_unit_name(text).unwrap_err();
-            assert_eq!((problem.status.as_u16(), problem.message.as_str()), (400, why), "{text}");
+            let api_error = parse_unit_name(text).unwrap_err();
+            assert_eq!((api_error.status.as_u16(), api_error.message.as_str()), (400, reason), "{text}");
         }
         assert_eq!(parse_unit_name("web@1.service").unwrap().as_str(), "web@1.service");
     }

@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicUsize;
 use super::simulated_test::{Image, Simulated, Unit};
 use super::*;
 
-/// Small enough that many entries need several segments.
+/// Segment size in bytes, small enough that the tests span several segments.
 const SEGMENT: u64 = 4096;
 
 /// Small segments with preallocation enabled.
@@ -201,7 +201,7 @@ fn found(start: &OpenedLog) -> Model {
     let log = &start.log;
     let read = |place: &EntryLocation| {
         let mut bytes = vec![0; place.length as usize];
-        let file = segment::file(&start.files, place.segment).unwrap();
+        let file = segment::get_file(&start.files, place.segment).unwrap();
         file.read_exact_at(&mut bytes, place.offset + record::HEADER_BYTES as u64).unwrap();
         bytes
     };
@@ -269,7 +269,7 @@ impl Trial<'_> {
         for round in 0..2 {
             let (wal, _) = open(&disk, true).unwrap_or_else(|error| panic!("{}: refused: {error}", how()));
             let wanted = (model.first, model.next());
-            assert_eq!(wal.range(), wanted, "seed {}, {}, going on {round}", self.seed, how());
+            assert_eq!(wal.index_range(), wanted, "seed {}, {}, going on {round}", self.seed, how());
             let (tell, told) = mpsc::channel();
             let entries = (0..6).map(|n| (model.next() + n, vec![7; 900])).collect();
             wal.append(entries, Box::new(move |result| tell.send(result).unwrap())).unwrap();
@@ -377,7 +377,7 @@ fn after_any_crash_everything_acknowledged_is_there_and_no_start_is_refused() {
 
 #[test]
 fn an_old_segment_that_cannot_be_removed_is_no_damage_and_goes_later() {
-    let segments = |disk: &Simulated| recover::list(disk).unwrap().segments;
+    let segments = |disk: &Simulated| recover::list_segments(disk).unwrap().segments;
     for again in [false, true] {
         let mut run = Run::new(1);
         run.append(40, 900);
@@ -403,7 +403,7 @@ fn an_old_segment_that_cannot_be_removed_is_no_damage_and_goes_later() {
         run.disk.remove(&segment::file_name(all[1])).unwrap();
         let disk = Simulated::with(run.disk.image());
         let (wal, _) = open(&disk, true).unwrap();
-        assert_eq!(wal.range(), (31, 40));
+        assert_eq!(wal.index_range(), (31, 40));
         let (tell, told) = mpsc::channel();
         wal.write_vote(b"v".to_vec(), Box::new(move |result| tell.send(result).unwrap())).unwrap();
         told.recv().unwrap().unwrap();
@@ -418,7 +418,7 @@ fn a_segment_that_is_missing_is_damage_unless_all_before_it_is_purged() {
     run.wait();
     run.append(1, 10);
     run.wait();
-    for number in recover::list(&run.disk).unwrap().segments {
+    for number in recover::list_segments(&run.disk).unwrap().segments {
         let disk = Simulated::with(run.disk.image());
         disk.remove(&segment::file_name(number)).unwrap();
         match OpenedLog::new(&disk, true) {
@@ -432,13 +432,13 @@ fn a_segment_that_is_missing_is_damage_unless_all_before_it_is_purged() {
 #[test]
 fn flipped_bits_are_named_or_cost_nothing() {
     let mut run = Run::new(1);
-    // In steps, so that later records prove that earlier ones were durable.
+    // Append one entry at a time, so that later records prove that earlier ones were durable.
     for _ in 0..30 {
         run.append(1, 400);
         run.wait();
     }
     let intact = found(&OpenedLog::new(&Simulated::with(run.disk.image()), true).unwrap());
-    for number in recover::list(&run.disk).unwrap().segments {
+    for number in recover::list_segments(&run.disk).unwrap().segments {
         for at in (0..SEGMENT).step_by(7) {
             let disk = Simulated::with(run.disk.image());
             let file = disk.open(&segment::file_name(number)).unwrap();

@@ -14,9 +14,9 @@ use crate::raft::log::disk_limit::LogDiskLimit;
 use crate::raft::log::faults;
 use crate::raft::log::filesystem::Filesystem;
 use crate::raft::log::watermark::Watermark;
-use crate::raft::metrics::{RaftLayerMetrics, observe};
+use crate::raft::metrics::{RaftLayerMetrics, observe_duration};
 
-/// Size at which a group commit is closed. Remaining jobs wait for the next flush.
+/// Number of bytes after which no more jobs are added to one flush. Remaining jobs wait for the next flush.
 const MAX_FLUSH_BYTES: usize = 8 << 20;
 
 #[derive(Clone)]
@@ -61,22 +61,22 @@ impl FlushThread {
     /// Starts the thread, which exits when the returned sender is dropped.
     pub fn start(self) -> io::Result<mpsc::Sender<WriteJob>> {
         let (jobs, queue) = mpsc::channel();
-        let run = if faults::acknowledges_early() { Self::run_early } else { Self::run };
+        let run = if faults::acknowledges_early() { Self::run_with_early_acks } else { Self::run };
         crate::raft::tasks::spawn_essential_thread("log-flush", move || run(self, &queue))?;
         Ok(jobs)
     }
 
     /// Fault injection: acknowledges jobs before writing them, to prove that the tests detect lost writes.
-    fn run_early(mut self, queue: &mpsc::Receiver<WriteJob>) {
-        let mut held: Vec<WriteJob> = Vec::new();
+    fn run_with_early_acks(mut self, queue: &mpsc::Receiver<WriteJob>) {
+        let mut unwritten: Vec<WriteJob> = Vec::new();
         while let Ok(mut job) = queue.recv() {
-            let told = std::mem::replace(&mut job.on_durable, Box::new(drop));
-            held.push(job);
-            if held.iter().map(job_bytes).sum::<usize>() >= MAX_FLUSH_BYTES {
-                let held = std::mem::take(&mut held);
-                told(self.write(&held).map(|()| self.advance(&held)));
+            let on_durable = std::mem::replace(&mut job.on_durable, Box::new(drop));
+            unwritten.push(job);
+            if unwritten.iter().map(job_bytes).sum::<usize>() >= MAX_FLUSH_BYTES {
+                let unwritten = std::mem::take(&mut unwritten);
+                on_durable(self.write_and_flush(&unwritten).map(|()| self.mark_durable(&unwritten)));
             } else {
-                told(Ok(()));
+                on_durable(Ok(()));
             }
         }
     }
@@ -95,53 +95,53 @@ impl FlushThread {
             }
             // After an error the disk contents are unknown. Never retry: the node must stop.
             if failed.is_none() {
-                failed = self.write(&jobs).err();
+                failed = self.write_and_flush(&jobs).err();
             }
             if failed.is_none() {
-                self.advance(&jobs);
+                self.mark_durable(&jobs);
             }
-            let tell = |job: WriteJob| {
+            let notify = |job: WriteJob| {
                 (job.on_durable)(failed.as_ref().map_or(Ok(()), |error| Err(write_error(error))))
             };
             let (purges, others): (Vec<_>, Vec<_>) =
                 jobs.into_iter().partition(|job| !job.purged_segments.is_empty());
-            others.into_iter().for_each(tell);
+            others.into_iter().for_each(notify);
             for job in purges {
                 if failed.is_none() {
                     self.obsolete.extend(&job.purged_segments);
                     self.remove_obsolete();
                 }
-                tell(job);
+                notify(job);
             }
         }
     }
 
-    fn advance(&self, jobs: &[WriteJob]) {
+    fn mark_durable(&self, jobs: &[WriteJob]) {
         for job in jobs {
             self.durable.fetch_max(job.last_record, Ordering::AcqRel);
             self.durable_until.fetch_max(job.next_entry, Ordering::AcqRel);
         }
     }
 
-    fn write(&mut self, jobs: &[WriteJob]) -> io::Result<()> {
-        let pieces = || jobs.iter().flat_map(|job| &job.writes);
+    fn write_and_flush(&mut self, jobs: &[WriteJob]) -> io::Result<()> {
+        let writes = || jobs.iter().flat_map(|job| &job.writes);
         // Create new segments first: a `SegmentEnd` record guarantees that the next segment exists.
-        for piece in pieces().filter(|piece| piece.offset == 0) {
-            segment::create(&mut self.preallocator, &self.files, piece.segment, piece.size, &piece.bytes)?;
-            self.disk_limit.add(piece.size);
+        for write in writes().filter(|write| write.offset == 0) {
+            segment::create(&mut self.preallocator, &self.files, write.segment, write.size, &write.bytes)?;
+            self.disk_limit.add(write.size);
         }
-        for piece in merge_adjacent(pieces().filter(|piece| piece.offset > 0)) {
-            let began = Instant::now();
+        for write in merge_adjacent(writes().filter(|write| write.offset > 0)) {
+            let started_at = Instant::now();
             let mut newest = match self.newest.take() {
-                Some(newest) if newest.number == piece.segment => newest,
-                _ => Segment::open(&*self.filesystem, &self.files, piece.segment, piece.size, piece.offset)?,
+                Some(newest) if newest.number == write.segment => newest,
+                _ => Segment::open(&*self.filesystem, &self.files, write.segment, write.size, write.offset)?,
             };
-            newest.write(&piece.bytes, piece.offset)?;
-            faults::hold_flushes();
+            newest.write(&write.bytes, write.offset)?;
+            faults::stall_flushes();
             newest.flush()?;
-            observe(&self.metrics.flush, began.elapsed());
+            observe_duration(&self.metrics.flush, started_at.elapsed());
             self.newest = Some(newest);
-            if piece.offset > piece.size / 2
+            if write.offset > write.size / 2
                 && let Err(error) = self.preallocator.prepare()
             {
                 tracing::debug!(%error, "cannot preallocate the next log segment; creating it on demand");
@@ -178,23 +178,23 @@ impl FlushThread {
 }
 
 /// Merges contiguous writes to the same segment, to save disk writes.
-fn merge_adjacent<'a>(pieces: impl Iterator<Item = &'a SegmentWrite>) -> Vec<Cow<'a, SegmentWrite>> {
+fn merge_adjacent<'a>(writes: impl Iterator<Item = &'a SegmentWrite>) -> Vec<Cow<'a, SegmentWrite>> {
     let mut all: Vec<Cow<'a, SegmentWrite>> = Vec::new();
-    for piece in pieces {
+    for write in writes {
         match all.last_mut() {
             Some(last)
-                if last.segment == piece.segment && last.offset + last.bytes.len() as u64 == piece.offset =>
+                if last.segment == write.segment && last.offset + last.bytes.len() as u64 == write.offset =>
             {
-                last.to_mut().bytes.extend_from_slice(&piece.bytes);
+                last.to_mut().bytes.extend_from_slice(&write.bytes);
             }
-            _ => all.push(Cow::Borrowed(piece)),
+            _ => all.push(Cow::Borrowed(write)),
         }
     }
     all
 }
 
 fn job_bytes(job: &WriteJob) -> usize {
-    job.writes.iter().map(|piece| piece.bytes.len()).sum()
+    job.writes.iter().map(|write| write.bytes.len()).sum()
 }
 
 fn write_error(error: &io::Error) -> io::Error {
@@ -207,11 +207,11 @@ mod tests {
 
     #[test]
     fn pieces_that_follow_each_other_in_a_segment_are_one_write() {
-        let piece =
+        let write =
             |segment, offset, text: &str| SegmentWrite { segment, offset, size: 4096, bytes: text.into() };
-        let pieces =
-            [piece(1, 8, "ab"), piece(1, 10, "cd"), piece(1, 13, "e"), piece(2, 14, "f"), piece(2, 15, "g")];
-        let joined: Vec<_> = merge_adjacent(pieces.iter()).into_iter().map(Cow::into_owned).collect();
+        let writes =
+            [write(1, 8, "ab"), write(1, 10, "cd"), write(1, 13, "e"), write(2, 14, "f"), write(2, 15, "g")];
+        let joined: Vec<_> = merge_adjacent(writes.iter()).into_iter().map(Cow::into_owned).collect();
         let found: Vec<_> = joined.iter().map(|p| (p.segment, p.offset, p.bytes.as_slice())).collect();
         assert_eq!(found, [(1, 8, &b"abcd"[..]), (1, 13, b"e"), (2, 14, b"fg")]);
     }

@@ -71,21 +71,21 @@ fn written(input: &[u8]) {
             match kind % 4 {
                 // Mirrors `Wal::truncate`.
                 0 if place < next && next > 0 => {
-                    plan.add(RecordKind::Truncate, place, &[]);
+                    plan.add_record(RecordKind::Truncate, place, &[]);
                     let log = &mut plan.state.log;
                     super::recover::truncate(&mut log.entries, log.first, place);
                 }
                 1 if place < next && !payload.is_empty() => {
-                    plan.add(RecordKind::Purge, place, payload);
+                    plan.add_record(RecordKind::Purge, place, payload);
                     let log = &mut plan.state.log;
                     log.first = super::recover::purge(&mut log.entries, log.first, place);
                     log.purged = Some(payload.to_vec());
                 }
                 2 if !payload.is_empty() => {
-                    plan.add(RecordKind::Vote, 0, payload);
+                    plan.add_record(RecordKind::Vote, 0, payload);
                     plan.state.log.vote = Some(payload.to_vec());
                 }
-                _ => plan.entry(next, payload),
+                _ => plan.add_entry(next, payload),
             }
         });
     }

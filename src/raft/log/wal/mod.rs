@@ -72,34 +72,34 @@ struct OpenedLog {
 }
 
 impl OpenedLog {
-    /// Recovers the log: makes all recovered records durable and removes what a crash left behind. If `known`, the
+    /// Recovers the log: makes all recovered records durable and removes what a crash left behind. If `must_exist`, the
     /// member has run before and the log must exist.
     ///
     /// # Errors
     /// The disk fails, or a segment is corrupt or missing, in which case the log is left unchanged.
-    fn new(medium: &dyn Filesystem, known: bool) -> io::Result<Self> {
-        let there = medium.exists(LOG_DIR)?;
-        if known && !there {
-            return Err(recover::missing_log_error(medium));
+    fn new(fs: &dyn Filesystem, must_exist: bool) -> io::Result<Self> {
+        let exists = fs.exists(LOG_DIR)?;
+        if must_exist && !exists {
+            return Err(recover::missing_log_error(fs));
         }
-        let mut watermark = Watermark::open(medium, !there)?;
-        medium.create_dir(LOG_DIR)?;
+        let mut watermark = Watermark::open(fs, !exists)?;
+        fs.create_dir(LOG_DIR)?;
         // Sync even if the directory existed: an earlier start may have crashed before syncing.
-        medium.sync_dir("")?;
-        let (listing, log) = load(medium, &watermark, known)?;
+        fs.sync_dir("")?;
+        let (listing, log) = load_segments(fs, &watermark, must_exist)?;
         for name in &listing.unfinished {
-            medium.remove(name)?;
+            fs.remove(name)?;
         }
         for number in &log.orphans {
-            medium.remove(&segment::file_name(*number))?;
+            fs.remove(&segment::file_name(*number))?;
         }
         let files = SegmentFiles::default();
         for segment in &log.segments {
-            segment::open(medium, segment.number, &files)?;
+            segment::open(fs, segment.number, &files)?;
             // A killed process may have left unflushed records, which now count as durable.
-            segment::file(&files, segment.number)?.sync_data()?;
+            segment::get_file(&files, segment.number)?.sync_data()?;
         }
-        medium.sync_dir(LOG_DIR)?;
+        fs.sync_dir(LOG_DIR)?;
         if let Some(newest) = log.segments.back() {
             segment::zero_after_end(&files, newest.number, log.end)?;
         }
@@ -109,18 +109,18 @@ impl OpenedLog {
 }
 
 /// Reads the segments and checks that they hold every flushed record. Writes nothing.
-fn load(
-    medium: &dyn Filesystem,
+fn load_segments(
+    fs: &dyn Filesystem,
     watermark: &Watermark,
-    known: bool,
+    must_exist: bool,
 ) -> io::Result<(recover::SegmentListing, RecoveredLog)> {
-    let listing = recover::list(medium)?;
-    let log = recover::recover(medium, &listing.segments)?;
-    if log.segments.is_empty() && known {
-        return Err(recover::missing_log_error(medium));
+    let listing = recover::list_segments(fs)?;
+    let log = recover::recover(fs, &listing.segments)?;
+    if log.segments.is_empty() && must_exist {
+        return Err(recover::missing_log_error(fs));
     }
-    if log.next_record <= watermark.record() {
-        return Err(recover::truncated_log_error(medium, &log, watermark));
+    if log.next_record <= watermark.last_flushed() {
+        return Err(recover::truncated_log_error(fs, &log, watermark));
     }
     if let Some(path) = &log.torn {
         tracing::warn!(file = %path.display(), "discarding an incomplete write at the end of the Raft log");
@@ -133,88 +133,88 @@ fn load(
 /// # Errors
 /// The log is unreadable or damaged, or it begins after `from`.
 pub fn read_offline(
-    medium: &dyn Filesystem,
+    fs: &dyn Filesystem,
     from: u64,
 ) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>> + use<>> {
-    let (_, log) = load(medium, &Watermark::open(medium, false)?, true)?;
+    let (_, log) = load_segments(fs, &Watermark::open(fs, false)?, true)?;
     if from < log.first {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("log entry {from} is missing")));
     }
     let files = SegmentFiles::default();
     for segment in &log.segments {
-        segment::open(medium, segment.number, &files)?;
+        segment::open(fs, segment.number, &files)?;
     }
     let locations = (log.first..).zip(log.entries).filter(move |(index, _)| *index >= from);
-    Ok(locations.map(move |(index, location)| read_one(&files, index, location)))
+    Ok(locations.map(move |(index, location)| read_entry(&files, index, location)))
 }
 
-fn read_one(files: &SegmentFiles, index: u64, place: EntryLocation) -> io::Result<Vec<u8>> {
-    let file = segment::file(files, place.segment)?;
-    let mut bytes = vec![0; record::record_bytes(place.length as usize)];
-    file.read_exact_at(&mut bytes, place.offset)?;
+fn read_entry(files: &SegmentFiles, index: u64, location: EntryLocation) -> io::Result<Vec<u8>> {
+    let file = segment::get_file(files, location.segment)?;
+    let mut bytes = vec![0; record::record_bytes(location.length as usize)];
+    file.read_exact_at(&mut bytes, location.offset)?;
     let number = u64::from_le_bytes(bytes[16..24].try_into().map_err(io::Error::other)?);
-    let head = record::parse_intact(&bytes, number).filter(|head| head.index == index);
-    if head.is_none() {
-        let name = segment::file_name(place.segment);
-        let what = format!("entry {index} in {name} at byte {} cannot be read any more", place.offset);
-        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+    let header = record::parse_intact(&bytes, number).filter(|header| header.index == index);
+    if header.is_none() {
+        let name = segment::file_name(location.segment);
+        let message = format!("entry {index} in {name} at byte {} cannot be read any more", location.offset);
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     bytes.drain(..record::HEADER_BYTES);
-    bytes.truncate(place.length as usize);
+    bytes.truncate(location.length as usize);
     Ok(bytes)
 }
 
 impl Wal {
-    /// Opens the log. Creates a missing log only if the member has not run before (`known` is false).
+    /// Opens the log. Creates a missing log only if the member has not run before (`must_exist` is false).
     ///
     /// # Errors
     /// The disk fails, or a segment is corrupt or missing.
     pub fn open(
-        medium: Arc<dyn Filesystem>,
+        fs: Arc<dyn Filesystem>,
         sizes: SegmentSizes,
-        known: bool,
+        must_exist: bool,
         metrics: Arc<RaftLayerMetrics>,
     ) -> io::Result<(Self, RecoveredState)> {
-        let OpenedLog { mut log, files, watermark } = OpenedLog::new(&*medium, known)?;
+        let OpenedLog { mut log, files, watermark } = OpenedLog::new(&*fs, must_exist)?;
         let fresh = log.segments.is_empty();
         let opened =
             RecoveredState { purged: log.purged.clone(), vote: log.vote.clone(), committed: log.committed };
-        let room = Arc::new(LogDiskLimit::new(metrics.log_full.clone()));
+        let disk_limit = Arc::new(LogDiskLimit::new(metrics.log_full.clone()));
         for file in files.lock().expect("open segments lock poisoned").values() {
-            room.add(file.length()?);
+            disk_limit.add(file.length()?);
         }
         let durable = Arc::new(AtomicU64::new(log.next_record - 1));
         let durable_until = Arc::new(AtomicU64::new(log.next_entry()));
-        let disk = FlushThread {
-            filesystem: medium.clone(),
+        let flusher = FlushThread {
+            filesystem: fs.clone(),
             files: files.clone(),
-            preallocator: segment::SegmentPreallocator::new(medium, sizes),
+            preallocator: segment::SegmentPreallocator::new(fs, sizes),
             newest: None,
             obsolete: std::mem::take(&mut log.obsolete).into(),
             durable: durable.clone(),
             durable_until: durable_until.clone(),
-            disk_limit: room.clone(),
+            disk_limit: disk_limit.clone(),
             watermark,
             metrics,
         };
-        let jobs = disk.start()?;
+        let jobs = flusher.start()?;
         let committed = log.committed;
         let state = Mutex::new(WalState { log, jobs, durable, committed });
         let segment_bytes = sizes.segment;
-        let wal = Self(Arc::new(Inner { state, durable_until, files, segment_bytes, disk_limit: room }));
+        let wal = Self(Arc::new(Inner { state, durable_until, files, segment_bytes, disk_limit }));
         if fresh {
             wal.create_first_segment()?;
         }
         Ok((wal, opened))
     }
 
-    /// Blocks until the segment is durable.
+    /// Creates the first segment of a new log and blocks until it is durable.
     fn create_first_segment(&self) -> io::Result<()> {
-        let (tell, told) = mpsc::channel();
-        let mut plan = PendingRecords::new(self.state(), self.0.segment_bytes);
-        plan.start_segment(0);
-        plan.send(0, Box::new(move |result| drop(tell.send(result))))?;
-        told.recv().map_err(|_| thread_ended_error())?
+        let (sender, receiver) = mpsc::channel();
+        let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
+        pending.start_segment(0);
+        pending.send(0, Box::new(move |result| drop(sender.send(result))))?;
+        receiver.recv().map_err(|_| thread_ended_error())?
     }
 
     fn state(&self) -> MutexGuard<'_, WalState> {
@@ -222,12 +222,12 @@ impl Wal {
     }
 
     /// Returns the half-open range of entry indexes.
-    pub fn range(&self) -> (u64, u64) {
+    pub fn index_range(&self) -> (u64, u64) {
         let state = self.state();
         (state.log.first, state.log.next_entry())
     }
 
-    /// Entries before this index are durable, and can be read.
+    /// Returns the index after the last durable entry. Only durable entries can be read.
     pub fn durable_until(&self) -> u64 {
         self.0.durable_until.load(Ordering::Acquire)
     }
@@ -238,59 +238,59 @@ impl Wal {
         state.committed = state.committed.max(index);
     }
 
-    /// Appends entries and calls `told` once they are durable.
+    /// Appends entries and calls `on_durable` once they are durable.
     ///
     /// # Errors
     /// The flush thread has exited, or the indexes do not continue the log.
-    pub fn append(&self, entries: Vec<(u64, Vec<u8>)>, told: DurableCallback) -> io::Result<()> {
-        let mut plan = PendingRecords::new(self.state(), self.0.segment_bytes);
+    pub fn append(&self, entries: Vec<(u64, Vec<u8>)>, on_durable: DurableCallback) -> io::Result<()> {
+        let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
         let mut next = 0;
         for (index, bytes) in entries {
-            if index != plan.state.log.next_entry() {
-                let expected = plan.state.log.next_entry();
+            if index != pending.state.log.next_entry() {
+                let expected = pending.state.log.next_entry();
                 return Err(io::Error::other(format!("entry {index} is appended where {expected} is next")));
             }
-            plan.entry(index, &bytes);
+            pending.add_entry(index, &bytes);
             next = index + 1;
         }
-        plan.send(next, told)
+        pending.send(next, on_durable)
     }
 
-    /// Removes entry `from` and all later ones, and calls `told` once that is durable.
-    pub fn truncate(&self, from: u64, told: DurableCallback) -> io::Result<()> {
-        let mut plan = PendingRecords::new(self.state(), self.0.segment_bytes);
-        plan.add(RecordKind::Truncate, from, &[]);
-        let log = &mut plan.state.log;
+    /// Removes entry `from` and all later ones, and calls `on_durable` once that is durable.
+    pub fn truncate(&self, from: u64, on_durable: DurableCallback) -> io::Result<()> {
+        let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
+        pending.add_record(RecordKind::Truncate, from, &[]);
+        let log = &mut pending.state.log;
         recover::truncate(&mut log.entries, log.first, from);
         let durable_until = self.0.durable_until.clone();
         let done: DurableCallback = Box::new(move |result| {
             durable_until.fetch_min(from, Ordering::AcqRel);
-            told(result);
+            on_durable(result);
         });
-        plan.send(0, done)
+        pending.send(0, done)
     }
 
-    /// Purges entries up to and including `upto`. Segments are deleted once the purge is durable. The next [`Wal::open`]
-    /// returns `id`.
-    pub fn purge(&self, upto: u64, id: Vec<u8>, told: DurableCallback) -> io::Result<()> {
-        let mut plan = PendingRecords::new(self.state(), self.0.segment_bytes);
-        plan.add(RecordKind::Purge, upto, &id);
-        let log = &mut plan.state.log;
+    /// Purges entries up to and including `upto`, and deletes unused segments once the purge is durable. `id` is the
+    /// encoded log id of `upto`; it is stored and returned by the next [`Wal::open`].
+    pub fn purge(&self, upto: u64, id: Vec<u8>, on_durable: DurableCallback) -> io::Result<()> {
+        let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
+        pending.add_record(RecordKind::Purge, upto, &id);
+        let log = &mut pending.state.log;
         log.first = recover::purge(&mut log.entries, log.first, upto);
         log.purged = Some(id);
         while log.segments.len() > 1
             && log.segments.front().is_some_and(|segment| segment.next_entry <= upto + 1)
         {
-            plan.dropped.extend(log.segments.pop_front().map(|segment| segment.number));
+            pending.purged_segments.extend(log.segments.pop_front().map(|segment| segment.number));
         }
-        plan.send(0, told)
+        pending.send(0, on_durable)
     }
 
-    pub fn write_vote(&self, vote: Vec<u8>, told: DurableCallback) -> io::Result<()> {
-        let mut plan = PendingRecords::new(self.state(), self.0.segment_bytes);
-        plan.add(RecordKind::Vote, 0, &vote);
-        plan.state.log.vote = Some(vote);
-        plan.send(0, told)
+    pub fn write_vote(&self, vote: Vec<u8>, on_durable: DurableCallback) -> io::Result<()> {
+        let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
+        pending.add_record(RecordKind::Vote, 0, &vote);
+        pending.state.log.vote = Some(vote);
+        pending.send(0, on_durable)
     }
 
     /// Reads the durable entries in `from..until`, up to about `limit` bytes but at least one. Returns none if entry
@@ -311,18 +311,18 @@ impl Wal {
         (from..until).zip(log.entries.iter().skip(skip).copied()).collect()
     }
 
-    fn read_at(&self, places: &[(u64, EntryLocation)], limit: usize) -> io::Result<Vec<Vec<u8>>> {
+    fn read_at(&self, locations: &[(u64, EntryLocation)], limit: usize) -> io::Result<Vec<Vec<u8>>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for (index, place) in places {
-            bytes += place.length as usize;
+        for (index, location) in locations {
+            bytes += location.length as usize;
             if !entries.is_empty() && bytes > limit {
                 break;
             }
-            match read_one(&self.0.files, *index, *place) {
+            match read_entry(&self.0.files, *index, *location) {
                 Ok(entry) => entries.push(entry),
                 // The entry was purged, and its segment may be deleted.
-                Err(_) if self.range().0 > *index => return Ok(Vec::new()),
+                Err(_) if self.index_range().0 > *index => return Ok(Vec::new()),
                 Err(error) => return Err(error),
             }
         }
@@ -342,23 +342,23 @@ impl Wal {
         let state = self.state();
         let log = &state.log;
         let mut bytes = [0; 3];
-        for (index, place) in (log.first..).zip(&log.entries) {
+        for (index, location) in (log.first..).zip(&log.entries) {
             let part = indexes.iter().filter(|upto| index > **upto).count();
-            bytes[part] += record::record_bytes(place.length as usize) as u64;
+            bytes[part] += record::record_bytes(location.length as usize) as u64;
         }
         bytes
     }
 
-    /// Returns the index to purge through so that entries up to `upto` use at most `keep` bytes; `None` if they already
-    /// do.
+    /// Returns the last index that must be purged to shrink the entries up to `upto` to at most `keep` bytes. Returns
+    /// `None` if no purge is needed.
     pub fn purge_index_for_size(&self, upto: u64, keep: u64) -> Option<u64> {
         let state = self.state();
         let log = &state.log;
         let count = usize::try_from((upto + 1).saturating_sub(log.first)).unwrap_or(usize::MAX);
         let count = count.min(log.entries.len());
         let mut bytes = 0;
-        let kept = log.entries.range(..count).rev().take_while(|place| {
-            bytes += record::record_bytes(place.length as usize) as u64;
+        let kept = log.entries.range(..count).rev().take_while(|location| {
+            bytes += record::record_bytes(location.length as usize) as u64;
             bytes <= keep
         });
         let first_kept = log.first + (count - kept.count()) as u64;
@@ -373,18 +373,18 @@ fn thread_ended_error() -> io::Error {
 /// Records being assembled for the flush thread. Holds the log's lock so that jobs are queued in order.
 struct PendingRecords<'a> {
     state: MutexGuard<'a, WalState>,
-    pieces: Vec<SegmentWrite>,
-    dropped: Vec<u64>,
+    writes: Vec<SegmentWrite>,
+    purged_segments: Vec<u64>,
     segment_bytes: u64,
 }
 
 impl<'a> PendingRecords<'a> {
     fn new(state: MutexGuard<'a, WalState>, segment_bytes: u64) -> Self {
-        Self { state, pieces: Vec::new(), dropped: Vec::new(), segment_bytes }
+        Self { state, writes: Vec::new(), purged_segments: Vec::new(), segment_bytes }
     }
 
-    fn entry(&mut self, index: u64, bytes: &[u8]) {
-        self.add(RecordKind::Entry, index, bytes);
+    fn add_entry(&mut self, index: u64, bytes: &[u8]) {
+        self.add_record(RecordKind::Entry, index, bytes);
         let log = &mut self.state.log;
         let offset = log.end.0 - record::record_bytes(bytes.len()) as u64;
         let segment = log.segments.back_mut().map_or(0, |segment| {
@@ -397,30 +397,30 @@ impl<'a> PendingRecords<'a> {
     }
 
     /// Adds a record. Starts a new segment unless both the record and a `SegmentEnd` record fit.
-    fn add(&mut self, kind: RecordKind, index: u64, payload: &[u8]) {
+    fn add_record(&mut self, kind: RecordKind, index: u64, payload: &[u8]) {
         let needed = record::record_bytes(payload.len()) as u64;
         let (end, size) = self.state.log.end;
         if end + needed + record::record_bytes(0) as u64 > size {
             self.start_segment(needed);
         }
-        self.write(kind, index, payload);
+        self.encode_record(kind, index, payload);
     }
 
-    fn write(&mut self, kind: RecordKind, index: u64, payload: &[u8]) {
+    fn encode_record(&mut self, kind: RecordKind, index: u64, payload: &[u8]) {
         let WalState { log, durable, committed, .. } = &mut *self.state;
         let segment = log.segments.back().map_or(0, |segment| segment.number);
-        if self.pieces.last().is_none_or(|piece| piece.segment != segment) {
-            self.pieces.push(SegmentWrite { segment, offset: log.end.0, size: log.end.1, bytes: Vec::new() });
+        if self.writes.last().is_none_or(|piece| piece.segment != segment) {
+            self.writes.push(SegmentWrite { segment, offset: log.end.0, size: log.end.1, bytes: Vec::new() });
         }
-        let about = RecordInfo {
+        let info = RecordInfo {
             kind,
             index,
             number: log.next_record,
             durable: durable.load(Ordering::Acquire),
             committed: *committed,
         };
-        if let Some(piece) = self.pieces.last_mut() {
-            record::write(&mut piece.bytes, about, payload);
+        if let Some(piece) = self.writes.last_mut() {
+            record::write(&mut piece.bytes, info, payload);
         }
         log.next_record += 1;
         log.end.0 += record::record_bytes(payload.len()) as u64;
@@ -432,27 +432,27 @@ impl<'a> PendingRecords<'a> {
         let number = log.segments.back().map_or(1, |segment| segment.number + 1);
         let next_entry = log.next_entry();
         if number > 1 {
-            self.write(RecordKind::SegmentEnd, next_entry, &[]);
+            self.encode_record(RecordKind::SegmentEnd, next_entry, &[]);
         }
         let log = &mut self.state.log;
-        let begin = recover::encode_segment_start(0, log.purged.as_deref(), log.vote.as_deref());
-        let room = record::record_bytes(begin.len()) as u64 + needed + record::record_bytes(0) as u64;
-        let size = self.segment_bytes.max(room.next_multiple_of(4096));
+        let payload = recover::encode_segment_start(0, log.purged.as_deref(), log.vote.as_deref());
+        let min_size = record::record_bytes(payload.len()) as u64 + needed + record::record_bytes(0) as u64;
+        let size = self.segment_bytes.max(min_size.next_multiple_of(4096));
         log.segments.push_back(SegmentInfo { number, next_entry });
         log.end = (0, size);
-        let begin = recover::encode_segment_start(size, log.purged.as_deref(), log.vote.as_deref());
-        self.write(RecordKind::SegmentStart, next_entry, &begin);
+        let payload = recover::encode_segment_start(size, log.purged.as_deref(), log.vote.as_deref());
+        self.encode_record(RecordKind::SegmentStart, next_entry, &payload);
     }
 
     /// Queues the records for the flush thread. `next` is the index after their last entry, or 0 without entries.
-    fn send(self, next: u64, told: DurableCallback) -> io::Result<()> {
-        let Self { state, pieces, dropped, .. } = self;
+    fn send(self, next: u64, on_durable: DurableCallback) -> io::Result<()> {
+        let Self { state, writes, purged_segments, .. } = self;
         let job = WriteJob {
-            writes: pieces,
+            writes,
             last_record: state.log.next_record - 1,
             next_entry: next,
-            purged_segments: dropped,
-            on_durable: told,
+            purged_segments,
+            on_durable,
         };
         state.jobs.send(job).map_err(|_| thread_ended_error())
     }

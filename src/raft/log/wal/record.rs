@@ -73,8 +73,8 @@ impl RecordHeader {
 
     fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..HEADER_BYTES)?;
-        let (body, check) = bytes.split_at(HEADER_BYTES - 4);
-        if u32_at(bytes, 0) != MAGIC || crc32fast::hash(body) != u32_at(check, 0) {
+        let (body, checksum) = bytes.split_at(HEADER_BYTES - 4);
+        if u32_at(bytes, 0) != MAGIC || crc32fast::hash(body) != u32_at(checksum, 0) {
             return None;
         }
         Some(Self {
@@ -113,23 +113,23 @@ pub struct RecordInfo {
 }
 
 /// Appends a record to `out`.
-pub fn write(out: &mut Vec<u8>, about: RecordInfo, payload: &[u8]) {
+pub fn write(out: &mut Vec<u8>, info: RecordInfo, payload: &[u8]) {
     let start = out.len();
-    // A payload is an entry or smaller, and entries are bounded far below 4 GiB by what a request may hold.
+    // The request size limit keeps entries, the largest payloads, far below 4 GiB.
     let length = u32::try_from(payload.len()).expect("entries are bounded");
     out.extend_from_slice(&MAGIC.to_le_bytes());
-    out.extend_from_slice(&about.kind.code().to_le_bytes());
-    for number in [about.index, about.number, about.durable, about.committed] {
+    out.extend_from_slice(&info.kind.code().to_le_bytes());
+    for number in [info.index, info.number, info.durable, info.committed] {
         out.extend_from_slice(&number.to_le_bytes());
     }
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(&crc32fast::hash(payload).to_le_bytes());
     out.extend_from_slice(&[0; 4]);
-    let check = crc32fast::hash(&out[start..]);
-    out.extend_from_slice(&check.to_le_bytes());
+    let checksum = crc32fast::hash(&out[start..]);
+    out.extend_from_slice(&checksum.to_le_bytes());
     out.extend_from_slice(payload);
     out.resize(start + HEADER_BYTES + payload.len().next_multiple_of(ALIGN), 0);
-    write_trailer(out, about.number);
+    write_trailer(out, info.number);
 }
 
 fn write_trailer(out: &mut Vec<u8>, number: u64) {
@@ -141,14 +141,14 @@ fn write_trailer(out: &mut Vec<u8>, number: u64) {
 /// An intact record's header and its offset in the segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocatedRecord {
-    pub head: RecordHeader,
+    pub header: RecordHeader,
     pub offset: usize,
 }
 
 /// State of the bytes after a segment's last intact record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SegmentTail {
-    /// All zeros.
+    /// The rest of the segment contains only zeros.
     Clean,
     /// An incomplete write, which was never acknowledged.
     Torn,
@@ -162,7 +162,7 @@ pub struct SegmentScan {
     pub records: Vec<LocatedRecord>,
     /// Offset after the last intact record.
     pub end: usize,
-    pub rest: SegmentTail,
+    pub tail: SegmentTail,
 }
 
 /// Scans a segment whose first record must have sequence number `first`.
@@ -170,36 +170,40 @@ pub fn scan(segment: &[u8], first: u64) -> SegmentScan {
     let mut records: Vec<LocatedRecord> = Vec::new();
     let mut end = 0;
     let mut number = first;
-    while let Some(head) = parse_intact(&segment[end..], number) {
-        records.push(LocatedRecord { head, offset: end });
-        end += head.record_bytes();
+    while let Some(header) = parse_intact(&segment[end..], number) {
+        records.push(LocatedRecord { header, offset: end });
+        end += header.record_bytes();
         number += 1;
     }
     let rest = &segment[end..];
     let rest = if is_zeroed(rest) { SegmentTail::Clean } else { classify_tail(rest, number, end) };
-    SegmentScan { records, end, rest }
+    SegmentScan { records, end, tail: rest }
 }
 
-pub fn payload<'a>(segment: &'a [u8], found: &LocatedRecord) -> &'a [u8] {
-    let start = found.offset + HEADER_BYTES;
-    &segment[start..start + found.head.length as usize]
+pub fn payload<'a>(segment: &'a [u8], record: &LocatedRecord) -> &'a [u8] {
+    let start = record.offset + HEADER_BYTES;
+    &segment[start..start + record.header.length as usize]
 }
 
 /// Returns the header at the start of `bytes` if the record is intact and has sequence number `number`.
 pub fn parse_intact(bytes: &[u8], number: u64) -> Option<RecordHeader> {
-    let head = RecordHeader::parse(bytes)?;
-    let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + head.length as usize)?;
-    (head.number == number && bytes.len() >= head.record_bytes() && crc32fast::hash(payload) == head.crc)
-        .then_some(head)
+    let header = RecordHeader::parse(bytes)?;
+    let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + header.length as usize)?;
+    (header.number == number
+        && bytes.len() >= header.record_bytes()
+        && crc32fast::hash(payload) == header.crc)
+        .then_some(header)
 }
 
-/// Decides whether the unreadable record `number` at the start of `rest` is torn or corrupt. `at` is its segment offset.
+/// Decides whether the unreadable record at the start of `rest` is a torn write or corruption. `number` is the expected
+/// sequence number, and `at` is the record's offset in the segment.
 fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
     let later = || (ALIGN..rest.len()).step_by(ALIGN);
-    let proof = |at: usize| {
-        RecordHeader::parse(&rest[at..]).is_some_and(|head| head.number > number && head.durable >= number)
+    let proves_durable = |at: usize| {
+        RecordHeader::parse(&rest[at..])
+            .is_some_and(|header| header.number > number && header.durable >= number)
     };
-    if later().any(proof) {
+    if later().any(proves_durable) {
         return SegmentTail::Damaged("a later record proves that it was durable");
     }
     let tail = {
@@ -208,10 +212,10 @@ fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
         tail
     };
     let extent = match RecordHeader::parse(rest) {
-        Some(head) if head.number != number => {
+        Some(header) if header.number != number => {
             return SegmentTail::Damaged("another record than the next one stands here");
         }
-        Some(head) => Some(head.record_bytes()).filter(|span| *span <= rest.len()),
+        Some(header) => Some(header.record_bytes()).filter(|span| *span <= rest.len()),
         None => later().find(|at| rest[*at..].starts_with(&tail)).map(|at| at + TRAILER_BYTES),
     };
     match extent {
@@ -224,13 +228,15 @@ fn classify_tail(rest: &[u8], number: u64, at: usize) -> SegmentTail {
     }
 }
 
-/// Whether `bytes` is all zeros within some sector, as after a torn write. `at` is the segment offset of `bytes`.
+/// Whether any disk sector's share of `bytes` contains only zeros, which indicates a torn write. `at` is the offset of
+/// `bytes` in the segment.
 fn has_empty_sector(bytes: &[u8], at: usize) -> bool {
     let (first, rest) = bytes.split_at((SECTOR_BYTES - at % SECTOR_BYTES).min(bytes.len()));
     std::iter::once(first).chain(rest.chunks(SECTOR_BYTES)).any(is_zeroed)
 }
 
-/// Compares by sectors, because every start checks up to a whole segment.
+/// Whether `bytes` contains only zeros. Compares a sector at a time for speed, because startup may check a whole
+/// segment.
 fn is_zeroed(bytes: &[u8]) -> bool {
     bytes.chunks(SECTOR_BYTES).all(|sector| *sector == [0; SECTOR_BYTES][..sector.len()])
 }
@@ -243,14 +249,14 @@ mod tests {
         let mut out = Vec::new();
         for (place, payload) in payloads.iter().enumerate() {
             let number = place as u64 + 1;
-            let about = RecordInfo {
+            let info = RecordInfo {
                 kind: RecordKind::Entry,
                 index: number,
                 number,
                 durable: number - 1,
                 committed: 0,
             };
-            write(&mut out, about, payload);
+            write(&mut out, info, payload);
         }
         out.resize(out.len() + 4096, 0);
         out
@@ -260,10 +266,10 @@ mod tests {
     fn what_is_written_is_found() {
         let bytes = segment(&[b"one", b"", b"three"]);
         let scan = scan(&bytes, 1);
-        assert_eq!(scan.rest, SegmentTail::Clean);
-        let payloads: Vec<_> = scan.records.iter().map(|found| payload(&bytes, found)).collect();
+        assert_eq!(scan.tail, SegmentTail::Clean);
+        let payloads: Vec<_> = scan.records.iter().map(|record| payload(&bytes, record)).collect();
         assert_eq!(payloads, [&b"one"[..], b"", b"three"]);
-        assert_eq!(scan.records[2].head.durable, 2);
+        assert_eq!(scan.records[2].header.durable, 2);
     }
 
     #[test]
@@ -275,7 +281,7 @@ mod tests {
             let mut cut = bytes[..length].to_vec();
             cut.resize(bytes.len(), 0);
             let scan = scan(&cut, 1);
-            assert_eq!((scan.records.len(), &scan.rest), (1, &SegmentTail::Torn), "cut at {length}");
+            assert_eq!((scan.records.len(), &scan.tail), (1, &SegmentTail::Torn), "cut at {length}");
         }
     }
 
@@ -289,12 +295,12 @@ mod tests {
                 flipped[at] ^= 1 << bit;
                 let scan = scan(&flipped, 1);
                 let harmless = scan.records == intact.records
-                    && scan.records.iter().all(|found| payload(&flipped, found) == payload(&bytes, found));
+                    && scan.records.iter().all(|record| payload(&flipped, record) == payload(&bytes, record));
                 assert!(
-                    harmless || matches!(scan.rest, SegmentTail::Damaged(_)),
+                    harmless || matches!(scan.tail, SegmentTail::Damaged(_)),
                     "byte {at}, bit {bit}: {} records, {:?}",
                     scan.records.len(),
-                    scan.rest
+                    scan.tail
                 );
             }
         }
@@ -306,7 +312,7 @@ mod tests {
         let mut bytes = segment(&[b"one", &long]);
         let hole = record_bytes(3) + 1024;
         bytes[hole..hole + 1024].fill(0);
-        assert_eq!(scan(&bytes, 1).rest, SegmentTail::Torn);
+        assert_eq!(scan(&bytes, 1).tail, SegmentTail::Torn);
     }
 
     #[test]
@@ -315,8 +321,8 @@ mod tests {
         let mut bytes = segment(&[&first, &long]);
         assert_eq!(record_bytes(first.len()), SECTOR_BYTES - 32);
         bytes[SECTOR_BYTES - 32..SECTOR_BYTES].fill(0);
-        assert_eq!(scan(&bytes, 1).rest, SegmentTail::Torn);
+        assert_eq!(scan(&bytes, 1).tail, SegmentTail::Torn);
         bytes[SECTOR_BYTES - 1] = 1;
-        assert!(matches!(scan(&bytes, 1).rest, SegmentTail::Damaged(_)));
+        assert!(matches!(scan(&bytes, 1).tail, SegmentTail::Damaged(_)));
     }
 }

@@ -49,7 +49,7 @@ pub struct SegmentInfo {
 /// In-memory index of the log, rebuilt from the segments.
 #[derive(Debug, Default)]
 pub struct RecoveredLog {
-    /// Ordered oldest first.
+    /// Segments of the log, oldest first.
     pub segments: VecDeque<SegmentInfo>,
     /// Index of the first entry.
     pub first: u64,
@@ -72,26 +72,29 @@ pub struct RecoveredLog {
     /// Segments whose entries are all purged.
     pub obsolete: Vec<u64>,
     /// Entry index at which the first replayed segment starts.
-    begin: u64,
+    replay_start: u64,
     purged_upto: Option<u64>,
 }
 
 /// Builds a corruption error with the path and recovery advice.
-fn damaged(path: &Path, what: impl std::fmt::Display) -> io::Error {
-    let what = format!("damaged log {}: {what}; {DAMAGE_ADVICE}", path.display());
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn corruption_error(path: &Path, message: impl std::fmt::Display) -> io::Error {
+    let message = format!("damaged log {}: {message}; {DAMAGE_ADVICE}", path.display());
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// Builds the error for a log that ends before the watermark.
-pub fn truncated_log_error(medium: &dyn Filesystem, log: &RecoveredLog, watermark: &Watermark) -> io::Error {
+/// Builds the error for a log that lacks records which the watermark file reports as flushed.
+pub fn truncated_log_error(fs: &dyn Filesystem, log: &RecoveredLog, watermark: &Watermark) -> io::Error {
     let newest = log.segments.back().map_or_else(|| LOG_DIR.to_string(), |s| file_name(s.number));
-    let newest = medium.path(&newest);
-    let (last, flushed, file) = (log.next_record - 1, watermark.record(), watermark.path().display());
-    damaged(&newest, format!("it ends with record {last}, but {file} says that record {flushed} was flushed"))
+    let newest = fs.path(&newest);
+    let (last, flushed, file) = (log.next_record - 1, watermark.last_flushed(), watermark.path().display());
+    corruption_error(
+        &newest,
+        format!("it ends with record {last}, but {file} says that record {flushed} was flushed"),
+    )
 }
 
-pub fn missing_log_error(medium: &dyn Filesystem) -> io::Error {
-    damaged(&medium.path(LOG_DIR), "all of it is missing, though this member has run")
+pub fn missing_log_error(fs: &dyn Filesystem) -> io::Error {
+    corruption_error(&fs.path(LOG_DIR), "all of it is missing, though this member has run")
 }
 
 #[derive(Debug, Default)]
@@ -103,16 +106,16 @@ pub struct SegmentListing {
 }
 
 /// Lists the log directory. Fails if it contains an unexpected file.
-pub fn list(medium: &dyn Filesystem) -> io::Result<SegmentListing> {
+pub fn list_segments(fs: &dyn Filesystem) -> io::Result<SegmentListing> {
     let mut listing = SegmentListing::default();
-    for file in medium.list(LOG_DIR)? {
+    for file in fs.list(LOG_DIR)? {
         let name = format!("{LOG_DIR}/{file}");
         if file.ends_with(".part") {
             listing.unfinished.push(name);
         } else if let Some(number) = file.strip_suffix(".log").and_then(|stem| stem.parse().ok()) {
             listing.segments.push(number);
         } else {
-            return Err(damaged(&medium.path(&name), "it is no segment"));
+            return Err(corruption_error(&fs.path(&name), "it is no segment"));
         }
     }
     listing.segments.sort_unstable();
@@ -120,7 +123,7 @@ pub fn list(medium: &dyn Filesystem) -> io::Result<SegmentListing> {
 }
 
 struct RecoveryError {
-    /// Position in the segment list. No valid log starts at or before it.
+    /// Position of the failure in the segment list. A valid log can only start at a later position.
     at: usize,
     error: io::Error,
 }
@@ -129,12 +132,12 @@ struct RecoveryError {
 ///
 /// # Errors
 /// A required segment is unreadable, missing or corrupt.
-pub fn recover(medium: &dyn Filesystem, numbers: &[u64]) -> io::Result<RecoveredLog> {
-    let mut first_fault = None;
+pub fn recover(fs: &dyn Filesystem, numbers: &[u64]) -> io::Result<RecoveredLog> {
+    let mut first_error = None;
     let mut start = 0;
     while start < numbers.len() {
-        match read(medium, &numbers[start..]) {
-            Ok(mut log) if start == 0 || log.needs_nothing_before() => {
+        match replay_segments(fs, &numbers[start..]) {
+            Ok(mut log) if start == 0 || log.is_prefix_purged() => {
                 log.obsolete = numbers[..start].to_vec();
                 log.drop_obsolete();
                 return Ok(log);
@@ -142,104 +145,105 @@ pub fn recover(medium: &dyn Filesystem, numbers: &[u64]) -> io::Result<Recovered
             Ok(_) => break,
             Err(RecoveryError { at, error }) => {
                 start += at + 1;
-                first_fault.get_or_insert(error);
+                first_error.get_or_insert(error);
             }
         }
     }
-    match first_fault {
+    match first_error {
         Some(error) => Err(error),
         None => Ok(RecoveredLog { next_record: 1, ..RecoveredLog::default() }),
     }
 }
 
 /// Replays the segments, assuming that the log starts at `numbers[0]`.
-fn read(medium: &dyn Filesystem, numbers: &[u64]) -> Result<RecoveredLog, RecoveryError> {
+fn replay_segments(fs: &dyn Filesystem, numbers: &[u64]) -> Result<RecoveredLog, RecoveryError> {
     let mut log = RecoveredLog { next_record: 1, ..RecoveredLog::default() };
     let mut end = None;
     for (at, number) in numbers.iter().copied().enumerate() {
         if let Some(missing) = log.segments.back().map(|s| s.number + 1).filter(|next| *next != number) {
-            return Err(RecoveryError { at: at - 1, error: missing_segment(medium, missing) });
+            return Err(RecoveryError { at: at - 1, error: missing_segment_error(fs, missing) });
         }
         let name = file_name(number);
-        let taken = filesystem::read(medium, &name)
-            .and_then(|bytes| log.replay_segment(&medium.path(&name), number, &bytes));
-        if !taken.map_err(|error| RecoveryError { at, error })? {
+        let replayed =
+            filesystem::read(fs, &name).and_then(|bytes| log.replay_segment(&fs.path(&name), number, &bytes));
+        if !replayed.map_err(|error| RecoveryError { at, error })? {
             end = Some(at);
             break;
         }
     }
     let Some(end) = end else {
         let at = numbers.len() - 1;
-        return Err(RecoveryError { at, error: missing_segment(medium, numbers[at] + 1) });
+        return Err(RecoveryError { at, error: missing_segment_error(fs, numbers[at] + 1) });
     };
     for number in numbers[end + 1..].iter().copied() {
         let name = file_name(number);
-        let bytes = filesystem::read(medium, &name);
-        let refused = bytes.and_then(|bytes| log.check_orphan_segment(&medium.path(&name), &bytes));
-        refused.map_err(|error| RecoveryError { at: end, error })?;
+        let bytes = filesystem::read(fs, &name);
+        let checked = bytes.and_then(|bytes| log.check_orphan_segment(&fs.path(&name), &bytes));
+        checked.map_err(|error| RecoveryError { at: end, error })?;
         log.orphans.push(number);
     }
     Ok(log)
 }
 
-fn missing_segment(medium: &dyn Filesystem, number: u64) -> io::Error {
-    damaged(&medium.path(&file_name(number)), "it is missing")
+fn missing_segment_error(fs: &dyn Filesystem, number: u64) -> io::Error {
+    corruption_error(&fs.path(&file_name(number)), "it is missing")
 }
 
 impl RecoveredLog {
-    /// Returns whether the log continues in the next segment.
+    /// Replays the records of one segment. Returns whether the log continues in the next segment.
     fn replay_segment(&mut self, path: &Path, number: u64, bytes: &[u8]) -> io::Result<bool> {
-        let begin = parse_segment_header(path, bytes)?;
-        let first = if self.segments.is_empty() { begin.first_record } else { self.next_record };
-        if begin.size != bytes.len() as u64 {
-            let what = format!("it has {} bytes instead of {}", bytes.len(), begin.size);
-            return Err(damaged(path, what));
+        let header = parse_segment_header(path, bytes)?;
+        let first = if self.segments.is_empty() { header.first_record } else { self.next_record };
+        if header.size != bytes.len() as u64 {
+            let message = format!("it has {} bytes instead of {}", bytes.len(), header.size);
+            return Err(corruption_error(path, message));
         }
         let scan = record::scan(bytes, first);
-        if let SegmentTail::Damaged(why) = scan.rest {
-            return Err(damaged(
+        if let SegmentTail::Damaged(reason) = scan.tail {
+            return Err(corruption_error(
                 path,
-                format!("record {} at byte {}: {why}", self.number_at(&scan), scan.end),
+                format!("record {} at byte {}: {reason}", self.record_number_after(&scan), scan.end),
             ));
         }
         if self.segments.is_empty() {
-            (self.first, self.begin) = (begin.next_entry, begin.next_entry);
+            (self.first, self.replay_start) = (header.next_entry, header.next_entry);
         }
         self.segments.push_back(SegmentInfo { number, next_entry: 0 });
-        let mut goes_on = false;
-        for found in &scan.records {
-            self.next_record = found.head.number + 1;
-            self.committed = self.committed.max(found.head.committed);
-            goes_on = found.head.kind == RecordKind::SegmentEnd;
-            self.apply(path, number, bytes, found)?;
+        let mut continues = false;
+        for located in &scan.records {
+            self.next_record = located.header.number + 1;
+            self.committed = self.committed.max(located.header.committed);
+            continues = located.header.kind == RecordKind::SegmentEnd;
+            self.apply_record(path, number, bytes, located)?;
         }
         let next_entry = self.next_entry();
         if let Some(segment) = self.segments.back_mut() {
             segment.next_entry = next_entry;
         }
-        self.torn = (scan.rest == SegmentTail::Torn).then(|| path.to_path_buf());
-        self.end = (scan.end as u64, begin.size);
-        Ok(goes_on)
+        self.torn = (scan.tail == SegmentTail::Torn).then(|| path.to_path_buf());
+        self.end = (scan.end as u64, header.size);
+        Ok(continues)
     }
 
-    /// Checks a segment whose predecessor has no `SegmentEnd` record. A crash before the predecessor's flush causes this
-    /// harmlessly. Fails if the segment proves that the missing records had been durable.
+    /// Checks that a segment after the end of the log can be discarded. A crash leaves such a segment if the previous
+    /// segment's `SegmentEnd` record was not flushed yet. Fails if the segment's records show that the previous segment
+    /// lost durable data.
     fn check_orphan_segment(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let begin = parse_segment_header(path, bytes)?;
-        let scan = record::scan(bytes, begin.first_record);
-        let proof = scan.records.iter().any(|found| found.head.durable >= self.next_record);
+        let header = parse_segment_header(path, bytes)?;
+        let scan = record::scan(bytes, header.first_record);
+        let was_durable = scan.records.iter().any(|located| located.header.durable >= self.next_record);
         match self.segments.back() {
-            Some(before) if proof => {
+            Some(before) if was_durable => {
                 let before = path.with_file_name(base_name(before.number));
-                Err(damaged(&before, format!("it has lost its end from byte {} on", self.end.0)))
+                Err(corruption_error(&before, format!("it has lost its end from byte {} on", self.end.0)))
             }
             _ => Ok(()),
         }
     }
 
     /// Whether all entries before the first replayed segment are purged.
-    fn needs_nothing_before(&self) -> bool {
-        self.purged_upto.is_some_and(|upto| upto + 1 >= self.begin)
+    fn is_prefix_purged(&self) -> bool {
+        self.purged_upto.is_some_and(|upto| upto + 1 >= self.replay_start)
     }
 
     /// Moves fully purged segments to `obsolete`, always keeping the last segment.
@@ -252,8 +256,8 @@ impl RecoveredLog {
         }
     }
 
-    fn number_at(&self, scan: &record::SegmentScan) -> u64 {
-        scan.records.last().map_or(self.next_record, |found| found.head.number + 1)
+    fn record_number_after(&self, scan: &record::SegmentScan) -> u64 {
+        scan.records.last().map_or(self.next_record, |located| located.header.number + 1)
     }
 
     /// Returns the index of the next entry to append.
@@ -261,24 +265,32 @@ impl RecoveredLog {
         self.first + self.entries.len() as u64
     }
 
-    fn apply(&mut self, path: &Path, segment: u64, bytes: &[u8], found: &LocatedRecord) -> io::Result<()> {
-        let index = found.head.index;
+    fn apply_record(
+        &mut self,
+        path: &Path,
+        segment: u64,
+        bytes: &[u8],
+        located: &LocatedRecord,
+    ) -> io::Result<()> {
+        let index = located.header.index;
         if index >= INDEX_LIMIT {
-            return Err(damaged(path, format!("a record is about entry {index}, which no log has")));
+            return Err(corruption_error(path, format!("a record is about entry {index}, which no log has")));
         }
-        let payload = record::payload(bytes, found);
-        match found.head.kind {
+        let payload = record::payload(bytes, located);
+        match located.header.kind {
             RecordKind::SegmentStart if index != self.next_entry() => {
-                let what = format!("it goes on with entry {index}, but entry {} is next", self.next_entry());
-                return Err(damaged(path, what));
+                let message =
+                    format!("it goes on with entry {index}, but entry {} is next", self.next_entry());
+                return Err(corruption_error(path, message));
             }
             RecordKind::Entry if index != self.next_entry() => {
-                let what = format!("entry {index} stands where entry {} is next", self.next_entry());
-                return Err(damaged(path, what));
+                let message = format!("entry {index} stands where entry {} is next", self.next_entry());
+                return Err(corruption_error(path, message));
             }
             RecordKind::Entry => {
-                let place = EntryLocation { segment, offset: found.offset as u64, length: found.head.length };
-                self.entries.push_back(place);
+                let location =
+                    EntryLocation { segment, offset: located.offset as u64, length: located.header.length };
+                self.entries.push_back(location);
             }
             RecordKind::Truncate => truncate(&mut self.entries, self.first, index),
             RecordKind::Purge => {
@@ -289,7 +301,7 @@ impl RecoveredLog {
             RecordKind::Vote => self.vote = Some(payload.to_vec()),
             RecordKind::SegmentStart => {
                 let (purged, vote) =
-                    decode_segment_start(payload).ok_or_else(|| damaged(path, "its beginning"))?;
+                    decode_segment_start(payload).ok_or_else(|| corruption_error(path, "its beginning"))?;
                 self.purged = purged.or(self.purged.take());
                 self.vote = vote.or(self.vote.take());
             }
@@ -307,10 +319,10 @@ pub fn truncate(entries: &mut VecDeque<EntryLocation>, first: u64, from: u64) {
 
 /// Removes entries up to and including `upto`, and returns the new first index.
 pub fn purge(entries: &mut VecDeque<EntryLocation>, first: u64, upto: u64) -> u64 {
-    let gone = (upto + 1).saturating_sub(first);
-    let gone = usize::try_from(gone).unwrap_or(usize::MAX).min(entries.len());
-    entries.drain(..gone);
-    if entries.is_empty() { first.max(upto + 1) } else { first + gone as u64 }
+    let purge_count = (upto + 1).saturating_sub(first);
+    let purge_count = usize::try_from(purge_count).unwrap_or(usize::MAX).min(entries.len());
+    entries.drain(..purge_count);
+    if entries.is_empty() { first.max(upto + 1) } else { first + purge_count as u64 }
 }
 
 struct SegmentHeader {
@@ -325,20 +337,20 @@ fn parse_segment_header(path: &Path, bytes: &[u8]) -> io::Result<SegmentHeader> 
         .and_then(|number| record::parse_intact(bytes, number))
         .filter(|head| head.kind == RecordKind::SegmentStart);
     let head = head.filter(|head| head.number < INDEX_LIMIT);
-    let Some(head) = head else { return Err(damaged(path, "its beginning cannot be read")) };
-    let short = || damaged(path, "its beginning is too short");
-    let (form, rest) = bytes[record::HEADER_BYTES..].split_first_chunk().ok_or_else(short)?;
-    check_format(u16::from_le_bytes(*form)).map_err(|error| {
+    let Some(head) = head else { return Err(corruption_error(path, "its beginning cannot be read")) };
+    let short = || corruption_error(path, "its beginning is too short");
+    let (version, rest) = bytes[record::HEADER_BYTES..].split_first_chunk().ok_or_else(short)?;
+    check_format(u16::from_le_bytes(*version)).map_err(|error| {
         io::Error::new(io::ErrorKind::InvalidData, format!("log {}: {error}", path.display()))
     })?;
     let size = u64::from_le_bytes(*rest.first_chunk().ok_or_else(short)?);
     Ok(SegmentHeader { size, first_record: head.number, next_entry: head.index })
 }
 
-fn check_format(form: u16) -> Result<(), FileFormatError> {
-    match form.cmp(&FORMAT_VERSION) {
-        Ordering::Less => Err(FileFormatError::OldFormat { form, read: FORMAT_VERSION }),
-        Ordering::Greater => Err(FileFormatError::NewFormat { form, read: FORMAT_VERSION }),
+fn check_format(version: u16) -> Result<(), FileFormatError> {
+    match version.cmp(&FORMAT_VERSION) {
+        Ordering::Less => Err(FileFormatError::OldFormat { form: version, read: FORMAT_VERSION }),
+        Ordering::Greater => Err(FileFormatError::NewFormat { form: version, read: FORMAT_VERSION }),
         Ordering::Equal => Ok(()),
     }
 }
@@ -389,7 +401,7 @@ mod tests {
             let mut bytes = Vec::new();
             record::write(&mut bytes, about, payload);
             parse_segment_header(Path::new("x.log"), &bytes)
-                .map(|begin| begin.size)
+                .map(|header| header.size)
                 .map_err(|error| error.to_string())
         };
         assert_eq!(read(&payload), Ok(4096));

@@ -36,8 +36,8 @@ pub struct SegmentSizes {
 /// A segment that is open for appending.
 pub struct Segment {
     pub number: u64,
-    cached: SharedLogFile,
-    /// `None` if direct I/O is unavailable.
+    buffered: SharedLogFile,
+    /// Writer that uses direct I/O; `None` if direct I/O is unavailable.
     direct: Option<DirectWriter>,
 }
 
@@ -46,25 +46,25 @@ struct DirectWriter {
     /// Contents of the last, partially written block.
     block: Vec<u8>,
     /// File offset of `block`.
-    at: u64,
+    block_offset: u64,
 }
 
 impl Segment {
     /// Opens a segment of `size` bytes for appending at offset `end`.
     pub fn open(
-        medium: &dyn Filesystem,
+        fs: &dyn Filesystem,
         files: &SegmentFiles,
         number: u64,
         size: u64,
         end: u64,
     ) -> io::Result<Self> {
-        let cached = file(files, number)?;
+        let buffered = get_file(files, number)?;
         let direct = if size.is_multiple_of(BLOCK_BYTES as u64) {
-            DirectWriter::open(medium, &file_name(number), &cached, end)?
+            DirectWriter::open(fs, &file_name(number), &buffered, end)?
         } else {
             None
         };
-        Ok(Self { number, cached, direct })
+        Ok(Self { number, buffered, direct })
     }
 
     pub fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -75,46 +75,42 @@ impl Segment {
                 written => return written,
             }
         }
-        self.cached.write_all_at(bytes, offset)
+        self.buffered.write_all_at(bytes, offset)
     }
 
     pub fn flush(&self) -> io::Result<()> {
-        self.direct.as_ref().map_or(&self.cached, |direct| &direct.file).sync_data()
+        self.direct.as_ref().map_or(&self.buffered, |direct| &direct.file).sync_data()
     }
 }
 
 impl DirectWriter {
-    /// Returns `None` if the file system does not support direct I/O.
-    fn open(
-        medium: &dyn Filesystem,
-        name: &str,
-        cached: &SharedLogFile,
-        end: u64,
-    ) -> io::Result<Option<Self>> {
-        let Some(file) = medium.open_direct(name)? else { return Ok(None) };
+    /// Opens the segment for direct writes at offset `end`. Returns `None` if the file system does not support direct
+    /// I/O.
+    fn open(fs: &dyn Filesystem, name: &str, buffered: &SharedLogFile, end: u64) -> io::Result<Option<Self>> {
+        let Some(file) = fs.open_direct(name)? else { return Ok(None) };
         let within = end % BLOCK_BYTES as u64;
-        let at = end - within;
+        let block_offset = end - within;
         let mut block = vec![0; usize::try_from(within).map_err(io::Error::other)?];
-        cached.read_exact_at(&mut block, at)?;
-        Ok(Some(Self { file, block, at }))
+        buffered.read_exact_at(&mut block, block_offset)?;
+        Ok(Some(Self { file, block, block_offset }))
     }
 
     /// Appends `bytes`. Fails with `InvalidInput` if `offset` is not the end of the written data.
     fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        if offset != self.at + self.block.len() as u64 {
+        if offset != self.block_offset + self.block.len() as u64 {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let length = self.block.len() + bytes.len();
         // Zero padding is safe: the rest of the segment is zeros.
-        let mut space = vec![0; length.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES];
-        let skip = space.as_ptr().align_offset(BLOCK_BYTES);
-        let aligned = &mut space[skip..][..length.next_multiple_of(BLOCK_BYTES)];
+        let mut buffer = vec![0; length.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES];
+        let skip = buffer.as_ptr().align_offset(BLOCK_BYTES);
+        let aligned = &mut buffer[skip..][..length.next_multiple_of(BLOCK_BYTES)];
         aligned[..self.block.len()].copy_from_slice(&self.block);
         aligned[self.block.len()..length].copy_from_slice(bytes);
-        self.file.write_all_at(aligned, self.at)?;
-        let whole = length - length % BLOCK_BYTES;
-        self.block = aligned[whole..length].to_vec();
-        self.at += whole as u64;
+        self.file.write_all_at(aligned, self.block_offset)?;
+        let full_block_bytes = length - length % BLOCK_BYTES;
+        self.block = aligned[full_block_bytes..length].to_vec();
+        self.block_offset += full_block_bytes as u64;
         Ok(())
     }
 }
@@ -127,22 +123,22 @@ pub struct SegmentPreallocator {
 }
 
 impl SegmentPreallocator {
-    pub fn new(medium: Arc<dyn Filesystem>, sizes: SegmentSizes) -> Self {
-        Self { filesystem: medium, sizes, pending: None }
+    pub fn new(fs: Arc<dyn Filesystem>, sizes: SegmentSizes) -> Self {
+        Self { filesystem: fs, sizes, pending: None }
     }
 
     /// Starts preallocating a file, unless one is pending or segments are too small to need it.
     pub fn prepare(&mut self) -> io::Result<()> {
         if self.pending.is_none() && self.sizes.segment >= self.sizes.min_preallocated {
-            let (medium, size) = (self.filesystem.clone(), self.sizes.segment);
-            let work = move || create_zeroed(&*medium, size);
+            let (fs, size) = (self.filesystem.clone(), self.sizes.segment);
+            let work = move || create_zeroed(&*fs, size);
             self.pending = Some(std::thread::Builder::new().name("log-spare".into()).spawn(work)?);
         }
         Ok(())
     }
 
     /// Returns the name of a zero-filled file of `size` bytes: the preallocated one if it fits, otherwise a new one.
-    fn take(&mut self, size: u64) -> io::Result<String> {
+    fn take_file(&mut self, size: u64) -> io::Result<String> {
         match self.pending.take_if(|_| size == self.sizes.segment).map(JoinHandle::join) {
             Some(Ok(Ok(name))) => Ok(name),
             // A preallocation failure may have been temporary.
@@ -152,18 +148,18 @@ impl SegmentPreallocator {
 }
 
 /// Creates a zero-filled temporary file and returns its name.
-fn create_zeroed(medium: &dyn Filesystem, size: u64) -> io::Result<String> {
+fn create_zeroed(fs: &dyn Filesystem, size: u64) -> io::Result<String> {
     let name = format!("{LOG_DIR}/{:016x}.part", crate::raft::random_id()?);
-    let made = fill(medium, &name, size);
-    if made.is_err() {
+    let result = write_zeroed_file(fs, &name, size);
+    if result.is_err() {
         // Best effort: free the space, which snapshots may need.
-        let _ = medium.remove(&name);
+        let _ = fs.remove(&name);
     }
-    made.map(|()| name)
+    result.map(|()| name)
 }
 
-fn fill(medium: &dyn Filesystem, name: &str, size: u64) -> io::Result<()> {
-    let file = medium.create(name)?;
+fn write_zeroed_file(fs: &dyn Filesystem, name: &str, size: u64) -> io::Result<()> {
+    let file = fs.create(name)?;
     let zeros = vec![0; ZERO_CHUNK_BYTES];
     let mut offset = 0;
     while offset < size {
@@ -178,40 +174,40 @@ fn fill(medium: &dyn Filesystem, name: &str, size: u64) -> io::Result<()> {
 
 /// Durably creates a segment of `size` bytes that starts with `bytes`.
 pub fn create(
-    spare: &mut SegmentPreallocator,
+    preallocator: &mut SegmentPreallocator,
     files: &SegmentFiles,
     number: u64,
     size: u64,
     bytes: &[u8],
 ) -> io::Result<()> {
-    let part = spare.take(size)?;
-    let file = spare.filesystem.open(&part)?;
+    let temp_name = preallocator.take_file(size)?;
+    let file = preallocator.filesystem.open(&temp_name)?;
     file.write_all_at(bytes, 0)?;
     file.sync_all()?;
-    spare.filesystem.rename(&part, &file_name(number))?;
-    spare.filesystem.sync_dir(LOG_DIR)?;
+    preallocator.filesystem.rename(&temp_name, &file_name(number))?;
+    preallocator.filesystem.sync_dir(LOG_DIR)?;
     files.lock().expect("open segments lock poisoned").insert(number, file);
     Ok(())
 }
 
 /// Opens an existing segment and adds it to `files`.
-pub fn open(medium: &dyn Filesystem, number: u64, files: &SegmentFiles) -> io::Result<()> {
-    let file = medium.open(&file_name(number))?;
+pub fn open(fs: &dyn Filesystem, number: u64, files: &SegmentFiles) -> io::Result<()> {
+    let file = fs.open(&file_name(number))?;
     files.lock().expect("open segments lock poisoned").insert(number, file);
     Ok(())
 }
 
 /// Returns a segment's open file. Fails with `NotFound` if the segment was deleted.
-pub fn file(files: &SegmentFiles, number: u64) -> io::Result<SharedLogFile> {
+pub fn get_file(files: &SegmentFiles, number: u64) -> io::Result<SharedLogFile> {
     let files = files.lock().expect("open segments lock poisoned");
-    let gone =
+    let not_found =
         || io::Error::new(io::ErrorKind::NotFound, format!("{} of the log is gone", file_name(number)));
-    files.get(&number).cloned().ok_or_else(gone)
+    files.get(&number).cloned().ok_or_else(not_found)
 }
 
 /// Zeroes the segment after the last record, so the remains of a torn write cannot be misread later.
 pub fn zero_after_end(files: &SegmentFiles, number: u64, (end, size): (u64, u64)) -> io::Result<()> {
-    let file = file(files, number)?;
+    let file = get_file(files, number)?;
     let zeros = vec![0; usize::try_from(size - end).map_err(io::Error::other)?];
     let mut rest = vec![0; zeros.len()];
     file.read_exact_at(&mut rest, end)?;
@@ -231,34 +227,34 @@ mod tests {
 
     const SIZE: u64 = 64 << 10;
 
-    fn spare(folder: &Path) -> SegmentPreallocator {
-        let medium = OsFilesystem::new(folder);
-        medium.create_dir(LOG_DIR).unwrap();
-        SegmentPreallocator::new(Arc::new(medium), SegmentSizes { segment: SIZE, min_preallocated: SIZE })
+    fn spare(directory: &Path) -> SegmentPreallocator {
+        let fs = OsFilesystem::new(directory);
+        fs.create_dir(LOG_DIR).unwrap();
+        SegmentPreallocator::new(Arc::new(fs), SegmentSizes { segment: SIZE, min_preallocated: SIZE })
     }
 
-    fn begun(folder: &Path) -> SegmentFiles {
+    fn begun(directory: &Path) -> SegmentFiles {
         let files = SegmentFiles::default();
-        create(&mut spare(folder), &files, 1, SIZE, b"begin---").unwrap();
-        assert_eq!(std::fs::metadata(folder.join(file_name(1))).unwrap().len(), SIZE);
+        create(&mut spare(directory), &files, 1, SIZE, b"begin---").unwrap();
+        assert_eq!(std::fs::metadata(directory.join(file_name(1))).unwrap().len(), SIZE);
         files
     }
 
     #[test]
     fn pieces_of_any_length_stand_one_behind_the_other_and_zeros_behind_them() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = begun(folder.path());
-        let medium = OsFilesystem::new(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let files = begun(directory.path());
+        let fs = OsFilesystem::new(directory.path());
         let mut expected = b"begin---".to_vec();
         for (number, length) in [1, 511, 4096, 3, 4084, 4096 * 3 + 7, 9000, 1].into_iter().enumerate() {
             // Reopen as after a restart, which reads back the last block.
-            let mut segment = Segment::open(&medium, &files, 1, SIZE, expected.len() as u64).unwrap();
-            for part in [vec![number as u8 + 1; length], vec![b'x'; length / 2 + 1]] {
-                segment.write(&part, expected.len() as u64).unwrap();
+            let mut segment = Segment::open(&fs, &files, 1, SIZE, expected.len() as u64).unwrap();
+            for temp_name in [vec![number as u8 + 1; length], vec![b'x'; length / 2 + 1]] {
+                segment.write(&temp_name, expected.len() as u64).unwrap();
                 segment.flush().unwrap();
-                expected.extend(part);
+                expected.extend(temp_name);
                 let mut found = vec![0; SIZE as usize];
-                file(&files, 1).unwrap().read_exact_at(&mut found, 0).unwrap();
+                get_file(&files, 1).unwrap().read_exact_at(&mut found, 0).unwrap();
                 assert_eq!(found[..expected.len()], expected);
                 assert!(found[expected.len()..].iter().all(|byte| *byte == 0));
             }
@@ -267,12 +263,12 @@ mod tests {
 
     #[test]
     fn the_way_past_the_cache_takes_nothing_but_what_follows() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = begun(folder.path());
-        let medium = OsFilesystem::new(folder.path());
-        let path = folder.path().join(file_name(1));
+        let directory = tempfile::tempdir().unwrap();
+        let files = begun(directory.path());
+        let fs = OsFilesystem::new(directory.path());
+        let path = directory.path().join(file_name(1));
         let Some(mut direct) =
-            DirectWriter::open(&medium, &file_name(1), &file(&files, 1).unwrap(), 8).unwrap()
+            DirectWriter::open(&fs, &file_name(1), &get_file(&files, 1).unwrap(), 8).unwrap()
         else {
             // This file system does not support direct I/O.
             return;
@@ -286,18 +282,18 @@ mod tests {
 
     #[test]
     fn the_next_segment_is_made_ahead_once_and_then_used() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut spare = spare(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let mut spare = spare(directory.path());
         spare.prepare().unwrap();
         spare.prepare().unwrap();
-        let path = folder.path().join(spare.take(SIZE).unwrap());
+        let path = directory.path().join(spare.take_file(SIZE).unwrap());
         assert_eq!(std::fs::read(&path).unwrap(), vec![0; SIZE as usize]);
-        assert_eq!(std::fs::read_dir(folder.path().join(LOG_DIR)).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(directory.path().join(LOG_DIR)).unwrap().count(), 1);
         std::fs::remove_file(&path).unwrap();
         // A request for another size does not use the preallocated file.
         spare.prepare().unwrap();
-        let other = spare.take(SIZE + 4096).unwrap();
-        assert_eq!(std::fs::metadata(folder.path().join(other)).unwrap().len(), SIZE + 4096);
+        let other = spare.take_file(SIZE + 4096).unwrap();
+        assert_eq!(std::fs::metadata(directory.path().join(other)).unwrap().len(), SIZE + 4096);
         assert!(spare.pending.is_some());
     }
 }

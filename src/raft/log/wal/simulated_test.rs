@@ -65,7 +65,7 @@ impl Naming {
     fn folder(&self) -> &str {
         let (Self::Folder(name) | Self::File(name, _) | Self::Rename(_, name, _) | Self::Remove(name, _)) =
             self;
-        name.rsplit_once('/').map_or("", |(folder, _)| folder)
+        name.rsplit_once('/').map_or("", |(directory, _)| directory)
     }
 
     fn apply(&self, names: &mut BTreeMap<String, Option<usize>>) {
@@ -135,7 +135,7 @@ impl Image {
         let folders: Vec<String> =
             after.names.iter().filter(|(_, file)| file.is_none()).map(|(name, _)| name.clone()).collect();
         after.names.retain(|name, _| {
-            name.rsplit_once('/').is_none_or(|(folder, _)| folders.iter().any(|known| known == folder))
+            name.rsplit_once('/').is_none_or(|(directory, _)| folders.iter().any(|known| known == directory))
         });
         for (number, file) in after.files.iter_mut().enumerate() {
             if file.writes.is_empty() && file.current.len() == file.durable.len() {
@@ -278,9 +278,10 @@ impl Filesystem for Simulated {
         })
     }
 
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+    fn list(&self, directory: &str) -> io::Result<Vec<String>> {
         let state = self.state();
-        let names = state.image.names.keys().filter_map(|name| name.strip_prefix(folder)?.strip_prefix('/'));
+        let names =
+            state.image.names.keys().filter_map(|name| name.strip_prefix(directory)?.strip_prefix('/'));
         Ok(names.map(str::to_string).collect())
     }
 

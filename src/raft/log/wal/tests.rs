@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::raft::log::filesystem::OsFilesystem;
 
-/// Small enough that a few entries need several segments.
+/// Segment size in bytes, small enough that a few entries span several segments.
 const SEGMENT: u64 = 4096;
 
 struct Fixture {
@@ -14,17 +14,17 @@ struct Fixture {
     wal: Option<Wal>,
 }
 
-fn open(folder: &TempDir) -> io::Result<(Wal, RecoveredState)> {
+fn open(directory: &TempDir) -> io::Result<(Wal, RecoveredState)> {
     let metrics = RaftLayerMetrics::new().map_err(io::Error::other)?;
     let sizes = SegmentSizes { segment: SEGMENT, min_preallocated: u64::MAX };
-    Wal::open(Arc::new(OsFilesystem::new(folder.path())), sizes, false, metrics)
+    Wal::open(Arc::new(OsFilesystem::new(directory.path())), sizes, false, metrics)
 }
 
 impl Fixture {
     fn new() -> Self {
-        let folder = TempDir::new().unwrap();
-        let (wal, _) = open(&folder).unwrap();
-        Self { folder, wal: Some(wal) }
+        let directory = TempDir::new().unwrap();
+        let (wal, _) = open(&directory).unwrap();
+        Self { folder: directory, wal: Some(wal) }
     }
 
     fn wal(&self) -> &Wal {
@@ -52,13 +52,13 @@ impl Fixture {
 
     /// Copies the segments to a new, closed fixture with a fresh watermark.
     fn copy(&self) -> Self {
-        let folder = TempDir::new().unwrap();
-        Watermark::open(&OsFilesystem::new(folder.path()), true).unwrap();
-        std::fs::create_dir(folder.path().join("log")).unwrap();
+        let directory = TempDir::new().unwrap();
+        Watermark::open(&OsFilesystem::new(directory.path()), true).unwrap();
+        std::fs::create_dir(directory.path().join("log")).unwrap();
         for file in self.files() {
-            std::fs::copy(&file, folder.path().join("log").join(file.file_name().unwrap())).unwrap();
+            std::fs::copy(&file, directory.path().join("log").join(file.file_name().unwrap())).unwrap();
         }
-        Self { folder, wal: None }
+        Self { folder: directory, wal: None }
     }
 
     fn files(&self) -> Vec<PathBuf> {
@@ -73,7 +73,7 @@ impl Fixture {
     /// Whether the log contains exactly the expected entries `from..until`.
     fn holds(&self, from: u64, until: u64) -> bool {
         let wanted: Vec<_> = (from..until).map(entry).collect();
-        self.wal().range() == (from, until)
+        self.wal().index_range() == (from, until)
             && self.wal().read(from, until, usize::MAX).is_ok_and(|entries| entries == wanted)
     }
 }
@@ -133,7 +133,7 @@ fn purged_segments_go_and_the_purge_point_stays() {
     assert!(log.files().len() < before / 2, "{} of {before} files are left", log.files().len());
     log.durable(|wal, told| wal.purge(500, b"id of 500".to_vec(), told));
     log.reopen().unwrap();
-    assert_eq!(log.wal().range(), (501, 501));
+    assert_eq!(log.wal().index_range(), (501, 501));
     log.append(501..520);
     log.reopen().unwrap();
     assert!(log.holds(501, 520));
@@ -196,7 +196,10 @@ fn every_missing_or_shortened_file_is_named() {
                 Err(error) => assert!(error.to_string().contains(".log: "), "{error}"),
                 // The caller detects the missing first segment from the purge point.
                 Ok(_) => {
-                    assert!(place == 0 && length.is_none() && log.wal().range().0 > 0, "{place} {length:?}")
+                    assert!(
+                        place == 0 && length.is_none() && log.wal().index_range().0 > 0,
+                        "{place} {length:?}"
+                    )
                 }
             }
         }
@@ -205,7 +208,7 @@ fn every_missing_or_shortened_file_is_named() {
 
 fn with_entries() -> Fixture {
     let log = Fixture::new();
-    // In steps, so that later records prove that earlier ones were durable.
+    // Append in several steps, so that later records prove that earlier ones were durable.
     log.append(0..30);
     log
 }

@@ -109,7 +109,7 @@ pub enum DiscoveryError {
 
 /// Runs discovery and returns the settings with the initial members filled in. If the cluster is already full, they may
 /// instead name a cluster to join. Waits indefinitely for the other members.
-pub async fn resolve(settings: &StoreSettings) -> Result<StoreSettings, DiscoveryError> {
+pub async fn resolve_initial_cluster(settings: &StoreSettings) -> Result<StoreSettings, DiscoveryError> {
     let mut resolved = settings.clone();
     let registry = match &settings.bootstrap {
         BootstrapMethod::Static => return Ok(resolved),
@@ -126,7 +126,7 @@ pub async fn resolve(settings: &StoreSettings) -> Result<StoreSettings, Discover
     };
     // As in etcd, the discovery URL serves as the cluster token.
     resolved.cluster_token = registry.url.to_string();
-    let applicant = DiscoveryMember {
+    let member = DiscoveryMember {
         id: member_id(&settings.advertise_peer, &resolved.cluster_token),
         name: settings.name.clone(),
         peer_urls: settings.advertise_peer.clone(),
@@ -137,9 +137,9 @@ pub async fn resolve(settings: &StoreSettings) -> Result<StoreSettings, Discover
         registry.url.clone(),
         registry.proxy.as_ref(),
         &settings.join_tls,
-        applicant,
+        member,
     )?;
-    match registration.complete().await? {
+    match registration.register_and_wait().await? {
         DiscoveryResult::InitialMember(members) => resolved.initial_cluster = members,
         DiscoveryResult::Full { size, .. } if registry.fallback == DiscoveryFallback::Exit => {
             return Err(DiscoveryError::Full { registry: resolved.cluster_token, size });

@@ -16,7 +16,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(64);
 /// Time to wait for this node's registration to appear in the registry's history.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Directory in which members publish client URLs for surplus nodes to join through. Hidden, so etcd members ignore it.
+/// Registry subdirectory in which members publish their client URLs. Nodes that find the cluster full join through these
+/// URLs. The directory is hidden, so etcd members ignore it.
 const CLIENT_URLS_DIR: &str = "_clients";
 
 /// A node that registers as an initial member.
@@ -63,7 +64,7 @@ struct RegisteredMembers {
 
 impl RegisteredMembers {
     /// Returns the first `size` members to register.
-    fn initial(&self) -> &[KeyNode] {
+    fn initial_members(&self) -> &[KeyNode] {
         &self.members[..self.size.min(self.members.len())]
     }
 
@@ -72,13 +73,13 @@ impl RegisteredMembers {
     }
 
     fn is_initial(&self, name: &str) -> bool {
-        self.initial().iter().any(|member| base(&member.key) == name)
+        self.initial_members().iter().any(|member| last_component(&member.key) == name)
     }
 
     /// Updates the members from a watch event.
     fn apply_event(&mut self, action: &str, node: KeyNode) {
-        let above = node.key.rsplit_once('/').map_or("", |(above, _)| above);
-        if above != self.directory || !is_member(&node) {
+        let parent = node.key.rsplit_once('/').map_or("", |(parent, _)| parent);
+        if parent != self.directory || !is_member(&node) {
             return;
         }
         self.members.retain(|member| member.key != node.key);
@@ -94,32 +95,32 @@ impl DiscoveryRegistration {
         url: Url,
         proxy: Option<&Url>,
         tls: &ClientTls,
-        applicant: DiscoveryMember,
+        member: DiscoveryMember,
     ) -> Result<Self, DiscoveryError> {
-        Ok(Self { registry: RemoteDirectory::new(url, proxy, tls)?, member: applicant, failures: 0 })
+        Ok(Self { registry: RemoteDirectory::new(url, proxy, tls)?, member, failures: 0 })
     }
 
     /// Registers this node and waits indefinitely for all initial members. Retries while the registry is unavailable.
-    pub async fn complete(mut self) -> Result<DiscoveryResult, DiscoveryError> {
-        let roll = self.read().await?;
-        let me = self.my_key();
-        if roll.is_full() && !roll.is_initial(&me) {
-            return self.full_cluster(&roll).await;
+    pub async fn register_and_wait(mut self) -> Result<DiscoveryResult, DiscoveryError> {
+        let registered = self.read_members().await?;
+        let own_key = self.my_key();
+        if registered.is_full() && !registered.is_initial(&own_key) {
+            return self.read_full_cluster(&registered).await;
         }
         self.register().await?;
         loop {
-            let roll = self.read().await?;
-            if roll.is_full() {
-                return if roll.is_initial(&me) {
-                    self.initial_cluster(&roll)
+            let registered = self.read_members().await?;
+            if registered.is_full() {
+                return if registered.is_initial(&own_key) {
+                    self.initial_cluster(&registered)
                 } else {
-                    self.full_cluster(&roll).await
+                    self.read_full_cluster(&registered).await
                 };
             }
-            if let Some(roll) = self.wait(roll).await? {
+            if let Some(registered) = self.wait_for_members(registered).await? {
                 // Read again, because registration order decides and the watch may have missed an event.
                 tracing::debug!(
-                    members = roll.members.len(),
+                    members = registered.members.len(),
                     "discovery registry is complete; reading it again"
                 );
             }
@@ -131,11 +132,11 @@ impl DiscoveryRegistration {
     }
 
     /// Reads the cluster size and the members, with the same two requests as etcd.
-    async fn read(&mut self) -> Result<RegisteredMembers, DiscoveryError> {
+    async fn read_members(&mut self) -> Result<RegisteredMembers, DiscoveryError> {
         let registry = self.registry.url().to_string();
         loop {
             let size = match self.registry.get("_config/size").await {
-                Ok(answer) => answer.node.value.unwrap_or_default(),
+                Ok(response) => response.node.value.unwrap_or_default(),
                 Err(ClientError::Api(refusal)) => {
                     return Err(DiscoveryError::NotPrepared { registry, refusal });
                 }
@@ -149,16 +150,16 @@ impl DiscoveryRegistration {
                 _ => return Err(DiscoveryError::InvalidSize { registry, value: size }),
             };
             match self.registry.get("").await {
-                Ok(answer) => {
+                Ok(response) => {
                     self.failures = 0;
-                    let mut members = answer.node.nodes;
+                    let mut members = response.node.nodes;
                     members.retain(is_member);
                     members.sort_by_key(|member| member.created_index);
                     return Ok(RegisteredMembers {
-                        directory: answer.node.key,
+                        directory: response.node.key,
                         members,
                         size,
-                        index: answer.index,
+                        index: response.index,
                     });
                 }
                 Err(error) => self.back_off(error).await?,
@@ -166,42 +167,44 @@ impl DiscoveryRegistration {
         }
     }
 
-    /// Creates this node's key in the registry. An existing key is accepted only if an earlier attempt, such as one
-    /// recorded in the marker file, may have created it.
+    /// Creates this node's key in the registry. If the key exists already, it is accepted only if this node may have
+    /// created it, either in a failed attempt or before a restart (as the marker file shows).
     async fn register(&mut self) -> Result<(), DiscoveryError> {
-        let DiscoveryMember { id, name, peer_urls, client_urls, marker_file: note } = self.member.clone();
+        let DiscoveryMember { id, name, peer_urls, client_urls, marker_file } = self.member.clone();
         let registry = self.registry.url().to_string();
         let value: Vec<String> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
         let value = value.join(",");
         let text = format!("{id:x} {value} {registry}\n");
-        let mut maybe_done = tokio::fs::read_to_string(&note).await.is_ok_and(|noted| noted == text);
-        if !maybe_done {
-            let failed = |cause| DiscoveryError::MarkerFile { path: note.clone(), cause };
-            if let Some(folder) = note.parent() {
-                tokio::fs::create_dir_all(folder).await.map_err(failed)?;
+        let mut may_be_registered =
+            tokio::fs::read_to_string(&marker_file).await.is_ok_and(|contents| contents == text);
+        if !may_be_registered {
+            let failed = |cause| DiscoveryError::MarkerFile { path: marker_file.clone(), cause };
+            if let Some(directory) = marker_file.parent() {
+                tokio::fs::create_dir_all(directory).await.map_err(failed)?;
             }
-            tokio::fs::write(&note, text).await.map_err(failed)?;
+            tokio::fs::write(&marker_file, text).await.map_err(failed)?;
         }
         self.publish_client_urls(&client_urls).await;
         loop {
             match self.registry.create(&self.my_key(), &value).await {
-                Ok(answer) => {
+                Ok(response) => {
                     tracing::info!(member = self.my_key(), %registry, "registered for discovery");
-                    return self.wait_until_visible(answer.node.created_index).await;
+                    return self.wait_until_visible(response.node.created_index).await;
                 }
-                Err(error) if error.is_exists() && !maybe_done => {
+                Err(error) if error.is_already_exists() && !may_be_registered => {
                     // The key belongs to another node. Remove the marker, or the next start would adopt the key.
-                    let gone = tokio::fs::remove_file(&note).await;
-                    gone.map_err(|cause| DiscoveryError::MarkerFile { path: note.clone(), cause })?;
+                    let removed = tokio::fs::remove_file(&marker_file).await;
+                    removed
+                        .map_err(|cause| DiscoveryError::MarkerFile { path: marker_file.clone(), cause })?;
                     return Err(DiscoveryError::DuplicateId { registry, id: self.my_key() });
                 }
-                Err(error) if error.is_exists() => {
+                Err(error) if error.is_already_exists() => {
                     tracing::info!(member = self.my_key(), %registry, "reusing an earlier discovery registration");
                     return Ok(());
                 }
                 Err(error) => {
                     self.back_off(error).await?;
-                    maybe_done = true;
+                    may_be_registered = true;
                 }
             }
         }
@@ -218,8 +221,8 @@ impl DiscoveryRegistration {
     /// Waits until the registration is visible, so that the next read includes it.
     async fn wait_until_visible(&mut self, created: u64) -> Result<(), DiscoveryError> {
         let key = self.my_key();
-        let shown = self.registry.wait(&key, false, created);
-        match tokio::time::timeout(VISIBILITY_TIMEOUT, shown).await {
+        let visible = self.registry.wait(&key, false, created);
+        match tokio::time::timeout(VISIBILITY_TIMEOUT, visible).await {
             // A timeout or a cleared history is harmless, because the next read decides.
             Err(_) | Ok(Ok(_) | Err(ClientError::HistoryCleared { .. })) => Ok(()),
             Ok(Err(error)) => self.back_off(error).await,
@@ -227,18 +230,18 @@ impl DiscoveryRegistration {
     }
 
     /// Watches until all members have registered. Returns `None` if the watch failed and the list must be read again.
-    async fn wait(
+    async fn wait_for_members(
         &mut self,
-        mut roll: RegisteredMembers,
+        mut registered: RegisteredMembers,
     ) -> Result<Option<RegisteredMembers>, DiscoveryError> {
-        let mut index = roll.index + 1;
-        while !roll.is_full() {
-            let missing = roll.size - roll.members.len();
+        let mut index = registered.index + 1;
+        while !registered.is_full() {
+            let missing = registered.size - registered.members.len();
             tracing::info!(missing, "waiting for other members to register");
             match self.registry.wait("", true, index).await {
                 Ok(event) => {
                     index = event.node.modified_index + 1;
-                    roll.apply_event(&event.action, event.node);
+                    registered.apply_event(&event.action, event.node);
                 }
                 Err(ClientError::HistoryCleared { .. }) => return Ok(None),
                 Err(error) => {
@@ -247,7 +250,7 @@ impl DiscoveryRegistration {
                 }
             }
         }
-        Ok(Some(roll))
+        Ok(Some(registered))
     }
 
     /// Sleeps with exponential backoff if the registry is unavailable. Returns any other error.
@@ -256,58 +259,64 @@ impl DiscoveryRegistration {
             return Err(error.into());
         }
         self.failures = self.failures.saturating_add(1);
-        let pause = Duration::from_secs(2_u64.saturating_pow(self.failures)).min(MAX_RETRY_DELAY);
-        tracing::warn!(%error, delay_secs = pause.as_secs(), "discovery registry is unavailable; retrying");
-        tokio::time::sleep(pause).await;
+        let delay = Duration::from_secs(2_u64.saturating_pow(self.failures)).min(MAX_RETRY_DELAY);
+        tracing::warn!(%error, delay_secs = delay.as_secs(), "discovery registry is unavailable; retrying");
+        tokio::time::sleep(delay).await;
         Ok(())
     }
 
     /// Returns the initial members. Fails unless they include this node's name with its peer URLs.
-    fn initial_cluster(&self, roll: &RegisteredMembers) -> Result<DiscoveryResult, DiscoveryError> {
+    fn initial_cluster(&self, registered: &RegisteredMembers) -> Result<DiscoveryResult, DiscoveryError> {
         let registry = self.registry.url().to_string();
-        let values: Vec<(&str, &str)> =
-            roll.initial().iter().map(|n| (base(&n.key), n.value.as_deref().unwrap_or_default())).collect();
-        let members = members(&registry, &values)?;
+        let values: Vec<(&str, &str)> = registered
+            .initial_members()
+            .iter()
+            .map(|n| (last_component(&n.key), n.value.as_deref().unwrap_or_default()))
+            .collect();
+        let members = parse_members(&registry, &values)?;
         if members.get(&self.member.name) != Some(&self.member.peer_urls) {
             return Err(DiscoveryError::DuplicateId { registry, id: self.my_key() });
         }
-        tracing::info!(members = roll.size, "discovery complete: all initial members have registered");
+        tracing::info!(members = registered.size, "discovery complete: all initial members have registered");
         Ok(DiscoveryResult::InitialMember(members))
     }
 
     /// Reads the client URLs of a cluster that is already full.
-    async fn full_cluster(&mut self, roll: &RegisteredMembers) -> Result<DiscoveryResult, DiscoveryError> {
+    async fn read_full_cluster(
+        &mut self,
+        registered: &RegisteredMembers,
+    ) -> Result<DiscoveryResult, DiscoveryError> {
         let registry = self.registry.url().to_string();
         let listed = loop {
             match self.registry.get(CLIENT_URLS_DIR).await {
-                Ok(answer) => break answer.node.nodes,
+                Ok(response) => break response.node.nodes,
                 Err(error) if error.is_not_found() => break Vec::new(),
                 Err(error) => self.back_off(error).await?,
             }
         };
-        let of_members = listed.iter().filter(|node| roll.is_initial(base(&node.key)));
-        let client_urls: Vec<Url> = of_members
+        let member_nodes = listed.iter().filter(|node| registered.is_initial(last_component(&node.key)));
+        let client_urls: Vec<Url> = member_nodes
             .filter_map(|node| node.value.as_deref())
             .flat_map(|urls| urls.split(','))
             .filter_map(|url| Url::parse(url).ok())
             .collect();
-        tracing::info!(%registry, size = roll.size, "discovery found the cluster full");
-        Ok(DiscoveryResult::Full { size: roll.size, client_urls })
+        tracing::info!(%registry, size = registered.size, "discovery found the cluster full");
+        Ok(DiscoveryResult::Full { size: registered.size, client_urls })
     }
 }
 
 /// The last component of a key.
-fn base(key: &str) -> &str {
+fn last_component(key: &str) -> &str {
     key.rsplit('/').next().unwrap_or_default()
 }
 
 /// Whether a child of the registry directory is a member key: a file that is not hidden.
 fn is_member(node: &KeyNode) -> bool {
-    !node.dir && !base(&node.key).starts_with('_')
+    !node.dir && !last_component(&node.key).starts_with('_')
 }
 
 /// Parses the registered `name=url` lists.
-fn members(registry: &str, values: &[(&str, &str)]) -> Result<InitialCluster, DiscoveryError> {
+fn parse_members(registry: &str, values: &[(&str, &str)]) -> Result<InitialCluster, DiscoveryError> {
     let mut members = InitialCluster::new();
     for (key, value) in values {
         let invalid = || DiscoveryError::InvalidUrl {
@@ -315,7 +324,7 @@ fn members(registry: &str, values: &[(&str, &str)]) -> Result<InitialCluster, Di
             key: key.to_string(),
             value: value.to_string(),
         };
-        let mut own = InitialCluster::new();
+        let mut urls_by_name = InitialCluster::new();
         for pair in value.split(',') {
             let (name, url) =
                 pair.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(invalid)?;
@@ -326,9 +335,9 @@ fn members(registry: &str, values: &[(&str, &str)]) -> Result<InitialCluster, Di
             {
                 return Err(invalid());
             }
-            own.entry(name.into()).or_default().push(url.trim_end_matches('/').into());
+            urls_by_name.entry(name.into()).or_default().push(url.trim_end_matches('/').into());
         }
-        for (name, urls) in own {
+        for (name, urls) in urls_by_name {
             if members.insert(name.clone(), urls).is_some() {
                 return Err(DiscoveryError::DuplicateName { registry: registry.into(), name });
             }
@@ -349,14 +358,15 @@ mod tests {
 
     #[test]
     fn registered_values_become_the_first_members() {
-        let found = members(REGISTRY, &[("1", "b=http://h:2,b=http://i:2"), ("2", "a=http://h:3/")]).unwrap();
+        let found =
+            parse_members(REGISTRY, &[("1", "b=http://h:2,b=http://i:2"), ("2", "a=http://h:3/")]).unwrap();
         assert_eq!(found["b"], ["http://h:2", "http://i:2"]);
         assert_eq!(found["a"], ["http://h:3"]);
     }
 
     #[test]
     fn values_that_are_no_members_are_refused_in_etcds_words() {
-        let refused = |values: &[(&str, &str)]| members(REGISTRY, values).unwrap_err().to_string();
+        let refused = |values: &[(&str, &str)]| parse_members(REGISTRY, values).unwrap_err().to_string();
         for bad in ["", "a", "=http://h:1", "a=h:1", "a=ftp://h:1", "a=http://h:1/x"] {
             let error = refused(&[("1", bad)]);
             assert!(error.starts_with("discovery: invalid URL"), "{bad}: {error}");
@@ -368,14 +378,15 @@ mod tests {
     #[test]
     fn the_order_of_registration_decides_and_hidden_keys_do_not_count() {
         let directory = "/t".to_string();
-        let mut roll = RegisteredMembers { directory, members: vec![node("/t/b", 5)], size: 2, index: 5 };
+        let mut registered =
+            RegisteredMembers { directory, members: vec![node("/t/b", 5)], size: 2, index: 5 };
         for other in ["/t", "/t/_clients/1", "/t/x/1", "/u/1"] {
-            roll.apply_event("create", node(other, 6));
+            registered.apply_event("create", node(other, 6));
         }
-        roll.apply_event("create", node("/t/a", 9));
-        roll.apply_event("set", node("/t/c", 7));
-        assert!(roll.is_full() && roll.is_initial("c") && !roll.is_initial("a"));
-        roll.apply_event("delete", node("/t/c", 7));
-        assert!(roll.is_initial("a"));
+        registered.apply_event("create", node("/t/a", 9));
+        registered.apply_event("set", node("/t/c", 7));
+        assert!(registered.is_full() && registered.is_initial("c") && !registered.is_initial("a"));
+        registered.apply_event("delete", node("/t/c", 7));
+        assert!(registered.is_initial("a"));
     }
 }

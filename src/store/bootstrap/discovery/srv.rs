@@ -20,32 +20,35 @@ pub async fn initial_members(
     name: &str,
     peer_urls: &[String],
 ) -> Result<InitialCluster, DiscoveryError> {
-    let targets = records(settings).await?;
-    let mut own = BTreeSet::new();
+    let targets = lookup_targets(settings).await?;
+    let mut own_addresses = BTreeSet::new();
     for url in peer_urls {
-        own.extend(addresses_of_url(url).await);
+        own_addresses.extend(resolve_url(url).await);
     }
     let mut members = BTreeMap::new();
-    let mut others = 0;
+    let mut next_number = 0;
     let sorted: BTreeSet<&(SrvTarget, &str)> = targets.iter().collect();
     for (target, scheme) in sorted {
         let url = target.url(scheme);
-        let mine = peer_urls.contains(&url)
-            || addresses(&target.host, target.port).await.iter().any(|address| own.contains(address));
-        let called = if mine && !members.contains_key(name) {
+        let is_this_node = peer_urls.contains(&url)
+            || resolve_host(&target.host, target.port)
+                .await
+                .iter()
+                .any(|address| own_addresses.contains(address));
+        let member_name = if is_this_node && !members.contains_key(name) {
             name.to_string()
         } else {
-            others += 1;
+            next_number += 1;
             // Skip names in use, including this node's if it is a number.
-            let mut number = others - 1;
+            let mut number = next_number - 1;
             while members.contains_key(&number.to_string()) || number.to_string() == name {
                 number += 1;
             }
-            others = number + 1;
+            next_number = number + 1;
             number.to_string()
         };
-        tracing::info!(member = called, url, "initial member found in SRV records");
-        members.insert(called, vec![url]);
+        tracing::info!(member = member_name, url, "initial member found in SRV records");
+        members.insert(member_name, vec![url]);
     }
     if members.contains_key(name) {
         return Ok(members);
@@ -59,30 +62,30 @@ pub async fn initial_members(
 }
 
 /// Looks up the TLS and the plain service and returns each target with its scheme. Fails only if both lookups fail.
-async fn records(settings: &SrvDiscovery) -> Result<Vec<(SrvTarget, &'static str)>, DiscoveryError> {
+async fn lookup_targets(settings: &SrvDiscovery) -> Result<Vec<(SrvTarget, &'static str)>, DiscoveryError> {
     let suffix = settings.suffix.as_deref();
-    let ask = |base| {
-        let service = srv::service(base, suffix);
+    let lookup = |base| {
+        let service = srv::service_name(base, suffix);
         async move { srv::lookup(&service, &settings.domain, settings.resolver).await }
     };
-    let with = |scheme| move |target| (target, scheme);
-    match tokio::join!(ask(HTTPS_SERVICE), ask(HTTP_SERVICE)) {
+    let with_scheme = |scheme| move |target| (target, scheme);
+    match tokio::join!(lookup(HTTPS_SERVICE), lookup(HTTP_SERVICE)) {
         (Err(_), Err(error)) => Err(error.into()),
         (secure, plain) => {
-            let secure = secure.into_iter().flatten().map(with("https"));
-            Ok(secure.chain(plain.into_iter().flatten().map(with("http"))).collect())
+            let secure = secure.into_iter().flatten().map(with_scheme("https"));
+            Ok(secure.chain(plain.into_iter().flatten().map(with_scheme("http"))).collect())
         }
     }
 }
 
-async fn addresses_of_url(url: &str) -> Vec<SocketAddr> {
+async fn resolve_url(url: &str) -> Vec<SocketAddr> {
     let Ok(url) = Url::parse(url) else { return Vec::new() };
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    addresses(host, url.port_or_known_default().unwrap_or_default()).await
+    resolve_host(host, url.port_or_known_default().unwrap_or_default()).await
 }
 
 /// Resolves a host. Failure yields no addresses, because an SRV record may exist before its machine does.
-async fn addresses(host: &str, port: u16) -> Vec<SocketAddr> {
+async fn resolve_host(host: &str, port: u16) -> Vec<SocketAddr> {
     match tokio::net::lookup_host((host, port)).await {
         Ok(found) => found.collect(),
         Err(error) => {

@@ -56,7 +56,7 @@ impl FormField {
         self.0
     }
 
-    fn of(name: &[u8]) -> Option<Self> {
+    fn from_name(name: &[u8]) -> Option<Self> {
         Self::ALL.iter().copied().find(|field| field.0.as_bytes() == name)
     }
 }
@@ -72,9 +72,9 @@ impl RequestForm {
     /// etcd error 210 with Go's message.
     pub fn parse(body: Option<&[u8]>, query: &str) -> Result<Self, KeysApiError> {
         let mut fields = Vec::new();
-        let in_body = body.map_or(Ok(()), |body| read(body, &mut fields));
-        let in_query = read(query.as_bytes(), &mut fields);
-        in_body.and(in_query).map_err(|cause| KeysApiError::request(210, cause))?;
+        let in_body = body.map_or(Ok(()), |body| parse_fields(body, &mut fields));
+        let in_query = parse_fields(query.as_bytes(), &mut fields);
+        in_body.and(in_query).map_err(|cause| KeysApiError::new(210, cause))?;
         Ok(Self(fields))
     }
 
@@ -91,30 +91,30 @@ pub fn has_form_body(method: &Method, headers: &HeaderMap) -> (bool, Result<(), 
     }
     let Some(value) = headers.get(CONTENT_TYPE) else { return (false, Ok(())) };
     let (form, checked) = media::is_form(value.as_bytes());
-    (form, checked.map_err(|why| KeysApiError::request(210, why)))
+    (form, checked.map_err(|reason| KeysApiError::new(210, reason)))
 }
 
 /// Parses `text` into `fields`, continuing after malformed pairs. Returns the semicolon error if it occurs, otherwise
 /// the first error.
-fn read(text: &[u8], fields: &mut Vec<(FormField, Vec<u8>)>) -> Result<(), String> {
+fn parse_fields(text: &[u8], fields: &mut Vec<(FormField, Vec<u8>)>) -> Result<(), String> {
     let mut result = Ok(());
     for pair in text.split(|b| *b == b'&').filter(|pair| !pair.is_empty()) {
-        match field(pair) {
+        match parse_pair(pair) {
             Ok((name, value)) => {
                 if let Some(field) =
-                    FormField::of(&name).filter(|field| fields.iter().all(|(f, _)| f != field))
+                    FormField::from_name(&name).filter(|field| fields.iter().all(|(f, _)| f != field))
                 {
                     fields.push((field, value));
                 }
             }
-            Err(why) if why == SEMICOLON_ERROR => result = Err(why),
-            Err(why) => result = result.and(Err(why)),
+            Err(reason) if reason == SEMICOLON_ERROR => result = Err(reason),
+            Err(reason) => result = result.and(Err(reason)),
         }
     }
     result
 }
 
-fn field(pair: &[u8]) -> Result<(Vec<u8>, Vec<u8>), String> {
+fn parse_pair(pair: &[u8]) -> Result<(Vec<u8>, Vec<u8>), String> {
     if pair.contains(&b';') {
         return Err(SEMICOLON_ERROR.into());
     }
@@ -130,12 +130,13 @@ fn unescape(text: &[u8]) -> Result<Vec<u8>, String> {
         false => text.into(),
     };
     percent_decode(&spaced).ok_or_else(|| {
-        let broken = (0..text.len())
+        let invalid_at = (0..text.len())
             .filter(|i| text[*i] == b'%')
             .find(|i| percent_decode(&text[*i..(*i + 3).min(text.len())]).is_none())
             .unwrap_or_default();
-        let shown = String::from_utf8_lossy(&text[broken..(broken + 3).min(text.len())]).into_owned();
-        format!("invalid URL escape \"{shown}\"")
+        let excerpt =
+            String::from_utf8_lossy(&text[invalid_at..(invalid_at + 3).min(text.len())]).into_owned();
+        format!("invalid URL escape \"{excerpt}\"")
     })
 }
 
@@ -168,11 +169,11 @@ mod tests {
     #[test]
     fn broken_forms_are_refused_in_gos_words() {
         let refused = |body: &str, query: &str| RequestForm::parse(Some(body.as_bytes()), query).unwrap_err();
-        assert_eq!(refused("a=%zz", ""), KeysApiError::request(210, "invalid URL escape \"%zz\""));
-        assert_eq!(refused("a=%2", ""), KeysApiError::request(210, "invalid URL escape \"%2\""));
-        assert_eq!(refused("", "a=1;b=2"), KeysApiError::request(210, SEMICOLON_ERROR));
-        assert_eq!(refused("a=%zz&b=1;2", ""), KeysApiError::request(210, SEMICOLON_ERROR));
-        assert_eq!(refused("a=%zz", "b=1;2"), KeysApiError::request(210, "invalid URL escape \"%zz\""));
+        assert_eq!(refused("a=%zz", ""), KeysApiError::new(210, "invalid URL escape \"%zz\""));
+        assert_eq!(refused("a=%2", ""), KeysApiError::new(210, "invalid URL escape \"%2\""));
+        assert_eq!(refused("", "a=1;b=2"), KeysApiError::new(210, SEMICOLON_ERROR));
+        assert_eq!(refused("a=%zz&b=1;2", ""), KeysApiError::new(210, SEMICOLON_ERROR));
+        assert_eq!(refused("a=%zz", "b=1;2"), KeysApiError::new(210, "invalid URL escape \"%zz\""));
     }
 
     #[test]

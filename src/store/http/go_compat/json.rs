@@ -1,6 +1,6 @@
 //! JSON parser for member requests. It reproduces the error messages of Go's `encoding/json`, which clients see.
 
-/// Same nesting limit as in Go.
+/// Maximum nesting depth of arrays and objects, the same as in Go.
 const MAX_DEPTH: usize = 10_000;
 
 /// A JSON value. Numeric values are not needed and not stored.
@@ -32,7 +32,7 @@ impl GoJsonValue {
 
 /// Parses exactly one JSON value. Errors are Go's messages.
 pub fn parse(bytes: &[u8]) -> Result<GoJsonValue, String> {
-    let mut parser = GoJsonParser { bytes, at: 0 };
+    let mut parser = GoJsonParser { bytes, position: 0 };
     let value = parser.parse_value()?;
     match parser.skip_whitespace() {
         None => Ok(value),
@@ -42,7 +42,7 @@ pub fn parse(bytes: &[u8]) -> Result<GoJsonValue, String> {
 
 struct GoJsonParser<'a> {
     bytes: &'a [u8],
-    at: usize,
+    position: usize,
 }
 
 /// An array or object whose closing bracket has not been read yet.
@@ -53,13 +53,13 @@ enum OpenContainer {
 
 type JsonParseResult<T> = Result<T, String>;
 
-fn invalid_character(byte: u8, place: &str) -> String {
-    let shown = match byte {
+fn invalid_character(byte: u8, context: &str) -> String {
+    let escaped = match byte {
         b'\'' => "\\'".to_string(),
         b'"' => "\"".to_string(),
-        byte => crate::store::http::go_compat::url::escape(char::from(byte)),
+        byte => crate::store::http::go_compat::url::escape_char(char::from(byte)),
     };
-    format!("invalid character '{shown}' {place}")
+    format!("invalid character '{escaped}' {context}")
 }
 
 fn unexpected_end() -> String {
@@ -68,12 +68,12 @@ fn unexpected_end() -> String {
 
 impl GoJsonParser<'_> {
     fn peek(&self) -> Option<u8> {
-        self.bytes.get(self.at).copied()
+        self.bytes.get(self.position).copied()
     }
 
     fn skip_whitespace(&mut self) -> Option<u8> {
         while self.peek().is_some_and(|byte| b" \t\r\n".contains(&byte)) {
-            self.at += 1;
+            self.position += 1;
         }
         self.peek()
     }
@@ -81,27 +81,27 @@ impl GoJsonParser<'_> {
     /// Consumes the next byte of a token. As in Go, the end of input reads as a space.
     fn next_token_byte(&mut self) -> u8 {
         let byte = self.peek().unwrap_or(b' ');
-        self.at += 1;
+        self.position += 1;
         byte
     }
 
     /// Parses a complete value. Uses an explicit stack, so deep nesting cannot overflow the thread's stack.
     fn parse_value(&mut self) -> JsonParseResult<GoJsonValue> {
-        let mut open: Vec<OpenContainer> = Vec::new();
+        let mut stack: Vec<OpenContainer> = Vec::new();
         loop {
-            let mut value = match self.begin(&mut open)? {
+            let mut value = match self.begin_value(&mut stack)? {
                 Some(value) => value,
                 None => continue,
             };
             loop {
-                match open.pop() {
+                match stack.pop() {
                     None => return Ok(value),
                     Some(OpenContainer::List(mut items)) => {
                         items.push(value);
                         match self.skip_whitespace().ok_or_else(unexpected_end)? {
                             b',' => {
-                                self.at += 1;
-                                open.push(OpenContainer::List(items));
+                                self.position += 1;
+                                stack.push(OpenContainer::List(items));
                                 break;
                             }
                             b']' => value = GoJsonValue::List(items),
@@ -112,9 +112,9 @@ impl GoJsonParser<'_> {
                         members.push((name, value));
                         match self.skip_whitespace().ok_or_else(unexpected_end)? {
                             b',' => {
-                                self.at += 1;
-                                let name = self.name()?;
-                                open.push(OpenContainer::Object(members, name));
+                                self.position += 1;
+                                let name = self.parse_object_key()?;
+                                stack.push(OpenContainer::Object(members, name));
                                 break;
                             }
                             b'}' => value = GoJsonValue::Object(members),
@@ -122,60 +122,60 @@ impl GoJsonParser<'_> {
                         }
                     }
                 }
-                self.at += 1;
+                self.position += 1;
             }
         }
     }
 
-    /// Parses a scalar or an empty container. For any other container, pushes it onto `open` and returns `None`.
-    fn begin(&mut self, open: &mut Vec<OpenContainer>) -> JsonParseResult<Option<GoJsonValue>> {
-        if open.len() >= MAX_DEPTH {
+    /// Parses a scalar or an empty container. For any other container, pushes it onto `stack` and returns `None`.
+    fn begin_value(&mut self, stack: &mut Vec<OpenContainer>) -> JsonParseResult<Option<GoJsonValue>> {
+        if stack.len() >= MAX_DEPTH {
             return Err("exceeded max depth".into());
         }
         let first = self.skip_whitespace().ok_or_else(unexpected_end)?;
-        self.at += 1;
+        self.position += 1;
         Ok(Some(match first {
             b'{' => {
                 if self.skip_whitespace().ok_or_else(unexpected_end)? == b'}' {
-                    self.at += 1;
+                    self.position += 1;
                     return Ok(Some(GoJsonValue::Object(Vec::new())));
                 }
-                let name = self.name()?;
-                open.push(OpenContainer::Object(Vec::new(), name));
+                let name = self.parse_object_key()?;
+                stack.push(OpenContainer::Object(Vec::new(), name));
                 return Ok(None);
             }
             b'[' => {
                 if self.skip_whitespace().ok_or_else(unexpected_end)? == b']' {
-                    self.at += 1;
+                    self.position += 1;
                     return Ok(Some(GoJsonValue::List(Vec::new())));
                 }
-                open.push(OpenContainer::List(Vec::new()));
+                stack.push(OpenContainer::List(Vec::new()));
                 return Ok(None);
             }
-            b'"' => GoJsonValue::Text(self.text()?),
-            b't' => self.literal("true").map(|()| GoJsonValue::Bool(true))?,
-            b'f' => self.literal("false").map(|()| GoJsonValue::Bool(false))?,
-            b'n' => self.literal("null").map(|()| GoJsonValue::Null)?,
-            b'-' | b'0'..=b'9' => self.number(first).map(|()| GoJsonValue::Number)?,
+            b'"' => GoJsonValue::Text(self.parse_string()?),
+            b't' => self.expect_literal("true").map(|()| GoJsonValue::Bool(true))?,
+            b'f' => self.expect_literal("false").map(|()| GoJsonValue::Bool(false))?,
+            b'n' => self.expect_literal("null").map(|()| GoJsonValue::Null)?,
+            b'-' | b'0'..=b'9' => self.skip_number(first).map(|()| GoJsonValue::Number)?,
             other => return Err(invalid_character(other, "looking for beginning of value")),
         }))
     }
 
     /// Parses an object key and the following colon.
-    fn name(&mut self) -> JsonParseResult<String> {
+    fn parse_object_key(&mut self) -> JsonParseResult<String> {
         match self.skip_whitespace().ok_or_else(unexpected_end)? {
-            b'"' => self.at += 1,
+            b'"' => self.position += 1,
             other => return Err(invalid_character(other, "looking for beginning of object key string")),
         }
-        let name = self.text()?;
+        let name = self.parse_string()?;
         match self.skip_whitespace().ok_or_else(unexpected_end)? {
-            b':' => self.at += 1,
+            b':' => self.position += 1,
             other => return Err(invalid_character(other, "after object key")),
         }
         Ok(name)
     }
 
-    fn literal(&mut self, word: &str) -> JsonParseResult<()> {
+    fn expect_literal(&mut self, word: &str) -> JsonParseResult<()> {
         for expected in word.chars().skip(1) {
             let byte = self.next_token_byte();
             if char::from(byte) != expected {
@@ -185,7 +185,7 @@ impl GoJsonParser<'_> {
         Ok(())
     }
 
-    fn number(&mut self, first: u8) -> JsonParseResult<()> {
+    fn skip_number(&mut self, first: u8) -> JsonParseResult<()> {
         let mut first = first;
         if first == b'-' {
             first = self.next_token_byte();
@@ -194,74 +194,74 @@ impl GoJsonParser<'_> {
             }
         }
         if first != b'0' {
-            self.digits();
+            self.skip_digits();
         }
         if self.peek() == Some(b'.') {
-            self.at += 1;
-            self.digit("after decimal point in numeric literal")?;
+            self.position += 1;
+            self.expect_digits("after decimal point in numeric literal")?;
         }
         if matches!(self.peek(), Some(b'e' | b'E')) {
-            self.at += 1;
+            self.position += 1;
             if matches!(self.peek(), Some(b'+' | b'-')) {
-                self.at += 1;
+                self.position += 1;
             }
-            self.digit("in exponent of numeric literal")?;
+            self.expect_digits("in exponent of numeric literal")?;
         }
         Ok(())
     }
 
-    fn digits(&mut self) {
+    fn skip_digits(&mut self) {
         while self.peek().is_some_and(|byte| byte.is_ascii_digit()) {
-            self.at += 1;
+            self.position += 1;
         }
     }
 
-    fn digit(&mut self, place: &str) -> JsonParseResult<()> {
+    fn expect_digits(&mut self, context: &str) -> JsonParseResult<()> {
         match self.next_token_byte() {
-            byte if byte.is_ascii_digit() => self.digits(),
-            other => return Err(invalid_character(other, place)),
+            byte if byte.is_ascii_digit() => self.skip_digits(),
+            other => return Err(invalid_character(other, context)),
         }
         Ok(())
     }
 
     /// Parses and unescapes a string after its opening quote.
-    fn text(&mut self) -> JsonParseResult<String> {
-        let mut units: Vec<u8> = Vec::new();
+    fn parse_string(&mut self) -> JsonParseResult<String> {
+        let mut output: Vec<u8> = Vec::new();
         let mut surrogate: Option<u16> = None;
         loop {
             let byte = self.peek().ok_or_else(unexpected_end)?;
-            self.at += 1;
+            self.position += 1;
             if byte == b'\\' {
-                match self.escape()? {
+                match self.parse_escape()? {
                     Escape::Byte(byte) => {
-                        push_lone_surrogate(&mut units, surrogate.take());
-                        units.push(byte);
+                        push_lone_surrogate(&mut output, surrogate.take());
+                        output.push(byte);
                     }
                     Escape::Unit(unit) => {
                         let pair =
                             surrogate.take().map(|high| (high, char::decode_utf16([high, unit]).next()));
                         match pair {
-                            Some((_, Some(Ok(joined)))) => push(&mut units, joined),
+                            Some((_, Some(Ok(joined)))) => push_char(&mut output, joined),
                             Some((high, _)) => {
-                                push_lone_surrogate(&mut units, Some(high));
-                                surrogate = push_code_unit(&mut units, unit);
+                                push_lone_surrogate(&mut output, Some(high));
+                                surrogate = push_code_unit(&mut output, unit);
                             }
-                            None => surrogate = push_code_unit(&mut units, unit),
+                            None => surrogate = push_code_unit(&mut output, unit),
                         }
                     }
                 }
                 continue;
             }
-            push_lone_surrogate(&mut units, surrogate.take());
+            push_lone_surrogate(&mut output, surrogate.take());
             match byte {
-                b'"' => return Ok(String::from_utf8_lossy(&units).into_owned()),
+                b'"' => return Ok(String::from_utf8_lossy(&output).into_owned()),
                 0..0x20 => return Err(invalid_character(byte, "in string literal")),
-                byte => units.push(byte),
+                byte => output.push(byte),
             }
         }
     }
 
-    fn escape(&mut self) -> JsonParseResult<Escape> {
+    fn parse_escape(&mut self) -> JsonParseResult<Escape> {
         Ok(Escape::Byte(match self.next_token_byte() {
             b'b' => 8,
             b'f' => 12,
@@ -292,23 +292,23 @@ enum Escape {
     Unit(u16),
 }
 
-fn push(units: &mut Vec<u8>, char: char) {
-    units.extend_from_slice(char.encode_utf8(&mut [0; 4]).as_bytes());
+fn push_char(output: &mut Vec<u8>, char: char) {
+    output.extend_from_slice(char.encode_utf8(&mut [0; 4]).as_bytes());
 }
 
-/// Appends U+FFFD if `half` holds an unpaired surrogate.
-fn push_lone_surrogate(units: &mut Vec<u8>, half: Option<u16>) {
-    if half.is_some() {
-        push(units, char::REPLACEMENT_CHARACTER);
+/// Appends U+FFFD if `surrogate` holds an unpaired surrogate.
+fn push_lone_surrogate(output: &mut Vec<u8>, surrogate: Option<u16>) {
+    if surrogate.is_some() {
+        push_char(output, char::REPLACEMENT_CHARACTER);
     }
 }
 
 /// Appends a UTF-16 code unit, or returns it if it is a high surrogate.
-fn push_code_unit(units: &mut Vec<u8>, unit: u16) -> Option<u16> {
+fn push_code_unit(output: &mut Vec<u8>, unit: u16) -> Option<u16> {
     if (0xd800..0xdc00).contains(&unit) {
         return Some(unit);
     }
-    push(units, char::from_u32(u32::from(unit)).unwrap_or(char::REPLACEMENT_CHARACTER));
+    push_char(output, char::from_u32(u32::from(unit)).unwrap_or(char::REPLACEMENT_CHARACTER));
     None
 }
 

@@ -25,12 +25,12 @@ pub fn is_form(content_type: &[u8]) -> (bool, Result<(), &'static str>) {
             let checked = check_parameters(parameters);
             (media == FORM_MEDIA_TYPE && checked != Err(DUPLICATE_ERROR), checked)
         }
-        Err(why) => (false, Err(why)),
+        Err(reason) => (false, Err(reason)),
     }
 }
 
 fn check_type(media: &str) -> Result<(), &'static str> {
-    let (kind, rest) = token(media);
+    let (kind, rest) = split_token(media);
     if kind.is_empty() {
         return Err("mime: no media type");
     }
@@ -38,7 +38,7 @@ fn check_type(media: &str) -> Result<(), &'static str> {
         return Ok(());
     }
     let Some(rest) = rest.strip_prefix('/') else { return Err("mime: expected slash after first token") };
-    match token(rest) {
+    match split_token(rest) {
         ("", _) => Err("mime: expected token after slash"),
         (_, "") => Ok(()),
         _ => Err("mime: unexpected content after media subtype"),
@@ -49,7 +49,7 @@ fn check_type(media: &str) -> Result<(), &'static str> {
 fn check_parameters(mut rest: &str) -> Result<(), &'static str> {
     let mut seen = BTreeMap::new();
     while !rest.trim().is_empty() {
-        let Some((name, value, after)) = parameter(rest) else {
+        let Some((name, value, after)) = split_parameter(rest) else {
             return if rest.trim() == ";" { Ok(()) } else { Err("mime: invalid media parameter") };
         };
         if seen.get(&name).is_some_and(|earlier| *earlier != value) {
@@ -62,12 +62,12 @@ fn check_parameters(mut rest: &str) -> Result<(), &'static str> {
 }
 
 /// Returns the first parameter's name and value, and the remaining text.
-fn parameter(text: &str) -> Option<(String, String, &str)> {
-    let (name, rest) = token(text.trim_start().strip_prefix(';')?.trim_start());
+fn split_parameter(text: &str) -> Option<(String, String, &str)> {
+    let (name, rest) = split_token(text.trim_start().strip_prefix(';')?.trim_start());
     let rest = rest.trim_start().strip_prefix('=')?.trim_start();
     let (value, rest) = match rest.strip_prefix('"') {
-        Some(rest) => quoted(rest)?,
-        None => match token(rest) {
+        Some(rest) => split_quoted_string(rest)?,
+        None => match split_token(rest) {
             ("", _) => return None,
             (value, rest) => (value.to_string(), rest),
         },
@@ -76,7 +76,7 @@ fn parameter(text: &str) -> Option<(String, String, &str)> {
 }
 
 /// Parses a quoted string after its opening quote. Returns the unescaped value and the remaining text.
-fn quoted(text: &str) -> Option<(String, &str)> {
+fn split_quoted_string(text: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut chars = text.char_indices().peekable();
     while let Some((at, char)) = chars.next() {
@@ -93,7 +93,7 @@ fn quoted(text: &str) -> Option<(String, &str)> {
 }
 
 /// Splits off the leading token (RFC 2045).
-fn token(text: &str) -> (&str, &str) {
+fn split_token(text: &str) -> (&str, &str) {
     text.split_at(text.find(|c: char| !c.is_ascii_graphic() || is_special(c)).unwrap_or(text.len()))
 }
 

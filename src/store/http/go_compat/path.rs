@@ -8,7 +8,7 @@ use warp::reply::Response;
 use crate::store::http::response::with_content_type;
 
 /// Returns `path` if it is canonical, otherwise a redirect to the canonical path.
-pub fn clean(path: Vec<u8>, query: &str, method: &Method) -> Result<Vec<u8>, Box<Response>> {
+pub fn require_canonical(path: Vec<u8>, query: &str, method: &Method) -> Result<Vec<u8>, Box<Response>> {
     if is_clean(&path) {
         return Ok(path);
     }
@@ -20,7 +20,7 @@ pub fn clean(path: Vec<u8>, query: &str, method: &Method) -> Result<Vec<u8>, Box
     if !query.is_empty() {
         location = format!("{location}?{query}");
     }
-    Err(Box::new(redirect(&location, method)))
+    Err(Box::new(redirect_response(&location, method)))
 }
 
 /// Builds the response to an invalid percent escape. Go rejects it before any other check and closes the connection.
@@ -32,7 +32,7 @@ pub fn invalid_escape_response() -> Response {
 }
 
 /// Builds a 301 response, with an HTML body for GET and HEAD.
-fn redirect(location: &str, method: &Method) -> Response {
+fn redirect_response(location: &str, method: &Method) -> Response {
     let mut response = if matches!(*method, Method::GET | Method::HEAD) {
         let body = format!("<a href=\"{}\">Moved Permanently</a>.\n\n", escape_html(location));
         with_content_type(StatusCode::MOVED_PERMANENTLY, "text/html; charset=utf-8", body.into())
@@ -77,7 +77,7 @@ fn normalize(path: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns `None` for an invalid escape.
+/// Decodes `%XX` escapes. Returns `None` if an escape is invalid.
 pub fn percent_decode(raw: &[u8]) -> Option<Vec<u8>> {
     if !raw.contains(&b'%') {
         return Some(raw.to_vec());
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn redirects_are_told_in_html_to_those_who_read() {
-        let of = |method| redirect("/a?b='<", &method);
+        let of = |method| redirect_response("/a?b='<", &method);
         assert_eq!(escape_html("/a?b='<&\">"), "/a?b=&#39;&lt;&amp;&#34;&gt;");
         assert!(of(Method::GET).headers().contains_key("content-type"));
         assert!(!of(Method::PUT).headers().contains_key("content-type"));

@@ -1,7 +1,7 @@
 //! Validates peer URLs with the rules and error messages of Go's `net/url` and etcd's `pkg/types`.
 
 /// Escapes a character like Go's `strconv.Quote`.
-pub fn escape(char: char) -> String {
+pub fn escape_char(char: char) -> String {
     match char {
         '\\' => "\\\\".into(),
         '"' => "\\\"".into(),
@@ -19,20 +19,20 @@ pub fn escape(char: char) -> String {
 }
 
 fn quote(text: &str) -> String {
-    format!("\"{}\"", text.chars().map(escape).collect::<String>())
+    format!("\"{}\"", text.chars().map(escape_char).collect::<String>())
 }
 
 /// Validates and sorts peer URLs as etcd does. Fails with etcd's message for the first invalid URL.
-pub fn peer_urls(texts: &[String]) -> Result<Vec<String>, String> {
+pub fn parse_peer_urls(texts: &[String]) -> Result<Vec<String>, String> {
     if texts.is_empty() {
         return Err("no valid URLs given".into());
     }
-    let mut urls = texts.iter().map(|text| peer_url(text.trim())).collect::<Result<Vec<_>, _>>()?;
+    let mut urls = texts.iter().map(|text| parse_peer_url(text.trim())).collect::<Result<Vec<_>, _>>()?;
     urls.sort();
     Ok(urls)
 }
 
-fn peer_url(text: &str) -> Result<String, String> {
+fn parse_peer_url(text: &str) -> Result<String, String> {
     let url = parse(text)?;
     if !["http", "https", "unix", "unixs"].contains(&url.scheme.as_str()) {
         return Err(format!("URL scheme must be http, https, unix, or unixs: {text}"));
@@ -48,21 +48,22 @@ fn peer_url(text: &str) -> Result<String, String> {
 }
 
 struct UrlParts<'a> {
-    /// In lower case.
+    /// URL scheme, in lower case.
     scheme: String,
-    /// Includes the port.
+    /// Host name or address, including the port.
     host: &'a str,
     path: &'a str,
 }
 
 fn parse(text: &str) -> Result<UrlParts<'_>, String> {
     let (front, fragment) = text.split_once('#').unwrap_or((text, ""));
-    let parts = parse_front(front).map_err(|why| format!("parse {}: {why}", quote(front)))?;
-    check_escapes(fragment, false).map_err(|why| format!("parse {}: {why}", quote(text)))?;
+    let parts =
+        parse_without_fragment(front).map_err(|reason| format!("parse {}: {reason}", quote(front)))?;
+    check_escapes(fragment, false).map_err(|reason| format!("parse {}: {reason}", quote(text)))?;
     Ok(parts)
 }
 
-fn parse_front(text: &str) -> Result<UrlParts<'_>, String> {
+fn parse_without_fragment(text: &str) -> Result<UrlParts<'_>, String> {
     if text.bytes().any(|byte| byte < b' ' || byte == 0x7f) {
         return Err("net/url: invalid control character in URL".into());
     }
@@ -108,8 +109,8 @@ fn authority_host(authority: &str) -> Result<&str, String> {
     };
     check_host(host)?;
     if let Some(user) = user {
-        let fine = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:~!$&'()*+,;=%@".contains(&byte);
-        if !user.bytes().all(fine) {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:~!$&'()*+,;=%@".contains(&byte);
+        if !user.bytes().all(is_allowed) {
             return Err("net/url: invalid userinfo".into());
         }
         check_escapes(user, false)?;
@@ -138,16 +139,16 @@ fn check_escapes(text: &str, host: bool) -> Result<(), String> {
     while let Some(byte) = bytes.get(at) {
         let step = if *byte == b'%' { 3 } else { 1 };
         let end = (at + step).min(bytes.len());
-        let piece = &bytes[at..end];
-        let shown = || quote(&String::from_utf8_lossy(piece));
+        let token = &bytes[at..end];
+        let quoted = || quote(&String::from_utf8_lossy(token));
         if *byte == b'%' {
-            let whole = piece.len() == 3 && piece[1..].iter().all(u8::is_ascii_hexdigit);
+            let is_valid_escape = token.len() == 3 && token[1..].iter().all(u8::is_ascii_hexdigit);
             // In a host, only non-ASCII bytes and the `%` of an IPv6 zone may be escaped.
-            if !whole || host && piece[1] < b'8' && piece != b"%25" {
-                return Err(format!("invalid URL escape {}", shown()));
+            if !is_valid_escape || host && token[1] < b'8' && token != b"%25" {
+                return Err(format!("invalid URL escape {}", quoted()));
             }
         } else if host && byte.is_ascii() && !is_host_byte(*byte) {
-            return Err(format!("invalid character {} in host name", shown()));
+            return Err(format!("invalid character {} in host name", quoted()));
         }
         at = end;
     }
@@ -173,19 +174,19 @@ mod tests {
     use super::*;
 
     fn refusal(text: &str) -> String {
-        peer_urls(&[text.to_string()]).expect_err("it is refused")
+        parse_peer_urls(&[text.to_string()]).expect_err("it is refused")
     }
 
     #[test]
     fn urls_are_trimmed_sorted_and_kept_as_they_are() {
         let given = ["http://127.0.0.1:9", " http://127.0.0.1:8?a=b#c ", "https://u:p@H:1", "HTTP://[::1]:1"];
-        let urls = peer_urls(&given.map(String::from)).unwrap();
+        let urls = parse_peer_urls(&given.map(String::from)).unwrap();
         assert_eq!(
             urls,
             ["http://127.0.0.1:8?a=b#c", "http://127.0.0.1:9", "http://[::1]:1", "https://u:p@H:1"]
         );
-        assert_eq!(peer_urls(&["http://h:".to_string()]).unwrap(), ["http://h:"]);
-        assert_eq!(peer_urls(&[]).unwrap_err(), "no valid URLs given");
+        assert_eq!(parse_peer_urls(&["http://h:".to_string()]).unwrap(), ["http://h:"]);
+        assert_eq!(parse_peer_urls(&[]).unwrap_err(), "no valid URLs given");
     }
 
     #[test]

@@ -11,16 +11,16 @@ use warp::reply::Response;
 
 use crate::store::http::body;
 use crate::store::http::body::BodyStream;
-use crate::store::http::response::{message, text_error, with_content_type};
+use crate::store::http::response::{message_response, text_error, with_content_type};
 use crate::store::{Store, log_level};
 
 const MAX_LEVEL_REQUEST_BYTES: usize = 64 << 10;
 
 /// Serves `/metrics` for any method.
-pub async fn metrics(store: &Arc<Store>) -> Response {
-    let asked = store.clone();
+pub async fn serve_metrics(store: &Arc<Store>) -> Response {
+    let task_store = store.clone();
     // Collecting the metrics reads files.
-    let text = tokio::task::spawn_blocking(move || asked.metrics_text()).await;
+    let text = tokio::task::spawn_blocking(move || task_store.metrics_text()).await;
     match text.map_err(|error| error.to_string()).and_then(|text| text) {
         Ok(text) => {
             with_content_type(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text.into())
@@ -33,7 +33,7 @@ pub async fn metrics(store: &Arc<Store>) -> Response {
 }
 
 /// Serves `GET /debug/vars`: the subset of Go's `expvar` output that applies to Muster.
-pub fn variables(store: &Store) -> Response {
+pub fn serve_debug_vars(store: &Store) -> Response {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
     struct RaftVariables {
@@ -71,7 +71,7 @@ pub fn variables(store: &Store) -> Response {
         applied: status.applied,
         progress: status.matched.iter().map(|(id, index)| (hex(*id), *index)).collect(),
     };
-    let (size, resident) = memory();
+    let (size, resident) = process_memory();
     let memory = MemStats { alloc: resident, sys: size, heap_alloc: resident, heap_sys: size };
     // Omit the arguments: they may contain a password, and this endpoint is public.
     let command: Vec<String> =
@@ -79,10 +79,10 @@ pub fn variables(store: &Store) -> Response {
     let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
     let mut out = b"{\n".to_vec();
     let pairs = [
-        ("cmdline", text(&command)),
-        ("file_descriptor_limit", text(&files)),
-        ("memstats", text(&memory)),
-        ("raft.status", text(&raft)),
+        ("cmdline", to_json(&command)),
+        ("file_descriptor_limit", to_json(&files)),
+        ("memstats", to_json(&memory)),
+        ("raft.status", to_json(&raft)),
     ];
     for (at, (name, value)) in pairs.into_iter().enumerate() {
         let comma = if at == 0 { "" } else { ",\n" };
@@ -93,13 +93,13 @@ pub fn variables(store: &Store) -> Response {
     with_content_type(StatusCode::OK, "application/json; charset=utf-8", out.into())
 }
 
-fn text(value: &impl Serialize) -> Vec<u8> {
+fn to_json(value: &impl Serialize) -> Vec<u8> {
     // Serializing structs of strings and numbers cannot fail.
     serde_json::to_vec(value).unwrap_or_default()
 }
 
 /// Returns the process's virtual and resident size in bytes (proc(5), statm).
-fn memory() -> (u64, u64) {
+fn process_memory() -> (u64, u64) {
     let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten().unwrap_or(4096);
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let mut pages = statm.split(' ').map(|count| count.parse().unwrap_or(0) * page.cast_unsigned());
@@ -118,7 +118,7 @@ pub async fn set_level(content: impl BodyStream) -> Response {
         Ok(bytes) => bytes,
         Err(broken) => {
             let (status, words) = broken.status();
-            return message(status, words.unwrap_or("Invalid json body").as_bytes());
+            return message_response(status, words.unwrap_or("Invalid json body").as_bytes());
         }
     };
     // As in Go: field names are case-insensitive, trailing data is ignored, and null means unset.
@@ -131,10 +131,10 @@ pub async fn set_level(content: impl BodyStream) -> Response {
         Some(Ok(serde_json::Value::Null)) => Some(LevelInput::default()),
         _ => None,
     };
-    let Some(wish) = wish else { return message(StatusCode::BAD_REQUEST, b"Invalid json body") };
+    let Some(wish) = wish else { return message_response(StatusCode::BAD_REQUEST, b"Invalid json body") };
     let name = wish.level.unwrap_or_default();
     let Some(level) = log_level::parse(&name.to_uppercase()) else {
-        return message(StatusCode::BAD_REQUEST, format!("Invalid log level {name}").as_bytes());
+        return message_response(StatusCode::BAD_REQUEST, format!("Invalid log level {name}").as_bytes());
     };
     match log_level::set(level) {
         Ok(()) => {
@@ -143,6 +143,6 @@ pub async fn set_level(content: impl BodyStream) -> Response {
             *response.status_mut() = StatusCode::NO_CONTENT;
             response
         }
-        Err(error) => message(StatusCode::INTERNAL_SERVER_ERROR, error.as_bytes()),
+        Err(error) => message_response(StatusCode::INTERNAL_SERVER_ERROR, error.as_bytes()),
     }
 }

@@ -15,7 +15,9 @@ use crate::store::backup::live::{BackupAborted, LiveBackupError};
 use crate::store::http::body::BodyStream;
 use crate::store::http::go_compat::form::{FormField, RequestForm};
 use crate::store::http::head::RequestHead;
-use crate::store::http::response::{cluster_header, json, message, method_not_allowed, not_found};
+use crate::store::http::response::{
+    json, message_response, method_not_allowed, not_found, set_cluster_header,
+};
 use crate::store::http::{HandlerContext, authorization, body};
 
 /// Handles a backup or restore request. Requires root, because these read or replace all data.
@@ -29,14 +31,14 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
     let step = match parts.as_slice() {
         ["backup"] if *method == Method::GET => return stream_backup(api).await,
         ["backup"] => return method_not_allowed("GET"),
-        ["restore", id] => begin_or_abort(method, id, query),
-        ["restore", id, "commit"] => commit(method, id, query),
-        ["restore", id, number] => chunk(api, method, id, number, headers, body).await,
+        ["restore", id] => parse_begin_or_abort(method, id, query),
+        ["restore", id, "commit"] => parse_commit_step(method, id, query),
+        ["restore", id, number] => read_chunk_step(api, method, id, number, headers, body).await,
         _ => return not_found(),
     };
     match step {
         Ok(step) => apply_step(api, step).await,
-        Err(answer) => *answer,
+        Err(response) => *response,
     }
 }
 
@@ -44,29 +46,29 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
 type ParsedRestoreStep = Result<RestoreStep, Box<Response>>;
 
 async fn stream_backup(api: &HandlerContext) -> Response {
-    let copy = match api.store.start_backup().await {
-        Ok(copy) => copy,
+    let backup = match api.store.start_backup().await {
+        Ok(backup) => backup,
         Err(error @ LiveBackupError::Busy) => return error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
-        Err(LiveBackupError::Store(error)) => return store_error(&error),
+        Err(LiveBackupError::Store(error)) => return store_error_response(&error),
     };
-    let index = copy.index();
+    let index = backup.index();
     let stop = api.stop.clone();
     // End an aborted stream with an error, so that the client does not take it for complete.
-    let pieces = stream::unfold(Some((copy.write(), stop)), |state| async move {
-        let (mut pieces, stop) = state?;
-        let next = stop.run_until_cancelled(pieces.next()).await.unwrap_or(Some(Err(BackupAborted)))?;
-        let state = next.is_ok().then_some((pieces, stop));
+    let chunks = stream::unfold(Some((backup.into_stream(), stop)), |state| async move {
+        let (mut chunks, stop) = state?;
+        let next = stop.run_until_cancelled(chunks.next()).await.unwrap_or(Some(Err(BackupAborted)))?;
+        let state = next.is_ok().then_some((chunks, stop));
         Some((next, state))
     });
-    let mut response = warp::reply::stream(pieces).into_response();
+    let mut response = warp::reply::stream(chunks).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(HeaderName::from_static("x-etcd-index"), index.into());
-    cluster_header(headers, api.store.node().identity().cluster);
+    set_cluster_header(headers, api.store.node().identity().cluster);
     response
 }
 
-fn begin_or_abort(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
+fn parse_begin_or_abort(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
     let id = parse_restore_id(id)?;
     match *method {
         Method::POST => {
@@ -85,7 +87,7 @@ fn begin_or_abort(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
     }
 }
 
-async fn chunk(
+async fn read_chunk_step(
     api: &HandlerContext,
     method: &Method,
     id: &str,
@@ -93,28 +95,28 @@ async fn chunk(
     headers: &HeaderMap,
     body: impl BodyStream,
 ) -> ParsedRestoreStep {
-    let (id, number) = (parse_restore_id(id)?, decimal(Some(number), "the number of the chunk")?);
+    let (id, number) = (parse_restore_id(id)?, parse_decimal(Some(number), "the number of the chunk")?);
     if *method != Method::PUT {
         return Err(Box::new(method_not_allowed("PUT")));
     }
     let read = body::read_limited(body, MAX_FRAME_BYTES, headers, api.store.limits()).await;
-    let records = read.map_err(|broken| {
-        let (status, words) = broken.status();
-        Box::new(error_response(status, &words.unwrap_or("the chunk is too large or broke off")))
+    let records = read.map_err(|error| {
+        let (status, detail) = error.status();
+        Box::new(error_response(status, &detail.unwrap_or("the chunk is too large or broke off")))
     })?;
     let records = records.bytes.into();
     Ok(RestoreStep::Chunk { id, number, records })
 }
 
-fn commit(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
+fn parse_commit_step(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
     let id = parse_restore_id(id)?;
     if *method != Method::POST {
         return Err(Box::new(method_not_allowed("POST")));
     }
     let form = RequestForm::parse(None, query).map_err(|_| bad_request("the query cannot be read"))?;
     let field = |field| form.get(field).and_then(|value| std::str::from_utf8(value).ok());
-    let chunks = decimal(field(FormField::CHUNKS), "chunks")?;
-    let chain = field(FormField::CHAIN).and_then(digest);
+    let chunks = parse_decimal(field(FormField::CHUNKS), "chunks")?;
+    let chain = field(FormField::CHAIN).and_then(parse_digest);
     let chain = chain.ok_or_else(|| bad_request("chain must be 64 hexadecimal digits"))?;
     Ok(RestoreStep::Commit { id, chunks, chain })
 }
@@ -122,11 +124,11 @@ fn commit(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
 async fn apply_step(api: &HandlerContext, step: RestoreStep) -> Response {
     match api.store.restore(step).await {
         Ok(index) => json(StatusCode::OK, format!("{{\"index\":{index}}}\n").into()),
-        Err(error) => store_error(&error),
+        Err(error) => store_error_response(&error),
     }
 }
 
-fn store_error(error: &StoreError) -> Response {
+fn store_error_response(error: &StoreError) -> Response {
     let status = match error {
         StoreError::Refused(CommandError { error: KeyError::Restore(error), .. }) => match error {
             RestoreError::Abandoned
@@ -152,13 +154,13 @@ fn parse_restore_id(text: &str) -> Result<u64, Box<Response>> {
         .map_err(|_| bad_request("a restore is named by up to 16 hexadecimal digits"))
 }
 
-fn decimal(text: Option<&str>, what: &str) -> Result<u64, Box<Response>> {
+fn parse_decimal(text: Option<&str>, field_name: &str) -> Result<u64, Box<Response>> {
     text.and_then(|text| text.parse().ok())
-        .ok_or_else(|| bad_request(&format!("{what} must be a decimal number")))
+        .ok_or_else(|| bad_request(&format!("{field_name} must be a decimal number")))
 }
 
 /// Parses 64 hexadecimal digits.
-fn digest(text: &str) -> Option<Digest> {
+fn parse_digest(text: &str) -> Option<Digest> {
     let mut digest = Digest::default();
     if text.len() != 2 * digest.len() || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
@@ -169,12 +171,12 @@ fn digest(text: &str) -> Option<Digest> {
     Some(digest)
 }
 
-fn bad_request(why: &str) -> Box<Response> {
-    Box::new(error_response(StatusCode::BAD_REQUEST, &why))
+fn bad_request(reason: &str) -> Box<Response> {
+    Box::new(error_response(StatusCode::BAD_REQUEST, &reason))
 }
 
-fn error_response(status: StatusCode, why: &dyn std::fmt::Display) -> Response {
-    message(status, why.to_string().as_bytes())
+fn error_response(status: StatusCode, reason: &dyn std::fmt::Display) -> Response {
+    message_response(status, reason.to_string().as_bytes())
 }
 
 #[cfg(test)]
@@ -184,19 +186,19 @@ mod tests {
     #[test]
     fn digests_are_read_from_hexadecimal_and_from_nothing_else() {
         let text = "00ff".repeat(16);
-        assert_eq!(digest(&text).map(|d| (d[0], d[1], d[31])), Some((0, 0xff, 0xff)));
+        assert_eq!(parse_digest(&text).map(|d| (d[0], d[1], d[31])), Some((0, 0xff, 0xff)));
         for wrong in ["", "00", &"+f".repeat(32), &"é".repeat(32)] {
-            assert_eq!(digest(wrong), None, "{wrong}");
+            assert_eq!(parse_digest(wrong), None, "{wrong}");
         }
     }
 
     #[test]
     fn a_commit_says_how_much_must_be_there() {
         let chain = "ab".repeat(32);
-        let step = commit(&Method::POST, "ff", &format!("chunks=3&chain={chain}")).unwrap();
+        let step = parse_commit_step(&Method::POST, "ff", &format!("chunks=3&chain={chain}")).unwrap();
         assert_eq!(step, RestoreStep::Commit { id: 255, chunks: 3, chain: [0xab; 32] });
         for query in ["chunks=3", "chain=ab", "chunks=-1&chain=ab", "chunks=%zz"] {
-            assert!(commit(&Method::POST, "ff", query).is_err(), "{query}");
+            assert!(parse_commit_step(&Method::POST, "ff", query).is_err(), "{query}");
         }
     }
 }

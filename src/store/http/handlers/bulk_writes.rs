@@ -7,16 +7,16 @@ use serde_json::{Value, json};
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
-use super::keys::{check_size, command, propose_write};
+use super::keys::{build_command, check_key_size, propose_write};
 use super::params::KeyRequestParams;
 use crate::keyspace::Key;
 use crate::store::http::body::BodyStream;
 use crate::store::http::go_compat::form::RequestForm;
 use crate::store::http::head::RequestHead;
-use crate::store::http::response::{KeysApiError, json as page, message};
+use crate::store::http::response::{KeysApiError, json as page, message_response};
 use crate::store::http::{HandlerContext, audit, authorization, body};
 
-/// Equals the number of commands that fit in one log entry.
+/// Maximum number of writes per request. Equals the number of commands that fit in one log entry.
 const MAX_WRITES: usize = 512;
 
 const MAX_REQUEST_BYTES: usize = 2 << 20;
@@ -40,50 +40,55 @@ struct BulkWriteItem {
 }
 
 /// Responds with 200 and the status, store index and body of each write. The bodies match `/v2/keys` but omit values.
-pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, pieces: impl BodyStream) -> Response {
-    let whole = match body::read_limited(pieces, MAX_REQUEST_BYTES, head.headers, api.store.limits()).await {
-        Ok(whole) => whole,
-        Err(broken) => {
-            let (status, words) = broken.status();
-            return message(status, words.unwrap_or("the request is too large or broke off").as_bytes());
+pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, stream: impl BodyStream) -> Response {
+    let buffered = match body::read_limited(stream, MAX_REQUEST_BYTES, head.headers, api.store.limits()).await
+    {
+        Ok(buffered) => buffered,
+        Err(body_error) => {
+            let (status, detail) = body_error.status();
+            return message_response(
+                status,
+                detail.unwrap_or("the request is too large or broke off").as_bytes(),
+            );
         }
     };
-    let writes = match serde_json::from_slice::<BulkWriteRequest>(&whole.bytes) {
+    let writes = match serde_json::from_slice::<BulkWriteRequest>(&buffered.bytes) {
         Ok(BulkWriteRequest { writes }) if writes.len() <= MAX_WRITES => writes,
         Ok(_) => {
-            let words = format!("more than {MAX_WRITES} writes in one request");
-            return message(StatusCode::BAD_REQUEST, words.as_bytes());
+            let detail = format!("more than {MAX_WRITES} writes in one request");
+            return message_response(StatusCode::BAD_REQUEST, detail.as_bytes());
         }
-        Err(error) => return message(StatusCode::BAD_REQUEST, error.to_string().as_bytes()),
+        Err(error) => return message_response(StatusCode::BAD_REQUEST, error.to_string().as_bytes()),
     };
-    let results = join_all(writes.iter().map(|write| execute(api, head, write))).await;
+    let results = join_all(writes.iter().map(|write| execute_write(api, head, write))).await;
     let body = serde_json::to_vec(&json!({ "results": results })).unwrap_or_default();
     page(StatusCode::OK, body.into())
 }
 
 /// Executes one write and returns its JSON result.
-async fn execute(api: &HandlerContext, head: RequestHead<'_>, write: &BulkWriteItem) -> Value {
+async fn execute_write(api: &HandlerContext, head: RequestHead<'_>, write: &BulkWriteItem) -> Value {
     let method = match write.method.as_str() {
         "PUT" => Method::PUT,
         "DELETE" => Method::DELETE,
-        _ => return error_result(&KeysApiError::request(209, "invalid method")),
+        _ => return error_result(&KeysApiError::new(209, "invalid method")),
     };
     let head = RequestHead { method: &method, path: write.key.as_bytes(), query: "", ..head };
-    let done = async {
+    let result = async {
         let params = KeyRequestParams::parse(&RequestForm::parse(None, &write.form)?, &method)?;
         let key = Key::parse(head.path).filter(|key| key.as_bytes() == head.path);
-        let key = key.ok_or_else(|| KeysApiError::request(209, "invalid key"))?;
-        let pass = authorization::authorize_key(api, head, params.recursive, true).await?;
-        check_size(&key, false)?;
-        propose_write(api, head, command(&method, key, params), &pass).await
+        let key = key.ok_or_else(|| KeysApiError::new(209, "invalid key"))?;
+        let access = authorization::authorize_key(api, head, params.recursive, true).await?;
+        check_key_size(&key, false)?;
+        propose_write(api, head, build_command(&method, key, params), &access).await
     };
-    match done.await {
-        Ok(made) => {
-            let node = &made.event.node.node;
+    match result.await {
+        Ok(written) => {
+            let node = &written.event.node.node;
             let key = String::from_utf8_lossy(node.key.as_bytes());
-            let node = json!({ "key": key, "createdIndex": node.created, "modifiedIndex": made.event.index });
-            let body = json!({ "action": made.event.action.as_str(), "node": node });
-            json!({ "status": made.status().as_u16(), "index": made.index, "body": body })
+            let node =
+                json!({ "key": key, "createdIndex": node.created, "modifiedIndex": written.event.index });
+            let body = json!({ "action": written.event.action.as_str(), "node": node });
+            json!({ "status": written.status().as_u16(), "index": written.index, "body": body })
         }
         Err(error) => {
             if error.is_denied() {
@@ -95,6 +100,6 @@ async fn execute(api: &HandlerContext, head: RequestHead<'_>, write: &BulkWriteI
 }
 
 fn error_result(error: &KeysApiError) -> Value {
-    let (status, body) = error.summary();
+    let (status, body) = error.status_and_short_body();
     json!({ "status": status.as_u16(), "index": body["index"], "body": body })
 }

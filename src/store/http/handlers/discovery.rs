@@ -21,7 +21,7 @@ const REGISTRY_DIR: &str = "/_etcd/registry";
 
 const DEFAULT_CLUSTER_SIZE: u64 = 3;
 
-/// More voters would only slow down writes.
+/// Largest cluster size that a registry can be created for. More voters would only slow down writes.
 const MAX_CLUSTER_SIZE: u64 = 50;
 
 /// Serves `/new`.
@@ -30,16 +30,17 @@ pub async fn new_registry(api: &HandlerContext, head: RequestHead<'_>) -> Respon
     if !matches!(*method, Method::GET | Method::PUT) {
         return method_not_allowed("GET,PUT");
     }
-    let refused = |text: String| with_content_type(StatusCode::BAD_REQUEST, TEXT_CONTENT_TYPE, text.into());
-    let size = match size(query) {
+    let bad_request =
+        |text: String| with_content_type(StatusCode::BAD_REQUEST, TEXT_CONTENT_TYPE, text.into());
+    let size = match parse_cluster_size(query) {
         Ok(size) => size,
-        Err(text) => return refused(text),
+        Err(text) => return bad_request(text),
     };
     let Some(host) = headers.get(HOST).and_then(|host| host.to_str().ok()).filter(|host| !host.is_empty())
     else {
-        return refused("the request has no Host header, so the registry's URL is not known\n".into());
+        return bad_request("the request has no Host header, so the registry's URL is not known\n".into());
     };
-    let Some(token) = token() else {
+    let Some(token) = random_token() else {
         let text = Bytes::from_static(b"this machine has no random numbers at hand\n");
         return with_content_type(StatusCode::INTERNAL_SERVER_ERROR, TEXT_CONTENT_TYPE, text);
     };
@@ -47,9 +48,9 @@ pub async fn new_registry(api: &HandlerContext, head: RequestHead<'_>) -> Respon
     let parameters = format!("prevExist=false&value={size}");
     // Go through the keys handler, so that the caller's permissions apply.
     let put = RequestHead { method: &Method::PUT, path: key.as_bytes(), query: &parameters, headers, origin };
-    let made = keys::handle(api, put, no_body()).await;
-    if made.status() != StatusCode::CREATED {
-        return made;
+    let response = keys::handle(api, put, no_body()).await;
+    if response.status() != StatusCode::CREATED {
+        return response;
     }
     tracing::info!(token, size, "prepared a registry for discovery");
     let scheme = if origin.uses_tls { "https" } else { "http" };
@@ -64,21 +65,21 @@ fn no_body() -> impl BodyStream {
 }
 
 /// Parses the requested cluster size.
-fn size(query: &str) -> Result<u64, String> {
-    let wrong = || {
+fn parse_cluster_size(query: &str) -> Result<u64, String> {
+    let invalid = || {
         format!(
             "size must be a number from 1 to {MAX_CLUSTER_SIZE}, as in /new?size={DEFAULT_CLUSTER_SIZE}\n"
         )
     };
-    let form = RequestForm::parse(None, query).map_err(|_| wrong())?;
+    let form = RequestForm::parse(None, query).map_err(|_| invalid())?;
     let Some(text) = form.get(FormField::SIZE) else { return Ok(DEFAULT_CLUSTER_SIZE) };
     let digits = std::str::from_utf8(text).ok().filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
     let size = digits.and_then(|text| text.parse().ok());
-    size.filter(|size| (1..=MAX_CLUSTER_SIZE).contains(size)).ok_or_else(wrong)
+    size.filter(|size| (1..=MAX_CLUSTER_SIZE).contains(size)).ok_or_else(invalid)
 }
 
 /// Returns 32 random hex digits, which make the registry URL unguessable.
-fn token() -> Option<String> {
+fn random_token() -> Option<String> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).ok()?;
     Some(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
@@ -90,16 +91,16 @@ mod tests {
 
     #[test]
     fn a_size_is_a_small_number() {
-        assert_eq!(size(""), Ok(3));
-        assert_eq!(size("size=5&x=y"), Ok(5));
+        assert_eq!(parse_cluster_size(""), Ok(3));
+        assert_eq!(parse_cluster_size("size=5&x=y"), Ok(5));
         for bad in ["size=0", "size=", "size=51", "size=-1", "size=+1", "size=a", "size=%zz", "size=1.5"] {
-            assert!(size(bad).is_err_and(|text| text.contains("1 to 50")), "{bad} was taken");
+            assert!(parse_cluster_size(bad).is_err_and(|text| text.contains("1 to 50")), "{bad} was taken");
         }
     }
 
     #[test]
     fn tokens_are_long_and_differ() {
-        let (one, other) = (token().unwrap(), token().unwrap());
+        let (one, other) = (random_token().unwrap(), random_token().unwrap());
         assert!(one.len() == 32 && one.bytes().all(|b| b.is_ascii_hexdigit()) && one != other);
     }
 }

@@ -24,7 +24,7 @@ pub const ETCD_CAPABILITIES: &str = "3.4";
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `GET /v2/machines`.
-pub async fn machines(store: &Store) -> Response {
+pub async fn serve_machines(store: &Store) -> Response {
     let mut urls: Vec<String> =
         store.members_for_clients().await.into_iter().flat_map(|member| member.client_urls).collect();
     urls.sort();
@@ -32,7 +32,7 @@ pub async fn machines(store: &Store) -> Response {
 }
 
 /// `GET /v2/stats/self`.
-pub fn stats(store: &Store) -> Response {
+pub fn self_stats(store: &Store) -> Response {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
     struct Page {
@@ -60,10 +60,10 @@ pub fn stats(store: &Store) -> Response {
         start_time: String,
     }
     let node = store.node();
-    let (started, _) = store.started();
+    let (started, _) = store.started_at();
     let (leading_since, uptime) = node.statistics().leading_since();
-    let (sent, received) = node.statistics().counts();
-    let [sending, receiving] = node.statistics().rates();
+    let (sent, received) = node.statistics().append_counts();
+    let [sending, receiving] = node.statistics().append_rates();
     let page = Page {
         name: store.name().into(),
         id: format!("{:x}", node.identity().member),
@@ -127,14 +127,14 @@ pub fn leader_stats(store: &Store) -> Response {
 }
 
 /// `GET /version`.
-pub fn version() -> Response {
+pub fn serve_version() -> Response {
     let body = format!("{{\"etcdserver\":\"{ETCD_SERVER}\",\"etcdcluster\":\"{ETCD_CLUSTER}\"}}");
     json(StatusCode::OK, body.into())
 }
 
 /// Serves `GET /health`. A node is healthy if a linearizable read succeeds, it has published its attributes, and no
 /// supervised task has panicked.
-pub async fn health(store: &Store) -> Response {
+pub async fn serve_health(store: &Store) -> Response {
     let node = store.node();
     let read = tokio::time::timeout(
         node.timeouts().extend(HEALTH_TIMEOUT),

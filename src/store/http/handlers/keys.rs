@@ -23,13 +23,13 @@ use crate::store::http::response::{IndexHeaders, KeysApiError, method_not_allowe
 use crate::store::http::{HandlerContext, audit, authorization, body};
 use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, StoreError};
 
-/// Twice the length that fits in etcd's request line.
+/// Maximum length of a key. It is twice the length that fits in etcd's request line.
 const MAX_KEY_BYTES: usize = 8 << 10;
 
 /// Write responses whose values are smaller than this are encoded at once.
 const SMALL_VALUE_BYTES: usize = 8 << 10;
 
-/// The greatest depth that fits in etcd's request line.
+/// Maximum number of components in a key. Deeper keys do not fit in etcd's request line.
 const MAX_KEY_COMPONENTS: usize = 2048;
 
 pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
@@ -38,21 +38,22 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
         return method_not_allowed("HEAD,GET,PUT,POST,DELETE");
     }
     let cluster = api.store.node().identity().cluster;
-    let done = async {
+    let result = async {
         let limits = api.store.limits();
         let (form, checked) = has_form_body(method, headers);
         let mut early = None;
         let body = match form {
             true => {
-                // Authorize late, as etcd does, but before a large body takes shared memory.
+                // etcd authorizes after parsing the form. A large body is also authorized before it is buffered, because
+                // it takes memory that all clients share.
                 let early = &mut early;
-                let admit = move || -> BoxFuture<'_, _> {
+                let authorize = move || -> BoxFuture<'_, _> {
                     Box::pin(async move {
                         *early = Some(authorization::authorize_early(api, head).await?);
                         Ok(())
                     })
                 };
-                Some(body::read_authorized(body, headers, limits, admit).await?)
+                Some(body::read_authorized(body, headers, limits, authorize).await?)
             }
             false => None,
         };
@@ -62,25 +63,25 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
         drop(form);
         drop(body);
         // A canonical path has no `.` or `..` components, so this cannot fail.
-        let key = Key::parse(path).ok_or_else(|| KeysApiError::request(209, "invalid key"))?;
-        let write_wanted = !matches!(*method, Method::GET | Method::HEAD);
-        let pass = match early {
+        let key = Key::parse(path).ok_or_else(|| KeysApiError::new(209, "invalid key"))?;
+        let is_write = !matches!(*method, Method::GET | Method::HEAD);
+        let access = match early {
             Some(early) => early.complete(params.recursive).await?,
-            None => authorization::authorize_key(api, head, params.recursive, write_wanted).await?,
+            None => authorization::authorize_key(api, head, params.recursive, is_write).await?,
         };
-        check_size(&key, *method == Method::POST)?;
+        check_key_size(&key, *method == Method::POST)?;
         match *method {
-            _ if legacy_machines::handles(&key) => {
+            _ if legacy_machines::handles_key(&key) => {
                 Box::pin(legacy_machines::handle(api, method, &key, &params)).await
             }
             Method::GET if params.wait && params.quorum != Some(true) => {
-                watch::handle(api, key, &params, pass)
+                watch::handle(api, key, &params, access)
             }
-            Method::GET | Method::HEAD => get(api, &key, &params, pass).await,
-            _ => write(api, head, key, params, &pass).await,
+            Method::GET | Method::HEAD => get_key(api, &key, &params, access).await,
+            _ => write_key(api, head, key, params, &access).await,
         }
     };
-    match done.await {
+    match result.await {
         Ok(response) => response,
         Err(error) => {
             if error.is_denied() {
@@ -93,22 +94,22 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
 
 /// Builds an error response. A large one waits for a permit and becomes a "busy" error on timeout.
 async fn error_response(api: &HandlerContext, error: KeysApiError, cluster: u64) -> Response {
-    let (outline, key) = error.lazy_json();
+    let (lazy_json, key) = error.lazy_json();
     let body = match key {
-        Some(key) => api.store.response_content(key, outline).await,
-        None => Some(ResponseContent::Small(outline.into_bytes())),
+        Some(key) => api.store.response_content(key, lazy_json).await,
+        None => Some(ResponseContent::Small(lazy_json.into_bytes())),
     };
     if error.is_busy() || body.is_none() {
         api.store.metrics().http.busy.inc();
     }
     match body {
-        Some(ResponseContent::Small(json)) => error.response(cluster, json.into()),
+        Some(ResponseContent::Small(json)) => error.to_response(cluster, json.into()),
         Some(ResponseContent::Large(large)) => {
-            with_deferred_body(error.response(cluster, Bytes::new()), large)
+            with_deferred_body(error.to_response(cluster, Bytes::new()), large)
         }
         None => {
             let busy = KeysApiError::busy();
-            busy.response(cluster, busy.lazy_json().0.into_bytes().into())
+            busy.to_response(cluster, busy.lazy_json().0.into_bytes().into())
         }
     }
 }
@@ -118,20 +119,25 @@ fn with_deferred_body(mut response: Response, large: Box<LargeResponse>) -> Resp
     response
 }
 
-fn with_body(status: StatusCode, body: ResponseContent, cluster: u64, indexes: IndexHeaders) -> Response {
+fn success_response(
+    status: StatusCode,
+    body: ResponseContent,
+    cluster: u64,
+    indexes: IndexHeaders,
+) -> Response {
     match body {
-        ResponseContent::Small(json) => response::keys(status, json.into(), cluster, indexes),
+        ResponseContent::Small(json) => response::keys_response(status, json.into(), cluster, indexes),
         ResponseContent::Large(large) => {
-            with_deferred_body(response::keys(status, Bytes::new(), cluster, indexes), large)
+            with_deferred_body(response::keys_response(status, Bytes::new(), cluster, indexes), large)
         }
     }
 }
 
-async fn get(
+async fn get_key(
     api: &HandlerContext,
     key: &Key,
     params: &KeyRequestParams,
-    mut pass: Authorization,
+    mut access: Authorization,
 ) -> Result<Response, KeysApiError> {
     let consistency = match params.quorum {
         Some(false) => Consistency::Local,
@@ -139,28 +145,25 @@ async fn get(
     };
     api.store.wait_for(consistency).await?;
     // The read barrier may have applied newer users and roles.
-    pass.recheck_if_changed().await?;
+    access.recheck_if_changed().await?;
     let found = api.store.get(key, params.recursive, Consistency::Local).await;
-    // The read may have waited for a permit.
-    pass.recheck_if_changed().await?;
+    // Users and roles may have changed again while the read waited for response memory.
+    access.recheck_if_changed().await?;
     let found = found?;
     let indexes = IndexHeaders { etcd: found.index, raft: found.raft_index, term: found.raft_term };
-    Ok(with_body(StatusCode::OK, found.body, api.store.node().identity().cluster, indexes))
+    Ok(success_response(StatusCode::OK, found.body, api.store.node().identity().cluster, indexes))
 }
 
-/// Limits a key's length and depth. Each ancestor stores its full path, so memory grows with their product. If
-/// `in_order`, the limits apply to the child that will be created.
-pub(in crate::store::http) fn check_size(key: &Key, in_order: bool) -> Result<(), KeysApiError> {
+/// Checks the limits on a key's length and depth. Each ancestor stores its full path, so memory use grows with length
+/// times depth. If `in_order`, the limits apply to the child that will be created.
+pub(in crate::store::http) fn check_key_size(key: &Key, in_order: bool) -> Result<(), KeysApiError> {
     let bytes = key.as_bytes();
     let (more_bytes, more_components) = if in_order { (1 + IN_ORDER_DIGITS, 1) } else { (0, 0) };
     if bytes.len() + more_bytes > MAX_KEY_BYTES {
-        return Err(KeysApiError::request(209, format!("the key has more than {MAX_KEY_BYTES} bytes")));
+        return Err(KeysApiError::new(209, format!("the key has more than {MAX_KEY_BYTES} bytes")));
     }
     if bytes.iter().filter(|byte| **byte == b'/').count() + more_components > MAX_KEY_COMPONENTS {
-        return Err(KeysApiError::request(
-            209,
-            format!("the key has more than {MAX_KEY_COMPONENTS} components"),
-        ));
+        return Err(KeysApiError::new(209, format!("the key has more than {MAX_KEY_COMPONENTS} components")));
     }
     Ok(())
 }
@@ -188,46 +191,47 @@ pub(super) async fn propose_write(
     api: &HandlerContext,
     head: RequestHead<'_>,
     command: Command,
-    pass: &Authorization,
+    access: &Authorization,
 ) -> Result<KeyWriteResult, KeysApiError> {
-    let trail = if pass.is_auth_enabled() {
+    let audit_entry = if access.is_auth_enabled() {
         Box::pin(PendingAuditEntry::for_key_write(api, head, &command)).await?
     } else {
         None
     };
-    let done = api.store.propose(command).await;
-    if let Some(trail) = trail {
-        trail.end(&done);
+    let result = api.store.propose(command).await;
+    if let Some(audit_entry) = audit_entry {
+        audit_entry.end(&result);
     }
-    let ProposalResult { event, index, raft_index, raft_term, .. } = done?;
+    let ProposalResult { event, index, raft_index, raft_term, .. } = result?;
     let Some(event) = event else { return Err(StoreError::Stopping.into()) };
     Ok(KeyWriteResult { event, index, raft_index, raft_term })
 }
 
-async fn write(
+async fn write_key(
     api: &HandlerContext,
     head: RequestHead<'_>,
     key: Key,
     params: KeyRequestParams,
-    pass: &Authorization,
+    access: &Authorization,
 ) -> Result<Response, KeysApiError> {
-    let brief = params.no_value;
-    let made = propose_write(api, head, command(head.method, key, params), pass).await?;
-    let (status, event) = (made.status(), &made.event);
-    let body = if brief && !event.action.removes() {
+    let omit_nodes = params.no_value;
+    let written = propose_write(api, head, build_command(head.method, key, params), access).await?;
+    let (status, event) = (written.status(), &written.event);
+    let body = if omit_nodes && !event.action.is_removal() {
         ResponseContent::Small(format!("{{\"action\":\"{}\"}}\n", event.action.as_str()).into_bytes())
     } else if event.value_bytes() < SMALL_VALUE_BYTES {
-        ResponseContent::Small(event.encoded())
+        ResponseContent::Small(event.to_json_line())
     } else {
-        // The write is applied, so report a timeout: "busy" would claim that it was not.
+        // If there is no memory for the response, report a timeout. A "busy" error would wrongly tell the client that
+        // the write was not applied.
         api.store.response_content(event.key(), event.lazy_json()).await.ok_or(StoreError::TimedOut)?
     };
-    let indexes = IndexHeaders { etcd: made.index, raft: made.raft_index, term: made.raft_term };
-    Ok(with_body(status, body, api.store.node().identity().cluster, indexes))
+    let indexes = IndexHeaders { etcd: written.index, raft: written.raft_index, term: written.raft_term };
+    Ok(success_response(status, body, api.store.node().identity().cluster, indexes))
 }
 
 /// Maps a PUT, POST or DELETE to a command, with etcd's precedence of parameters.
-pub(in crate::store::http) fn command(method: &Method, key: Key, params: KeyRequestParams) -> Command {
+pub(in crate::store::http) fn build_command(method: &Method, key: Key, params: KeyRequestParams) -> Command {
     let KeyRequestParams { value, dir, ttl, prev_exist, prev_value, prev_index, refresh, recursive, .. } =
         params;
     let compare =
@@ -253,7 +257,7 @@ mod tests {
 
     fn of(method: Method, query: &str) -> Command {
         let params = KeyRequestParams::parse(&RequestForm::parse(None, query).unwrap(), &method).unwrap();
-        command(&method, Key::parse(b"/k").unwrap(), params)
+        build_command(&method, Key::parse(b"/k").unwrap(), params)
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::store::{Consistency, MemberInfo, StoreError};
 const DIRECTORY: &[u8] = b"/_etcd/machines";
 
 /// Whether `key` is served by this module instead of the keyspace.
-pub fn handles(key: &Key) -> bool {
+pub fn handles_key(key: &Key) -> bool {
     key.as_bytes() == DIRECTORY || key.is_below(DIRECTORY)
 }
 
@@ -31,11 +31,11 @@ pub async fn handle(
 ) -> Result<Response, KeysApiError> {
     let store = &api.store;
     if !matches!(*method, Method::GET | Method::HEAD) {
-        return Err(KeysApiError::request(107, key.as_bytes()));
+        return Err(KeysApiError::new(107, key.as_bytes()));
     }
     if params.wait && params.quorum != Some(true) {
         let cause = "the members are no keys that could be watched: read them again, or ask for /v2/members";
-        return Err(KeysApiError::request(209, cause));
+        return Err(KeysApiError::new(209, cause));
     }
     let consistency =
         if params.quorum == Some(false) { Consistency::Local } else { Consistency::Linearizable };
@@ -46,22 +46,22 @@ pub async fn handle(
         (term, replica.applied.map_or(0, |id| id.index), replica.keyspace.index())
     };
     let refused = |error| KeysApiError::from(StoreError::Refused(CommandError { error, index }));
-    let body = render(&store.members(), key).map_err(refused)?;
+    let body = render_machines(&store.members(), key).map_err(refused)?;
     let indexes = IndexHeaders { etcd: index, raft: raft_index, term: raft_term };
-    Ok(response::keys(StatusCode::OK, body.into(), store.node().identity().cluster, indexes))
+    Ok(response::keys_response(StatusCode::OK, body.into(), store.node().identity().cluster, indexes))
 }
 
 /// Renders the whole directory or one member.
-fn render(members: &[MemberInfo], key: &Key) -> Result<Vec<u8>, KeyError> {
+fn render_machines(members: &[MemberInfo], key: &Key) -> Result<Vec<u8>, KeyError> {
     let mut machines: Vec<(String, String)> =
-        members.iter().filter(|member| !member.name.is_empty()).map(machine).collect();
+        members.iter().filter(|member| !member.name.is_empty()).map(machine_entry).collect();
     machines.sort();
     let mut out = b"{\"action\":\"get\",\"node\":{".to_vec();
     if key.as_bytes() == DIRECTORY {
         out.extend_from_slice(b"\"key\":\"/_etcd/machines\",\"dir\":true");
         for (position, (name, value)) in machines.iter().enumerate() {
             out.extend_from_slice(if position == 0 { b",\"nodes\":[{" } else { b",{" });
-            file(&mut out, name, value);
+            write_file_node(&mut out, name, value);
             out.push(b'}');
         }
         if !machines.is_empty() {
@@ -69,29 +69,29 @@ fn render(members: &[MemberInfo], key: &Key) -> Result<Vec<u8>, KeyError> {
         }
         out.extend_from_slice(INDEXES);
     } else {
-        let below = &key.as_bytes()[DIRECTORY.len() + 1..];
-        let (name, deeper) = match below.iter().position(|byte| *byte == b'/') {
-            Some(end) => (&below[..end], true),
-            None => (below, false),
+        let relative_path = &key.as_bytes()[DIRECTORY.len() + 1..];
+        let (name, has_subpath) = match relative_path.iter().position(|byte| *byte == b'/') {
+            Some(end) => (&relative_path[..end], true),
+            None => (relative_path, false),
         };
         let full = [DIRECTORY, b"/", name].concat();
         let missing = || Key::parse(&full).expect("a part of a key is a key");
         let Some((name, value)) = machines.iter().find(|(known, _)| known.as_bytes() == name) else {
             return Err(KeyError::NotFound { missing: missing() });
         };
-        if deeper {
+        if has_subpath {
             return Err(KeyError::NotDirectory { file: missing() });
         }
-        file(&mut out, name, value);
+        write_file_node(&mut out, name, value);
     }
     out.extend_from_slice(b"}}\n");
     Ok(out)
 }
 
-/// Fixed indexes, because these nodes were never written to the store.
+/// JSON index fields of the generated nodes. They are constant, because these nodes were never written to the store.
 const INDEXES: &[u8] = b",\"modifiedIndex\":1,\"createdIndex\":1";
 
-fn file(out: &mut Vec<u8>, name: &str, value: &str) {
+fn write_file_node(out: &mut Vec<u8>, name: &str, value: &str) {
     out.extend_from_slice(b"\"key\":");
     json_string(out, format!("/_etcd/machines/{name}").as_bytes());
     out.extend_from_slice(b",\"value\":");
@@ -101,9 +101,9 @@ fn file(out: &mut Vec<u8>, name: &str, value: &str) {
 
 /// Returns a member's key name and its first URLs in the format of etcd 0.4. Uses the id if the name is not a valid key
 /// component.
-fn machine(member: &MemberInfo) -> (String, String) {
-    let unfit = member.name.contains('/') || matches!(member.name.as_str(), "." | "..");
-    let name = if unfit { member.id.clone() } else { member.name.clone() };
+fn machine_entry(member: &MemberInfo) -> (String, String) {
+    let is_invalid_name = member.name.contains('/') || matches!(member.name.as_str(), "." | "..");
+    let name = if is_invalid_name { member.id.clone() } else { member.name.clone() };
     let first = |urls: &[String]| -> String {
         byte_serialize(urls.first().map_or("", String::as_str).as_bytes()).collect()
     };
@@ -125,7 +125,8 @@ mod tests {
     }
 
     fn read(members: &[MemberInfo], key: &str) -> Result<String, KeyError> {
-        render(members, &Key::parse(key.as_bytes()).unwrap()).map(|body| String::from_utf8(body).unwrap())
+        render_machines(members, &Key::parse(key.as_bytes()).unwrap())
+            .map(|body| String::from_utf8(body).unwrap())
     }
 
     #[test]
@@ -167,7 +168,7 @@ mod tests {
 
     #[test]
     fn only_the_directory_and_what_is_below_belong_here() {
-        let has = |key: &str| handles(&Key::parse(key.as_bytes()).unwrap());
+        let has = |key: &str| handles_key(&Key::parse(key.as_bytes()).unwrap());
         assert!(has("/_etcd/machines") && has("/_etcd/machines/a/b"));
         assert!(!has("/_etcd") && !has("/_etcd/machinesX") && !has("/_etcd/registry/x"));
     }

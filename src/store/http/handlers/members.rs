@@ -14,14 +14,15 @@ use crate::store::http::go_compat::json::GoJsonValue;
 use crate::store::http::go_compat::url;
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{
-    cluster_header, json, message, method_not_allowed, not_found, text_error,
+    json, message_response, method_not_allowed, not_found, set_cluster_header, text_error,
 };
 use crate::store::{MemberInfo, Store, StoreError};
 
 /// Go type of the request body, as quoted in etcd's error messages.
 const GO_TYPE: &str = "struct { PeerURLs []string \"json:\\\"peerURLs\\\"\" }";
 
-/// Twice the limit on all peer URLs. The parsed JSON can use about thirty times as much memory.
+/// Maximum size of a request body: twice the limit on all peer URLs together. The parsed JSON can use about thirty times
+/// as much memory as the body.
 const MAX_REQUEST_BYTES: usize = 2 * MAX_PEER_URLS_BYTES;
 
 /// HTTP status and error message.
@@ -41,14 +42,14 @@ pub async fn handle(store: &Store, head: RequestHead<'_>, body: impl BodyStream)
     let RequestHead { method, path: rest, query, headers, .. } = head;
     let rest = rest.strip_prefix(b"/").unwrap_or(rest);
     let outcome = match *method {
-        Method::GET => list(store, rest).await,
-        Method::POST => add(store, headers, body).await,
+        Method::GET => list_members(store, rest).await,
+        Method::POST => add_member(store, headers, body).await,
         Method::PUT | Method::DELETE if rest.is_empty() => {
             let response = text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
             return with_cluster_id(store, response);
         }
-        Method::PUT => update(store, rest, headers, body).await,
-        Method::DELETE => remove(store, rest, query).await,
+        Method::PUT => update_member(store, rest, headers, body).await,
+        Method::DELETE => remove_member(store, rest, query).await,
         _ => return method_not_allowed("GET,POST,DELETE,PUT"),
     };
     with_cluster_id(store, outcome.unwrap_or_else(MemberRequestError::into_response))
@@ -60,9 +61,9 @@ pub async fn handle_muster(store: &Store, head: RequestHead<'_>) -> Response {
     let parts: Vec<&[u8]> = rest.split(|byte| *byte == b'/').skip(1).collect();
     let outcome = match (method, parts.as_slice()) {
         (&Method::GET, [b"members"]) => member_statuses(store).await,
-        (&Method::GET, [b"version"]) => Ok(version(store)),
+        (&Method::GET, [b"version"]) => Ok(version_response(store)),
         (_, [b"members"] | [b"version"]) => return method_not_allowed("GET"),
-        (&Method::POST, [b"members", id, b"promote"]) => promote(store, id).await,
+        (&Method::POST, [b"members", id, b"promote"]) => promote_member(store, id).await,
         (&Method::POST, [b"leader"]) => move_leader(store, query).await,
         (_, [b"members", _, b"promote"] | [b"leader"]) => return method_not_allowed("POST"),
         _ => return not_found(),
@@ -70,28 +71,30 @@ pub async fn handle_muster(store: &Store, head: RequestHead<'_>) -> Response {
     with_cluster_id(store, outcome.unwrap_or_else(MemberRequestError::into_response))
 }
 
-async fn list(store: &Store, rest: &[u8]) -> MemberResult {
+async fn list_members(store: &Store, rest: &[u8]) -> MemberResult {
     #[derive(Serialize)]
     struct Page {
         members: Vec<MemberInfo>,
     }
     match rest {
-        b"" => {
-            Ok(json_line(StatusCode::OK, &Page { members: non_empty(store.members_for_clients().await)? }))
-        }
+        b"" => Ok(json_line_response(
+            StatusCode::OK,
+            &Page { members: require_members(store.members_for_clients().await)? },
+        )),
         b"leader" => {
             let leader = store.node().acting_leader().map(|id| format!("{id:x}"));
             let member = store.members().into_iter().find(|member| Some(&member.id) == leader.as_ref());
             let nobody = || MemberRequestError(StatusCode::SERVICE_UNAVAILABLE, "During election".into());
-            Ok(json_line(StatusCode::OK, &member.ok_or_else(nobody)?))
+            Ok(json_line_response(StatusCode::OK, &member.ok_or_else(nobody)?))
         }
         // As in etcd, a GET of a valid member id also returns 404.
         _ => Err(MemberRequestError(StatusCode::NOT_FOUND, "Not found".into())),
     }
 }
 
-/// A new node knows no members until it has applied the first log entry. etcdctl would call an empty list healthy.
-fn non_empty<T>(members: Vec<T>) -> Result<Vec<T>, MemberRequestError> {
+/// Fails with 503 if the member list is empty, as it is until a new node has applied its first log entry. Given an empty
+/// list, etcdctl would report a healthy cluster.
+fn require_members<T>(members: Vec<T>) -> Result<Vec<T>, MemberRequestError> {
     if members.is_empty() {
         let reason = "this node is starting and does not know the members yet";
         return Err(MemberRequestError(StatusCode::SERVICE_UNAVAILABLE, reason.into()));
@@ -99,17 +102,22 @@ fn non_empty<T>(members: Vec<T>) -> Result<Vec<T>, MemberRequestError> {
     Ok(members)
 }
 
-async fn add(store: &Store, headers: &HeaderMap, body: impl BodyStream) -> MemberResult {
-    let wish = read_input(store, headers, body).await?;
-    let member = store.add_member(wish.peer_urls, wish.replica).await;
+async fn add_member(store: &Store, headers: &HeaderMap, body: impl BodyStream) -> MemberResult {
+    let input = read_input(store, headers, body).await?;
+    let member = store.add_member(input.peer_urls, input.replica).await;
     let member = member.map_err(|error| request_error(error, ""))?;
-    Ok(json_line(StatusCode::CREATED, &member))
+    Ok(json_line_response(StatusCode::CREATED, &member))
 }
 
-async fn update(store: &Store, rest: &[u8], headers: &HeaderMap, body: impl BodyStream) -> MemberResult {
-    let id = member_id(rest)?;
-    let wish = read_input(store, headers, body).await?;
-    match store.update_member(id, wish.peer_urls).await {
+async fn update_member(
+    store: &Store,
+    rest: &[u8],
+    headers: &HeaderMap,
+    body: impl BodyStream,
+) -> MemberResult {
+    let id = parse_member_id(rest)?;
+    let input = read_input(store, headers, body).await?;
+    match store.update_member(id, input.peer_urls).await {
         Ok(()) => Ok(no_content()),
         // etcd has no specific error for a removed member here.
         Err(error) if is_removed(&error) => Err(server_error()),
@@ -117,14 +125,14 @@ async fn update(store: &Store, rest: &[u8], headers: &HeaderMap, body: impl Body
     }
 }
 
-async fn remove(store: &Store, rest: &[u8], query: &str) -> MemberResult {
-    let id = member_id(rest)?;
-    let force = parameter(query, FormField::FORCE);
+async fn remove_member(store: &Store, rest: &[u8], query: &str) -> MemberResult {
+    let id = parse_member_id(rest)?;
+    let force = query_parameter(query, FormField::FORCE);
     match store.remove_member(id, force.as_deref() == Some("true")).await {
         Ok(()) => Ok(no_content()),
         // Clients that send `force` get the reason; others get etcd's generic error.
-        Err(StoreError::FailedPrecondition(why)) if force.is_some() => {
-            Err(MemberRequestError(StatusCode::CONFLICT, why))
+        Err(StoreError::FailedPrecondition(reason)) if force.is_some() => {
+            Err(MemberRequestError(StatusCode::CONFLICT, reason))
         }
         Err(error) => Err(request_error(error, &format!("{id:x}"))),
     }
@@ -132,19 +140,19 @@ async fn remove(store: &Store, rest: &[u8], query: &str) -> MemberResult {
 
 async fn member_statuses(store: &Store) -> MemberResult {
     let mut statuses = store.member_statuses().await;
-    statuses.members = non_empty(statuses.members)?;
-    Ok(json_line(StatusCode::OK, &statuses))
+    statuses.members = require_members(statuses.members)?;
+    Ok(json_line_response(StatusCode::OK, &statuses))
 }
 
 /// Reports this node's release and supported versions, and the cluster version.
-fn version(store: &Store) -> Response {
+fn version_response(store: &Store) -> Response {
     #[derive(Serialize)]
     struct Page {
         release: &'static str,
         version: String,
         lowest: String,
         cluster: String,
-        /// Field of the simulated next version, for upgrade tests.
+        /// Dummy field that upgrade tests use to simulate a newer Muster version.
         #[cfg(debug_assertions)]
         #[serde(skip_serializing_if = "Vec::is_empty")]
         remarks: Vec<String>,
@@ -163,11 +171,11 @@ fn version(store: &Store) -> Response {
             replica.keyspace.member_list().members().keys().filter_map(said).collect()
         },
     };
-    json_line(StatusCode::OK, &page)
+    json_line_response(StatusCode::OK, &page)
 }
 
-async fn promote(store: &Store, id: &[u8]) -> MemberResult {
-    let id = member_id(id)?;
+async fn promote_member(store: &Store, id: &[u8]) -> MemberResult {
+    let id = parse_member_id(id)?;
     match store.promote_member(id).await {
         Ok(()) => Ok(no_content()),
         Err(error) => Err(request_error(error, &format!("{id:x}"))),
@@ -175,22 +183,23 @@ async fn promote(store: &Store, id: &[u8]) -> MemberResult {
 }
 
 async fn move_leader(store: &Store, query: &str) -> MemberResult {
-    let to = parameter(query, FormField::TO).map(|text| member_id(text.as_bytes())).transpose()?;
+    let to =
+        query_parameter(query, FormField::TO).map(|text| parse_member_id(text.as_bytes())).transpose()?;
     match store.move_leader(to).await {
-        Ok(member) => Ok(json_line(StatusCode::OK, &member)),
-        Err(StoreError::FailedPrecondition(why)) => Err(MemberRequestError(StatusCode::CONFLICT, why)),
+        Ok(member) => Ok(json_line_response(StatusCode::OK, &member)),
+        Err(StoreError::FailedPrecondition(reason)) => Err(MemberRequestError(StatusCode::CONFLICT, reason)),
         Err(error) => Err(request_error(error, &format!("{:x}", to.unwrap_or_default()))),
     }
 }
 
 /// Returns a query parameter; `None` if it is missing or the query is malformed.
-fn parameter(query: &str, field: FormField) -> Option<String> {
+fn query_parameter(query: &str, field: FormField) -> Option<String> {
     let form = RequestForm::parse(None, query).ok()?;
     form.get(field).map(|value| String::from_utf8_lossy(value).into_owned())
 }
 
 /// Parses a hexadecimal member id.
-pub(in crate::store::http) fn member_id(text: &[u8]) -> Result<u64, MemberRequestError> {
+pub(in crate::store::http) fn parse_member_id(text: &[u8]) -> Result<u64, MemberRequestError> {
     let shown = String::from_utf8_lossy(text);
     let digits = !text.is_empty() && text.iter().all(u8::is_ascii_hexdigit);
     let id = digits.then(|| u64::from_str_radix(&shown, 16).ok()).flatten();
@@ -203,13 +212,13 @@ async fn read_input(
     body: impl BodyStream,
 ) -> Result<MemberInput, MemberRequestError> {
     check_content_type(headers)?;
-    let bad = |words: String| MemberRequestError(StatusCode::BAD_REQUEST, words);
+    let bad_request = |detail: String| MemberRequestError(StatusCode::BAD_REQUEST, detail);
     let body = body::read_limited(body, MAX_REQUEST_BYTES, headers, store.limits()).await;
-    let body = body.map_err(|broken| {
-        let (status, words) = broken.status();
-        MemberRequestError(status, words.unwrap_or("http: request body too large").into())
+    let body = body.map_err(|error| {
+        let (status, detail) = error.status();
+        MemberRequestError(status, detail.unwrap_or("http: request body too large").into())
     })?;
-    parse_input(&body.bytes).map_err(bad)
+    parse_input(&body.bytes).map_err(bad_request)
 }
 
 /// Requires `application/json`. As in etcd, the type is trimmed and lower-cased only if it has parameters.
@@ -239,16 +248,16 @@ pub(in crate::store::http) fn parse_input(bytes: &[u8]) -> Result<MemberInput, S
     for (name, value) in members {
         match value {
             GoJsonValue::Bool(value) if name == "isLearner" => replica = value,
-            value if name.eq_ignore_ascii_case("peerURLs") => texts = url_texts(value)?,
+            value if name.eq_ignore_ascii_case("peerURLs") => texts = parse_url_list(value)?,
             _ => {}
         }
     }
-    Ok(MemberInput { peer_urls: url::peer_urls(&texts)?, replica })
+    Ok(MemberInput { peer_urls: url::parse_peer_urls(&texts)?, replica })
 }
 
-fn url_texts(value: GoJsonValue) -> Result<Vec<String>, String> {
-    let mismatch = |value: &GoJsonValue, wanted: &str| {
-        format!("json: cannot unmarshal {} into Go struct field .peerURLs of type {wanted}", value.kind())
+fn parse_url_list(value: GoJsonValue) -> Result<Vec<String>, String> {
+    let mismatch = |value: &GoJsonValue, expected: &str| {
+        format!("json: cannot unmarshal {} into Go struct field .peerURLs of type {expected}", value.kind())
     };
     match value {
         GoJsonValue::Null => Ok(Vec::new()),
@@ -280,13 +289,13 @@ fn request_error(error: StoreError, id: &str) -> MemberRequestError {
         return server_error();
     };
     let KeyError::Member(error) = &refused.error else { return server_error() };
-    let (status, words) = match error {
+    let (status, detail) = match error {
         MemberError::IdExists => (StatusCode::CONFLICT, "membership: ID exists".into()),
         MemberError::UrlExists => (StatusCode::CONFLICT, "membership: peerURL exists".into()),
         MemberError::TooLarge => {
-            let most = MAX_PEER_URLS_BYTES >> 20;
-            let words = format!("membership: the peer URLs of all members take more than {most} MiB");
-            (StatusCode::BAD_REQUEST, words)
+            let max_mib = MAX_PEER_URLS_BYTES >> 20;
+            let detail = format!("membership: the peer URLs of all members take more than {max_mib} MiB");
+            (StatusCode::BAD_REQUEST, detail)
         }
         MemberError::NoSuchMember => (StatusCode::NOT_FOUND, format!("No such member: {id}")),
         MemberError::Removed => (StatusCode::GONE, format!("Member permanently removed: {id}")),
@@ -296,19 +305,19 @@ fn request_error(error: StoreError, id: &str) -> MemberRequestError {
             return server_error();
         }
     };
-    MemberRequestError(status, words)
+    MemberRequestError(status, detail)
 }
 
 impl MemberRequestError {
-    /// Error responses have no trailing newline, unlike successful ones.
+    /// Builds the error response. Unlike a successful response, it has no trailing newline.
     fn into_response(self) -> Response {
-        let Self(status, words) = self;
-        message(status, words.as_bytes())
+        let Self(status, detail) = self;
+        message_response(status, detail.as_bytes())
     }
 }
 
 fn with_cluster_id(store: &Store, mut response: Response) -> Response {
-    cluster_header(response.headers_mut(), store.node().identity().cluster);
+    set_cluster_header(response.headers_mut(), store.node().identity().cluster);
     response
 }
 
@@ -318,7 +327,7 @@ fn no_content() -> Response {
     response
 }
 
-fn json_line(status: StatusCode, page: &impl Serialize) -> Response {
+fn json_line_response(status: StatusCode, page: &impl Serialize) -> Response {
     // Serializing structs of strings and numbers cannot fail.
     let text = serde_json::to_string(page).unwrap_or_default();
     // Escape like Go's encoder. These characters occur only inside strings.
@@ -332,7 +341,7 @@ mod tests {
 
     #[test]
     fn input_is_read_as_go_reads_them() {
-        let urls = |text: &str| parse_input(text.as_bytes()).map(|wish| wish.peer_urls);
+        let urls = |text: &str| parse_input(text.as_bytes()).map(|input| input.peer_urls);
         assert_eq!(urls(r#"{"PEERurls":["http://h:1"],"x":5}"#), Ok(vec!["http://h:1".into()]));
         assert_eq!(
             urls(r#"{"peerURLs":["http://h:1"],"peerURLs":["http://i:1"]}"#),
@@ -359,13 +368,14 @@ mod tests {
     #[test]
     fn ids_are_hexadecimal_numbers_of_64_bits() {
         for (text, id) in [("ABC", 0xabc), ("00abc", 0xabc), ("ffffffffffffffff", u64::MAX)] {
-            assert_eq!(member_id(text.as_bytes()).ok(), Some(id));
+            assert_eq!(parse_member_id(text.as_bytes()).ok(), Some(id));
         }
         for text in ["0x12", "abc/def", "11112222333344445", "+1", "-1", "zz"] {
-            let Err(MemberRequestError(StatusCode::NOT_FOUND, words)) = member_id(text.as_bytes()) else {
+            let Err(MemberRequestError(StatusCode::NOT_FOUND, detail)) = parse_member_id(text.as_bytes())
+            else {
                 panic!("{text}")
             };
-            assert_eq!(words, format!("No such member: {text}"));
+            assert_eq!(detail, format!("No such member: {text}"));
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::store::http::response::KeysApiError;
 pub struct KeyRequestParams {
     pub value: Vec<u8>,
     pub dir: bool,
-    /// `None` makes the key permanent.
+    /// TTL to set; `None` makes the key permanent.
     pub ttl: Option<Ttl>,
     /// Whether the key must exist.
     pub prev_exist: Option<bool>,
@@ -39,43 +39,44 @@ pub struct KeyRequestParams {
 impl KeyRequestParams {
     /// Parses all parameters. Fails with etcd's error for the first invalid one.
     pub fn parse(form: &RequestForm, method: &Method) -> Result<Self, KeysApiError> {
-        let wrong = |code, field: FormField| {
-            KeysApiError::request(code, format!("invalid value for \"{}\"", field.name()))
+        let invalid = |code, field: FormField| {
+            KeysApiError::new(code, format!("invalid value for \"{}\"", field.name()))
         };
-        let quoted = |field| boolean(form, field).map_err(|()| wrong(209, field));
-        let index =
-            |field| number(form, field).map(Option::unwrap_or_default).map_err(|()| wrong(203, field));
+        let flag = |field| parse_bool_field(form, field).map_err(|()| invalid(209, field));
+        let index = |field| {
+            parse_u64_field(form, field).map(Option::unwrap_or_default).map_err(|()| invalid(203, field))
+        };
         let prev_index = index(FormField::PREV_INDEX)?;
         let wait_index = index(FormField::WAIT_INDEX)?;
-        let recursive = quoted(FormField::RECURSIVE)?.unwrap_or_default();
-        quoted(FormField::SORTED)?;
-        let wait = quoted(FormField::WAIT)?.unwrap_or_default();
-        let dir = quoted(FormField::DIR)?.unwrap_or_default();
-        let quorum = quoted(FormField::QUORUM)?;
-        let stream = quoted(FormField::STREAM)?.unwrap_or_default();
+        let recursive = flag(FormField::RECURSIVE)?.unwrap_or_default();
+        flag(FormField::SORTED)?;
+        let wait = flag(FormField::WAIT)?.unwrap_or_default();
+        let dir = flag(FormField::DIR)?.unwrap_or_default();
+        let quorum = flag(FormField::QUORUM)?;
+        let stream = flag(FormField::STREAM)?.unwrap_or_default();
         if wait && method != Method::GET {
-            return Err(KeysApiError::request(209, "\"wait\" can only be used with GET requests"));
+            return Err(KeysApiError::new(209, "\"wait\" can only be used with GET requests"));
         }
         let prev_value = form.get(FormField::PREV_VALUE).map(<[u8]>::to_vec);
         if prev_value.as_ref().is_some_and(Vec::is_empty) {
-            return Err(KeysApiError::request(201, "\"prevValue\" cannot be empty"));
+            return Err(KeysApiError::new(201, "\"prevValue\" cannot be empty"));
         }
-        let no_value = quoted(FormField::NO_VALUE)?.unwrap_or_default();
+        let no_value = flag(FormField::NO_VALUE)?.unwrap_or_default();
         let ttl = match form.get(FormField::TTL) {
             None | Some(b"") => None,
-            Some(_) => number(form, FormField::TTL).map_err(|()| wrong(202, FormField::TTL))?,
+            Some(_) => parse_u64_field(form, FormField::TTL).map_err(|()| invalid(202, FormField::TTL))?,
         };
-        let prev_exist = boolean(form, FormField::PREV_EXIST)
-            .map_err(|()| KeysApiError::request(209, "invalid value for prevExist"))?;
-        let refresh = boolean(form, FormField::REFRESH)
-            .map_err(|()| KeysApiError::request(209, "invalid value for refresh"))?
+        let prev_exist = parse_bool_field(form, FormField::PREV_EXIST)
+            .map_err(|()| KeysApiError::new(209, "invalid value for prevExist"))?;
+        let refresh = parse_bool_field(form, FormField::REFRESH)
+            .map_err(|()| KeysApiError::new(209, "invalid value for refresh"))?
             .unwrap_or_default();
         let value = form.get(FormField::VALUE).unwrap_or_default().to_vec();
         if refresh && !value.is_empty() {
-            return Err(KeysApiError::request(211, "A value was provided on a refresh"));
+            return Err(KeysApiError::new(211, "A value was provided on a refresh"));
         }
         if refresh && ttl.is_none() {
-            return Err(KeysApiError::request(212, "No TTL value set"));
+            return Err(KeysApiError::new(212, "No TTL value set"));
         }
         let ttl = ttl.map(Ttl::from_secs);
         Ok(Self {
@@ -92,7 +93,7 @@ impl KeyRequestParams {
             wait,
             wait_index,
             stream,
-            // etcd ignores this parameter, so no value is an error.
+            // Any value is accepted, because etcd ignores this parameter.
             burst: form.get(FormField::BURST) == Some(b"true"),
         })
     }
@@ -106,8 +107,8 @@ impl KeyRequestParams {
     }
 }
 
-/// Go's `strconv.ParseBool`; an absent field is no error.
-fn boolean(form: &RequestForm, field: FormField) -> Result<Option<bool>, ()> {
+/// Parses a field like Go's `strconv.ParseBool`. Returns `Ok(None)` if the field is absent.
+fn parse_bool_field(form: &RequestForm, field: FormField) -> Result<Option<bool>, ()> {
     match form.get(field) {
         None => Ok(None),
         Some(b"1" | b"t" | b"T" | b"TRUE" | b"true" | b"True") => Ok(Some(true)),
@@ -116,8 +117,9 @@ fn boolean(form: &RequestForm, field: FormField) -> Result<Option<bool>, ()> {
     }
 }
 
-/// Go's `strconv.ParseUint` in base 10: digits only.
-fn number(form: &RequestForm, field: FormField) -> Result<Option<u64>, ()> {
+/// Parses a field like Go's `strconv.ParseUint` in base 10, which allows only digits. Returns `Ok(None)` if the field is
+/// absent.
+fn parse_u64_field(form: &RequestForm, field: FormField) -> Result<Option<u64>, ()> {
     let Some(text) = form.get(field) else { return Ok(None) };
     if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
         return Err(());
@@ -147,27 +149,27 @@ mod tests {
 
     #[test]
     fn bad_values_have_etcds_numbers_and_words() {
-        assert_eq!(refused("ttl=-1"), KeysApiError::request(202, "invalid value for \"ttl\""));
-        assert_eq!(refused("prevIndex=+1"), KeysApiError::request(203, "invalid value for \"prevIndex\""));
-        assert_eq!(refused("dir"), KeysApiError::request(209, "invalid value for \"dir\""));
-        assert_eq!(refused("prevExist=yes"), KeysApiError::request(209, "invalid value for prevExist"));
-        assert_eq!(refused("prevValue="), KeysApiError::request(201, "\"prevValue\" cannot be empty"));
+        assert_eq!(refused("ttl=-1"), KeysApiError::new(202, "invalid value for \"ttl\""));
+        assert_eq!(refused("prevIndex=+1"), KeysApiError::new(203, "invalid value for \"prevIndex\""));
+        assert_eq!(refused("dir"), KeysApiError::new(209, "invalid value for \"dir\""));
+        assert_eq!(refused("prevExist=yes"), KeysApiError::new(209, "invalid value for prevExist"));
+        assert_eq!(refused("prevValue="), KeysApiError::new(201, "\"prevValue\" cannot be empty"));
         assert_eq!(
             refused("wait=true"),
-            KeysApiError::request(209, "\"wait\" can only be used with GET requests")
+            KeysApiError::new(209, "\"wait\" can only be used with GET requests")
         );
         assert_eq!(
             refused("refresh=true&value=x"),
-            KeysApiError::request(211, "A value was provided on a refresh")
+            KeysApiError::new(211, "A value was provided on a refresh")
         );
-        assert_eq!(refused("refresh=true"), KeysApiError::request(212, "No TTL value set"));
+        assert_eq!(refused("refresh=true"), KeysApiError::new(212, "No TTL value set"));
     }
 
     #[test]
     fn the_first_failure_in_etcds_order_answers() {
         assert_eq!(
             refused("ttl=x&dir=x&waitIndex=x"),
-            KeysApiError::request(203, "invalid value for \"waitIndex\"")
+            KeysApiError::new(203, "invalid value for \"waitIndex\"")
         );
     }
 }

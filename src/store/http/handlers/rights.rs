@@ -12,7 +12,7 @@ use crate::model::builtin_roles::UnitPermissions;
 use crate::model::unit_record_key;
 use crate::store::Consistency;
 use crate::store::http::head::RequestHead;
-use crate::store::http::response::{json, message, method_not_allowed};
+use crate::store::http::response::{json, message_response, method_not_allowed};
 use crate::store::http::{HandlerContext, authorization};
 
 /// Handles the request. The caller needs read access to the unit.
@@ -29,26 +29,30 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
         }
     }
     let (Some(user), Some(name)) = (user, name) else {
-        return message(StatusCode::BAD_REQUEST, b"name a user and a unit: ?user=ann&unit=web.service");
+        return message_response(
+            StatusCode::BAD_REQUEST,
+            b"name a user and a unit: ?user=ann&unit=web.service",
+        );
     };
     let key = unit_record_key(&name);
     if authorization::authorize_key(api, RequestHead { path: key.as_bytes(), ..head }, false, false)
         .await
         .is_err()
     {
-        return message(StatusCode::UNAUTHORIZED, b"Insufficient credentials");
+        return message_response(StatusCode::UNAUTHORIZED, b"Insufficient credentials");
     }
     if api.store.wait_for(Consistency::Linearizable).await.is_err() {
-        return message(StatusCode::SERVICE_UNAVAILABLE, b"the store has no leader");
+        return message_response(StatusCode::SERVICE_UNAVAILABLE, b"the store has no leader");
     }
     let auth = api.store.auth().borrow().clone();
-    let may = |write| {
+    let is_allowed = |write| {
         // As in etcd, an unknown user is a guest.
-        let who = auth.user(user.as_bytes()).map_or(Principal::Guest, |(name, _)| Principal::User(name));
+        let principal =
+            auth.user(user.as_bytes()).map_or(Principal::Guest, |(name, _)| Principal::User(name));
         let access = KeyAccess { path: key.as_bytes(), recursive: false, write };
-        !auth.is_enabled() || auth.allows(who, access, &mut OperationCount::default())
+        !auth.is_enabled() || auth.allows(principal, access, &mut OperationCount::default())
     };
-    let rights = UnitPermissions { read: may(false), write: may(true) };
+    let rights = UnitPermissions { read: is_allowed(false), write: is_allowed(true) };
     // Serializing two booleans cannot fail.
     json(StatusCode::OK, serde_json::to_vec(&rights).unwrap_or_default().into())
 }

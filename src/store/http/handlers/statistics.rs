@@ -48,7 +48,7 @@ pub fn store_stats(store: &Store) -> Response {
         compare_and_delete_success: counters.conditional_deletes.success,
         compare_and_delete_fail: counters.conditional_deletes.fail,
         expire_count: counters.expired,
-        watchers: store.watchers(),
+        watchers: store.watcher_count(),
     };
     // Serializing a struct of numbers cannot fail.
     json(StatusCode::OK, serde_json::to_vec(&page).unwrap_or_default().into())

@@ -12,25 +12,25 @@ use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
 use crate::store::http::response;
 use crate::store::http::response::{IndexHeaders, KeysApiError};
 
-/// Subscribes and returns a response with a deferred body, which ends if `pass` becomes invalid. Fails if the requested
-/// history is cleared or there are too many watches.
+/// Starts a watch and returns the response headers. The events are streamed later, for as long as the client stays
+/// authorized. Fails if the requested history is cleared or there are too many watches.
 pub fn handle(
     api: &HandlerContext,
     key: Key,
     params: &KeyRequestParams,
-    pass: Authorization,
+    authorization: Authorization,
 ) -> Result<Response, KeysApiError> {
-    let interest = WatchRequest {
+    let request = WatchRequest {
         path: key.as_bytes().to_vec(),
         recursive: params.recursive,
         mode: params.watch_mode(),
         since: Some(params.wait_index),
     };
-    let subscription = api.store.watch(interest)?;
+    let subscription = api.store.watch(request)?;
     let (term, raft) = api.store.node().term_and_last_index();
     let indexes = IndexHeaders { etcd: subscription.index, raft, term };
     let mut response = Response::new(Bytes::new().into());
-    response::keys_headers(response.headers_mut(), api.store.node().identity().cluster, indexes);
-    response.extensions_mut().insert(DeferredBodySlot::new(DeferredBody::Watch(subscription, pass)));
+    response::set_keys_headers(response.headers_mut(), api.store.node().identity().cluster, indexes);
+    response.extensions_mut().insert(DeferredBodySlot::new(DeferredBody::Watch(subscription, authorization)));
     Ok(response)
 }

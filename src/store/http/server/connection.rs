@@ -41,8 +41,8 @@ const MAX_COALESCED_BYTES: usize = 2 << 10;
 /// Time allowed for a request head, from its first byte. Idle connections do not time out.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for a client to read the output that precedes a deferred body: its headers and earlier responses. The body holds
-/// memory meanwhile.
+/// Time that a client has to read the headers of a watch or large response, and any earlier output. It is limited
+/// because the body holds memory while it waits to be sent.
 const DEFERRED_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time for a connection to finish its request after its certificate expires or its CA is removed.
@@ -51,65 +51,66 @@ const CERTIFICATE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Throttles the log by IP address, because clients with revoked certificates keep retrying.
 static REVOKED_LOG_THROTTLE: LogThrottle<IpAddr> = LogThrottle::new();
 
-/// Serves a client until it disconnects, exceeds a limit, or is idle after `stop`. Holds the connection permit `_room`
+/// Serves a client until it disconnects, exceeds a limit, or is idle after `stop`. Holds the connection permit `_permit`
 /// until then.
 pub async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
-    _room: ResourcePermit,
+    _permit: ResourcePermit,
     tls: Option<trust::TlsServer>,
-    pages: Arc<Router>,
+    router: Arc<Router>,
     stop: CancellationToken,
 ) {
     // Boxed, so that the handshake state is freed afterwards.
-    let opened = Box::pin(open(stream, peer, tls.as_ref(), pages.store()));
+    let opened = Box::pin(open(stream, peer, tls.as_ref(), router.store()));
     let Some(Some((stream, origin))) = stop.run_until_cancelled(opened).await else { return };
     let peer = origin.address;
     drop(tls);
-    let known = pages.store().node().revocations();
-    if known.rejects(origin.certificate.as_deref()) {
+    let revocations = router.store().node().revocations();
+    if revocations.rejects(origin.certificate.as_deref()) {
         // Boxed, to keep the connection's future small.
         Box::pin(trust::send_and_close(stream, refusals::CERTIFICATE_REVOKED)).await;
         return;
     }
     // Anonymous clients have a lower limit, so that they cannot lock out the cluster's machines.
-    let is_stranger = origin.uses_tls && origin.certificate.is_none() && known.expects_certificates();
-    let seat = is_stranger.then(|| pages.store().limits().try_acquire_anonymous());
-    if let Some(None) = seat {
-        pages.store().metrics().http.refused.inc();
+    let is_anonymous = origin.uses_tls && origin.certificate.is_none() && revocations.expects_certificates();
+    let anonymous_permit = is_anonymous.then(|| router.store().limits().try_acquire_anonymous());
+    if let Some(None) = anonymous_permit {
+        router.store().metrics().http.refused.inc();
         Box::pin(trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS)).await;
         return;
     }
     // Revocation also ends waiting requests, such as watches.
-    let shown = origin.certificate.as_deref();
-    let barred = known.wait_until_revoked(shown);
-    let ending = stop.child_token();
+    let presented = origin.certificate.as_deref();
+    let revoked = revocations.wait_until_revoked(presented);
+    let shutdown = stop.child_token();
     // Shut down gracefully, because the client will reconnect with its new certificate.
-    let forgotten = async {
+    let invalidated = async {
         tokio::select! {
-            () = known.wait_until_ca_removed(shown) => {}
-            () = wait_for_expiry(shown) => {}
+            () = revocations.wait_until_ca_removed(presented) => {}
+            () = wait_for_expiry(presented) => {}
         }
-        ending.cancel();
+        shutdown.cancel();
         tokio::time::sleep(CERTIFICATE_GRACE_PERIOD).await;
     };
     tokio::select! {
-        () = barred => {
+        () = revoked => {
             if let Some(before) = REVOKED_LOG_THROTTLE.should_log(&peer.ip()) {
                 tracing::info!(%peer, before, "closing a client connection: certificate revoked");
             }
         }
-        () = forgotten => tracing::info!(%peer, "closing a client connection: certificate expired or CA removed"),
-        () = serve_requests(stream, peer, &origin, &pages, &ending) => {}
+        () = invalidated => tracing::info!(%peer, "closing a client connection: certificate expired or CA removed"),
+        () = serve_requests(stream, peer, &origin, &router, &shutdown) => {}
     }
 }
 
-/// Resolves when the certificate expires. Never resolves for an already expired one, which was accepted for renewal.
+/// Resolves when the certificate expires. Never resolves if the certificate has expired already, so that the client can
+/// use the connection to renew it.
 async fn wait_for_expiry(certificate: Option<&Certificate>) {
     let now = wall_time().as_second();
-    match certificate.map(|shown| shown.not_after.saturating_sub(now)).map(u64::try_from) {
+    match certificate.map(|presented| presented.not_after.saturating_sub(now)).map(u64::try_from) {
         // A certificate is valid through its last second.
-        Some(Ok(left)) => Box::pin(tokio::time::sleep(Duration::from_secs(left + 1))).await,
+        Some(Ok(remaining)) => Box::pin(tokio::time::sleep(Duration::from_secs(remaining + 1))).await,
         _ => std::future::pending().await,
     }
 }
@@ -118,12 +119,12 @@ async fn serve_requests(
     mut stream: MaybeTlsStream,
     peer: SocketAddr,
     origin: &Arc<ClientOrigin>,
-    pages: &Arc<Router>,
+    router: &Arc<Router>,
     stop: &CancellationToken,
 ) {
-    let mut begun = Bytes::new();
+    let mut read_ahead = Bytes::new();
     loop {
-        if begun.is_empty() {
+        if read_ahead.is_empty() {
             // Allocate hyper's buffers only when data arrives.
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -131,25 +132,27 @@ async fn serve_requests(
             }
         }
         // Boxed, so that an idle watch does not hold memory for hyper's state.
-        let Some((parked, rest)) = Box::pin(run_hyper(&mut stream, begun, origin, pages, stop)).await else {
+        let Some((deferred, rest)) = Box::pin(run_hyper(&mut stream, read_ahead, origin, router, stop)).await
+        else {
             return;
         };
-        let (store, DeferredResponse { body: work, framing }) = (pages.store(), parked);
-        let done = match work {
-            DeferredBody::Watch(subscription, pass) => {
-                let watch = watch_stream::WatchResponse { subscription, authorization: pass, framing };
+        let (store, DeferredResponse { body, framing }) = (router.store(), deferred);
+        let result = match body {
+            DeferredBody::Watch(subscription, authorization) => {
+                let watch = watch_stream::WatchResponse { subscription, authorization, framing };
                 let writing =
                     watch_stream::stream_events(stream, peer, watch, rest, store.clone(), stop.clone());
-                AbortOnDropHandle::new(store.threads().watchers.spawn(writing)).await
+                AbortOnDropHandle::new(store.runtimes().watchers.spawn(writing)).await
             }
-            DeferredBody::Large(answer) => {
-                let sending = response_stream::send(stream, peer, answer, framing, store.clone());
-                let sent = AbortOnDropHandle::new(store.threads().responses.spawn(sending)).await;
-                sent.map(|kept| kept.map(|stream| (stream, rest.into())))
+            DeferredBody::Large(response) => {
+                let sending =
+                    response_stream::send_large_response(stream, peer, response, framing, store.clone());
+                let sent = AbortOnDropHandle::new(store.runtimes().responses.spawn(sending)).await;
+                sent.map(|reusable| reusable.map(|stream| (stream, rest.into())))
             }
         };
-        match done {
-            Ok(Some((kept, rest))) => (stream, begun) = (kept, rest),
+        match result {
+            Ok(Some((reusable, rest))) => (stream, read_ahead) = (reusable, rest),
             Ok(None) => return,
             Err(error) => {
                 tracing::debug!(%peer, %error, "watch or response task failed; connection closed");
@@ -159,28 +162,28 @@ async fn serve_requests(
     }
 }
 
-/// Serves requests until the connection ends or a response has a deferred body. Returns that response and any input read
-/// ahead.
+/// Serves requests with hyper until the connection ends, or until a watch or large response must be written directly to
+/// the socket. In that case returns the response and the input that was read but not yet parsed.
 async fn run_hyper(
     stream: &mut MaybeTlsStream,
-    begun: Bytes,
+    read_ahead: Bytes,
     origin: &Arc<ClientOrigin>,
-    pages: &Arc<Router>,
+    router: &Arc<Router>,
     stop: &CancellationToken,
 ) -> Option<(DeferredResponse, Vec<u8>)> {
     let progress = Arc::new(ExchangeState::default());
-    let wire = HyperSocket::new(stream, begun, progress.clone());
-    let service = RouterService::new(pages.clone(), origin.clone(), progress.clone());
+    let socket = HyperSocket::new(stream, read_ahead, progress.clone());
+    let service = RouterService::new(router.clone(), origin.clone(), progress.clone());
     // Some etcd clients expect Go's capitalization of header names.
     let mut connection = http1::Builder::new()
         .title_case_headers(true)
         // As with etcd, a client may shut down its write side and still get the response.
         .half_close(true)
         .max_buf_size(MAX_REQUEST_HEAD_BYTES)
-        .serve_connection(TokioIo::new(wire), service);
+        .serve_connection(TokioIo::new(socket), service);
     let mut cancelled = pin!(stop.cancelled());
     let mut stopping = false;
-    let (mut head, mut parked) = (ConditionTimer::default(), ConditionTimer::default());
+    let (mut head, mut deferred) = (ConditionTimer::default(), ConditionTimer::default());
     let ended = poll_fn(|cx| {
         if !stopping && cancelled.as_mut().poll(cx).is_ready() {
             stopping = true;
@@ -192,13 +195,13 @@ async fn run_hyper(
         if progress.can_send_deferred() {
             return Poll::Ready(None);
         }
-        if head.poll(progress.head_is_open(), HEAD_TIMEOUT, cx).is_ready() {
-            pages.store().metrics().http.head_timeouts.inc();
+        if head.poll(progress.has_partial_head(), HEAD_TIMEOUT, cx).is_ready() {
+            router.store().metrics().http.head_timeouts.inc();
             tracing::debug!("closing a client connection: request head timed out");
             return Poll::Ready(Some(Ok(())));
         }
-        if parked.poll(progress.has_deferred(), DEFERRED_BODY_TIMEOUT, cx).is_ready() {
-            pages.store().metrics().http.slow_readers.inc();
+        if deferred.poll(progress.has_deferred(), DEFERRED_BODY_TIMEOUT, cx).is_ready() {
+            router.store().metrics().http.slow_readers.inc();
             tracing::debug!("closing a client connection: response head not read in time");
             return Poll::Ready(Some(Ok(())));
         }
@@ -216,13 +219,13 @@ async fn run_hyper(
     };
     // Copy, because even an empty slice of hyper's buffer would keep the allocation alive.
     let parts = connection.into_parts();
-    let wire = parts.io.into_inner();
-    let rest = [&*parts.read_buf, &*wire.ready, &*wire.raw].concat();
+    let socket = parts.io.into_inner();
+    let rest = [&*parts.read_buf, &*socket.rewritten, &*socket.raw].concat();
     if is_http2 {
-        stop.run_until_cancelled(Box::pin(v3::reject_grpc(wire.stream, &rest, origin.address))).await;
+        stop.run_until_cancelled(Box::pin(v3::reject_grpc(socket.stream, &rest, origin.address))).await;
         return None;
     }
-    progress.take_deferred().map(|parked| (parked, rest))
+    progress.take_deferred().map(|deferred| (deferred, rest))
 }
 
 /// A timer that runs while a condition holds and resets otherwise.
@@ -230,9 +233,9 @@ async fn run_hyper(
 struct ConditionTimer(Option<Pin<Box<tokio::time::Sleep>>>);
 
 impl ConditionTimer {
-    /// Resolves once `lasts` has been true continuously for `limit`.
-    fn poll(&mut self, lasts: bool, limit: Duration, cx: &mut Context<'_>) -> Poll<()> {
-        if !lasts {
+    /// Resolves once `condition` has been true continuously for `limit`.
+    fn poll(&mut self, condition: bool, limit: Duration, cx: &mut Context<'_>) -> Poll<()> {
+        if !condition {
             self.0 = None;
             return Poll::Pending;
         }
@@ -246,40 +249,46 @@ struct HyperSocket<'a> {
     /// Input that has not been rewritten yet.
     raw: Bytes,
     /// Rewritten input that hyper has not read yet.
-    ready: Bytes,
-    targets: TargetRewriter,
+    rewritten: Bytes,
+    rewriter: TargetRewriter,
     progress: Arc<ExchangeState>,
 }
 
 impl<'a> HyperSocket<'a> {
-    /// Wraps `stream`. `begun` holds the bytes already read from it.
-    fn new(stream: &'a mut MaybeTlsStream, begun: Bytes, progress: Arc<ExchangeState>) -> Self {
-        Self { stream, raw: begun, ready: Bytes::new(), targets: TargetRewriter::default(), progress }
+    /// Wraps `stream`. `read_ahead` holds the bytes already read from it.
+    fn new(stream: &'a mut MaybeTlsStream, read_ahead: Bytes, progress: Arc<ExchangeState>) -> Self {
+        Self {
+            stream,
+            raw: read_ahead,
+            rewritten: Bytes::new(),
+            rewriter: TargetRewriter::default(),
+            progress,
+        }
     }
 
-    /// Rewrites the new input in `into` from offset `start`. Bytes that hyper must not see yet are held back.
-    fn rewrite_input(&mut self, into: &mut ReadBuf<'_>, start: usize) {
+    /// Rewrites the new input in `buffer` from offset `start`. Bytes that hyper must not see yet are held back.
+    fn rewrite_input(&mut self, buffer: &mut ReadBuf<'_>, start: usize) {
         let progress = &self.progress;
-        let bytes = &into.filled()[start..];
-        let taken = self.targets.rewrite(bytes, || progress.take_body_length());
-        if taken.length < bytes.len() {
-            self.raw = [&bytes[taken.length..], &*self.raw].concat().into();
+        let bytes = &buffer.filled()[start..];
+        let rewritten = self.rewriter.rewrite(bytes, || progress.take_body_length());
+        if rewritten.length < bytes.len() {
+            self.raw = [&bytes[rewritten.length..], &*self.raw].concat().into();
         }
-        match taken.changed {
+        match rewritten.replacement {
             Some(changed) => {
-                self.ready = changed.into();
-                into.set_filled(start);
-                put(&mut self.ready, into);
+                self.rewritten = changed.into();
+                buffer.set_filled(start);
+                fill_read_buf(&mut self.rewritten, buffer);
             }
-            None => into.set_filled(start + taken.length),
+            None => buffer.set_filled(start + rewritten.length),
         }
     }
 }
 
 /// Moves as many bytes as fit into the buffer.
-fn put(bytes: &mut Bytes, into: &mut ReadBuf<'_>) {
-    let length = bytes.len().min(into.remaining());
-    into.put_slice(&bytes[..length]);
+fn fill_read_buf(bytes: &mut Bytes, buffer: &mut ReadBuf<'_>) {
+    let length = bytes.len().min(buffer.remaining());
+    buffer.put_slice(&bytes[..length]);
     bytes.advance(length);
 }
 
@@ -287,24 +296,24 @@ impl AsyncRead for HyperSocket<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let start = into.filled().len();
+        let start = buffer.filled().len();
         let this = &mut *self;
-        if this.ready.is_empty() {
+        if this.rewritten.is_empty() {
             if this.raw.is_empty() {
-                ready!(Pin::new(&mut *this.stream).poll_read(cx, into))?;
+                ready!(Pin::new(&mut *this.stream).poll_read(cx, buffer))?;
             } else {
-                put(&mut this.raw, into);
+                fill_read_buf(&mut this.raw, buffer);
             }
-            if into.filled().len() > start {
-                this.rewrite_input(into, start);
+            if buffer.filled().len() > start {
+                this.rewrite_input(buffer, start);
             }
         } else {
-            put(&mut this.ready, into);
+            fill_read_buf(&mut this.rewritten, buffer);
         }
-        if into.filled().len() > start {
-            this.progress.received();
+        if buffer.filled().len() > start {
+            this.progress.record_input();
         }
         Poll::Ready(Ok(()))
     }
@@ -327,9 +336,9 @@ impl AsyncWrite for HyperSocket<'_> {
         };
         let mut rest = &mut gathered[..];
         for part in parts {
-            let (place, behind) = rest.split_at_mut(part.len());
-            place.copy_from_slice(part);
-            rest = behind;
+            let (target, tail) = rest.split_at_mut(part.len());
+            target.copy_from_slice(part);
+            rest = tail;
         }
         Pin::new(&mut *self.stream).poll_write(cx, gathered)
     }

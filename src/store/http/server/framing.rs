@@ -14,9 +14,10 @@ pub struct Framing {
 impl Framing {
     pub fn for_request<B>(request: &Request<B>) -> Self {
         let chunked = request.version() >= Version::HTTP_11;
-        let named = request.headers().get_all(CONNECTION).into_iter().filter_map(|value| value.to_str().ok());
+        let values =
+            request.headers().get_all(CONNECTION).into_iter().filter_map(|value| value.to_str().ok());
         let closes =
-            named.flat_map(|value| value.split(',')).any(|word| word.trim().eq_ignore_ascii_case("close"));
+            values.flat_map(|value| value.split(',')).any(|word| word.trim().eq_ignore_ascii_case("close"));
         Self { chunked, keep_alive: chunked && !closes }
     }
 

@@ -14,7 +14,7 @@ use crate::store::Store;
 use crate::store::http::origin::ClientOrigin;
 use crate::trust::{self, MaybeTlsStream, TLS_HANDSHAKE_RECORD};
 
-/// Applies only to TLS ports; plain connections may stay idle indefinitely.
+/// Time that a client on a TLS port has to send its first byte. Plain connections may stay idle indefinitely.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Throttles the log by client address and reason.
@@ -41,16 +41,16 @@ pub async fn open(
             MaybeTlsStream::Plain(stream),
             Arc::new(ClientOrigin { address: peer, uses_tls: false, certificate: None }),
         )),
-        (true, Some(tls)) => match accept(tls.clone(), stream, peer.ip(), store).await {
+        (true, Some(tls)) => match accept_tls(tls.clone(), stream, peer.ip(), store).await {
             Ok(stream) => {
-                let certificate = stream.certificate().filter(|_| tls.names_users()).cloned();
+                let certificate = stream.certificate().filter(|_| tls.common_name_is_user()).cloned();
                 Some((stream, Arc::new(ClientOrigin { address: peer, uses_tls: true, certificate })))
             }
             Err(error) => {
                 report_failed_handshake(
                     store,
                     peer,
-                    trust::explain(&error).unwrap_or_else(|| error.to_string()),
+                    trust::describe_tls_error(&error).unwrap_or_else(|| error.to_string()),
                 );
                 None
             }
@@ -73,13 +73,13 @@ pub async fn open(
 }
 
 /// Performs the handshake on a separate runtime, so that it does not delay requests.
-async fn accept(
+async fn accept_tls(
     tls: trust::TlsServer,
     stream: TcpStream,
     from: IpAddr,
     store: &Store,
 ) -> io::Result<MaybeTlsStream> {
-    let handshake = store.threads().handshakes.spawn(async move { tls.accept(stream, from).await });
+    let handshake = store.runtimes().handshakes.spawn(async move { tls.accept(stream, from).await });
     AbortOnDropHandle::new(handshake).await.map_err(io::Error::other)?
 }
 

@@ -18,7 +18,7 @@ use crate::trust::MaybeTlsStream;
 /// Time that a reader may stall, or lag behind the minimum rate, before it is disconnected.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lower bound on each wait, because the reader's progress may be noticed late.
+/// Minimum time to wait for the socket to become writable, because the reader's progress may be noticed late.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -63,26 +63,26 @@ impl Drop for ResetOnDrop {
 }
 
 /// Sends the body after the headers have been sent. Returns the connection if it can be reused.
-pub async fn send(
+pub async fn send_large_response(
     stream: MaybeTlsStream,
     peer: SocketAddr,
-    answer: Box<LargeResponse>,
+    response: Box<LargeResponse>,
     framing: Framing,
     store: Arc<Store>,
 ) -> Option<MaybeTlsStream> {
-    let mut unfinished = ResetOnDrop(Some(stream));
-    let stream = unfinished.0.as_mut()?;
+    let mut reset_guard = ResetOnDrop(Some(stream));
+    let stream = reset_guard.0.as_mut()?;
     limit_unsent(stream, peer, MAX_UNSENT_BYTES);
-    let (pace, looked) = (StallTimeout::new(READER_STALL_TIMEOUT), Instant::now());
+    let (stall_timeout, last_memory_check) = (StallTimeout::new(READER_STALL_TIMEOUT), Instant::now());
     let mut sender =
-        BodySender { stream: &mut *stream, response: answer, pace, last_memory_check: looked, store: &store };
-    if let Err(broken) = sender.send_body(framing).await {
-        log_abort(&broken, peer, &sender.response, &store);
+        BodySender { stream: &mut *stream, response, stall_timeout, last_memory_check, store: &store };
+    if let Err(failure) = sender.send_body(framing).await {
+        log_abort(&failure, peer, &sender.response, &store);
         return None;
     }
     // 0 restores the system default.
     limit_unsent(stream, peer, 0);
-    let stream = unfinished.finish()?;
+    let stream = reset_guard.finish()?;
     if framing.keep_alive {
         return Some(stream);
     }
@@ -99,7 +99,7 @@ fn limit_unsent(stream: &MaybeTlsStream, peer: SocketAddr, bytes: u32) {
 struct BodySender<'a> {
     stream: &'a mut MaybeTlsStream,
     response: Box<LargeResponse>,
-    pace: StallTimeout,
+    stall_timeout: StallTimeout,
     last_memory_check: Instant,
     store: &'a Store,
 }
@@ -107,18 +107,18 @@ struct BodySender<'a> {
 impl BodySender<'_> {
     async fn send_body(&mut self, framing: Framing) -> Result<(), SendBodyError> {
         loop {
-            self.wait().await?;
-            let Some(piece) = self.response.next_chunk() else { break };
-            if !piece.is_empty() {
-                let size = format!("{:x}\r\n", piece.len());
+            self.wait_until_writable().await?;
+            let Some(chunk) = self.response.next_chunk() else { break };
+            if !chunk.is_empty() {
+                let size = format!("{:x}\r\n", chunk.len());
                 match framing.chunked {
                     true => {
-                        self.write(&mut [size.as_bytes(), &piece, b"\r\n"].map(IoSlice::new)).await?;
+                        self.write(&mut [size.as_bytes(), &chunk, b"\r\n"].map(IoSlice::new)).await?;
                     }
-                    false => self.write(&mut [IoSlice::new(&piece)]).await?,
+                    false => self.write(&mut [IoSlice::new(&chunk)]).await?,
                 }
             }
-            drop(piece);
+            drop(chunk);
             // Let other responses make progress.
             tokio::task::yield_now().await;
         }
@@ -126,13 +126,13 @@ impl BodySender<'_> {
             self.write(&mut [IoSlice::new(b"0\r\n\r\n")]).await?;
         }
         // TLS may still have buffered data.
-        if matches!(self.stream, MaybeTlsStream::Tls(_)) { self.wait().await } else { Ok(()) }
+        if matches!(self.stream, MaybeTlsStream::Tls(_)) { self.wait_until_writable().await } else { Ok(()) }
     }
 
     /// Waits until the socket is writable, enforcing the stall timeout and the memory limit.
-    async fn wait(&mut self) -> Result<(), SendBodyError> {
+    async fn wait_until_writable(&mut self) -> Result<(), SendBodyError> {
         let began = Instant::now();
-        let patience = self.pace.left().max(MIN_STALL_TIMEOUT);
+        let timeout = self.stall_timeout.remaining().max(MIN_STALL_TIMEOUT);
         loop {
             if self.last_memory_check.elapsed() >= MEMORY_CHECK_INTERVAL {
                 self.last_memory_check = Instant::now();
@@ -140,17 +140,17 @@ impl BodySender<'_> {
                     return Err(SendBodyError::RetainsTooMuch);
                 }
             }
-            let left = patience.saturating_sub(began.elapsed());
-            match tokio::time::timeout(left.min(MEMORY_CHECK_INTERVAL), self.stream.writable()).await {
+            let remaining = timeout.saturating_sub(began.elapsed());
+            match tokio::time::timeout(remaining.min(MEMORY_CHECK_INTERVAL), self.stream.writable()).await {
                 Ok(ready) => {
                     ready?;
                     break;
                 }
-                Err(_) if left <= MEMORY_CHECK_INTERVAL => return Err(SendBodyError::ReaderTooSlow),
+                Err(_) if remaining <= MEMORY_CHECK_INTERVAL => return Err(SendBodyError::ReaderTooSlow),
                 Err(_) => {}
             }
         }
-        self.pace.record_wait(began.elapsed());
+        self.stall_timeout.record_wait(began.elapsed());
         Ok(())
     }
 
@@ -159,10 +159,10 @@ impl BodySender<'_> {
             match self.stream.try_write_vectored(parts) {
                 Ok(0) => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
                 Ok(written) => {
-                    self.pace.record_bytes(written);
+                    self.stall_timeout.record_bytes(written);
                     IoSlice::advance_slices(&mut parts, written);
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait().await?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait_until_writable().await?,
                 Err(error) => return Err(error.into()),
             }
         }
@@ -170,8 +170,8 @@ impl BodySender<'_> {
     }
 }
 
-fn log_abort(broken: &SendBodyError, peer: SocketAddr, answer: &LargeResponse, store: &Store) {
-    let why = match broken {
+fn log_abort(failure: &SendBodyError, peer: SocketAddr, response: &LargeResponse, store: &Store) {
+    let why = match failure {
         SendBodyError::Disconnected(error) => {
             tracing::debug!(%peer, %error, "client disconnected during a large response");
             return;
@@ -182,7 +182,7 @@ fn log_abort(broken: &SendBodyError, peer: SocketAddr, answer: &LargeResponse, s
         SendBodyError::RetainsTooMuch => "too much was overwritten since it began".into(),
     };
     store.metrics().http.slow_readers.inc();
-    let key = format!("/{}", String::from_utf8_lossy(answer.key().as_bytes()).trim_start_matches('/'));
+    let key = format!("/{}", String::from_utf8_lossy(response.key().as_bytes()).trim_start_matches('/'));
     tracing::warn!(%peer, key, why, "large response aborted; resetting the connection");
 }
 
@@ -204,15 +204,15 @@ mod tests {
             let (mut stream, mut client) = pair().await;
             stream.writable().await.unwrap();
             assert_eq!(stream.try_write_vectored(&[IoSlice::new(b"begun")]).unwrap(), 5);
-            let mut piece = [0; 5];
-            client.read_exact(&mut piece).unwrap();
-            let unfinished = ResetOnDrop(Some(stream));
+            let mut chunk = [0; 5];
+            client.read_exact(&mut chunk).unwrap();
+            let reset_guard = ResetOnDrop(Some(stream));
             if finished {
-                drop(unfinished.finish());
+                drop(reset_guard.finish());
             } else {
-                drop(unfinished);
+                drop(reset_guard);
             }
-            let ended = client.read(&mut piece).map_err(|error| error.kind());
+            let ended = client.read(&mut chunk).map_err(|error| error.kind());
             let expected = if finished { Ok(0) } else { Err(io::ErrorKind::ConnectionReset) };
             assert_eq!(ended, expected);
         }

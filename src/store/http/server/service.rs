@@ -55,7 +55,7 @@ pub struct ExchangeState {
 
 impl ExchangeState {
     /// Records that input has arrived.
-    pub fn received(&self) {
+    pub fn record_input(&self) {
         if !self.busy.load(Ordering::Relaxed) {
             self.head_open.store(true, Ordering::Relaxed);
         }
@@ -67,7 +67,7 @@ impl ExchangeState {
     }
 
     /// Whether a request head is partly received.
-    pub fn head_is_open(&self) -> bool {
+    pub fn has_partial_head(&self) -> bool {
         self.head_open.load(Ordering::Relaxed)
     }
 
@@ -90,14 +90,14 @@ impl ExchangeState {
         self.body.lock().expect("body length lock poisoned").take()
     }
 
-    fn begin(&self, body: BodyLength) {
+    fn begin_request(&self, body: BodyLength) {
         *self.body.lock().expect("body length lock poisoned") = Some(body);
         self.busy.store(true, Ordering::Relaxed);
         self.head_open.store(false, Ordering::Relaxed);
     }
 
-    fn defer(&self, parked: DeferredResponse) {
-        *self.deferred.lock().expect("handed over work lock poisoned") = Some(parked);
+    fn defer(&self, response: DeferredResponse) {
+        *self.deferred.lock().expect("handed over work lock poisoned") = Some(response);
     }
 }
 
@@ -109,8 +109,8 @@ pub struct RouterService {
 }
 
 impl RouterService {
-    pub fn new(pages: Arc<Router>, origin: Arc<ClientOrigin>, progress: Arc<ExchangeState>) -> Self {
-        Self { router: pages, origin, progress }
+    pub fn new(router: Arc<Router>, origin: Arc<ClientOrigin>, progress: Arc<ExchangeState>) -> Self {
+        Self { router, origin, progress }
     }
 }
 
@@ -120,30 +120,32 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        self.progress.begin(request.body().size_hint().exact());
+        self.progress.begin_request(request.body().size_hint().exact());
         let began = Instant::now();
         let framing = Framing::for_request(&request);
-        let route = RouteLabel::of(request.uri().path());
+        let route = RouteLabel::from_path(request.uri().path());
         let method = request.method().clone();
-        let (pages, origin, progress) = (self.router.clone(), self.origin.clone(), self.progress.clone());
+        let (router, origin, progress) = (self.router.clone(), self.origin.clone(), self.progress.clone());
         Box::pin(async move {
-            let mut response = pages.handle(request, &origin).await;
-            let work =
+            let mut response = router.handle(request, &origin).await;
+            let deferred =
                 response.extensions_mut().remove::<DeferredBodySlot>().and_then(DeferredBodySlot::take);
-            let route = if matches!(work, Some(DeferredBody::Watch(..))) { RouteLabel::Watch } else { route };
-            pages.store().metrics().http.record_response(route, &method, response.status(), began.elapsed());
-            let waits = work.is_some();
+            let route =
+                if matches!(deferred, Some(DeferredBody::Watch(..))) { RouteLabel::Watch } else { route };
+            router.store().metrics().http.record_response(route, &method, response.status(), began.elapsed());
+            let is_deferred = deferred.is_some();
             // Make the client reconnect, so that it presents its new certificate.
-            if !waits && pages.store().node().revocations().is_from_previous_ca(origin.certificate.as_deref())
+            if !is_deferred
+                && router.store().node().revocations().is_from_previous_ca(origin.certificate.as_deref())
             {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             // A response to HEAD has no body to defer.
-            if let Some(work) = work.filter(|_| method != Method::HEAD) {
+            if let Some(deferred) = deferred.filter(|_| method != Method::HEAD) {
                 let framing = framing.with_response_headers(response.headers());
-                progress.defer(DeferredResponse { body: work, framing });
+                progress.defer(DeferredResponse { body: deferred, framing });
             }
-            Ok(response.map(|page| match waits {
+            Ok(response.map(|page| match is_deferred {
                 true => StoreResponseBody::Deferred { progress },
                 false => StoreResponseBody::Inline { page, progress },
             }))
@@ -155,12 +157,12 @@ pub enum StoreResponseBody {
     /// A body that hyper sends.
     Inline {
         page: WarpBody,
-        /// Marked idle when the body is dropped.
+        /// State of the connection, which is marked idle when this body is dropped.
         progress: Arc<ExchangeState>,
     },
     /// Placeholder of unknown length for a body that bypasses hyper.
     Deferred {
-        /// Notified when hyper has written the headers.
+        /// State of the connection, which records that hyper has buffered the headers and waits for the body.
         progress: Arc<ExchangeState>,
     },
 }

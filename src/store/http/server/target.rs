@@ -41,7 +41,7 @@ pub struct RewrittenInput {
     /// Number of input bytes consumed. Pass the rest again after hyper has read these.
     pub length: usize,
     /// Replacement for the consumed bytes, if any needed escaping.
-    pub changed: Option<Vec<u8>>,
+    pub replacement: Option<Vec<u8>>,
 }
 
 impl TargetRewriter {
@@ -55,39 +55,41 @@ impl TargetRewriter {
                 Some(None) | None => RewriterState::Unknown,
             };
         }
-        // Hyper recognizes the preface only in one piece, and it contains an empty line.
+        // Pass HTTP/2 through unchanged. The rewriter would split the preface at its empty line, and hyper recognizes
+        // the preface only in one piece.
         if self.0 == RewriterState::Start && bytes.starts_with(HTTP2_PREFACE) {
             self.0 = RewriterState::Unknown;
         }
         match self.0 {
-            RewriterState::Unknown => RewrittenInput { length: bytes.len(), changed: None },
-            RewriterState::Body(left) => {
-                let length = usize::try_from(left).map_or(bytes.len(), |left| left.min(bytes.len()));
-                let left = left - length as u64;
-                self.0 = if left == 0 { RewriterState::Start } else { RewriterState::Body(left) };
-                RewrittenInput { length, changed: None }
+            RewriterState::Unknown => RewrittenInput { length: bytes.len(), replacement: None },
+            RewriterState::Body(remaining) => {
+                let length =
+                    usize::try_from(remaining).map_or(bytes.len(), |remaining| remaining.min(bytes.len()));
+                let remaining = remaining - length as u64;
+                self.0 = if remaining == 0 { RewriterState::Start } else { RewriterState::Body(remaining) };
+                RewrittenInput { length, replacement: None }
             }
-            _ => self.head(bytes),
+            _ => self.rewrite_head(bytes),
         }
     }
 
-    fn head(&mut self, bytes: &[u8]) -> RewrittenInput {
-        let mut changed: Option<Vec<u8>> = None;
+    fn rewrite_head(&mut self, bytes: &[u8]) -> RewrittenInput {
+        let mut replacement: Option<Vec<u8>> = None;
         for (at, byte) in bytes.iter().enumerate() {
             if self.0 == RewriterState::Target && must_be_encoded(*byte) {
-                let changed = changed.get_or_insert_with(|| bytes[..at].to_vec());
-                changed.extend_from_slice(&encoded(*byte));
+                let replacement = replacement.get_or_insert_with(|| bytes[..at].to_vec());
+                replacement.extend_from_slice(&percent_encode_byte(*byte));
                 continue;
             }
-            if let Some(changed) = &mut changed {
-                changed.push(*byte);
+            if let Some(replacement) = &mut replacement {
+                replacement.push(*byte);
             }
             self.0 = self.0.next_state(*byte);
             if self.0 == RewriterState::HeadEnd {
-                return RewrittenInput { length: at + 1, changed };
+                return RewrittenInput { length: at + 1, replacement };
             }
         }
-        RewrittenInput { length: bytes.len(), changed }
+        RewrittenInput { length: bytes.len(), replacement }
     }
 }
 
@@ -103,7 +105,7 @@ impl RewriterState {
             (Self::LineStart | Self::EmptyLine, b'\n') => Self::HeadEnd,
             (Self::LineStart | Self::EmptyLine, _) => Self::Line,
             (Self::Start, _) => Self::Method,
-            (place, _) => place,
+            (state, _) => state,
         }
     }
 }
@@ -113,7 +115,7 @@ fn must_be_encoded(byte: u8) -> bool {
     matches!(byte, b'"' | b'#' | b'<' | b'>' | b'`' | 0x80..)
 }
 
-fn encoded(byte: u8) -> [u8; 3] {
+fn percent_encode_byte(byte: u8) -> [u8; 3] {
     let digit = |value: u8| b"0123456789ABCDEF"[usize::from(value & 15)];
     [b'%', digit(byte >> 4), digit(byte)]
 }
@@ -128,9 +130,9 @@ mod tests {
         let mut bodies = bodies.iter().copied();
         while !rest.is_empty() {
             let piece = &rest[..size.min(rest.len())];
-            let RewrittenInput { length, changed } = targets.rewrite(piece, || bodies.next());
+            let RewrittenInput { length, replacement } = targets.rewrite(piece, || bodies.next());
             assert!(length > 0, "{rest:?}");
-            out.extend(changed.unwrap_or_else(|| piece[..length].to_vec()));
+            out.extend(replacement.unwrap_or_else(|| piece[..length].to_vec()));
             rest = &rest[length..];
         }
         out
@@ -164,6 +166,6 @@ mod tests {
     fn a_usual_head_is_handed_on_as_it_is() {
         let head = b"GET /v2/keys/a?recursive=true HTTP/1.1\r\nHost: h\r\n\r\n";
         let taken = TargetRewriter::default().rewrite(head, || None);
-        assert_eq!(taken, RewrittenInput { length: head.len(), changed: None });
+        assert_eq!(taken, RewrittenInput { length: head.len(), replacement: None });
     }
 }

@@ -36,14 +36,14 @@ pub async fn stream_events(
     mut stream: MaybeTlsStream,
     peer: SocketAddr,
     watch: WatchResponse,
-    mut rest: Vec<u8>,
+    mut pipelined: Vec<u8>,
     store: Arc<Store>,
     stop: CancellationToken,
 ) -> Option<(MaybeTlsStream, Bytes)> {
-    let WatchResponse { mut subscription, authorization: mut pass, framing } = watch;
+    let WatchResponse { mut subscription, mut authorization, framing } = watch;
     let mut cancelled = pin!(stop.cancelled());
     let ended = loop {
-        if subscription.is_behind() && store.advance(&mut subscription).is_err() {
+        if subscription.is_behind() && store.advance_watch(&mut subscription).is_err() {
             // Close without terminating the body, so that the client sees an error.
             log_history_cleared(&store, peer, &subscription);
             return None;
@@ -51,21 +51,21 @@ pub async fn stream_events(
         tokio::select! {
             biased;
             // Polled first, so that revoked access takes effect before later events are sent.
-            () = pass.wait_auth_changed() => {
+            () = authorization.wait_auth_changed() => {
                 // Boxed, to keep the future small; this path is rare.
-                if Box::pin(pass.recheck()).await.is_err() {
+                if Box::pin(authorization.recheck()).await.is_err() {
                     break false;
                 }
             }
             () = &mut cancelled => {
                 // Write errors do not matter at shutdown.
-                let _ = finish(&mut stream, framing).await;
+                let _ = finish_body(&mut stream, framing).await;
                 return None;
             }
-            told = subscription.next() => match told {
-                Ok(told) => {
+            queued = subscription.next() => match queued {
+                Ok(queued) => {
                     let last = subscription.is_satisfied();
-                    if let Err(error) = send(&mut stream, framing, &told, last).await {
+                    if let Err(error) = send_event(&mut stream, framing, &queued, last).await {
                         handle_write_error(&stream, &store, peer, &subscription, &error);
                         return None;
                     }
@@ -77,88 +77,88 @@ pub async fn stream_events(
                 // The queue overflowed or a snapshot was installed; continue from the history.
                 Err(WatchEndReason::ContinueFromHistory(_)) => {}
             },
-            here = read_ahead(&mut stream, &mut rest), if rest.len() < MAX_PIPELINED_BYTES => if !here { return None },
+            connected = read_ahead(&mut stream, &mut pipelined), if pipelined.len() < MAX_PIPELINED_BYTES => if !connected { return None },
         }
     };
-    drop((subscription, pass));
+    drop((subscription, authorization));
     if !ended {
-        finish(&mut stream, framing).await.ok()?;
+        finish_body(&mut stream, framing).await.ok()?;
     }
     if !framing.keep_alive {
         Box::pin(stream.close()).await;
         return None;
     }
-    // Wait for the next request here. Returning thousands of connections at once would delay the watchers not yet
-    // notified.
-    if rest.is_empty() {
+    // Wait for the next request on the watch runtime. Handing thousands of connections back at once would delay the
+    // watchers that still wait for the event.
+    if pipelined.is_empty() {
         tokio::select! {
             () = cancelled => return None,
-            here = read_ahead(&mut stream, &mut rest) => if !here { return None },
+            connected = read_ahead(&mut stream, &mut pipelined) => if !connected { return None },
         }
     }
-    Some((stream, rest.into()))
+    Some((stream, pipelined.into()))
 }
 
 /// Ends the body without an event.
-async fn finish(stream: &mut MaybeTlsStream, framing: Framing) -> io::Result<()> {
+async fn finish_body(stream: &mut MaybeTlsStream, framing: Framing) -> io::Result<()> {
     if framing.chunked {
-        write(stream, &mut [IoSlice::new(b"0\r\n\r\n")]).await?;
+        write_all_parts(stream, &mut [IoSlice::new(b"0\r\n\r\n")]).await?;
     }
     Ok(())
 }
 
 /// Writes one event, and terminates the body if it is the `last`.
-async fn send(
+async fn send_event(
     stream: &mut MaybeTlsStream,
     framing: Framing,
-    told: &QueuedEvent,
+    queued: &QueuedEvent,
     last: bool,
 ) -> io::Result<()> {
     let end: &[u8] = if last { b"\r\n0\r\n\r\n" } else { b"\r\n" };
-    match &told.line {
-        EventText::Lazy(event) => send_large(stream, framing, event, end).await,
+    match &queued.line {
+        EventText::Lazy(event) => send_large_event(stream, framing, event, end).await,
         EventText::Encoded(text) if framing.chunked => {
             let mut size = [0; 20];
-            let left = {
-                let mut room = &mut size[..];
-                write!(room, "{:x}\r\n", text.len())?;
-                room.len()
+            let unused = {
+                let mut buffer = &mut size[..];
+                write!(buffer, "{:x}\r\n", text.len())?;
+                buffer.len()
             };
-            let size = &size[..20 - left];
-            write(stream, &mut [IoSlice::new(size), IoSlice::new(text), IoSlice::new(end)]).await
+            let size = &size[..20 - unused];
+            write_all_parts(stream, &mut [IoSlice::new(size), IoSlice::new(text), IoSlice::new(end)]).await
         }
-        EventText::Encoded(text) => write(stream, &mut [IoSlice::new(text)]).await,
+        EventText::Encoded(text) => write_all_parts(stream, &mut [IoSlice::new(text)]).await,
     }
 }
 
 /// Writes an event without buffering its JSON. It must form a single HTTP chunk, so a first encoding pass computes the
 /// length.
-async fn send_large(
+async fn send_large_event(
     stream: &mut MaybeTlsStream,
     framing: Framing,
     event: &KeyspaceEvent,
     end: &[u8],
 ) -> io::Result<()> {
     if framing.chunked {
-        let (mut trial, mut length) = (event.lazy_json(), 0);
-        while !trial.is_empty() {
-            length += trial.next_chunk(RESPONSE_CHUNK_BYTES).len();
+        let (mut sizing_pass, mut length) = (event.lazy_json(), 0);
+        while !sizing_pass.is_empty() {
+            length += sizing_pass.next_chunk(RESPONSE_CHUNK_BYTES).len();
             tokio::task::yield_now().await;
         }
-        write(stream, &mut [IoSlice::new(format!("{length:x}\r\n").as_bytes())]).await?;
+        write_all_parts(stream, &mut [IoSlice::new(format!("{length:x}\r\n").as_bytes())]).await?;
     }
-    let mut outline = event.lazy_json();
-    while !outline.is_empty() {
-        write(stream, &mut [IoSlice::new(&outline.next_chunk(RESPONSE_CHUNK_BYTES))]).await?;
+    let mut json = event.lazy_json();
+    while !json.is_empty() {
+        write_all_parts(stream, &mut [IoSlice::new(&json.next_chunk(RESPONSE_CHUNK_BYTES))]).await?;
     }
     if framing.chunked {
-        write(stream, &mut [IoSlice::new(end)]).await?;
+        write_all_parts(stream, &mut [IoSlice::new(end)]).await?;
     }
     Ok(())
 }
 
 /// Writes all parts. Fails with `TimedOut` after [`STALL_TIMEOUT`] without progress.
-async fn write(stream: &mut MaybeTlsStream, mut parts: &mut [IoSlice<'_>]) -> io::Result<()> {
+async fn write_all_parts(stream: &mut MaybeTlsStream, mut parts: &mut [IoSlice<'_>]) -> io::Result<()> {
     while !parts.is_empty() {
         match stream.try_write_vectored(parts) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -175,8 +175,8 @@ async fn write(stream: &mut MaybeTlsStream, mut parts: &mut [IoSlice<'_>]) -> io
     }
 }
 
-/// Waits for input and appends it to `rest`. Returns false if the client has disconnected.
-async fn read_ahead(stream: &mut MaybeTlsStream, rest: &mut Vec<u8>) -> bool {
+/// Waits for input and appends it to `pipelined`. Returns false if the client has disconnected.
+async fn read_ahead(stream: &mut MaybeTlsStream, pipelined: &mut Vec<u8>) -> bool {
     loop {
         if stream.readable().await.is_err() {
             return false;
@@ -186,7 +186,7 @@ async fn read_ahead(stream: &mut MaybeTlsStream, rest: &mut Vec<u8>) -> bool {
         match stream.try_read(&mut bytes) {
             Ok(0) => return false,
             Ok(count) => {
-                rest.extend_from_slice(&bytes[..count]);
+                pipelined.extend_from_slice(&bytes[..count]);
                 return true;
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -200,8 +200,8 @@ fn log_history_cleared(store: &Store, peer: SocketAddr, subscription: &Subscript
         true => "this node was away, and what happened meanwhile is forgotten",
         false => "its reader is so slow that what it has not heard is forgotten",
     };
-    store.metrics().cleared.inc();
-    tracing::warn!(%peer, key = %key(subscription), why, "watch closed: its events have left the history");
+    store.metrics().watches_cleared.inc();
+    tracing::warn!(%peer, key = %watched_key(subscription), why, "watch closed: its events have left the history");
 }
 
 fn handle_write_error(
@@ -215,14 +215,14 @@ fn handle_write_error(
         tracing::debug!(%peer, %error, "watch client disconnected");
         return;
     }
-    store.metrics().stalled.inc();
-    tracing::warn!(%peer, key = %key(subscription), why = "its reader takes no bytes", "watch closed: client stalled");
+    store.metrics().watches_stalled.inc();
+    tracing::warn!(%peer, key = %watched_key(subscription), why = "its reader takes no bytes", "watch closed: client stalled");
     // Reset the connection to free the kernel's send buffer.
     if let Err(error) = stream.socket().set_zero_linger() {
         tracing::debug!(%peer, %error, "cannot reset the connection of a stalled watch");
     }
 }
 
-fn key(subscription: &Subscription) -> String {
+fn watched_key(subscription: &Subscription) -> String {
     format!("/{}", String::from_utf8_lossy(subscription.path()).trim_start_matches('/'))
 }

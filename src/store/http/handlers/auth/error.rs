@@ -4,12 +4,12 @@ use warp::http::StatusCode;
 use warp::reply::Response;
 
 use crate::keyspace::auth::{AuthError, MAX_AUTH_BYTES};
-use crate::store::http::response::message;
+use crate::store::http::response::message_response;
 
 /// Builds etcd's response to a rejected auth change (etcd `auth/auth.go`).
-pub fn response(error: &AuthError) -> Response {
+pub fn auth_error_response(error: &AuthError) -> Response {
     let (status, text) = status_and_message(error);
-    message(status, &[b"auth: ", text.as_slice()].concat())
+    message_response(status, &[b"auth: ", text.as_slice()].concat())
 }
 
 fn status_and_message(error: &AuthError) -> (StatusCode, Vec<u8>) {

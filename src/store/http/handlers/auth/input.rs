@@ -11,12 +11,12 @@ use warp::reply::Response;
 use super::AuthRequestError;
 use crate::keyspace::auth::Permissions;
 use crate::store::http::body::BodyError;
-use crate::store::http::response::message;
+use crate::store::http::response::message_response;
 
 /// Body of a user request. Has no `Debug`, because it holds a password.
 #[derive(Default)]
 pub struct UserInput {
-    /// Must match the name in the URL path.
+    /// User name, which must match the name in the URL path.
     pub user: String,
     /// New password; empty if none was given.
     pub password: String,
@@ -31,7 +31,7 @@ pub struct UserInput {
 /// Body of a role request.
 #[derive(Default)]
 pub struct RoleInput {
-    /// Must match the name in the URL path.
+    /// Role name, which must match the name in the URL path.
     pub role: String,
     /// Permissions of a new role.
     pub permissions: Permissions,
@@ -43,10 +43,10 @@ pub struct RoleInput {
 #[derive(Default)]
 struct KvPermissions(Permissions);
 
-pub fn body_error_response(broken: &BodyError) -> Response {
-    let (status, words) = broken.status();
-    let words = words.unwrap_or("Request body broken off or longer than 10485760 bytes");
-    message(status, words.as_bytes())
+pub fn body_error_response(error: &BodyError) -> Response {
+    let (status, detail) = error.status();
+    let detail = detail.unwrap_or("Request body broken off or longer than 10485760 bytes");
+    message_response(status, detail.as_bytes())
 }
 
 pub fn parse<T: GoObject>(body: &[u8]) -> Result<T, AuthRequestError> {
@@ -70,7 +70,7 @@ fn replace_invalid_utf8(body: &[u8]) -> Vec<u8> {
 /// A struct that is decoded field by field, by Go's rules.
 pub trait GoObject: Default {
     /// Decodes the value of the field `name`, which is in lower case.
-    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
+    fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
 }
 
 /// Implements `Deserialize` for a [`GoObject`].
@@ -90,7 +90,7 @@ impl<'de, T: GoObject> Deserialize<'de> for GoDecoded<T> {
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<GoDecoded<T>, A::Error> {
                 let mut object = T::default();
                 while let Some(name) = map.next_key::<String>()? {
-                    object.member(&name.to_ascii_lowercase(), &mut map)?;
+                    object.decode_field(&name.to_ascii_lowercase(), &mut map)?;
                 }
                 Ok(GoDecoded(object))
             }
@@ -100,34 +100,34 @@ impl<'de, T: GoObject> Deserialize<'de> for GoDecoded<T> {
     }
 }
 
-/// Decodes a string into `place`; `null` leaves it unchanged.
-fn text<'de, A: MapAccess<'de>>(map: &mut A, place: &mut String) -> Result<(), A::Error> {
+/// Decodes a string into `target`; `null` leaves it unchanged.
+fn decode_string<'de, A: MapAccess<'de>>(map: &mut A, target: &mut String) -> Result<(), A::Error> {
     if let Some(text) = map.next_value::<Option<String>>()? {
-        *place = text;
+        *target = text;
     }
     Ok(())
 }
 
 /// Decodes an array of strings; a `null` element becomes an empty string.
-fn texts<'de, A: MapAccess<'de>>(map: &mut A) -> Result<Option<Vec<String>>, A::Error> {
+fn decode_strings<'de, A: MapAccess<'de>>(map: &mut A) -> Result<Option<Vec<String>>, A::Error> {
     let list = map.next_value::<Option<Vec<Option<String>>>>()?;
     Ok(list.map(|list| list.into_iter().map(Option::unwrap_or_default).collect()))
 }
 
-fn permissions<'de, A: MapAccess<'de>>(map: &mut A) -> Result<Option<Permissions>, A::Error> {
+fn decode_permissions<'de, A: MapAccess<'de>>(map: &mut A) -> Result<Option<Permissions>, A::Error> {
     Ok(map
         .next_value::<Option<GoDecoded<KvPermissions>>>()?
         .map(|GoDecoded(KvPermissions(permissions))| permissions))
 }
 
 impl GoObject for UserInput {
-    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
-            "user" => text(map, &mut self.user)?,
-            "password" => text(map, &mut self.password)?,
-            "roles" => self.roles = texts(map)?,
-            "grant" => self.grant = texts(map)?,
-            "revoke" => self.revoke = texts(map)?,
+            "user" => decode_string(map, &mut self.user)?,
+            "password" => decode_string(map, &mut self.password)?,
+            "roles" => self.roles = decode_strings(map)?,
+            "grant" => self.grant = decode_strings(map)?,
+            "revoke" => self.revoke = decode_strings(map)?,
             _ => drop(map.next_value::<IgnoredAny>()?),
         }
         Ok(())
@@ -135,16 +135,16 @@ impl GoObject for UserInput {
 }
 
 impl GoObject for RoleInput {
-    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
-            "role" => text(map, &mut self.role)?,
+            "role" => decode_string(map, &mut self.role)?,
             "permissions" => {
-                if let Some(permissions) = permissions(map)? {
+                if let Some(permissions) = decode_permissions(map)? {
                     self.permissions = permissions;
                 }
             }
-            "grant" => self.grant = permissions(map)?,
-            "revoke" => self.revoke = permissions(map)?,
+            "grant" => self.grant = decode_permissions(map)?,
+            "revoke" => self.revoke = decode_permissions(map)?,
             _ => drop(map.next_value::<IgnoredAny>()?),
         }
         Ok(())
@@ -152,7 +152,7 @@ impl GoObject for RoleInput {
 }
 
 impl GoObject for KvPermissions {
-    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
             "kv" => {
                 if let Some(GoDecoded(permissions)) = map.next_value::<Option<GoDecoded<Permissions>>>()? {
@@ -166,10 +166,10 @@ impl GoObject for KvPermissions {
 }
 
 impl GoObject for Permissions {
-    fn member<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
-            "read" => self.read = texts(map)?,
-            "write" => self.write = texts(map)?,
+            "read" => self.read = decode_strings(map)?,
+            "write" => self.write = decode_strings(map)?,
             _ => drop(map.next_value::<IgnoredAny>()?),
         }
         Ok(())

@@ -17,7 +17,9 @@ use crate::store::http::authorization::require_root;
 use crate::store::http::body::BodyStream;
 use crate::store::http::go_compat::form::{FormField, RequestForm};
 use crate::store::http::head::RequestHead;
-use crate::store::http::response::{cluster_header, json, message, method_not_allowed, not_found};
+use crate::store::http::response::{
+    json, message_response, method_not_allowed, not_found, set_cluster_header,
+};
 use crate::store::http::{HandlerContext, body};
 
 /// A request for a single user or role.
@@ -33,7 +35,7 @@ pub(in crate::store::http) enum AuthRequestError {
     Request(&'static str),
     /// The user or role does not exist.
     Missing(Vec<u8>),
-    /// The store is unavailable or, as in etcd, the query is malformed.
+    /// Internal server error: the store is unavailable. A malformed query gets this error too, as in etcd.
     Server,
 }
 
@@ -46,10 +48,10 @@ impl From<AuthError> for AuthRequestError {
 impl AuthRequestError {
     fn into_response(self) -> Response {
         match self {
-            Self::Refused(error) => error::response(&error),
-            Self::Request(text) => message(StatusCode::BAD_REQUEST, text.as_bytes()),
-            Self::Missing(text) => message(StatusCode::NOT_FOUND, &text),
-            Self::Server => message(StatusCode::INTERNAL_SERVER_ERROR, b"Internal Server Error"),
+            Self::Refused(error) => error::auth_error_response(&error),
+            Self::Request(text) => message_response(StatusCode::BAD_REQUEST, text.as_bytes()),
+            Self::Missing(text) => message_response(StatusCode::NOT_FOUND, &text),
+            Self::Server => message_response(StatusCode::INTERNAL_SERVER_ERROR, b"Internal Server Error"),
         }
     }
 }
@@ -57,8 +59,8 @@ impl AuthRequestError {
 pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
     let RequestHead { method, path, query, headers, .. } = head;
     // A trailing slash is ignored, except after `/enable`.
-    let pieces: Vec<&[u8]> = path.strip_suffix(b"/").unwrap_or(path).split(|byte| *byte == b'/').collect();
-    match pieces[..] {
+    let segments: Vec<&[u8]> = path.strip_suffix(b"/").unwrap_or(path).split(|byte| *byte == b'/').collect();
+    match segments[..] {
         [_, b"enable"] if path == b"/enable" => handle_enable(api, head).await,
         [_, kind @ (b"users" | b"roles")] => {
             if *method != Method::GET {
@@ -67,8 +69,8 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
             if let Err(denied) = require_root(api, head).await {
                 return denied;
             }
-            let page = collection(api, kind == b"users", query).await;
-            with_cluster_id(api, page.unwrap_or_else(AuthRequestError::into_response))
+            let result = list_users_or_roles(api, kind == b"users", query).await;
+            with_cluster_id(api, result.unwrap_or_else(AuthRequestError::into_response))
         }
         [_, kind @ (b"users" | b"roles"), name] => {
             if !matches!(*method, Method::GET | Method::PUT | Method::DELETE) {
@@ -77,29 +79,33 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
             if let Err(denied) = require_root(api, head).await {
                 return denied;
             }
-            let asked = match *method {
+            let request = match *method {
                 Method::GET => AuthEntryRequest::Get,
                 Method::DELETE => AuthEntryRequest::Delete,
                 _ => match body::read(body, headers, api.store.limits()).await {
                     Ok(body) => AuthEntryRequest::Put(body),
-                    Err(broken) => return with_cluster_id(api, input::body_error_response(&broken)),
+                    Err(error) => return with_cluster_id(api, input::body_error_response(&error)),
                 },
             };
-            let page = match kind {
-                b"users" => users::handle(api, name, asked, query).await,
-                _ => roles::handle(api, name, asked).await,
+            let result = match kind {
+                b"users" => users::handle(api, name, request, query).await,
+                _ => roles::handle(api, name, request).await,
             };
-            with_cluster_id(api, page.unwrap_or_else(AuthRequestError::into_response))
+            with_cluster_id(api, result.unwrap_or_else(AuthRequestError::into_response))
         }
-        [_, b"users" | b"roles", ..] => message(StatusCode::BAD_REQUEST, b"Invalid path"),
+        [_, b"users" | b"roles", ..] => message_response(StatusCode::BAD_REQUEST, b"Invalid path"),
         _ => not_found(),
     }
 }
 
 /// `GET /v2/auth/users` and `GET /v2/auth/roles`.
-async fn collection(api: &HandlerContext, users: bool, query: &str) -> Result<Response, AuthRequestError> {
+async fn list_users_or_roles(
+    api: &HandlerContext,
+    users: bool,
+    query: &str,
+) -> Result<Response, AuthRequestError> {
     read_barrier(api, query).await?;
-    let body = if users { users::list(api) } else { roles::list(api) };
+    let body = if users { users::list_users(api) } else { roles::list_roles(api) };
     // etcd validates the query only at this point.
     RequestForm::parse(None, query).map_err(|_| AuthRequestError::Server)?;
     Ok(json(StatusCode::OK, body))
@@ -107,19 +113,19 @@ async fn collection(api: &HandlerContext, users: bool, query: &str) -> Result<Re
 
 /// Serves `/v2/auth/enable`. Any client may read the state; changing it requires root.
 async fn handle_enable(api: &HandlerContext, head: RequestHead<'_>) -> Response {
-    let on = match *head.method {
+    let enable = match *head.method {
         Method::GET => None,
         Method::PUT => Some(true),
         Method::DELETE => Some(false),
         _ => return method_not_allowed("GET,PUT,DELETE"),
     };
-    if on.is_some()
+    if enable.is_some()
         && let Err(denied) = require_root(api, head).await
     {
         return denied;
     }
-    let page = async {
-        let Some(on) = on else {
+    let result = async {
+        let Some(enable) = enable else {
             read_barrier(api, "").await?;
             let enabled = {
                 let auth = api.store.auth();
@@ -130,12 +136,12 @@ async fn handle_enable(api: &HandlerContext, head: RequestHead<'_>) -> Response 
             return Ok(json(StatusCode::OK, format!("{{\"enabled\":{enabled}}}\n").into()));
         };
         // etcd reads the enabled flag twice more before changing it.
-        let used = api.store.auth().borrow().is_initialized();
-        count_gets(api, [used, used]);
-        propose(api, if on { AuthCommand::Enable } else { AuthCommand::Disable }).await?;
+        let initialized = api.store.auth().borrow().is_initialized();
+        count_gets(api, [initialized, initialized]);
+        propose(api, if enable { AuthCommand::Enable } else { AuthCommand::Disable }).await?;
         Ok(json(StatusCode::OK, Bytes::new()))
     };
-    with_cluster_id(api, page.await.unwrap_or_else(AuthRequestError::into_response))
+    with_cluster_id(api, result.await.unwrap_or_else(AuthRequestError::into_response))
 }
 
 /// Waits until this node has applied all acknowledged writes, unless the query has `quorum=false`.
@@ -150,15 +156,18 @@ async fn read_barrier(api: &HandlerContext, query: &str) -> Result<(), AuthReque
 }
 
 async fn propose(api: &HandlerContext, command: AuthCommand) -> Result<AuthChange, AuthRequestError> {
-    let done = api.store.propose(Command::Auth(Box::new(command))).await.map_err(|error| {
+    let applied = api.store.propose(Command::Auth(Box::new(command))).await.map_err(|error| {
         tracing::info!(%error, "auth change failed or timed out");
         AuthRequestError::Server
     })?;
-    Ok((*done.auth.ok_or(AuthRequestError::Server)?)?)
+    Ok((*applied.auth.ok_or(AuthRequestError::Server)?)?)
 }
 
 /// Hashes a password; returns `None` if it is empty.
-async fn hash(api: &HandlerContext, password: String) -> Result<Option<PasswordHash>, AuthRequestError> {
+async fn hash_password(
+    api: &HandlerContext,
+    password: String,
+) -> Result<Option<PasswordHash>, AuthRequestError> {
     if password.is_empty() {
         return Ok(None);
     }
@@ -176,6 +185,6 @@ fn count_gets(api: &HandlerContext, found: impl IntoIterator<Item = bool>) {
 }
 
 fn with_cluster_id(api: &HandlerContext, mut response: Response) -> Response {
-    cluster_header(response.headers_mut(), api.store.node().identity().cluster);
+    set_cluster_header(response.headers_mut(), api.store.node().identity().cluster);
     response
 }

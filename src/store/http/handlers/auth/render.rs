@@ -6,11 +6,11 @@ use crate::keyspace::auth::{Permissions, StoredRole};
 use crate::keyspace::json_string;
 
 /// Renders the response to a user change: the user with role names, and a newline.
-pub fn user(name: &str, roles: Option<&[String]>) -> Bytes {
+pub fn user_json(name: &str, roles: Option<&[String]>) -> Bytes {
     let mut out = b"{\"user\":".to_vec();
     json_string(&mut out, name.as_bytes());
     out.extend_from_slice(b",\"roles\":");
-    string_array(&mut out, roles);
+    write_string_array(&mut out, roles);
     out.extend_from_slice(b"}\n");
     out.into()
 }
@@ -30,7 +30,7 @@ pub fn user_with_roles(name: &str, roles: impl IntoIterator<Item = Vec<u8>>) -> 
 }
 
 /// The list of users; `null` when there are none.
-pub fn users(users: &[Vec<u8>]) -> Bytes {
+pub fn user_list_json(users: &[Vec<u8>]) -> Bytes {
     if users.is_empty() {
         return Bytes::from_static(b"{\"users\":null}\n");
     }
@@ -38,44 +38,44 @@ pub fn users(users: &[Vec<u8>]) -> Bytes {
 }
 
 /// The list of roles, which is never empty.
-pub fn roles(roles: &[Vec<u8>]) -> Bytes {
+pub fn role_list_json(roles: &[Vec<u8>]) -> Bytes {
     [b"{\"roles\":[", roles.join(&b',').as_slice(), b"]}\n"].concat().into()
 }
 
-pub fn role(name: &str, role: &StoredRole) -> Vec<u8> {
+pub fn role_json(name: &str, role: &StoredRole) -> Vec<u8> {
     let mut out = b"{\"role\":".to_vec();
     json_string(&mut out, name.as_bytes());
-    permissions(&mut out, "permissions", Some(&role.permissions));
-    permissions(&mut out, "grant", role.grant.as_ref());
-    permissions(&mut out, "revoke", role.revoke.as_ref());
+    write_permissions(&mut out, "permissions", Some(&role.permissions));
+    write_permissions(&mut out, "grant", role.grant.as_ref());
+    write_permissions(&mut out, "revoke", role.revoke.as_ref());
     out.push(b'}');
     out
 }
 
 /// Renders a role and a newline.
-pub fn role_line(name: &str, shown: &StoredRole) -> Bytes {
-    let mut out = role(name, shown);
+pub fn role_line(name: &str, stored_role: &StoredRole) -> Bytes {
+    let mut out = role_json(name, stored_role);
     out.push(b'\n');
     out.into()
 }
 
-fn permissions(out: &mut Vec<u8>, member: &str, permissions: Option<&Permissions>) {
+fn write_permissions(out: &mut Vec<u8>, field: &str, permissions: Option<&Permissions>) {
     let Some(Permissions { read, write }) = permissions else { return };
-    out.extend_from_slice(format!(",\"{member}\":{{\"kv\":{{\"read\":").as_bytes());
-    string_array(out, read.as_deref());
+    out.extend_from_slice(format!(",\"{field}\":{{\"kv\":{{\"read\":").as_bytes());
+    write_string_array(out, read.as_deref());
     out.extend_from_slice(b",\"write\":");
-    string_array(out, write.as_deref());
+    write_string_array(out, write.as_deref());
     out.extend_from_slice(b"}}");
 }
 
-fn string_array(out: &mut Vec<u8>, list: Option<&[String]>) {
+fn write_string_array(out: &mut Vec<u8>, list: Option<&[String]>) {
     let Some(list) = list else {
         out.extend_from_slice(b"null");
         return;
     };
     out.push(b'[');
-    for (place, text) in list.iter().enumerate() {
-        if place > 0 {
+    for (position, text) in list.iter().enumerate() {
+        if position > 0 {
             out.push(b',');
         }
         json_string(out, text.as_bytes());
@@ -93,17 +93,17 @@ mod tests {
 
     #[test]
     fn lists_that_were_never_set_are_null_and_empty_ones_are_not() {
-        let shown = StoredRole {
+        let stored_role = StoredRole {
             permissions: Permissions { read: None, write: Some(vec![]) },
             grant: Some(Permissions { read: Some(vec!["/<".into(), "/b".into()]), write: None }),
             revoke: None,
         };
         assert_eq!(
-            text(role("r", &shown)),
+            text(role_json("r", &stored_role)),
             r#"{"role":"r","permissions":{"kv":{"read":null,"write":[]}},"grant":{"kv":{"read":["/\u003c","/b"],"write":null}}}"#
         );
-        assert_eq!(text(user("u", None)), "{\"user\":\"u\",\"roles\":null}\n");
-        assert_eq!(text(users(&[])), "{\"users\":null}\n");
+        assert_eq!(text(user_json("u", None)), "{\"user\":\"u\",\"roles\":null}\n");
+        assert_eq!(text(user_list_json(&[])), "{\"users\":null}\n");
     }
 
     #[test]

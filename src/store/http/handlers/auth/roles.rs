@@ -12,28 +12,28 @@ use crate::store::http::HandlerContext;
 use crate::store::http::response::json;
 
 /// Renders all roles, including root.
-pub fn list(api: &HandlerContext) -> Bytes {
+pub fn list_roles(api: &HandlerContext) -> Bytes {
     let auth = api.store.auth().borrow().clone();
     count_gets(api, [auth.is_initialized()]);
     let mut roles = Vec::new();
     for name in auth.role_names() {
         if let Some(role) = auth.role(name.as_bytes()) {
             count_gets(api, (name != ROOT).then_some(true));
-            roles.push(render::role(name, &role));
+            roles.push(render::role_json(name, &role));
         }
     }
-    render::roles(&roles)
+    render::role_list_json(&roles)
 }
 
 /// Handles a request for one role.
 pub async fn handle(
     api: &HandlerContext,
     name: &[u8],
-    asked: AuthEntryRequest,
+    request: AuthEntryRequest,
 ) -> Result<Response, AuthRequestError> {
-    match asked {
-        AuthEntryRequest::Get => get(api, name).await,
-        AuthEntryRequest::Put(body) => put(api, name, &body.bytes).await,
+    match request {
+        AuthEntryRequest::Get => get_role(api, name).await,
+        AuthEntryRequest::Put(body) => put_role(api, name, &body.bytes).await,
         AuthEntryRequest::Delete => {
             propose(api, AuthCommand::DeleteRole { name: name.into() }).await?;
             Ok(json(StatusCode::OK, Bytes::new()))
@@ -41,7 +41,7 @@ pub async fn handle(
     }
 }
 
-async fn get(api: &HandlerContext, name: &[u8]) -> Result<Response, AuthRequestError> {
+async fn get_role(api: &HandlerContext, name: &[u8]) -> Result<Response, AuthRequestError> {
     read_barrier(api, "").await?;
     let auth = api.store.auth().borrow().clone();
     let role = auth.role(name);
@@ -52,7 +52,7 @@ async fn get(api: &HandlerContext, name: &[u8]) -> Result<Response, AuthRequestE
     }
 }
 
-async fn put(api: &HandlerContext, name: &[u8], body: &[u8]) -> Result<Response, AuthRequestError> {
+async fn put_role(api: &HandlerContext, name: &[u8], body: &[u8]) -> Result<Response, AuthRequestError> {
     let RoleInput { role, permissions, grant, revoke } = input::parse(body)?;
     if role.as_bytes() != name {
         return Err(AuthRequestError::Request("Role JSON name does not match the name in the URL"));
