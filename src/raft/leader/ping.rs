@@ -21,12 +21,15 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const LOGGED_ROUND_TRIP: Duration = Duration::from_millis(50);
 
 /// State of the link to a member. Its changes are logged.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LinkState {
     Near,
     Distant,
     TooSlow,
-    Down,
+    /// The member's host rejects or closes the connection.
+    Refused,
+    /// No reply arrives.
+    Silent,
 }
 
 impl RaftNode {
@@ -92,7 +95,10 @@ fn link_state(result: PingResult, before: Option<LinkState>, election: Duration)
     // Use hysteresis, so that a round-trip time near the threshold does not flood the log.
     let distant = if before == Some(LinkState::Distant) { LOGGED_ROUND_TRIP / 2 } else { LOGGED_ROUND_TRIP };
     match result {
-        Err(_) => LinkState::Down,
+        Err(io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable) => {
+            LinkState::Silent
+        }
+        Err(_) => LinkState::Refused,
         Ok(round_trip) if round_trip > election => LinkState::TooSlow,
         Ok(round_trip) if round_trip >= distant => LinkState::Distant,
         Ok(_) => LinkState::Near,
@@ -110,8 +116,12 @@ fn log_change(
     let round_trip_ms = result.ok().map(|round_trip| round_trip.as_millis());
     let error = error.map(|error| error.to_string());
     match change {
-        (None, LinkState::Down) => tracing::info!(member, name, error, "member is not reachable yet"),
-        (_, LinkState::Down) => tracing::warn!(member, name, error, "member became unreachable"),
+        (None, LinkState::Refused | LinkState::Silent) => {
+            tracing::info!(member, name, error, "member is not reachable yet")
+        }
+        (_, LinkState::Refused | LinkState::Silent) => {
+            tracing::warn!(member, name, error, "member became unreachable")
+        }
         (_, LinkState::TooSlow) => tracing::warn!(
             member,
             name,
@@ -121,7 +131,9 @@ fn log_change(
         (_, LinkState::Distant) => {
             tracing::info!(member, name, round_trip_ms, "member is distant or busy; Raft timeouts adapt");
         }
-        (Some(LinkState::Down), LinkState::Near) => tracing::info!(member, name, "member is reachable"),
+        (Some(LinkState::Refused | LinkState::Silent), LinkState::Near) => {
+            tracing::info!(member, name, "member is reachable")
+        }
         (_, LinkState::Near) => {}
     }
 }
@@ -140,4 +152,16 @@ async fn ping(node: &RaftNode, id: u64, peer: &Peer) -> io::Result<Duration> {
     let sent_at = Instant::now();
     control.call(&PeerRequest::Belong, CONNECT_TIMEOUT).await?;
     Ok(sent_at.elapsed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partition_right_after_a_refusal_is_a_new_state() {
+        let state = |error| link_state(Err(error), None, Duration::from_secs(1));
+        assert_ne!(state(io::ErrorKind::PermissionDenied), state(io::ErrorKind::TimedOut));
+        assert_eq!(state(io::ErrorKind::HostUnreachable), state(io::ErrorKind::TimedOut));
+    }
 }
