@@ -72,7 +72,8 @@ fn a_reboot_keeps_the_files_and_the_identity_and_changes_the_boot_id() {
     let before = machine.boot_id();
     let mut sleeper = start_sleeper(machine);
 
-    machine.ok(&[
+    // The shutdown can close the bus before the reply arrives. The new boot id proves that the call worked.
+    machine.run(&[
         "busctl",
         "call",
         "org.freedesktop.login1",
