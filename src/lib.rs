@@ -40,6 +40,7 @@
 //! | [`trust`] | TLS, the cluster's certificate authority, join tokens | |
 //! | [`config`] | settings from files, environment and flags | |
 //! | [`chain`](mod@chain) | formatting an error with its causes | |
+//! | [`random`] | random numbers from the kernel | |
 //! | [`repeats`] | log throttling | |
 //! | `fuzzing` | fuzz targets, for tests and `contrib/fuzz` only | |
 //! | [`ids`] | validated identifiers | all |
@@ -52,7 +53,7 @@
 //!
 //! - Pure modules use no runtime, disk, D-Bus, clock, socket or hash-ordered collection.
 //! - `openraft` and `sled` appear only in `raft`, `warp` only in `store::http`, `zbus` only in `systemd`, `reqwest` and
-//!   `hickory_resolver` only in `client`, and TLS and certificate crates only in `trust`.
+//!   the DNS resolver only in `client`, and TLS and certificate crates only in `trust`.
 //! - Helpers never use `store`, `raft` or `keyspace`.
 //! - Dependencies point downwards; the test lists those allowed for each module. `store` may use `client`, because a
 //!   node without data finds its cluster as a client.
@@ -105,6 +106,7 @@ pub mod ids;
 pub mod keyspace;
 pub mod model;
 pub mod raft;
+pub mod random;
 pub mod reboot;
 pub mod registry;
 pub mod repeats;

@@ -4,16 +4,19 @@
 //! the kernel releases it when the process exits. The store and the DNS server need none: their ports and data directory are exclusive.
 
 use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::Path;
 use std::time::Duration;
 
-use nix::sys::socket::{UnixCredentials, getsockopt, sockopt::PeerCredentials};
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, UnixAddr, UnixCredentials, connect, getsockopt, socket,
+    sockopt::PeerCredentials,
+};
 use nix::unistd::{User, geteuid};
 use sha2::{Digest, Sha256};
-use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::Failure;
 use crate::config::ClientSettings;
@@ -123,8 +126,13 @@ fn hold_lock_socket(listener: UnixListener) -> io::Result<()> {
 }
 
 fn holder_credentials(name: &str) -> io::Result<UnixCredentials> {
-    let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
-    socket.connect(&SockAddr::unix(format!("\0{name}"))?)?;
+    let socket = socket(
+        AddressFamily::Unix,
+        SockType::Stream,
+        SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC,
+        None,
+    )?;
+    connect(socket.as_raw_fd(), &UnixAddr::new_abstract(name.as_bytes())?)?;
     Ok(getsockopt(&socket, PeerCredentials)?)
 }
 
@@ -141,7 +149,7 @@ mod tests {
 
     /// Returns a service name that no concurrent test run uses.
     fn unique_service() -> String {
-        format!("test-{}", getrandom::u64().unwrap())
+        format!("test-{}", crate::random::u64().unwrap())
     }
 
     #[test]

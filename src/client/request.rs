@@ -3,9 +3,9 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
 use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use reqwest::{Method, Response};
+use tokio_util::bytes::Bytes;
 use url::Url;
 
 use super::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailedAttempt};

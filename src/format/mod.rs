@@ -11,6 +11,7 @@
 //! - Only the outermost struct or variant can grow, because nested ones have no length. `extendable!` adds a length
 //!   prefix to a nested type. All other nested types must never change.
 
+pub mod byte_string;
 mod fields;
 mod file_header;
 mod nested;

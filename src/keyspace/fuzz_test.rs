@@ -1,8 +1,8 @@
 //! Fuzz targets for commands and backups; see [`crate::fuzzing`].
 
-use bytes::Bytes;
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
+use tokio_util::bytes::Bytes;
 
 use super::backup::frame::FrameHeader;
 use super::backup::{

@@ -63,7 +63,9 @@ fn intended_section(entry: &UnitFileEntry) -> Option<&'static str> {
         (true, false) => MAX_TYPO_DISTANCE,
     };
     let name = normalize(&entry.section);
-    [FLEET, MUSTER_SECTION].into_iter().find(|ours| strsim::osa_distance(&name, &normalize(ours)) <= limit)
+    [FLEET, MUSTER_SECTION]
+        .into_iter()
+        .find(|ours| super::nearest::edit_distance(&name, &normalize(ours)) <= limit)
 }
 
 #[cfg(test)]

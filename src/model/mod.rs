@@ -21,6 +21,7 @@ pub mod machine;
 pub mod nearest;
 pub mod options;
 pub mod partition;
+mod pattern;
 pub mod reboot;
 mod record_time;
 pub mod replicas;

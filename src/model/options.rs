@@ -9,6 +9,7 @@ use crate::ids::UnitName;
 use super::affinity::Affinity;
 use super::failure::{self, OnFailure, OnHeartbeatLost};
 use super::nearest::nearest;
+use super::pattern::NamePattern;
 use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
 
 /// A unit's placement constraints and recovery policies. The default allows any machine.
@@ -309,12 +310,12 @@ impl UnitOptions {
 
 /// Compiled glob patterns for unit names.
 #[derive(Clone, Debug, Default)]
-pub struct UnitPatterns(Vec<glob::Pattern>);
+pub struct UnitPatterns(Vec<NamePattern>);
 
 impl UnitPatterns {
     /// Compiles `texts`, skipping invalid patterns. [`UnitOptions::parse`] has already rejected those in unit files.
     pub fn new(texts: &[String]) -> Self {
-        Self(texts.iter().filter_map(|text| compile_pattern(text).ok()).collect())
+        Self(texts.iter().filter_map(|text| text.parse().ok()).collect())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -359,36 +360,14 @@ fn parse_metadata_pair(value: &str) -> Result<(String, String), String> {
 /// Splits `value` at white space and validates each pattern.
 fn parse_patterns(value: &str) -> Result<Vec<String>, String> {
     let validate = |text: &str| {
-        compile_pattern(text).map(|_| text.to_string()).map_err(|e| format!("{text}: {}", e.msg))
+        text.parse::<NamePattern>().map(|_| text.to_string()).map_err(|error| format!("{text}: {error}"))
     };
     value.split_whitespace().map(validate).collect()
 }
 
 /// Returns whether `unit` matches `pattern`. An invalid pattern matches nothing.
 fn matches(pattern: &str, unit: &UnitName) -> bool {
-    compile_pattern(pattern).is_ok_and(|compiled| compiled.matches(unit.as_str()))
-}
-
-/// Compiles a fleet pattern (`*`, `?`, `[a-z]`, `[^a]`, backslash escapes) for the `glob` crate, which uses `[!a]` and
-/// has no backslash escapes.
-fn compile_pattern(pattern: &str) -> Result<glob::Pattern, glob::PatternError> {
-    let mut rewritten = String::new();
-    let mut rest = pattern.chars().peekable();
-    while let Some(c) = rest.next() {
-        match c {
-            '\\' => {
-                let literal = rest.next().unwrap_or('\\');
-                rewritten.push_str(&glob::Pattern::escape(&literal.to_string()));
-            }
-            '[' if rest.peek() == Some(&'^') => {
-                rest.next();
-                rewritten.push_str("[!");
-            }
-            '*' if rewritten.ends_with('*') && !rewritten.ends_with("[*") => {}
-            c => rewritten.push(c),
-        }
-    }
-    glob::Pattern::new(&rewritten)
+    pattern.parse::<NamePattern>().is_ok_and(|compiled| compiled.matches(unit.as_str()))
 }
 
 #[cfg(test)]

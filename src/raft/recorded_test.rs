@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::path::PathBuf;
 
-use bytes::Bytes;
 use futures_util::StreamExt;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
@@ -18,6 +17,7 @@ use openraft::raft::{
 use openraft::{EntryPayload, Membership};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio_util::bytes::Bytes;
 use tokio_util::codec::FramedRead;
 
 use super::membership::bootstrap_decision::{BootstrapProposal, BootstrapState, DataDirStatus};

@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use bytes::Bytes;
 use openraft::impls::leader_id_std;
 use openraft::{LogId, StoredMembership, Vote};
 use serde::{Deserialize, Serialize};
+use tokio_util::bytes::Bytes;
 
 use crate::clock::Stamp;
 
@@ -57,6 +57,7 @@ pub struct Proposal {
     pub at: Stamp,
     pub ticket: BatchId,
     /// The encoded commands (see [`crate::keyspace::batch`]).
+    #[serde(with = "crate::format::byte_string")]
     pub commands: Bytes,
 }
 

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use hyper::{Method, Request, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
+use tokio_util::bytes::Bytes;
 
 use super::RebootCoordinator;
 use super::host::RebootHost;

@@ -13,18 +13,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use socket2::SockRef;
+use nix::sys::socket::{setsockopt, sockopt::TcpUserTimeout};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, ToSocketAddrs, UnixListener, UnixStream, lookup_host};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use tokio_util::bytes::Bytes;
 use url::Url;
 
 use crate::config::{ListenerKind, ListenerTls};
@@ -161,7 +161,7 @@ impl ServerListener {
             Self::Network(listener, tls) => {
                 let (stream, from) = listener.accept().await?;
                 // This can fail if the client has already disconnected.
-                let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+                let _ = setsockopt(&stream, TcpUserTimeout, &(TCP_USER_TIMEOUT.as_millis() as u32));
                 Ok(AcceptedConnection::Network(stream, from, tls.clone()))
             }
             Self::Socket(listener) => Ok(AcceptedConnection::Socket(listener.accept().await?.0)),

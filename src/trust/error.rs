@@ -32,8 +32,8 @@ impl TrustError {
     }
 }
 
-impl From<rustls::Error> for TrustError {
-    fn from(error: rustls::Error) -> Self {
+impl From<tokio_rustls::rustls::Error> for TrustError {
+    fn from(error: tokio_rustls::rustls::Error) -> Self {
         Self::Setup(error.to_string())
     }
 }

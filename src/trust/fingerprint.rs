@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
+use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::pem;
 

@@ -1,8 +1,8 @@
 //! PEM encoding of certificates (RFC 7468).
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 const LINE_CHARS: usize = 64;
 

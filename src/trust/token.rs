@@ -75,9 +75,9 @@ pub enum TokenError {
 
 impl JoinSecret {
     /// Generates a random 128-bit secret.
-    pub fn generate() -> Result<Self, getrandom::Error> {
+    pub fn generate() -> Result<Self, std::io::Error> {
         let mut bytes = [0; SECRET_BYTES];
-        getrandom::fill(&mut bytes)?;
+        crate::random::fill(&mut bytes)?;
         Ok(Self(bytes))
     }
 

@@ -13,7 +13,7 @@ use common::ports::free_ports;
 use common::wait_for;
 use muster::config::ClientTls;
 use muster::trust::TlsClient;
-use rustls::ClientConnection;
+use tokio_rustls::rustls::ClientConnection;
 
 const LIMIT: Duration = Duration::from_secs(30);
 

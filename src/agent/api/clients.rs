@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request, StatusCode};
+use tokio_util::bytes::Bytes;
 
 use super::certificate_check::CertificateChecker;
 use super::fleet::AgentApiError;

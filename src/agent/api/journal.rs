@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::bytes::Bytes;
 use url::form_urlencoded;
 
 use super::AgentApi;

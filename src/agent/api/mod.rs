@@ -11,9 +11,9 @@ pub use server::AgentApiServer;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use hyper::{Request, Response, StatusCode};
 use tokio::sync::Semaphore;
+use tokio_util::bytes::Bytes;
 
 use crate::agent::AgentMetrics;
 use crate::client::{Client, ClientError};

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method, Request};
 use serde::Deserialize;
 use serde_json::Value;
+use tokio_util::bytes::Bytes;
 use url::Url;
 
 use super::args::FleetctlArgs;

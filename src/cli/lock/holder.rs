@@ -113,7 +113,7 @@ pub(in crate::cli) fn new_ticket(slots: u32, value: Option<String>) -> Result<Lo
         since: RecordTime::new(wall_time()),
         slots,
         value,
-        nonce: format!("{:016x}", getrandom::u64().map_err(Failure::new)?),
+        nonce: format!("{:016x}", crate::random::u64().map_err(Failure::new)?),
     })
 }
 

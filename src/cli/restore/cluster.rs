@@ -3,8 +3,8 @@
 use std::io::{IsTerminal, Read};
 use std::path::Path;
 
-use bytes::Bytes;
 use serde::Serialize;
+use tokio_util::bytes::Bytes;
 
 use super::super::backup::{
     ProgressLine, display_name, format_checksum, open_backup, render_summary, verify_backup_file,

@@ -38,8 +38,9 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     if let Some(name) = &args.budget {
         require_relevant_budget(client, name, &machines).await?;
     }
-    let id =
-        RunId::new(getrandom::u32().map_err(|error| Failure::new(format!("no random numbers: {error}")))?);
+    let id = RunId::new(
+        crate::random::u32().map_err(|error| Failure::new(format!("no random numbers: {error}")))?,
+    );
     let run = RunRecord {
         command: args.command.clone(),
         since: RecordTime::new(wall_time()),

@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
 use nix::unistd::{AccessFlags, access};
 use reqwest::{ClientBuilder, Response};
 use serde::Deserialize;
+use tokio_util::bytes::{Buf, Bytes, BytesMut};
 use url::Url;
 
 use crate::client::ClientError;

@@ -3,10 +3,10 @@
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::Duration;
 
-use bytes::Bytes;
 use reqwest::{Method, Response};
 use serde::Deserialize;
 use tokio::time::Instant;
+use tokio_util::bytes::Bytes;
 use url::Url;
 
 use crate::client::Client;

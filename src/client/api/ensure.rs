@@ -114,7 +114,7 @@ async fn retry_on_conflict(step: impl AsyncFn() -> Result<bool, ClientError>) ->
 
 fn random_password() -> Result<String, ClientError> {
     let mut bytes = [0; PASSWORD_BYTES];
-    getrandom::fill(&mut bytes)
+    crate::random::fill(&mut bytes)
         .map_err(|error| ClientError::Setup { problem: format!("no random numbers: {error}") })?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }

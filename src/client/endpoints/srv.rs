@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use hickory_resolver::TokioResolver;
-use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::proto::rr::{RData, Record};
+use hickory_server::resolver::TokioResolver;
+use hickory_server::resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
+use hickory_server::resolver::net::runtime::TokioRuntimeProvider;
+use hickory_server::resolver::proto::rr::{RData, Record};
 use url::{Host, Url};
 
 /// Timeout of one query to one name server. Each query gets two attempts.

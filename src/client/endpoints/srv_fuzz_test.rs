@@ -1,6 +1,6 @@
 //! Fuzz target for DNS responses; see [`crate::fuzzing`].
 
-use hickory_resolver::proto::op::Message;
+use hickory_server::resolver::proto::op::Message;
 
 use super::{parse_targets, target_urls};
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use hickory_server::Server;
 use hickory_server::net::runtime::Time;
 use hickory_server::proto::op::{Edns, Metadata, OpCode, ResponseCode};
@@ -181,13 +181,24 @@ impl DnsHandler {
     }
 }
 
-#[async_trait]
 impl RequestHandler for DnsHandler {
-    async fn handle_request<R: ResponseHandler, T: Time>(
-        &self,
-        request: &Request,
-        mut handle: R,
-    ) -> ResponseInfo {
+    fn handle_request<
+        'handler: 'future,
+        'request: 'future,
+        'future,
+        R: ResponseHandler + 'future,
+        T: Time + 'future,
+    >(
+        &'handler self,
+        request: &'request Request,
+        handle: R,
+    ) -> BoxFuture<'future, ResponseInfo> {
+        Box::pin(self.send_reply(request, handle))
+    }
+}
+
+impl DnsHandler {
+    async fn send_reply<R: ResponseHandler>(&self, request: &Request, mut handle: R) -> ResponseInfo {
         let mut metadata = Metadata::response_from_request(&request.metadata);
         // An unsupported EDNS version must be answered with BADVERS (RFC 6891, section 6.1.3).
         let is_newer = request.edns.as_ref().is_some_and(|edns| edns.version() > 0);

@@ -6,9 +6,9 @@
 //! 4. The number of records (64 bits, little endian).
 //! 5. The SHA-256 of all preceding bytes.
 
-use bytes::{Buf, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use tokio_util::bytes::{Buf, Bytes, BytesMut};
 
 use super::check::{BackupValidator, InvalidRecordError, KeyCounts};
 use super::form1;

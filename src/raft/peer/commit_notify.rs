@@ -129,10 +129,10 @@ impl<S: Stream<Item = AppendRequest> + Unpin> CommitCoalescer<S> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use futures_util::FutureExt;
     use openraft::Entry;
     use tokio::sync::mpsc;
+    use tokio_util::bytes::Bytes;
 
     use super::*;
     use crate::clock::Stamp;

@@ -1,9 +1,9 @@
 //! Fuzz targets for the peer protocol; see [`crate::fuzzing`].
 
-use bytes::BytesMut;
 use openraft::EntryPayload;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio_util::bytes::BytesMut;
 use tokio_util::codec::Decoder;
 
 use super::handshake::{Hello, HelloResponse, PREFACE, check_preface, check_response, negotiate_version};

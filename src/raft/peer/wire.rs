@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use bytes::{Buf, Bytes, BytesMut};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
     VoteResponse,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio_util::bytes::{Buf, Bytes, BytesMut};
 use tokio_util::codec::LengthDelimitedCodec;
 
 use super::identity::PeerRejection;
@@ -45,7 +45,12 @@ pub enum PeerRequest {
     /// The leader asks the receiver to take over.
     Transfer(TransferLeaderRequest<TypeConfig>),
     /// Carries the bytes at `offset` of snapshot transfer `id`.
-    Chunk { id: u64, offset: u64, data: Bytes },
+    Chunk {
+        id: u64,
+        offset: u64,
+        #[serde(with = "crate::format::byte_string")]
+        data: Bytes,
+    },
     /// Ends snapshot transfer `id` and installs the snapshot.
     Install {
         id: u64,
@@ -55,7 +60,11 @@ pub enum PeerRequest {
         length: u64,
     },
     /// Asks the leader to commit a batch of encoded commands.
-    Propose { ticket: BatchId, commands: Bytes },
+    Propose {
+        ticket: BatchId,
+        #[serde(with = "crate::format::byte_string")]
+        commands: Bytes,
+    },
     /// Asks the leader for the index that a linearizable read must wait for.
     ReadIndex,
     /// Asks for the member list and the caller's member id. Allowed anonymously.

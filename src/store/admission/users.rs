@@ -31,7 +31,7 @@ impl Store {
             return Ok(());
         }
         let mut bytes = [0; PASSWORD_BYTES];
-        getrandom::fill(&mut bytes).map_err(|error| AdmissionError::User(error.to_string()))?;
+        crate::random::fill(&mut bytes).map_err(|error| AdmissionError::User(error.to_string()))?;
         let password = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let hash = Some(self.passwords().hash(password).await?);
         self.propose_auth(AuthCommand::CreateUser { name, hash, roles }).await

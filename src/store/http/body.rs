@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, stream};
 use hyper::body::{Body, Frame, Incoming};
 use tokio::time::{Instant, Sleep};
+use tokio_util::bytes::{Buf, Bytes};
 use warp::http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue};
 use warp::http::{HeaderMap, StatusCode};
 use warp::reply::Response;

@@ -1,6 +1,6 @@
 //! Builders for etcd-compatible HTTP responses and headers.
 
-use bytes::Bytes;
+use tokio_util::bytes::Bytes;
 use warp::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW,
     CONTENT_TYPE, HeaderName, HeaderValue,

@@ -204,11 +204,11 @@ mod tests {
     use std::pin::Pin;
     use std::task::{Context, Poll};
 
-    use bytes::Bytes;
     use hyper::Request;
     use hyper::body::{Body, Frame};
     use hyper::service::Service;
     use hyper_util::service::TowerToHyperService;
+    use tokio_util::bytes::Bytes;
     use warp::http::StatusCode;
 
     use super::*;

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 
-use bytes::Bytes;
+use tokio_util::bytes::Bytes;
 
 use crate::keyspace::KeyspaceEvent;
 

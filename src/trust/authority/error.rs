@@ -5,7 +5,7 @@ use crate::trust::fingerprint::Fingerprint;
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
     #[error("the system gives no random bytes")]
-    Random(#[source] getrandom::Error),
+    Random(#[source] std::io::Error),
     /// The private key cannot be parsed or generated.
     #[error("this is no private key in PEM (ECDSA P-256 in PKCS#8)")]
     Key(#[source] rcgen::Error),

@@ -8,7 +8,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, SerialNumber, date_time_ymd,
 };
-use rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::trusted_authorities::{COMMON_NAME_PREFIX, find_key};
@@ -146,6 +146,6 @@ fn base_params(now: Timestamp, lifetime: Duration) -> Result<CertificateParams, 
 
 fn random_bytes<const N: usize>() -> Result<[u8; N], AuthorityError> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(AuthorityError::Random)?;
+    crate::random::fill(&mut bytes).map_err(AuthorityError::Random)?;
     Ok(bytes)
 }

@@ -1,6 +1,6 @@
 //! Matches certificates to their CAs and keys. During a rotation the cluster has two CAs.
 
-use rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{AuthorityError, PrivateKey};

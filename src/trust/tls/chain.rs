@@ -4,7 +4,7 @@
 
 use std::cell::Cell;
 
-use rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 /// Maximum number of signatures verified per chain. The limit is needed because the peer chooses how many certificates

@@ -3,7 +3,8 @@
 use std::error::Error;
 use std::io;
 
-use rustls::{AlertDescription, CertificateError, InvalidMessage};
+use tokio_rustls::rustls;
+use tokio_rustls::rustls::{AlertDescription, CertificateError, InvalidMessage};
 
 /// Describes the TLS error in the source chain of `error`; `None` if there is none.
 pub fn describe_tls_error(error: &(dyn Error + 'static)) -> Option<String> {

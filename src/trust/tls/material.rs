@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::sign::CertifiedKey;
+use tokio_rustls::rustls::sign::CertifiedKey;
 
 use super::files::{self, TrustedRoots, load_roots};
 use super::revocation::RevocationLists;

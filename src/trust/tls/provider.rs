@@ -2,13 +2,14 @@
 
 use std::sync::{Arc, OnceLock};
 
-use rustls::crypto::CryptoProvider;
+use tokio_rustls::rustls;
+use tokio_rustls::rustls::crypto::CryptoProvider;
 /// The cryptography backend.
 #[cfg(feature = "aws-lc")]
-pub use rustls::crypto::aws_lc_rs as library;
+pub use tokio_rustls::rustls::crypto::aws_lc_rs as library;
 #[cfg(not(feature = "aws-lc"))]
-pub use rustls::crypto::ring as library;
-use rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
+pub use tokio_rustls::rustls::crypto::ring as library;
+use tokio_rustls::rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
 
 use crate::config::MinTlsVersion;
 use crate::trust::TrustError;
@@ -61,7 +62,7 @@ fn find_cipher_suite(name: &str) -> Result<SupportedCipherSuite, TrustError> {
 
 /// Suites by their IANA names, in the order in which they are offered.
 const SUITES: [(&str, rustls::CipherSuite); 9] = {
-    use rustls::CipherSuite as C;
+    use tokio_rustls::rustls::CipherSuite as C;
     [
         ("TLS_AES_128_GCM_SHA256", C::TLS13_AES_128_GCM_SHA256),
         ("TLS_AES_256_GCM_SHA384", C::TLS13_AES_256_GCM_SHA384),

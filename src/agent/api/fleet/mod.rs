@@ -13,9 +13,9 @@ mod write;
 pub(super) use error::AgentApiError;
 pub(super) use page::ListCache;
 
-use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, SERVER};
 use hyper::{Method, Request, Response, StatusCode};
+use tokio_util::bytes::Bytes;
 use url::form_urlencoded;
 
 use super::AgentApi;

@@ -144,7 +144,7 @@ impl ListCache {
 }
 
 fn random_list_id() -> Result<u64, AgentApiError> {
-    getrandom::u64().map_err(|error| AgentApiError::internal(format!("no chance is to be had: {error}")))
+    crate::random::u64().map_err(|error| AgentApiError::internal(format!("no chance is to be had: {error}")))
 }
 
 #[cfg(test)]

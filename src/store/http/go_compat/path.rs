@@ -1,6 +1,6 @@
 //! Decodes request paths and redirects non-canonical ones, like Go's `ServeMux`.
 
-use bytes::Bytes;
+use tokio_util::bytes::Bytes;
 use warp::http::header::{CONNECTION, HeaderValue, LOCATION};
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;

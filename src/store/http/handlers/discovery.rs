@@ -3,8 +3,8 @@
 
 use std::convert::Infallible;
 
-use bytes::Bytes;
 use futures_util::stream;
+use tokio_util::bytes::Bytes;
 use warp::http::header::HOST;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
@@ -81,7 +81,7 @@ fn parse_cluster_size(query: &str) -> Result<u64, String> {
 /// Returns 32 random hex digits, which make the registry URL unguessable.
 fn random_token() -> Option<String> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).ok()?;
+    crate::random::fill(&mut bytes).ok()?;
     Some(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 

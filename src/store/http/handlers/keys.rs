@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use tokio_util::bytes::Bytes;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 

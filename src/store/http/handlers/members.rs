@@ -1,7 +1,7 @@
 //! Handlers for `/v2/members`, which validate in etcd's order, and for the member endpoints below `/muster/v1`.
 
-use bytes::Bytes;
 use serde::Serialize;
+use tokio_util::bytes::Bytes;
 use warp::http::{HeaderMap, Method, StatusCode, header};
 use warp::reply::Response;
 

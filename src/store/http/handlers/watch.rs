@@ -1,6 +1,6 @@
 //! Accepts watches (`GET …?wait=true`). The `watch_stream` module writes their events.
 
-use bytes::Bytes;
+use tokio_util::bytes::Bytes;
 use warp::reply::Response;
 
 use super::params::KeyRequestParams;

@@ -8,7 +8,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use socket2::SockRef;
+use nix::sys::socket::setsockopt;
+use nix::{libc, setsockopt_impl, sockopt_impl};
 
 use super::framing::Framing;
 use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
@@ -90,8 +91,10 @@ pub async fn send_large_response(
     None
 }
 
+sockopt_impl!(TcpNotSentLowWatermark, SetOnly, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, u32);
+
 fn limit_unsent(stream: &MaybeTlsStream, peer: SocketAddr, bytes: u32) {
-    if let Err(error) = SockRef::from(stream.socket()).set_tcp_notsent_lowat(bytes) {
+    if let Err(error) = setsockopt(stream.socket(), TcpNotSentLowWatermark, &bytes) {
         tracing::debug!(%peer, %error, "cannot set TCP_NOTSENT_LOWAT on a client connection");
     }
 }

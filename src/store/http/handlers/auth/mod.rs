@@ -6,7 +6,7 @@ mod render;
 mod roles;
 mod users;
 
-use bytes::Bytes;
+use tokio_util::bytes::Bytes;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 

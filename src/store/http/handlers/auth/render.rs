@@ -1,6 +1,6 @@
 //! Renders users and roles as etcd does: same field order, Go's escapes, and `null` for unset lists.
 
-use bytes::Bytes;
+use tokio_util::bytes::Bytes;
 
 use crate::keyspace::auth::{Permissions, StoredRole};
 use crate::keyspace::json_string;

@@ -1,6 +1,6 @@
 //! Handlers for `/v2/auth/roles`.
 
-use bytes::Bytes;
+use tokio_util::bytes::Bytes;
 use warp::http::StatusCode;
 use warp::reply::Response;
 

@@ -1,6 +1,6 @@
 //! Handlers for `/v2/auth/users`.
 
-use bytes::Bytes;
+use tokio_util::bytes::Bytes;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
