@@ -3,6 +3,7 @@
 
 use std::process::ExitCode;
 
+use super::go_flags::take_flag;
 use super::{Failure, block_on, exit_code};
 use crate::client::Client;
 use crate::clock::wall_time;
@@ -110,44 +111,22 @@ fn env_var_name(flag: &str) -> String {
     format!("LOCKSMITHCTL_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Parses flags like Go's `flag` package: one or two dashes, the value after `=` or in the next argument. Stops at the
-/// first non-flag.
+/// Parses the flags before the command. Also returns the remaining arguments.
 fn parse_global_flags(argv: &[String]) -> Result<(LocksmithFlags, &[String]), Failure> {
     let (mut flags, mut rest) = (LocksmithFlags::default(), argv);
-    while let Some((word, remaining)) = rest.split_first() {
-        if word == "--" {
-            return Ok((flags, remaining));
-        }
-        let Some(text) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else { break };
-        rest = remaining;
-        let (name, value) = match text.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_string())),
-            None => (text, None),
-        };
-        match name {
-            "version" => flags.version = value.as_deref() != Some("false"),
-            "debug" => {}
-            name if VALUE_FLAGS.contains(&name) => {
-                let value = match value {
-                    Some(value) => value,
-                    None => {
-                        let (next, remaining) = rest.split_first().ok_or_else(|| {
-                            Failure::with_code(USAGE_STATUS, format!("flag needs an argument: -{name}"))
-                        })?;
-                        rest = remaining;
-                        next.clone()
-                    }
-                };
-                flags.values.push((name.into(), value));
+    let find = |name| VALUE_FLAGS.iter().chain(&["debug", "version"]).find(|known| **known == name);
+    loop {
+        match take_flag(&mut rest, find, |name| !VALUE_FLAGS.contains(name)) {
+            Ok(None) => return Ok((flags, rest)),
+            Ok(Some(flag)) if flag.name == "version" => flags.version = flag.value != "false",
+            Ok(Some(flag)) if flag.name == "debug" => {}
+            Ok(Some(flag)) => flags.values.push((flag.name.into(), flag.value.into())),
+            Err(error) if error.is_help_request() => {
+                return Err(Failure::with_code(USAGE_STATUS, HELP.trim_end()));
             }
-            "h" | "help" => return Err(Failure::with_code(USAGE_STATUS, HELP.trim_end())),
-            name => {
-                let reason = format!("flag provided but not defined: -{name}");
-                return Err(Failure::with_code(USAGE_STATUS, reason));
-            }
+            Err(error) => return Err(Failure::with_code(USAGE_STATUS, error)),
         }
     }
-    Ok((flags, rest))
 }
 
 fn run(argv: &[String]) -> Result<(), Failure> {

@@ -25,6 +25,7 @@ mod etcd;
 mod etcdctl;
 mod failure;
 mod fleetctl;
+mod go_flags;
 mod guard;
 mod heartbeat;
 mod install;

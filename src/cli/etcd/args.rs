@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::EtcdStartError;
 use super::flags::{self, EtcdFlag, EtcdFlagType};
+use crate::cli::go_flags::{GoFlag, take_flag};
 use crate::config::parse_bool;
 
 #[derive(Debug)]
@@ -50,42 +51,16 @@ pub(super) fn parse(arguments: &[String]) -> Result<EtcdInvocation, EtcdStartErr
         )));
     }
     let mut settings: Vec<FlagSetting> = Vec::new();
-    let mut arguments = arguments.iter();
-    while let Some(argument) = arguments.next() {
-        let Some(name) = argument.strip_prefix('-').filter(|name| !name.is_empty()) else {
-            return Err(positional_argument_error(argument));
-        };
-        let name = name.strip_prefix('-').unwrap_or(name);
-        if name.is_empty() {
-            // `--` ends the flags, and etcd accepts no positional arguments.
-            match arguments.next() {
-                Some(rest) => return Err(positional_argument_error(rest)),
-                None => break,
-            }
-        }
-        if name.starts_with(['-', '=']) {
-            return Err(EtcdStartError::usage(format!("bad flag syntax: {argument}")));
-        }
-        let (name, value) = match name.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_string())),
-            None => (name, None),
-        };
-        let Some(flag) = flags::find(name) else {
-            if matches!(name, "h" | "help") {
-                return Ok(EtcdInvocation::Help);
-            }
-            return Err(EtcdStartError::usage(format!("flag provided but not defined: -{name}")));
-        };
-        let text = match value {
-            Some(value) => value,
-            None if flag.is_switch() => "true".into(),
-            None => {
-                let next = arguments.next();
-                next.cloned()
-                    .ok_or_else(|| EtcdStartError::usage(format!("flag needs an argument: -{name}")))?
-            }
-        };
-        let text = parse_value(flag, &text).map_err(|reason| {
+    let mut rest = arguments;
+    loop {
+        let GoFlag { definition: flag, name, value: text } =
+            match take_flag(&mut rest, flags::find, |flag| flag.is_switch()) {
+                Ok(Some(flag)) => flag,
+                Ok(None) => break,
+                Err(error) if error.is_help_request() => return Ok(EtcdInvocation::Help),
+                Err(error) => return Err(EtcdStartError::usage(error)),
+            };
+        let text = parse_value(flag, text).map_err(|reason| {
             // Go uses a different message for boolean flags.
             let (kind, flag_prefix) =
                 if flag.is_switch() { ("boolean value", "") } else { ("value", "flag ") };
@@ -93,6 +68,9 @@ pub(super) fn parse(arguments: &[String]) -> Result<EtcdInvocation, EtcdStartErr
         })?;
         settings.retain(|earlier| earlier.flag.name != flag.name);
         settings.push(FlagSetting { flag, text, source: FlagSource::CommandLine(flag.name) });
+    }
+    if let Some(argument) = rest.first() {
+        return Err(positional_argument_error(argument));
     }
     let version = settings.iter().any(|settings| settings.flag.name == "version" && settings.text == "true");
     Ok(if version { EtcdInvocation::Version } else { EtcdInvocation::Serve(settings) })

@@ -1,13 +1,13 @@
 //! Parses arguments like etcdctl, which uses Go's `flag` package through urfave/cli 1.22. Performs no I/O.
 //!
-//! A flag has one or two dashes and the form `-name=value` or `-name value`. The first positional argument ends the
-//! flags.
-//!
 //! Arguments after the command name are reordered before parsing: each known flag moves to the front together with the
 //! next argument. This also applies to boolean flags, which therefore pull a positional argument forward.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use crate::cli::go_flags::{GoFlag, take_flag};
+use crate::config::parse_bool;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EtcdctlFlagType {
@@ -148,10 +148,8 @@ fn is_known_flag(flags: &[&[EtcdctlFlag]], word: &str) -> bool {
     find_flag(flags, name.split('=').next().unwrap_or_default()).is_some()
 }
 
-fn find_flag(flags: &[&[EtcdctlFlag]], name: &str) -> Option<(&'static str, &'static str, EtcdctlFlagType)> {
-    let all = flags.iter().flat_map(|group| group.iter());
-    all.flat_map(|flag| flag.names.iter().map(move |spelling| (flag.names[0], *spelling, flag.kind)))
-        .find(|(_, spelling, _)| *spelling == name)
+fn find_flag<'a>(flags: &[&'a [EtcdctlFlag]], name: &str) -> Option<&'a EtcdctlFlag> {
+    flags.iter().copied().flatten().find(|flag| flag.names.contains(&name))
 }
 
 /// Parses flags up to the first positional argument, as Go's `flag` package does.
@@ -161,41 +159,15 @@ pub(super) fn parse_flags(
 ) -> Result<EtcdctlArgs, ParseFlagsError> {
     let mut parsed = EtcdctlArgs::default();
     let mut spellings: Vec<(&str, &str)> = Vec::new();
-    let mut index = 0;
-    while let Some(word) = words.get(index) {
-        if word.len() < 2 || !word.starts_with('-') {
-            break;
-        }
-        index += 1;
-        if word == "--" {
-            break;
-        }
-        let body = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).unwrap_or(word);
-        if body.is_empty() || body.starts_with(['-', '=']) {
-            return Err(ParseFlagsError::Syntax(format!("bad flag syntax: {word}")));
-        }
-        let (name, raw_value) = match body.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_string())),
-            None => (body, None),
-        };
-        let Some((primary, spelling, kind)) = find_flag(flags, name) else {
-            return Err(ParseFlagsError::Syntax(format!("flag provided but not defined: -{name}")));
-        };
-        let raw_value = match (raw_value, kind) {
-            (Some(text), _) => text,
-            (None, EtcdctlFlagType::Bool) => "true".into(),
-            (None, _) => {
-                let next = words.get(index).cloned();
-                index += 1;
-                next.ok_or_else(|| ParseFlagsError::Syntax(format!("flag needs an argument: -{name}")))?
-            }
-        };
-        parsed.set_flag(primary, spelling, kind, raw_value)?;
-        if !spellings.contains(&(primary, spelling)) {
-            spellings.push((primary, spelling));
-        }
+    let mut rest = words;
+    while let Some(GoFlag { definition, name, value }) =
+        take_flag(&mut rest, |name| find_flag(flags, name), |flag| flag.kind == EtcdctlFlagType::Bool)
+            .map_err(|error| ParseFlagsError::Syntax(error.to_string()))?
+    {
+        parsed.set_flag(definition.names[0], name, definition.kind, value.into())?;
+        spellings.push((definition.names[0], name));
     }
-    parsed.words = words.get(index..).unwrap_or_default().to_vec();
+    parsed.words = rest.to_vec();
     reject_duplicate_aliases(flags, &spellings)?;
     Ok(parsed)
 }
@@ -212,14 +184,11 @@ impl EtcdctlArgs {
             ParseFlagsError::Syntax(format!("invalid value {text:?} for flag -{spelling}: {reason}"))
         };
         let value = match kind {
-            EtcdctlFlagType::Bool => match text.as_str() {
-                "1" | "t" | "T" | "TRUE" | "true" | "True" => FlagValue::Bool(true),
-                "0" | "f" | "F" | "FALSE" | "false" | "False" => FlagValue::Bool(false),
-                _ => {
-                    let message = format!("invalid boolean value {text:?} for -{spelling}: parse error");
-                    return Err(ParseFlagsError::Syntax(message));
-                }
-            },
+            EtcdctlFlagType::Bool => FlagValue::Bool(parse_bool(&text).map_err(|_| {
+                ParseFlagsError::Syntax(format!(
+                    "invalid boolean value {text:?} for -{spelling}: parse error"
+                ))
+            })?),
             EtcdctlFlagType::Int => FlagValue::Int(parse_int(&text).map_err(invalid_value)?),
             EtcdctlFlagType::Time => {
                 FlagValue::Time(parse_duration(&text).ok_or_else(|| invalid_value("parse error"))?)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cli::Failure;
+use crate::cli::go_flags::{GoFlag, GoFlagError, take_flag};
 
 const VALUE_FLAGS: [&str; 24] = [
     "block-attempts",
@@ -72,39 +73,32 @@ impl FleetctlArgs {
     /// Parses a command line. Everything after the target of `ssh` is the remote command.
     pub(super) fn parse(words: &[String]) -> Result<Self, Failure> {
         let mut args = Self::default();
-        let mut rest = words.iter();
-        while let Some(word) = rest.next() {
+        let mut rest = words;
+        while let Some(word) = rest.first() {
             let is_remote = args.positional.first().is_some_and(|command| command == "ssh")
                 && args.positional.len()
                     > usize::from(args.flag("machine").is_none() && args.flag("unit").is_none());
-            if is_remote || word == "--" || word == "-" || !word.starts_with('-') {
-                if word != "--" || is_remote {
-                    args.positional.push(word.clone());
-                }
-                if is_remote || word == "--" {
-                    args.positional.extend(rest.cloned());
-                    break;
-                }
-                continue;
+            if is_remote {
+                break;
             }
-            let flag = word.strip_prefix("--").unwrap_or(&word[1..]);
-            let (name, value) = match flag.split_once('=') {
-                Some((name, value)) => (name, Some(value.to_string())),
-                None => (flag, None),
-            };
-            let unknown = || Failure::new(format!("unknown flag: {word}\nRun 'fleetctl help' for usage."));
-            let value = match value {
-                Some(value) if VALUE_FLAGS.contains(&name) || BOOLEAN_FLAGS.contains(&name) => value,
-                None if BOOLEAN_FLAGS.contains(&name) => "true".into(),
-                None if VALUE_FLAGS.contains(&name) => rest
-                    .next()
-                    .cloned()
-                    .ok_or_else(|| Failure::new(format!("flag needs an argument: {word}")))?,
-                _ => return Err(unknown()),
-            };
-            let name = SHORT_FLAGS.iter().find(|(short, _)| *short == name).map_or(name, |(_, long)| long);
-            args.flags.insert(name.into(), value);
+            let find = |name| VALUE_FLAGS.iter().chain(&BOOLEAN_FLAGS).find(|known| **known == name);
+            match take_flag(&mut rest, find, |name| BOOLEAN_FLAGS.contains(name)) {
+                Ok(Some(GoFlag { name, value, .. })) => {
+                    let name =
+                        SHORT_FLAGS.iter().find(|(short, _)| *short == name).map_or(name, |(_, long)| long);
+                    args.flags.insert(name.into(), value.into());
+                }
+                Ok(None) if word == "--" => break,
+                Ok(None) => args.positional.extend(rest.split_off_first().cloned()),
+                Err(GoFlagError::MissingValue(_)) => {
+                    return Err(Failure::new(format!("flag needs an argument: {word}")));
+                }
+                Err(_) => {
+                    return Err(Failure::new(format!("unknown flag: {word}\nRun 'fleetctl help' for usage.")));
+                }
+            }
         }
+        args.positional.extend_from_slice(rest);
         Ok(args)
     }
 
@@ -116,8 +110,7 @@ impl FleetctlArgs {
     }
 
     pub(super) fn is_on(&self, name: &str) -> bool {
-        self.flag(name)
-            .is_some_and(|value| !matches!(value.as_str(), "0" | "f" | "F" | "false" | "FALSE" | "False"))
+        self.flag(name).is_some_and(|value| crate::config::parse_bool(&value) != Ok(false))
     }
 
     /// Parses a numeric flag; `default_value` is the default.
