@@ -48,7 +48,6 @@ mod run;
 mod ssh;
 mod status;
 mod store;
-mod store_tls;
 mod token;
 mod unit;
 mod watchdog;

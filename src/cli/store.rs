@@ -3,7 +3,7 @@
 use std::fs::{File, TryLockError};
 use std::num::NonZero;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use nix::unistd::{Uid, User};
@@ -11,9 +11,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::store_tls::TlsArgs;
 use super::{Context, Failure, logging};
-use crate::config::{ClientTls, MillisDuration, StoreFragment, StoreSettings, parse_bool};
+use crate::config::{ClientTls, StoreFragment, StoreSettings, StoreTlsFlags};
 use crate::enrollment::{self, DAEMON_USER, EnrollmentDir};
 use crate::store::{self, ClientLimits, RuntimeHandles, StoreNodeError};
 use crate::systemd::{notify, watchdog};
@@ -52,162 +51,11 @@ const WRONG_DATA_STATUS: u8 = 4;
                   is not the one that the cluster knows, or of an earlier cluster; 64 wrong use."
 )]
 pub struct Args {
-    /// This member's name [default: default]
-    #[arg(long)]
-    name: Option<String>,
-
-    /// Data directory [default: ./NAME.muster]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-
-    /// URLs to listen on for clients [default: http://localhost:2379]
-    #[arg(long, value_name = "URLS", value_delimiter = ',')]
-    listen_client_urls: Option<Vec<String>>,
-
-    /// URLs to advertise to clients [default: http://localhost:2379]
-    #[arg(long, value_name = "URLS", value_delimiter = ',')]
-    advertise_client_urls: Option<Vec<String>>,
-
-    /// URLs to listen on for other members [default: http://localhost:2380]
-    #[arg(long, value_name = "URLS", value_delimiter = ',')]
-    listen_peer_urls: Option<Vec<String>>,
-
-    /// Peer URLs to advertise to other members [default: http://localhost:2380]
-    #[arg(long, value_name = "URLS", value_delimiter = ',')]
-    initial_advertise_peer_urls: Option<Vec<String>>,
-
-    /// Initial members, identical for every member: a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,...
-    #[arg(long, value_name = "NAME=URL,...")]
-    initial_cluster: Option<String>,
-
-    /// "new" to bootstrap a cluster from the initial members, "existing" to never bootstrap and use only existing data
-    /// [default: new]
-    #[arg(long, value_name = "STATE")]
-    initial_cluster_state: Option<String>,
-
-    /// Initial members needed to bootstrap: "majority" waits only a few seconds for the rest, "all" waits for every one
-    /// [default: majority]
-    #[arg(long, value_name = "WHOM")]
-    found_with: Option<String>,
-
-    /// Token that distinguishes clusters with the same URLs [default: etcd-cluster]
-    #[arg(long, value_name = "TOKEN")]
-    initial_cluster_token: Option<String>,
-
-    /// Log entries between snapshots [default: 10000]
-    #[arg(long, value_name = "N")]
-    snapshot_count: Option<u64>,
-
-    /// Interval between the leader's heartbeats, in milliseconds [default: 100]
-    #[arg(long, value_name = "MS")]
-    heartbeat_interval: Option<MillisDuration>,
-
-    /// Election timeout in milliseconds; at least 5 heartbeat intervals [default: 1000]
-    #[arg(long, value_name = "MS")]
-    election_timeout: Option<MillisDuration>,
-
-    /// Number of events kept for watches that start at a past index [default: 100000]
-    #[arg(long, value_name = "N")]
-    history_events: Option<u64>,
-
-    /// Discovery URL for finding the initial members; GET /new?size=3 on any store creates one
-    #[arg(long, value_name = "URL")]
-    discovery: Option<String>,
-
-    /// Action if the discovered cluster is full: "learner" (become a read replica) or "exit" [default: learner]
-    #[arg(long, value_name = "WHAT")]
-    discovery_fallback: Option<String>,
-
-    /// HTTP proxy for requests to the discovery URL
-    #[arg(long, value_name = "URL")]
-    discovery_proxy: Option<String>,
-
-    /// Find the initial members in this domain's _etcd-server._tcp SRV records
-    #[arg(long, value_name = "DOMAIN")]
-    discovery_srv: Option<String>,
-
-    /// With --discovery-srv: query _etcd-server-NAME._tcp instead
-    #[arg(long, value_name = "NAME")]
-    discovery_srv_name: Option<String>,
-
-    /// Name server for SRV queries [default: from /etc/resolv.conf]
-    #[arg(long, value_name = "ADDRESS:PORT")]
-    discovery_srv_resolver: Option<String>,
-
-    /// Also listen on etcd's legacy ports: 4001 for clients, 7001 for peers
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = parse_bool)]
-    legacy_ports: Option<bool>,
-
-    /// Join the cluster at these client URLs; ignored if the node already has data
-    ///
-    /// The node waits until the cluster is reachable and adds itself unless it is already a member. It authenticates
-    /// with --username or with http://USER:PASSWORD@HOST:PORT.
-    #[arg(long, value_name = "URLS", value_delimiter = ',', conflicts_with = "initial_cluster")]
-    join: Option<Vec<String>>,
-
-    /// With --join: replicate and serve clients, but never vote
-    #[arg(long)]
-    read_replica: bool,
-
-    /// Disaster recovery: start a single-node cluster from this node's data. Use only if a majority of members is
-    /// permanently lost
-    #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
-    #[arg(value_name = "BOOL")]
-    force_new_cluster: Option<bool>,
-
-    /// Memory limit of the watch history; the oldest events are dropped [default: 268435456]
-    #[arg(long, value_name = "BYTES")]
-    history_bytes: Option<u64>,
-
-    /// Maximum number of client connections; further clients get status 503 [default: 20000]
-    #[arg(long, value_name = "N")]
-    max_connections: Option<u64>,
-
-    /// Maximum number of concurrent watches; further ones are rejected [default: 100000]
-    #[arg(long, value_name = "N")]
-    max_watchers: Option<u64>,
+    #[command(flatten)]
+    settings: StoreFragment,
 
     #[command(flatten)]
-    tls: TlsArgs,
-}
-
-impl Args {
-    /// Overrides the settings in `base` with the flags that were given.
-    fn merge_over(self, base: StoreFragment) -> StoreFragment {
-        let base = self.tls.merge_over(base);
-        StoreFragment {
-            name: self.name.or(base.name),
-            data_dir: self.data_dir.or(base.data_dir),
-            listen_client_urls: self.listen_client_urls.or(base.listen_client_urls),
-            advertise_client_urls: self.advertise_client_urls.or(base.advertise_client_urls),
-            listen_peer_urls: self.listen_peer_urls.or(base.listen_peer_urls),
-            initial_advertise_peer_urls: self
-                .initial_advertise_peer_urls
-                .or(base.initial_advertise_peer_urls),
-            initial_cluster: self.initial_cluster.or(base.initial_cluster),
-            initial_cluster_state: self.initial_cluster_state.or(base.initial_cluster_state),
-            found_with: self.found_with.or(base.found_with),
-            initial_cluster_token: self.initial_cluster_token.or(base.initial_cluster_token),
-            snapshot_count: self.snapshot_count.or(base.snapshot_count),
-            heartbeat_interval: self.heartbeat_interval.or(base.heartbeat_interval),
-            election_timeout: self.election_timeout.or(base.election_timeout),
-            history_events: self.history_events.or(base.history_events),
-            history_bytes: self.history_bytes.or(base.history_bytes),
-            max_connections: self.max_connections.or(base.max_connections),
-            max_watchers: self.max_watchers.or(base.max_watchers),
-            join: self.join.or(base.join),
-            read_replica: self.read_replica.then_some(true).or(base.read_replica),
-            force_new_cluster: self.force_new_cluster.or(base.force_new_cluster),
-            discovery: self.discovery.or(base.discovery),
-            discovery_fallback: self.discovery_fallback.or(base.discovery_fallback),
-            discovery_proxy: self.discovery_proxy.or(base.discovery_proxy),
-            discovery_srv: self.discovery_srv.or(base.discovery_srv),
-            discovery_srv_name: self.discovery_srv_name.or(base.discovery_srv_name),
-            discovery_srv_resolver: self.discovery_srv_resolver.or(base.discovery_srv_resolver),
-            legacy_ports: self.legacy_ports.or(base.legacy_ports),
-            ..base
-        }
-    }
+    tls: StoreTlsFlags,
 }
 
 /// Returns the TLS settings for the request to join a cluster. Uses the node's peer certificate instead of the client
@@ -218,7 +66,7 @@ fn join_tls(member: ClientTls, client: ClientTls) -> ClientTls {
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let fragment = args.merge_over(context.section()?);
+    let fragment = args.tls.merge_over(args.settings.merge_over(context.section()?));
     if fragment.listen_client_urls.is_none() {
         require_no_cluster()?;
     }
@@ -373,5 +221,23 @@ mod tests {
         assert!(!is_in_use(directory.path()));
         let _database = sled::open(directory.path().join("state")).unwrap();
         assert!(is_in_use(directory.path()));
+    }
+
+    #[test]
+    fn flags_override_only_their_own_settings_and_found_with_is_an_alias() {
+        use clap::{Args as _, FromArgMatches};
+        for flag in ["--bootstrap-with", "--found-with"] {
+            let words = ["store", flag, "all", "--tls-min-version", "1.3", "--insecure"];
+            let args = Args::from_arg_matches(
+                &Args::augment_args(clap::Command::new("store")).try_get_matches_from(words).unwrap(),
+            )
+            .unwrap();
+            let base =
+                toml::from_str("found_with = 'majority'\nread_replica = true\ntls.auto_tls = true").unwrap();
+            let merged = args.tls.merge_over(args.settings.merge_over(base));
+            assert_eq!(merged.found_with.as_deref(), Some("all"));
+            assert_eq!([merged.read_replica, merged.insecure, merged.tls.unwrap().auto_tls], [Some(true); 3]);
+            assert_eq!(merged.peer_tls.unwrap().min_version.as_deref(), Some("1.3"));
+        }
     }
 }

@@ -112,12 +112,9 @@ fn the_pages_defaults_are_those_of_the_code() {
     true_defaults("[dns]", |fragment: DnsFragment| DnsSettings::try_from(fragment).unwrap());
     true_defaults("[store.tls]", |fragment: ListenerTlsFragment| {
         // The other TLS settings apply only with a certificate.
-        let shown = ListenerTlsFragment {
-            cert_file: Some("/c".into()),
-            key_file: Some("/k".into()),
-            ..Default::default()
-        };
-        fragment.merge_over(shown).validate(ListenerKind::Clients, "/f".into()).unwrap()
+        let shown =
+            ListenerTlsFragment { cert_file: Some("/c".into()), key_file: Some("/k".into()), ..fragment };
+        shown.validate(ListenerKind::Clients, "/f".into()).unwrap()
     });
 }
 

@@ -11,9 +11,10 @@ pub(super) fn apply_variables<T: ConfigSection>(
     sources: &mut KeySources,
     environment: &[(String, String)],
 ) -> Result<(), ConfigError> {
-    let aliases = T::ALIASES.iter().filter_map(|(variable, key)| {
+    let listed = T::ALIASES.iter().map(|(variable, key)| (variable.to_string(), *key));
+    let aliases = listed.chain(T::derived_aliases()).filter_map(|(variable, key)| {
         // As in etcd, an empty variable counts as unset.
-        let (name, text) = environment.iter().find(|(name, text)| name == variable && !text.is_empty())?;
+        let (name, text) = environment.iter().find(|(name, text)| *name == variable && !text.is_empty())?;
         Some((name.as_str(), key.to_string(), text.as_str()))
     });
     let native = environment
@@ -44,10 +45,18 @@ pub fn key_of_variable<T: ConfigSection>(variable: &str) -> Option<String> {
     Some(nested_key.unwrap_or(key))
 }
 
-/// Builds a section from `(origin, key, value)` strings; later entries win. Errors name the origin, such as a flag.
-pub fn section_from_strings<T: ConfigSection>(texts: &[(String, String, String)]) -> Result<T, ConfigError> {
+/// An unparsed value for a key.
+pub struct SettingAssignment {
+    /// The flag or variable that gave the value, for error messages.
+    pub origin: String,
+    pub key: String,
+    pub text: String,
+}
+
+/// Builds a section from assignments. A later assignment to the same key wins.
+pub fn section_from_strings<T: ConfigSection>(texts: &[SettingAssignment]) -> Result<T, ConfigError> {
     let mut table = Table::new();
-    for (origin, key, text) in texts {
+    for SettingAssignment { origin, key, text } in texts {
         let value = parse_value::<T>(key, text).map_err(|e| ConfigError::Value {
             origin: origin.clone(),
             message: format!("\"{text}\": {}", e.message()),

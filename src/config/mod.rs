@@ -29,15 +29,16 @@ pub use agent::{AgentFragment, AgentSettings};
 pub use client::{ClientFragment, ClientSettings, Credentials};
 pub use dns::{DnsFragment, DnsSettings};
 pub use duration::{HumanDuration, MillisDuration};
-pub use env::{key_of_variable, parse_bool, section_from_strings};
+pub use env::{SettingAssignment, key_of_variable, parse_bool, section_from_strings};
 pub use error::ConfigError;
 pub use heartbeat::{HeartbeatFragment, HeartbeatSettings};
 pub use listen::ListenAddress;
 pub use rebootd::{RebootStrategy, RebootdFragment, RebootdSettings};
 pub use store::urls::{ipv6_syntax_hint, parse_url};
 pub use store::{
-    AuditScope, AuthorityFiles, AuthorityFragment, BootstrapMethod, DiscoveryFallback, SrvDiscovery,
-    StoreFragment, StoreSettings, UrlDiscovery,
+    AuditScope, AuthorityFiles, AuthorityFragment, BootstrapMethod, DiscoveryFallback, EtcdSyntax,
+    STORE_SETTINGS, SettingDeclaration, SrvDiscovery, StoreFragment, StoreSettings, StoreTlsFlags,
+    UrlDiscovery,
 };
 pub use tls::{
     AllowedName, CertificateSource, ClientCertAuth, ClientTls, ClientTlsFragment, KeyPairFiles, ListenerKind,
@@ -66,6 +67,11 @@ pub trait ConfigSection: DeserializeOwned + Default {
     const ALIASES: &'static [(&'static str, &'static str)] = &[];
     /// Nested tables whose keys can be set by variables such as `MUSTER_STORE_PEER_TLS_CERT_FILE`.
     const TABLES: &'static [&'static str] = &[];
+
+    /// Returns further `(variable, key)` pairs, which take precedence over [`Self::ALIASES`].
+    fn derived_aliases() -> impl Iterator<Item = (String, &'static str)> {
+        std::iter::empty()
+    }
 }
 
 /// Merged configuration from files and the environment.

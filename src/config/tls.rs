@@ -184,28 +184,6 @@ impl ListenerKind {
 }
 
 impl ListenerTlsFragment {
-    /// Fills unset fields from `base`.
-    pub fn merge_over(self, base: Self) -> Self {
-        Self {
-            cert_file: self.cert_file.or(base.cert_file),
-            key_file: self.key_file.or(base.key_file),
-            trusted_ca_file: self.trusted_ca_file.or(base.trusted_ca_file),
-            client_cert_auth: self.client_cert_auth.or(base.client_cert_auth),
-            crl_file: self.crl_file.or(base.crl_file),
-            allowed_cn: self.allowed_cn.or(base.allowed_cn),
-            allowed_hostname: self.allowed_hostname.or(base.allowed_hostname),
-            skip_client_san_verification: self
-                .skip_client_san_verification
-                .or(base.skip_client_san_verification),
-            auto_tls: self.auto_tls.or(base.auto_tls),
-            self_signed_cert_validity: self.self_signed_cert_validity.or(base.self_signed_cert_validity),
-            cipher_suites: self.cipher_suites.or(base.cipher_suites),
-            min_version: self.min_version.or(base.min_version),
-            server_name: self.server_name.or(base.server_name),
-            renewal_grace: self.renewal_grace.or(base.renewal_grace),
-        }
-    }
-
     /// Returns whether a certificate is configured or will be generated.
     pub fn has_identity(&self) -> bool {
         self.cert_file.is_some() || self.key_file.is_some() || self.auto_tls == Some(true)

@@ -1,7 +1,10 @@
 //! All flags of etcd 0.4, 2.3 and 3.4, and how Muster handles each (etcd `etcdmain/config.go`, `etcdmain/help.go`).
 
+use std::sync::LazyLock;
+
+use crate::config::{EtcdSyntax, STORE_SETTINGS, SettingDeclaration};
 use EtcdFlagType::{Choice, Number, Switch, Text, Urls};
-use FlagHandling::{Ignored, Logging, PrintsText, Restricted, Sets, SetsBoth};
+use FlagHandling::{Ignored, Logging, PrintsText, Restricted, Sets};
 
 #[derive(Debug)]
 pub(super) struct EtcdFlag {
@@ -29,10 +32,8 @@ pub(super) enum EtcdFlagType {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FlagHandling {
-    /// Sets the given key in `[store]`.
-    Sets(&'static str),
-    /// Sets the given key in both `[store.tls]` and `[store.peer_tls]`.
-    SetsBoth(&'static str),
+    /// Sets the given keys in `[store]`.
+    Sets(&'static [&'static str]),
     /// The flag is ignored because it makes no difference to a v2 client. The string is the explanation that is logged.
     Ignored(&'static str),
     /// Accepts only the listed values or an empty one. Any other value fails with the given reason.
@@ -51,7 +52,7 @@ impl EtcdFlag {
 }
 
 pub(super) fn find(name: &str) -> Option<&'static EtcdFlag> {
-    GROUPS.iter().flat_map(|(_, flags)| *flags).find(|flag| flag.name == name)
+    groups().flat_map(|(_, flags)| flags).find(|flag| flag.name == name)
 }
 
 const fn flag(
@@ -69,8 +70,29 @@ const REMOVED_IN_2_0: &str = "etcd itself has not known it since 2.0";
 const AUTOMATIC_RETENTION: &str =
     "the store keeps one log and one snapshot, and removes what is old by itself";
 
-/// All flags, in the groups and the order of etcd's help.
-pub(super) const GROUPS: &[(&str, &[EtcdFlag])] = &[
+/// Returns all flags, grouped under the headings of the help.
+pub(super) fn groups() -> impl Iterator<Item = (&'static str, &'static [EtcdFlag])> {
+    static SETTINGS: LazyLock<Vec<EtcdFlag>> =
+        LazyLock::new(|| STORE_SETTINGS.iter().filter_map(flag_for_setting).collect());
+    [("Store settings", SETTINGS.as_slice())].into_iter().chain(GROUPS.iter().copied())
+}
+
+/// Derives etcd's flag from a store setting. Returns `None` if etcd has no such flag, or if [`GROUPS`] defines it.
+fn flag_for_setting(setting: &SettingDeclaration) -> Option<EtcdFlag> {
+    let kind = match setting.etcd_syntax? {
+        EtcdSyntax::Switch => Switch("false"),
+        EtcdSyntax::Text => Text(setting.default),
+        EtcdSyntax::Number => Number(setting.default),
+        EtcdSyntax::Urls => Urls(setting.default),
+        EtcdSyntax::Choice(values) => Choice(values, setting.default),
+    };
+    let name = setting.name.replace('_', "-");
+    let is_defined = GROUPS.iter().flat_map(|(_, flags)| *flags).any(|flag| flag.name == name);
+    (!is_defined).then(|| flag(name.leak(), kind, Sets(setting.keys), setting.help))
+}
+
+/// Flags that `muster store` lacks or defines differently, in the groups of etcd's help.
+const GROUPS: &[(&str, &[EtcdFlag])] = &[
     ("Member", MEMBER),
     ("Clustering", CLUSTERING),
     ("Security", SECURITY),
@@ -84,24 +106,13 @@ pub(super) const GROUPS: &[(&str, &[EtcdFlag])] = &[
 ];
 
 const MEMBER: &[EtcdFlag] = &[
-    flag("name", Text("default"), Sets("name"), "This member's name"),
-    flag("data-dir", Text("${name}.etcd"), Sets("data_dir"), "Where everything durable lies"),
+    flag("data-dir", Text("${name}.etcd"), Sets(&["data_dir"]), "Where everything durable lies"),
     flag("wal-dir", Text(""), Restricted(&[], "the log lies in the data folder"), "Log directory"),
-    flag("snapshot-count", Number("10000"), Sets("snapshot_count"), "Log entries between snapshots"),
-    flag("heartbeat-interval", Number("100"), Sets("heartbeat_interval"), "Milliseconds between heartbeats"),
-    flag("election-timeout", Number("1000"), Sets("election_timeout"), "Milliseconds until an election"),
     flag(
         "initial-election-tick-advance",
         Switch("true"),
         Ignored("a node that starts waits for one election timeout at most"),
         "Whether a starting node calls an election sooner",
-    ),
-    flag("listen-peer-urls", Urls("http://localhost:2380"), Sets("listen_peer_urls"), "Peer listen URLs"),
-    flag(
-        "listen-client-urls",
-        Urls("http://localhost:2379"),
-        Sets("listen_client_urls"),
-        "Where to listen for clients",
     ),
     flag("max-snapshots", Number("5"), Ignored(AUTOMATIC_RETENTION), "Snapshots to keep"),
     flag("max-wals", Number("5"), Ignored(AUTOMATIC_RETENTION), "Log files to keep"),
@@ -145,46 +156,6 @@ const MEMBER: &[EtcdFlag] = &[
 
 const CLUSTERING: &[EtcdFlag] = &[
     flag(
-        "initial-advertise-peer-urls",
-        Urls("http://localhost:2380"),
-        Sets("initial_advertise_peer_urls"),
-        "Where other members reach this one",
-    ),
-    flag(
-        "initial-cluster",
-        Text("default=http://localhost:2380"),
-        Sets("initial_cluster"),
-        "The first members: name=url,name=url",
-    ),
-    flag(
-        "initial-cluster-state",
-        Choice(&["new", "existing"], "new"),
-        Sets("initial_cluster_state"),
-        "'new' to found a cluster, 'existing' for a member that was added to one",
-    ),
-    flag(
-        "initial-cluster-token",
-        Text("etcd-cluster"),
-        Sets("initial_cluster_token"),
-        "Keeps clusters with the same URLs apart",
-    ),
-    flag(
-        "advertise-client-urls",
-        Urls("http://localhost:2379"),
-        Sets("advertise_client_urls"),
-        "Where clients reach this member",
-    ),
-    flag("discovery", Text(""), Sets("discovery"), "URL by which the first members find each other"),
-    flag(
-        "discovery-fallback",
-        Choice(&["proxy", "exit", "learner"], "proxy"),
-        Sets("discovery_fallback"),
-        "What to do when the cluster is full: 'exit', or 'proxy', which here means to become a read replica",
-    ),
-    flag("discovery-proxy", Text(""), Sets("discovery_proxy"), "HTTP proxy on the way to the discovery URL"),
-    flag("discovery-srv", Text(""), Sets("discovery_srv"), "Domain whose SRV records name the first members"),
-    flag("discovery-srv-name", Text(""), Sets("discovery_srv_name"), "Suffix to the name of the SRV records"),
-    flag(
         "strict-reconfig-check",
         Switch("true"),
         Ignored("changes of members that would lose the quorum are refused unless they are forced"),
@@ -218,66 +189,8 @@ const CLUSTERING: &[EtcdFlag] = &[
 ];
 
 const SECURITY: &[EtcdFlag] = &[
-    flag("cert-file", Text(""), Sets("tls.cert_file"), "Certificate for clients"),
-    flag("key-file", Text(""), Sets("tls.key_file"), "Key of that certificate"),
-    flag("ca-file", Text(""), Sets("tls.trusted_ca_file"), "Authority of clients' certificates"),
-    flag("client-cert-auth", Switch("false"), Sets("tls.client_cert_auth"), "Demand certificates of clients"),
-    flag("client-crl-file", Text(""), Sets("tls.crl_file"), "Revoked certificates of clients"),
-    flag(
-        "client-cert-allowed-hostname",
-        Text(""),
-        Sets("tls.allowed_hostname"),
-        "Host name in clients' certificates",
-    ),
-    flag("trusted-ca-file", Text(""), Sets("tls.trusted_ca_file"), "Authority of clients' certificates"),
-    flag(
-        "auto-tls",
-        Switch("false"),
-        Sets("tls.auto_tls"),
-        "TLS for clients with a certificate of its own making",
-    ),
-    flag("peer-cert-file", Text(""), Sets("peer_tls.cert_file"), "Certificate for members"),
-    flag("peer-key-file", Text(""), Sets("peer_tls.key_file"), "Key of that certificate"),
-    flag("peer-ca-file", Text(""), Sets("peer_tls.trusted_ca_file"), "Authority of members' certificates"),
-    flag(
-        "peer-client-cert-auth",
-        Switch("false"),
-        Sets("peer_tls.client_cert_auth"),
-        "Demand certificates of members",
-    ),
-    flag(
-        "peer-trusted-ca-file",
-        Text(""),
-        Sets("peer_tls.trusted_ca_file"),
-        "Authority of members' certificates",
-    ),
-    flag(
-        "peer-cert-allowed-cn",
-        Text(""),
-        Sets("peer_tls.allowed_cn"),
-        "Common name in members' certificates",
-    ),
-    flag(
-        "peer-cert-allowed-hostname",
-        Text(""),
-        Sets("peer_tls.allowed_hostname"),
-        "Host name in members' certificates",
-    ),
-    flag(
-        "peer-auto-tls",
-        Switch("false"),
-        Sets("peer_tls.auto_tls"),
-        "TLS for members with certificates of their own making",
-    ),
-    flag("peer-crl-file", Text(""), Sets("peer_tls.crl_file"), "Revoked certificates of members"),
-    flag("cipher-suites", Text(""), SetsBoth("cipher_suites"), "Ciphers of TLS"),
-    flag("tls-min-version", Text("TLS1.2"), SetsBoth("min_version"), "Lowest version of TLS"),
-    flag(
-        "self-signed-cert-validity",
-        Number("1"),
-        SetsBoth("self_signed_cert_validity"),
-        "Years for which certificates of its own making are valid",
-    ),
+    flag("ca-file", Text(""), Sets(&["tls.trusted_ca_file"]), "Authority of clients' certificates"),
+    flag("peer-ca-file", Text(""), Sets(&["peer_tls.trusted_ca_file"]), "Authority of members' certificates"),
     flag(
         "cors",
         Text("*"),
@@ -392,7 +305,7 @@ const EXPERIMENTAL: &[EtcdFlag] = &[
     flag(
         "experimental-peer-skip-client-san-verification",
         Switch("false"),
-        Sets("peer_tls.skip_client_san_verification"),
+        Sets(&["peer_tls.skip_client_san_verification"]),
         "Take members' certificates from other addresses than those in them",
     ),
     flag(
@@ -411,12 +324,6 @@ const EXPERIMENTAL: &[EtcdFlag] = &[
 
 const UNSAFE: &[EtcdFlag] = &[
     flag(
-        "force-new-cluster",
-        Switch("false"),
-        Sets("force_new_cluster"),
-        "Make a cluster of this member alone out of its data",
-    ),
-    flag(
         "unsafe-no-fsync",
         Switch("false"),
         Restricted(&["false"], "nothing is acknowledged before it is on disk"),
@@ -426,15 +333,6 @@ const UNSAFE: &[EtcdFlag] = &[
 ];
 
 const ETCD_0_4: &[EtcdFlag] = &[
-    flag("addr", Text("127.0.0.1:4001"), Sets("addr"), "Where clients reach this member, as host:port"),
-    flag("bind-addr", Text(""), Sets("bind_addr"), "Where to listen for clients"),
-    flag(
-        "peer-addr",
-        Text("127.0.0.1:7001"),
-        Sets("peer_addr"),
-        "Where members reach this one, as host:port",
-    ),
-    flag("peer-bind-addr", Text(""), Sets("peer_bind_addr"), "Where to listen for members"),
     flag(
         "peers",
         Text(""),
@@ -504,7 +402,7 @@ mod tests {
 
     #[test]
     fn every_name_comes_once() {
-        let mut names: Vec<&str> = GROUPS.iter().flat_map(|(_, flags)| *flags).map(|f| f.name).collect();
+        let mut names: Vec<&str> = groups().flat_map(|(_, flags)| flags).map(|f| f.name).collect();
         let count = names.len();
         names.sort_unstable();
         names.dedup();
@@ -513,7 +411,7 @@ mod tests {
 
     #[test]
     fn switches_that_can_be_had_one_way_only_allow_that_way() {
-        for flag in GROUPS.iter().flat_map(|(_, flags)| *flags).filter(|flag| flag.is_switch()) {
+        for flag in groups().flat_map(|(_, flags)| flags).filter(|flag| flag.is_switch()) {
             if let Restricted(values, _) = flag.handling {
                 assert!(values.len() == 1, "{}: {values:?}", flag.name);
             }

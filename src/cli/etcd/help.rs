@@ -1,6 +1,6 @@
 //! Output of `etcd --help` and `etcd --version`.
 
-use super::flags::{EtcdFlagType, FlagHandling, GROUPS};
+use super::flags::{EtcdFlagType, FlagHandling, groups};
 
 /// Usage summary printed after a syntax error.
 pub(super) const USAGE: &str = "\
@@ -16,15 +16,14 @@ Usage:
     Show the help information about etcd.
 ";
 
-/// Returns the help text, grouped as in etcd.
 pub(super) fn help_text() -> String {
     let mut out = format!(
         "{USAGE}\nThis etcd is Muster's store, which speaks etcd's v2 API: the same as \"muster store\". Each flag can be\n\
          given as ETCD_ and its name in capitals, too.\n"
     );
-    for (title, flags) in GROUPS {
+    for (title, flags) in groups() {
         out += &format!("\n{title}:\n");
-        for flag in *flags {
+        for flag in flags {
             let default = match flag.kind {
                 EtcdFlagType::Switch(default)
                 | EtcdFlagType::Text(default)
@@ -33,10 +32,7 @@ pub(super) fn help_text() -> String {
                 | EtcdFlagType::Choice(_, default) => default,
             };
             let remark = match flag.handling {
-                FlagHandling::Sets(_)
-                | FlagHandling::SetsBoth(_)
-                | FlagHandling::Logging
-                | FlagHandling::PrintsText => String::new(),
+                FlagHandling::Sets(_) | FlagHandling::Logging | FlagHandling::PrintsText => String::new(),
                 FlagHandling::Ignored(reason) => format!(" Of no consequence: {reason}."),
                 FlagHandling::Restricted(_, reason) => format!(" Cannot be had: {reason}."),
             };
@@ -61,7 +57,7 @@ mod tests {
     #[test]
     fn every_flag_is_in_the_help() {
         let text = help_text();
-        for flag in GROUPS.iter().flat_map(|(_, flags)| *flags) {
+        for flag in groups().flat_map(|(_, flags)| flags) {
             assert!(text.contains(&format!("--{} ", flag.name)), "{} is missing", flag.name);
         }
         assert!(version_text("3.4.23").starts_with("etcd Version: 3.4.23\nMuster Version: "));

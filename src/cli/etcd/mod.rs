@@ -14,7 +14,7 @@ use tracing::level_filters::LevelFilter;
 
 use super::logging::{self, LogOutput};
 use super::{Failure, store};
-use crate::config::{StoreFragment, StoreSettings, key_of_variable, section_from_strings};
+use crate::config::{SettingAssignment, StoreFragment, StoreSettings, key_of_variable, section_from_strings};
 use crate::store::http::ETCD_VERSION;
 use args::{FlagSetting, FlagSource};
 use flags::{EtcdFlag, FlagHandling};
@@ -109,14 +109,12 @@ impl EtcdStartOptions {
         for FlagSetting { flag, text, source } in &flag_settings {
             match flag.handling {
                 // As in etcd, an empty value counts as unset.
-                FlagHandling::Sets(_) | FlagHandling::SetsBoth(_) if text.is_empty() => {}
-                FlagHandling::Sets(key) => {
-                    assignments.push((source.to_string(), key.to_string(), text.clone()))
-                }
-                FlagHandling::SetsBoth(key) => assignments.extend(
-                    ["tls", "peer_tls"]
-                        .map(|table| (source.to_string(), format!("{table}.{key}"), text.clone())),
-                ),
+                FlagHandling::Sets(_) if text.is_empty() => {}
+                FlagHandling::Sets(keys) => assignments.extend(keys.iter().map(|key| SettingAssignment {
+                    origin: source.to_string(),
+                    key: key.to_string(),
+                    text: text.clone(),
+                })),
                 FlagHandling::Ignored(reason) => {
                     warnings.push(format!("{source} is of no consequence here: {reason}"))
                 }
@@ -137,10 +135,10 @@ impl EtcdStartOptions {
 
 /// Returns the source, setting key and value of each `MUSTER_STORE_*` variable. These variables configure settings for
 /// which etcd has no flag. etcd's flags and variables take precedence over them.
-fn muster_variables(environment: &[(String, String)]) -> Vec<(String, String, String)> {
+fn muster_variables(environment: &[(String, String)]) -> Vec<SettingAssignment> {
     let to_assignment = |(name, text): &(String, String)| {
         let key = key_of_variable::<StoreFragment>(name)?;
-        Some((format!("environment variable {name}"), key, text.clone()))
+        Some(SettingAssignment { origin: format!("environment variable {name}"), key, text: text.clone() })
     };
     environment.iter().filter_map(to_assignment).collect()
 }
@@ -190,7 +188,7 @@ fn apply_log_flag(
 
 /// Builds the store settings with etcd's defaults and validation rules.
 fn build_store_settings(
-    assignments: &[(String, String, String)],
+    assignments: &[SettingAssignment],
     flag_settings: &[FlagSetting],
 ) -> Result<StoreSettings, EtcdStartError> {
     let mut fragment: StoreFragment =

@@ -94,7 +94,9 @@ impl FleetctlArgs {
                     return Err(Failure::new(format!("flag needs an argument: {word}")));
                 }
                 Err(_) => {
-                    return Err(Failure::new(format!("unknown flag: {word}\nRun 'fleetctl help' for usage.")));
+                    return Err(Failure::new(format!(
+                        "unknown flag: {word}\nRun 'fleetctl help' for usage."
+                    )));
                 }
             }
         }

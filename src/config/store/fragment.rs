@@ -1,122 +1,222 @@
-//! The `[store]` section before validation.
+//! Declares each store setting once: key, type, default, flag, help text and etcd equivalent.
 
 use std::path::PathBuf;
+use std::str::FromStr;
 
-use serde::Deserialize;
-
+use super::declare::EtcdSyntax::{Choice, Number, Switch, Text, Urls};
+use super::declare::{SettingDeclaration, declare_store_settings};
 use super::{AuditScope, AuthorityFragment};
 use crate::config::lists::string_list;
-use crate::config::{ConfigSection, ListenerTlsFragment, MillisDuration};
+use crate::config::{ClientCertAuth, ConfigSection, ListenerTlsFragment, MillisDuration, parse_bool};
 
-/// Unvalidated `[store]` settings; see `StoreSettings` for their meaning. The names are etcd's flags with `_` for `-`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct StoreFragment {
-    pub name: Option<String>,
-    pub data_dir: Option<PathBuf>,
-    #[serde(default, deserialize_with = "string_list")]
-    pub listen_client_urls: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "string_list")]
-    pub advertise_client_urls: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "string_list")]
-    pub listen_peer_urls: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "string_list")]
-    pub initial_advertise_peer_urls: Option<Vec<String>>,
-    /// Initial members, as `name=url,name=url`.
-    pub initial_cluster: Option<String>,
-    /// Whether this node bootstraps a `new` cluster or joins an `existing` one.
-    pub initial_cluster_state: Option<String>,
-    /// Initial members required to bootstrap the cluster: `majority` or `all`.
-    pub found_with: Option<String>,
-    pub initial_cluster_token: Option<String>,
-    pub snapshot_count: Option<u64>,
-    pub heartbeat_interval: Option<MillisDuration>,
-    pub election_timeout: Option<MillisDuration>,
-    pub history_events: Option<u64>,
-    pub history_bytes: Option<u64>,
-    pub max_connections: Option<u64>,
-    pub max_watchers: Option<u64>,
-    /// URL of an etcd v2 directory where the initial members register.
-    pub discovery: Option<String>,
-    /// Action if the discovered cluster is full: `learner` (alias `proxy`) or `exit`.
-    pub discovery_fallback: Option<String>,
-    pub discovery_proxy: Option<String>,
-    /// Domain whose SRV records list the initial members.
-    pub discovery_srv: Option<String>,
-    /// Suffix of the SRV service name.
-    pub discovery_srv_name: Option<String>,
-    pub discovery_srv_resolver: Option<String>,
-    /// Listen on etcd's old ports, 4001 and 7001, as well.
-    pub legacy_ports: Option<bool>,
-    /// etcd 0.4: advertised client address, as `host:port`.
-    pub addr: Option<String>,
-    /// etcd 0.4: client listen address, as `host` or `host:port`. Defaults to all interfaces.
-    pub bind_addr: Option<String>,
-    /// etcd 0.4: advertised peer address, as `host:port`.
-    pub peer_addr: Option<String>,
-    /// etcd 0.4: peer listen address, as `host` or `host:port`. Defaults to all interfaces.
-    pub peer_bind_addr: Option<String>,
-    /// Client URLs of a cluster to join, optionally with `user:password@`.
-    #[serde(default, deserialize_with = "string_list")]
-    pub join: Option<Vec<String>>,
-    pub read_replica: Option<bool>,
-    pub force_new_cluster: Option<bool>,
-    pub audit: Option<AuditScope>,
-    pub tls: Option<ListenerTlsFragment>,
-    pub peer_tls: Option<ListenerTlsFragment>,
-    /// Use plain HTTP for addresses without a scheme, even if certificates are configured.
-    pub insecure: Option<bool>,
-    pub authority: Option<AuthorityFragment>,
+declare_store_settings! {
+    keys_with_flags {
+        name: String = "default", "This member's name", etcd: Text;
+
+        #[arg(value_name = "DIR")]
+        data_dir: PathBuf, "Data directory [default: ./NAME.muster]", etcd: Text;
+
+        #[arg(value_name = "URLS", value_delimiter = ',')]
+        #[serde(default, deserialize_with = "string_list")]
+        listen_client_urls: Vec<String> = "http://localhost:2379", "URLs to listen on for clients", etcd: Urls;
+
+        #[arg(value_name = "URLS", value_delimiter = ',')]
+        #[serde(default, deserialize_with = "string_list")]
+        advertise_client_urls: Vec<String> = "http://localhost:2379", "URLs to advertise to clients", etcd: Urls;
+
+        #[arg(value_name = "URLS", value_delimiter = ',')]
+        #[serde(default, deserialize_with = "string_list")]
+        listen_peer_urls: Vec<String> = "http://localhost:2380", "URLs to listen on for other members", etcd: Urls;
+
+        #[arg(value_name = "URLS", value_delimiter = ',')]
+        #[serde(default, deserialize_with = "string_list")]
+        initial_advertise_peer_urls: Vec<String> = "http://localhost:2380",
+            "Peer URLs to advertise to other members", etcd: Urls;
+
+        #[arg(value_name = "NAME=URL,...")]
+        initial_cluster: String,
+            "Initial members, identical for every member: a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,...", etcd: Text;
+
+        #[arg(value_name = "STATE")]
+        initial_cluster_state: String = "new",
+            "\"new\" to bootstrap a cluster from the initial members, \"existing\" to never bootstrap and use \
+             only existing data", etcd: Choice(&["new", "existing"]);
+
+        #[arg(value_name = "MEMBERS", long = "bootstrap-with", alias = "found-with")]
+        found_with: String = "majority",
+            "Initial members needed to bootstrap: \"majority\" waits only a few seconds for the rest, \"all\" \
+             waits for every one";
+
+        #[arg(value_name = "TOKEN")]
+        initial_cluster_token: String = "etcd-cluster",
+            "Token that distinguishes clusters with the same URLs", etcd: Text;
+
+        #[arg(value_name = "N")]
+        snapshot_count: u64 = "10000", "Log entries between snapshots", etcd: Number;
+
+        #[arg(value_name = "MS")]
+        heartbeat_interval: MillisDuration = "100",
+            "Interval between the leader's heartbeats, in milliseconds", etcd: Number;
+
+        #[arg(value_name = "MS")]
+        election_timeout: MillisDuration = "1000",
+            "Election timeout in milliseconds; at least 5 heartbeat intervals", etcd: Number;
+
+        #[arg(value_name = "N")]
+        history_events: u64 = "100000", "Number of events kept for watches that start at a past index";
+
+        #[arg(value_name = "URL")]
+        discovery: String,
+            "Discovery URL for finding the initial members; GET /new?size=3 on any store creates one", etcd: Text;
+
+        #[arg(value_name = "ACTION")]
+        discovery_fallback: String = "learner",
+            "Action if the discovered cluster is full: \"learner\" (become a read replica) or \"exit\"", etcd: Choice(&["proxy", "exit", "learner"]);
+
+        #[arg(value_name = "URL")]
+        discovery_proxy: String, "HTTP proxy for requests to the discovery URL", etcd: Text;
+
+        #[arg(value_name = "DOMAIN")]
+        discovery_srv: String, "Find the initial members in this domain's _etcd-server._tcp SRV records", etcd: Text;
+
+        #[arg(value_name = "NAME")]
+        discovery_srv_name: String, "With --discovery-srv: query _etcd-server-NAME._tcp instead", etcd: Text;
+
+        #[arg(value_name = "ADDRESS:PORT")]
+        discovery_srv_resolver: String, "Name server for SRV queries [default: from /etc/resolv.conf]";
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        #[arg(value_name = "BOOL", value_parser = parse_bool)]
+        legacy_ports: bool, "Also listen on etcd's legacy ports: 4001 for clients, 7001 for peers";
+
+        #[arg(value_name = "URLS", value_delimiter = ',', conflicts_with = "initial_cluster")]
+        #[serde(default, deserialize_with = "string_list")]
+        join: Vec<String>,
+            "Join the cluster at these client URLs, as --username or as USER:PASSWORD@ in a URL. Waits until the \
+             cluster is reachable. Ignored if the node has data";
+
+        #[arg(num_args = 0, default_missing_value = "true")]
+        read_replica: bool, "With --join: replicate and serve clients, but never vote";
+
+        #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true, value_name = "BOOL")]
+        force_new_cluster: bool,
+            "Disaster recovery: start a single-node cluster from this node's data. Use only if a majority of \
+             members is permanently lost", etcd: Switch;
+
+        #[arg(value_name = "BYTES")]
+        history_bytes: u64 = "268435456", "Memory limit of the watch history; the oldest events are dropped";
+
+        #[arg(value_name = "N")]
+        max_connections: u64 = "20000", "Maximum number of client connections; further clients get status 503";
+
+        #[arg(value_name = "N")]
+        max_watchers: u64 = "100000", "Maximum number of concurrent watches; further ones are rejected";
+
+        #[arg(num_args = 0, default_missing_value = "true")]
+        insecure: bool,
+            "Use plain HTTP for addresses without a scheme (ETCD_ADDR), even if certificates are configured";
+    }
+
+    keys_without_flags {
+        addr: String, "etcd 0.4: advertised client address, as host:port", etcd: Text;
+        bind_addr: String, "etcd 0.4: address to listen on for clients", etcd: Text;
+        peer_addr: String, "etcd 0.4: advertised peer address, as host:port", etcd: Text;
+        peer_bind_addr: String, "etcd 0.4: address to listen on for other members", etcd: Text;
+        audit: AuditScope, "Requests to write to the audit log";
+        tls: ListenerTlsFragment, "TLS for clients";
+        peer_tls: ListenerTlsFragment, "TLS between members";
+        authority: AuthorityFragment, "Files of the cluster's CA";
+    }
+
+    tls_flags {
+        #[arg(value_name = "FILE")]
+        cert_file => tls.cert_file: PathBuf, "Server certificate for https client URLs (PEM)", etcd: Text;
+
+        #[arg(value_name = "FILE")]
+        key_file => tls.key_file: PathBuf, "Private key of --cert-file (PEM)", etcd: Text;
+
+        #[arg(value_name = "FILE")]
+        trusted_ca_file => tls.trusted_ca_file: PathBuf,
+            "CA for verifying client certificates (PEM); if set, clients must present one", etcd: Text;
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "MODE")]
+        client_cert_auth => tls.client_cert_auth: ClientCertAuth,
+            "Require a client certificate and use its common name as the user: true, false or optional", etcd: Switch;
+
+        #[arg(value_name = "FILE")]
+        client_crl_file => tls.crl_file: PathBuf, "Revocation list for client certificates (PEM or DER)", etcd: Text;
+
+        #[arg(value_name = "NAME")]
+        client_cert_allowed_hostname => tls.allowed_hostname: String,
+            "Host name that client certificates must match", etcd: Text;
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        #[arg(value_name = "BOOL", value_parser = parse_bool)]
+        auto_tls => tls.auto_tls: bool, "Use a generated self-signed certificate for client connections", etcd: Switch;
+
+        #[arg(value_name = "FILE")]
+        peer_cert_file => peer_tls.cert_file: PathBuf,
+            "Certificate for https peer URLs and for connections to other members (PEM)", etcd: Text;
+
+        #[arg(value_name = "FILE")]
+        peer_key_file => peer_tls.key_file: PathBuf, "Private key of --peer-cert-file (PEM)", etcd: Text;
+
+        #[arg(value_name = "FILE")]
+        peer_trusted_ca_file => peer_tls.trusted_ca_file: PathBuf,
+            "CA for verifying peer certificates (PEM)", etcd: Text;
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+        peer_client_cert_auth => peer_tls.client_cert_auth: ClientCertAuth,
+            "Require a certificate from other members", etcd: Switch;
+
+        #[arg(value_name = "FILE")]
+        peer_crl_file => peer_tls.crl_file: PathBuf, "Revocation list for peer certificates (PEM or DER)", etcd: Text;
+
+        #[arg(value_name = "NAME")]
+        peer_cert_allowed_cn => peer_tls.allowed_cn: String,
+            "Common name that peer certificates must have", etcd: Text;
+
+        #[arg(value_name = "NAME")]
+        peer_cert_allowed_hostname => peer_tls.allowed_hostname: String,
+            "Host name that peer certificates must match", etcd: Text;
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        #[arg(value_name = "BOOL", value_parser = parse_bool)]
+        peer_auto_tls => peer_tls.auto_tls: bool,
+            "Use generated self-signed certificates for peer connections; peers are not authenticated", etcd: Switch;
+
+        #[arg(value_name = "YEARS")]
+        self_signed_cert_validity => tls.self_signed_cert_validity, peer_tls.self_signed_cert_validity: u32 = "1",
+            "Validity of self-signed certificates, in years", etcd: Number;
+
+        #[arg(value_name = "NAMES", value_delimiter = ',')]
+        cipher_suites => tls.cipher_suites, peer_tls.cipher_suites: Vec<String>,
+            "TLS 1.2 and 1.3 cipher suites, by IANA name [default: all secure suites]", etcd: Text;
+
+        #[arg(value_name = "VERSION")]
+        tls_min_version => tls.min_version, peer_tls.min_version: String = "TLS1.2",
+            "Minimum TLS version: TLS1.2 or TLS1.3", etcd: Text;
+    }
+}
+
+/// Returns the declared default of the setting `name`.
+pub(super) fn default_of<T: FromStr>(name: &str) -> T {
+    let declaration = STORE_SETTINGS.iter().find(|setting| setting.name == name);
+    declaration
+        .and_then(|setting| setting.default.parse().ok())
+        .expect("the setting declares a valid default")
 }
 
 impl ConfigSection for StoreFragment {
     const NAME: &'static str = "store";
-    const ALIASES: &'static [(&'static str, &'static str)] = &[
-        ("ETCD_NAME", "name"),
-        ("ETCD_DATA_DIR", "data_dir"),
-        ("ETCD_LISTEN_CLIENT_URLS", "listen_client_urls"),
-        ("ETCD_ADVERTISE_CLIENT_URLS", "advertise_client_urls"),
-        ("ETCD_LISTEN_PEER_URLS", "listen_peer_urls"),
-        ("ETCD_INITIAL_ADVERTISE_PEER_URLS", "initial_advertise_peer_urls"),
-        ("ETCD_INITIAL_CLUSTER", "initial_cluster"),
-        ("ETCD_INITIAL_CLUSTER_STATE", "initial_cluster_state"),
-        ("ETCD_INITIAL_CLUSTER_TOKEN", "initial_cluster_token"),
-        ("ETCD_SNAPSHOT_COUNT", "snapshot_count"),
-        ("ETCD_HEARTBEAT_INTERVAL", "heartbeat_interval"),
-        ("ETCD_ELECTION_TIMEOUT", "election_timeout"),
-        ("ETCD_DISCOVERY", "discovery"),
-        ("ETCD_DISCOVERY_FALLBACK", "discovery_fallback"),
-        ("ETCD_DISCOVERY_PROXY", "discovery_proxy"),
-        ("ETCD_DISCOVERY_SRV", "discovery_srv"),
-        ("ETCD_DISCOVERY_SRV_NAME", "discovery_srv_name"),
-        ("ETCD_ADDR", "addr"),
-        ("ETCD_BIND_ADDR", "bind_addr"),
-        ("ETCD_PEER_ADDR", "peer_addr"),
-        ("ETCD_PEER_BIND_ADDR", "peer_bind_addr"),
-        ("ETCD_FORCE_NEW_CLUSTER", "force_new_cluster"),
-        ("ETCD_CERT_FILE", "tls.cert_file"),
-        ("ETCD_KEY_FILE", "tls.key_file"),
-        ("ETCD_CA_FILE", "tls.trusted_ca_file"),
-        ("ETCD_TRUSTED_CA_FILE", "tls.trusted_ca_file"),
-        ("ETCD_CLIENT_CERT_AUTH", "tls.client_cert_auth"),
-        ("ETCD_CLIENT_CRL_FILE", "tls.crl_file"),
-        ("ETCD_CLIENT_CERT_ALLOWED_HOSTNAME", "tls.allowed_hostname"),
-        ("ETCD_AUTO_TLS", "tls.auto_tls"),
-        ("ETCD_CIPHER_SUITES", "tls.cipher_suites"),
-        ("ETCD_TLS_MIN_VERSION", "tls.min_version"),
-        ("ETCD_SELF_SIGNED_CERT_VALIDITY", "tls.self_signed_cert_validity"),
-        ("ETCD_PEER_CERT_FILE", "peer_tls.cert_file"),
-        ("ETCD_PEER_KEY_FILE", "peer_tls.key_file"),
-        ("ETCD_PEER_CA_FILE", "peer_tls.trusted_ca_file"),
-        ("ETCD_PEER_TRUSTED_CA_FILE", "peer_tls.trusted_ca_file"),
-        ("ETCD_PEER_CLIENT_CERT_AUTH", "peer_tls.client_cert_auth"),
-        ("ETCD_PEER_CRL_FILE", "peer_tls.crl_file"),
-        ("ETCD_PEER_CERT_ALLOWED_CN", "peer_tls.allowed_cn"),
-        ("ETCD_PEER_CERT_ALLOWED_HOSTNAME", "peer_tls.allowed_hostname"),
-        ("ETCD_PEER_AUTO_TLS", "peer_tls.auto_tls"),
-        ("ETCD_CIPHER_SUITES", "peer_tls.cipher_suites"),
-        ("ETCD_TLS_MIN_VERSION", "peer_tls.min_version"),
-        ("ETCD_SELF_SIGNED_CERT_VALIDITY", "peer_tls.self_signed_cert_validity"),
-    ];
+    const ALIASES: &'static [(&'static str, &'static str)] =
+        &[("ETCD_CA_FILE", "tls.trusted_ca_file"), ("ETCD_PEER_CA_FILE", "peer_tls.trusted_ca_file")];
     const TABLES: &'static [&'static str] = &["authority", "peer_tls", "tls"];
+
+    fn derived_aliases() -> impl Iterator<Item = (String, &'static str)> {
+        let etcd_settings = STORE_SETTINGS.iter().filter(|setting| setting.etcd_syntax.is_some());
+        etcd_settings.flat_map(|setting| {
+            setting.keys.iter().map(|key| (format!("ETCD_{}", setting.name.to_uppercase()), *key))
+        })
+    }
 }

@@ -3,6 +3,7 @@
 mod audit;
 mod authority;
 mod bootstrap;
+mod declare;
 mod fragment;
 mod join;
 mod legacy;
@@ -12,5 +13,6 @@ pub mod urls;
 pub use audit::AuditScope;
 pub use authority::{AuthorityFiles, AuthorityFragment};
 pub use bootstrap::{BootstrapMethod, DiscoveryFallback, SrvDiscovery, UrlDiscovery};
-pub use fragment::StoreFragment;
+pub use declare::{EtcdSyntax, SettingDeclaration};
+pub use fragment::{STORE_SETTINGS, StoreFragment, StoreTlsFlags};
 pub use settings::StoreSettings;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use url::Url;
 
 use super::bootstrap::{self, BootstrapMethod};
+use super::fragment::default_of;
 use super::urls::{parse_urls, same_urls, setting_error, to_strings};
 use super::{AuditScope, AuthorityFiles, StoreFragment, join, legacy};
 use crate::config::{
@@ -61,19 +62,6 @@ pub struct StoreSettings {
     pub authority: AuthorityFiles,
 }
 
-/// Default member name. This and the following defaults match etcd's, if etcd has the setting.
-const DEFAULT_NAME: &str = "default";
-const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
-const DEFAULT_PEER_URL: &str = "http://localhost:2380";
-const DEFAULT_CLUSTER_TOKEN: &str = "etcd-cluster";
-const DEFAULT_SNAPSHOT_COUNT: u64 = 10_000;
-const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(1000);
-const DEFAULT_HISTORY_EVENTS: u64 = 100_000;
-const DEFAULT_HISTORY_BYTES: u64 = 256 << 20;
-const DEFAULT_MAX_CONNECTIONS: u64 = 20_000;
-const DEFAULT_MAX_WATCHERS: u64 = 100_000;
-
 /// Minimum election timeout, in heartbeat intervals. With a shorter timeout, one late packet could start an election.
 const MIN_HEARTBEATS_PER_ELECTION: u32 = 5;
 
@@ -83,25 +71,20 @@ impl TryFrom<StoreFragment> for StoreSettings {
     fn try_from(f: StoreFragment) -> Result<Self, ConfigError> {
         let f = legacy::translate_settings(f)?;
         let bootstrap = bootstrap::parse_method(&f)?;
-        let name = f.name.unwrap_or_else(|| DEFAULT_NAME.into());
+        let name = f.name.unwrap_or_else(|| default_of("name"));
         if name.is_empty() || name.contains(['=', ',']) {
             return Err(setting_error("name", "must not be empty nor contain '=' or ','"));
         }
         let data_dir = f.data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.muster")));
-        let urls = |key, given: Option<Vec<String>>, default: &str| {
-            parse_urls(key, given.unwrap_or_else(|| vec![default.into()]))
-        };
-        let mut listen_client = urls("listen_client_urls", f.listen_client_urls, DEFAULT_CLIENT_URL)?;
-        let advertise_client = urls("advertise_client_urls", f.advertise_client_urls, DEFAULT_CLIENT_URL)?;
-        let mut listen_peer = urls("listen_peer_urls", f.listen_peer_urls, DEFAULT_PEER_URL)?;
+        let urls =
+            |key, given: Option<Vec<String>>| parse_urls(key, given.unwrap_or_else(|| vec![default_of(key)]));
+        let mut listen_client = urls("listen_client_urls", f.listen_client_urls)?;
+        let advertise_client = urls("advertise_client_urls", f.advertise_client_urls)?;
+        let mut listen_peer = urls("listen_peer_urls", f.listen_peer_urls)?;
         if f.legacy_ports == Some(true) {
             legacy::add_ports(&mut listen_client, &mut listen_peer);
         }
-        let advertise_peer = to_strings(&urls(
-            "initial_advertise_peer_urls",
-            f.initial_advertise_peer_urls,
-            DEFAULT_PEER_URL,
-        )?);
+        let advertise_peer = to_strings(&urls("initial_advertise_peer_urls", f.initial_advertise_peer_urls)?);
         let is_new_cluster = parse_cluster_state(f.initial_cluster_state.as_deref())?;
         let initial_cluster = match f.initial_cluster {
             Some(text) => parse_cluster(&text, !is_new_cluster)?,
@@ -129,16 +112,16 @@ impl TryFrom<StoreFragment> for StoreSettings {
             bootstrap,
             is_new_cluster,
             wait_for_all_members: parse_found_with(f.found_with.as_deref())?,
-            cluster_token: f.initial_cluster_token.unwrap_or_else(|| DEFAULT_CLUSTER_TOKEN.into()),
-            snapshot_count: nonzero_or("snapshot_count", f.snapshot_count, DEFAULT_SNAPSHOT_COUNT)?,
+            cluster_token: f.initial_cluster_token.unwrap_or_else(|| default_of("initial_cluster_token")),
+            snapshot_count: nonzero_or_default("snapshot_count", f.snapshot_count)?,
             heartbeat_interval: heartbeat,
             election_timeout: election,
-            history_events: nonzero_or("history_events", f.history_events, DEFAULT_HISTORY_EVENTS)?,
-            history_bytes: nonzero_or("history_bytes", f.history_bytes, DEFAULT_HISTORY_BYTES)?,
-            max_connections: nonzero_or("max_connections", f.max_connections, DEFAULT_MAX_CONNECTIONS)?
+            history_events: nonzero_or_default("history_events", f.history_events)?,
+            history_bytes: nonzero_or_default("history_bytes", f.history_bytes)?,
+            max_connections: nonzero_or_default("max_connections", f.max_connections)?
                 .try_into()
                 .map_err(|_| setting_error("max_connections", "is more than this machine can count"))?,
-            max_watchers: nonzero_or("max_watchers", f.max_watchers, DEFAULT_MAX_WATCHERS)?,
+            max_watchers: nonzero_or_default("max_watchers", f.max_watchers)?,
             join,
             join_credentials: credentials.flatten(),
             join_tls: peer_tls.as_ref().map(join_tls).unwrap_or_default(),
@@ -166,10 +149,10 @@ fn join_tls(tls: &ListenerTls) -> ClientTls {
 }
 
 /// Returns the value or its default, rejecting 0.
-fn nonzero_or(key: &str, given: Option<u64>, default: u64) -> Result<u64, ConfigError> {
+fn nonzero_or_default(key: &str, given: Option<u64>) -> Result<u64, ConfigError> {
     match given {
         Some(0) => Err(setting_error(key, "must be at least 1")),
-        given => Ok(given.unwrap_or(default)),
+        given => Ok(given.unwrap_or_else(|| default_of(key))),
     }
 }
 
@@ -228,8 +211,8 @@ fn validate_timing(
     heartbeat: Option<MillisDuration>,
     election: Option<MillisDuration>,
 ) -> Result<(Duration, Duration), ConfigError> {
-    let heartbeat = heartbeat.map_or(DEFAULT_HEARTBEAT_INTERVAL, |m| m.0);
-    let election = election.map_or(DEFAULT_ELECTION_TIMEOUT, |m| m.0);
+    let heartbeat = heartbeat.unwrap_or_else(|| default_of("heartbeat_interval")).0;
+    let election = election.unwrap_or_else(|| default_of("election_timeout")).0;
     if heartbeat.is_zero() || election < heartbeat * MIN_HEARTBEATS_PER_ELECTION {
         return Err(setting_error(
             "election_timeout",
