@@ -28,6 +28,7 @@ mod fleetctl;
 mod go_flags;
 mod guard;
 mod heartbeat;
+mod help_groups;
 mod install;
 mod instance;
 mod journal;
@@ -58,7 +59,7 @@ pub use terminal::say::Format;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand, error::ErrorKind};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
 
 /// Coordinates a group of Linux machines through systemd: a replicated key-value store that speaks the etcd v2
 /// API, a unit scheduler, a reboot lock and heartbeats.
@@ -139,11 +140,19 @@ pub fn main() -> ExitCode {
     {
         return code;
     }
-    let cli = match Cli::try_parse() {
+    if std::env::args_os().len() == 1 {
+        out!("{}", help_groups::with_grouped_help(Cli::command()).render_help());
+        return ExitCode::from(EX_USAGE);
+    }
+    let cli = match parse_arguments() {
         Ok(cli) => cli,
         Err(error) => return report_parse_error(&error),
     };
     exit_code(run(cli))
+}
+
+fn parse_arguments() -> Result<Cli, clap::Error> {
+    Cli::from_arg_matches(&help_groups::with_grouped_help(Cli::command()).try_get_matches()?)
 }
 
 fn exit_code(outcome: Result<(), Failure>) -> ExitCode {

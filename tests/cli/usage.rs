@@ -6,6 +6,9 @@ use std::process::{Command, Output, Stdio};
 /// Exit status of wrong use or configuration.
 const USAGE: i32 = 64;
 
+const COMMAND_GROUPS: [&str; 6] =
+    ["Cluster:", "Units and machines:", "Reboots:", "Store:", "Services started by systemd:", "Other:"];
+
 fn muster(arguments: &[&str]) -> Output {
     muster_with(arguments, &[])
 }
@@ -49,7 +52,8 @@ fn commands() -> Vec<(Vec<String>, String)> {
         let output = muster(&arguments);
         assert!(output.status.success() && output.stderr.is_empty(), "{arguments:?}: {output:?}");
         let help = text(&output.stdout);
-        for (name, about) in listed(&help, "Commands:") {
+        let headings = if path.is_empty() { &COMMAND_GROUPS[..] } else { &["Commands:"] };
+        for (name, about) in headings.iter().flat_map(|heading| listed(&help, heading)) {
             assert!(!about.is_empty(), "{path:?}: nothing is said of {name}");
             if name != "help" {
                 open.push(path.iter().cloned().chain([name]).collect());
@@ -194,4 +198,13 @@ fn the_version_is_printed_by_every_command() {
 
 fn path(path: &Path) -> &str {
     path.to_str().expect("text")
+}
+
+#[test]
+fn muster_without_arguments_prints_the_grouped_help() {
+    let output = muster(&[]);
+    assert_eq!(output.status.code(), Some(USAGE));
+    assert_eq!(text(&output.stdout), text(&muster(&["-h"]).stdout));
+    assert!(COMMAND_GROUPS.iter().all(|heading| !listed(&text(&output.stdout), heading).is_empty()));
+    assert!(refused(&muster(&["no-such-command"])).contains("no-such-command"));
 }

@@ -19,7 +19,7 @@ use crate::config::{
     HeartbeatSettings, RebootdFragment, RebootdSettings, StoreFragment, StoreSettings,
 };
 
-/// Check this machine and its cluster, and print each problem with the command that fixes it.
+/// Check this machine and its cluster, and print each problem with its fix.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Run it as root: some files are nobody else's to read. It changes nothing but one small file beside the \
