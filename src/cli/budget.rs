@@ -62,7 +62,7 @@ struct Set {
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     block_on(async {
         match args.command {
             Command::Set(args) => set_budget(&client, args).await,
@@ -116,11 +116,11 @@ async fn set_budget(client: &Client, args: Set) -> Result<(), Failure> {
             }
             after.holders = before.holders;
         }
-        let cluster = budget_store::read_cluster(client).await.map_err(Failure::new)?;
+        let cluster = budget_store::read_cluster(client).await?;
         after.known.extend(budget_store::uncounted_machines(&cluster, &after));
         let index = found.map(|node| node.modified_index);
         let put = PutOptions {
-            value: Some(serde_json::to_string(&after).map_err(Failure::new)?),
+            value: Some(serde_json::to_string(&after)?),
             prev_index: index,
             prev_exist: index.is_none().then_some(false),
             ..PutOptions::default()
@@ -142,8 +142,8 @@ async fn set_budget(client: &Client, args: Set) -> Result<(), Failure> {
 }
 
 async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
-    let all = client.read_tree(BUDGETS).await.map_err(Failure::new)?;
-    let cluster = budget_store::read_cluster(client).await.map_err(Failure::new)?;
+    let all = client.read_tree(BUDGETS).await?;
+    let cluster = budget_store::read_cluster(client).await?;
     let machines = MachineLookup::load(client, []).await?;
     let (mut rows, mut documents) = (Vec::new(), Vec::new());
     for name in budget_store::budget_names(&all) {
@@ -178,7 +178,7 @@ async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
         }
     }
     match output {
-        Format::Json => jsonln!(serde_json::to_string(&documents).map_err(Failure::new)?),
+        Format::Json => jsonln!(serde_json::to_string(&documents)?),
         Format::Simple | Format::Extended => {
             out!("{}", table::render(&["BUDGET", "COUNTS", "MAX", "AWAY", "BY", "FOR", "REASON"], &rows));
         }

@@ -39,7 +39,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client_settings = context.machine_settings()?;
     logging::init()?;
     block_on(async {
-        let client = Client::new(&client_settings).map_err(Failure::new)?;
+        let client = Client::new(&client_settings)?;
         let _endpoint_refresh = client.spawn_endpoint_refresh();
         let mut signals = ShutdownSignals::listen()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));

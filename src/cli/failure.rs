@@ -1,12 +1,11 @@
 //! The error type of commands, and their exit statuses.
 
+use std::any::Any;
 use std::fmt::Display;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
 use crate::config::ConfigError;
-use crate::registry::RegistryError;
-use crate::store::OfflineBackupError;
 
 /// Exit status for invalid usage or configuration (sysexits.h).
 pub const EX_USAGE: u8 = 64;
@@ -49,20 +48,9 @@ pub(super) fn propagate_status(status: ExitStatus) -> Result<(), Failure> {
     }
 }
 
-impl From<OfflineBackupError> for Failure {
-    fn from(error: OfflineBackupError) -> Self {
-        Self::new(error)
-    }
-}
-
-impl From<RegistryError> for Failure {
-    fn from(error: RegistryError) -> Self {
-        Self::new(error)
-    }
-}
-
-impl From<ConfigError> for Failure {
-    fn from(error: ConfigError) -> Self {
-        Self::usage(error)
+/// Lets `?` convert any error. A configuration error gets status 64, and every other error gets status 1.
+impl<E: Display + Any> From<E> for Failure {
+    fn from(error: E) -> Self {
+        if (&error as &dyn Any).is::<ConfigError>() { Self::usage(error) } else { Self::new(error) }
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         return kill_overdue_units(context);
     }
     let store = context.machine_settings()?;
-    let client = Client::new(&store).map_err(Failure::new)?;
+    let client = Client::new(&store)?;
     let to_failure = |error: facts::FactsError| Failure::new(format_error_chain(&error));
     let machine_id = facts::machine_id().map_err(to_failure)?;
     if let Some(unit) = args.check {

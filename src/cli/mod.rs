@@ -240,7 +240,7 @@ fn report_parse_error(error: &clap::Error) -> ExitCode {
 
 /// Runs `work` on a single-threaded runtime, which suffices for I/O-bound commands and daemons.
 fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::new)?.block_on(work)
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
 
 #[cfg(test)]

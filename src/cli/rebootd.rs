@@ -40,7 +40,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     machine_id::require_matching_certificate(&id, &client_settings)?;
     instance::lock_identity("muster-rebootd", &id, &client_settings)?;
     block_on(async {
-        let client = Client::new(&client_settings).map_err(Failure::new)?;
+        let client = Client::new(&client_settings)?;
         tracing::info!(machine = %id, group = %settings.group, "reboot coordinator started");
         let _endpoint_refresh = client.spawn_endpoint_refresh();
         let (listen, secret) = (settings.listen.clone(), settings.listen_secret.clone());

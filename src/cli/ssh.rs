@@ -34,7 +34,7 @@ pub struct Args {
 }
 
 pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     let view = block_on(ClusterView::load(&client))?;
     let machine = resolve_target(&view, &args.target)?;
     let address = ssh_address(&view, &machine).ok_or_else(|| {

@@ -87,7 +87,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 /// creates.
 fn require_own_data_dir(data_dir: &Path) -> Result<(), Failure> {
     // If the directory does not exist yet, check its nearest existing ancestor.
-    let absolute = std::path::absolute(data_dir).map_err(Failure::new)?;
+    let absolute = std::path::absolute(data_dir)?;
     let existing =
         absolute.ancestors().find_map(|ancestor| Some((ancestor, std::fs::metadata(ancestor).ok()?)));
     let Some((data_dir, ancestor)) = existing else { return Ok(()) };
@@ -140,20 +140,19 @@ fn notify_systemd(phase: store::StoreNodePhase) {
 
 /// Runs a node until SIGTERM or SIGINT. Logging must already be initialized.
 pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
-    let limits = ClientLimits::for_process(settings.max_connections).map_err(Failure::new)?;
+    let limits = ClientLimits::for_process(settings.max_connections)?;
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
     // Leave one processor for Raft.
-    let clients = thread_pool("clients", processors.saturating_sub(1).max(1)).map_err(Failure::new)?;
+    let clients = thread_pool("clients", processors.saturating_sub(1).max(1))?;
     let handshakes =
         low_priority_pool("handshakes", processors.min(MAX_HANDSHAKE_THREADS), HANDSHAKE_THREAD_NICE);
-    let handshakes = handshakes.map_err(Failure::new)?;
-    let watchers = thread_pool("watchers", processors.min(MAX_WATCHER_THREADS)).map_err(Failure::new)?;
-    let responses = low_priority_pool("answers", processors.min(MAX_RESPONSE_THREADS), RESPONSE_THREAD_NICE)
-        .map_err(Failure::new)?;
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(Failure::new)?;
+    let handshakes = handshakes?;
+    let watchers = thread_pool("watchers", processors.min(MAX_WATCHER_THREADS))?;
+    let responses = low_priority_pool("answers", processors.min(MAX_RESPONSE_THREADS), RESPONSE_THREAD_NICE)?;
+    let runtime = Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async {
         let stop = CancellationToken::new();
-        stop_on_signals(&stop).map_err(Failure::new)?;
+        stop_on_signals(&stop)?;
         let stopping = stop.clone();
         tokio::spawn(async move {
             stopping.cancelled().await;

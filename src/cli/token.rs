@@ -94,7 +94,7 @@ fn parse_lifetime(text: &str) -> Result<TokenLifetime, String> {
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     match args.command {
         Command::Create(create) => {
             let role = match (create.store, create.no_store) {
@@ -153,18 +153,18 @@ pub(super) async fn create_token(
     directory: &EnrollmentDir,
     spec: &TokenSpec,
 ) -> Result<NewToken, Failure> {
-    let authority = directory.read(EnrollmentFile::Authority).map_err(Failure::new)?.ok_or_else(|| {
+    let authority = directory.read(EnrollmentFile::Authority)?.ok_or_else(|| {
         Failure::new("this machine knows no authority: make tokens on one that has joined by muster init or muster join")
     })?;
     let authority = Fingerprint::first_in_pem(&authority)
         .ok_or_else(|| Failure::new("the authority's certificate cannot be read"))?;
-    let members = client.members().await.map_err(Failure::new)?;
+    let members = client.members().await?;
     let urls = members.iter().flat_map(|member| &member.client_urls);
     let mut addresses: Vec<TokenAddress> = urls.filter_map(|url| parse_token_address(url)).collect();
     addresses.truncate(MAX_TOKEN_ADDRESSES);
-    let secret = JoinSecret::generate().map_err(Failure::new)?;
+    let secret = JoinSecret::generate()?;
     let id = secret.hash();
-    let text = ParsedJoinToken::new(addresses, authority, secret).map_err(Failure::new)?.reveal();
+    let text = ParsedJoinToken::new(addresses, authority, secret)?.reveal();
     let now = wall_time();
     let until = spec.lifetime.map(|lifetime| now.checked_add(lifetime)).transpose();
     let until = until.map_err(|_| Failure::usage("no token can last that long"))?;
@@ -176,10 +176,10 @@ pub(super) async fn create_token(
         revoked: false,
         used: Vec::new(),
     };
-    let value = Some(serde_json::to_string(&record).map_err(Failure::new)?);
+    let value = Some(serde_json::to_string(&record)?);
     let ttl = spec.lifetime.map(|lifetime| lifetime.as_secs() + TOKEN_RETENTION_SECONDS);
     let options = PutOptions { value, ttl, prev_exist: Some(false), ..PutOptions::default() };
-    client.put(&records::key(&id), &options).await.map_err(Failure::new)?;
+    client.put(&records::key(&id), &options).await?;
     Ok(NewToken { text, id, record })
 }
 
@@ -194,7 +194,7 @@ async fn list_tokens(client: &Client, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         let documents: Vec<_> =
             tokens.iter().map(|(id, token)| json!({ "id": id, "token": token })).collect();
-        jsonln!(serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&documents)?);
         return Ok(());
     }
     let now = wall_time();
@@ -248,11 +248,10 @@ pub(super) async fn revoke_all(client: &Client) -> Result<(), Failure> {
 /// Marks a token as revoked instead of deleting it, so that a later join attempt gets a specific error.
 async fn revoke_record(client: &Client, key: &str) -> Result<(), Failure> {
     loop {
-        let node = client.get(key, &GetOptions::linearizable()).await.map_err(Failure::new)?.node;
-        let mut token: JoinToken =
-            serde_json::from_str(&node.value.unwrap_or_default()).map_err(Failure::new)?;
+        let node = client.get(key, &GetOptions::linearizable()).await?.node;
+        let mut token: JoinToken = serde_json::from_str(&node.value.unwrap_or_default())?;
         token.revoked = true;
-        let value = Some(serde_json::to_string(&token).map_err(Failure::new)?);
+        let value = Some(serde_json::to_string(&token)?);
         let options = PutOptions {
             value,
             ttl: Some(TOKEN_RETENTION_SECONDS),

@@ -22,7 +22,7 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
         ));
     }
     let client_settings = context.machine_settings()?;
-    let client = Client::new(&client_settings).map_err(Failure::new)?;
+    let client = Client::new(&client_settings)?;
     logging::init()?;
     instance::lock_identity(
         "muster-watchdog",

@@ -88,7 +88,7 @@ pub(super) fn verify_backup_file(path: &Path) -> Result<BackupSummary, Failure> 
 }
 
 fn create_client(context: &Context) -> Result<Client, Failure> {
-    Client::new(&context.client_settings()?).map_err(Failure::new)
+    Ok(Client::new(&context.client_settings()?)?)
 }
 
 /// Tries the endpoints in turn until one sends a complete, valid backup.
@@ -99,7 +99,7 @@ async fn download_with_failover(
     let max_attempts = client.endpoints().len();
     let mut attempts = 0;
     loop {
-        let mut download = client.download_backup().await.map_err(Failure::new)?;
+        let mut download = client.download_backup().await?;
         attempts += 1;
         let failure = match receive_backup(&mut download, target).await? {
             Ok(summary) => return Ok(summary),
@@ -145,10 +145,10 @@ fn read_data_dir(directory: &Path, target: &mut BackupTarget) -> Result<BackupSu
     let mut reader = BackupReader::default();
     store::backup_data_dir(directory, |chunk| {
         reader.push(chunk);
-        verify_chunks(&mut reader).map_err(Failure::new)?;
+        verify_chunks(&mut reader)?;
         target.write(chunk)
     })?;
-    reader.finish().map_err(Failure::new)
+    Ok(reader.finish()?)
 }
 
 fn verify_chunks(reader: &mut BackupReader) -> Result<(), BackupError> {

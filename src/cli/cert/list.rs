@@ -34,7 +34,7 @@ pub(super) async fn list_certificates(client: &Client, format: Format) -> Result
     if format == Format::Json {
         let document = |(admission, issued, revoked): &(_, AdmissionRecord, bool)| json!({ "admission": admission, "admitted": issued, "barred": revoked });
         let documents: Vec<_> = all.iter().map(document).collect();
-        jsonln!(serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&documents)?);
         return Ok(());
     }
     let now = RecordTime::new(wall_time());
@@ -59,7 +59,7 @@ pub(super) async fn list_certificates(client: &Client, format: Format) -> Result
 
 /// Returns warnings about the cluster's CA for the operator, one sentence each.
 pub(in crate::cli) async fn ca_warnings(client: &Client) -> Result<Vec<String>, Failure> {
-    let scene = RotationStatus::read(client, wall_time()).await.map_err(Failure::new)?;
+    let scene = RotationStatus::read(client, wall_time()).await?;
     let Some(scene) = scene else { return Ok(Vec::new()) };
     let mut remarks = Vec::new();
     if let Some(change) = RotationProgress::from_status(&scene) {
@@ -163,7 +163,7 @@ pub(in crate::cli) async fn put_certificate_record(
     key: &str,
     record: &impl Serialize,
 ) -> Result<(), Failure> {
-    let value = Some(serde_json::to_string(record).map_err(Failure::new)?);
+    let value = Some(serde_json::to_string(record)?);
     let options = PutOptions { value, ttl: Some(ADMISSION_TTL_SECONDS), ..PutOptions::default() };
-    client.put(key, &options).await.map(drop).map_err(Failure::new)
+    Ok(client.put(key, &options).await.map(drop)?)
 }

@@ -12,7 +12,7 @@ use crate::enrollment::{
 use crate::model::certificate::HeldAuthorities;
 
 fn installed_certificates(directory: &EnrollmentDir) -> Result<Vec<LocalCertificate>, Failure> {
-    let installed = LocalCertificate::load_all(directory).map_err(Failure::new)?;
+    let installed = LocalCertificate::load_all(directory)?;
     if installed.is_empty() {
         return Err(Failure::new("this machine has no certificates: muster join gets them"));
     }
@@ -27,12 +27,12 @@ fn print_renewed(directory: &EnrollmentDir, installed: &LocalCertificate) -> Res
 
 /// Renews all certificates through the store at `endpoints`.
 pub(super) fn renew_all(endpoints: &[Url]) -> Result<(), Failure> {
-    let (directory, host) = (EnrollmentDir::system().map_err(Failure::new)?, LocalMachine::detect()?);
+    let (directory, host) = (EnrollmentDir::system()?, LocalMachine::detect()?);
     let installed = installed_certificates(&directory)?;
     block_on(async {
         for installed in &installed {
             let renewed = renew(&directory, installed, endpoints, &host.name, &host.addresses, wall_time());
-            renewed.await.map_err(Failure::new)?;
+            renewed.await?;
             print_renewed(&directory, installed)?;
         }
         Ok(())
@@ -42,9 +42,9 @@ pub(super) fn renew_all(endpoints: &[Url]) -> Result<(), Failure> {
 /// Signs all of this machine's certificates with the local copy of the CA key.
 pub(super) fn sign_all_locally() -> Result<(), Failure> {
     require_root()?;
-    let (directory, host) = (EnrollmentDir::system().map_err(Failure::new)?, LocalMachine::detect()?);
+    let (directory, host) = (EnrollmentDir::system()?, LocalMachine::detect()?);
     let installed = installed_certificates(&directory)?;
-    let authority = directory.load_signing_ca().map_err(Failure::new)?.ok_or_else(|| {
+    let authority = directory.load_signing_ca()?.ok_or_else(|| {
         Failure::new(
             "the authority's key is not here: run this on each member of the store. This machine renews its certificates by \
              itself once they serve, up to 60 days after their end; later: muster leave --force, and muster join",
@@ -65,7 +65,7 @@ pub(super) fn sign_all_locally() -> Result<(), Failure> {
 /// Also signs new certificates locally if the node's certificate expired while the machine was off. The agent cannot
 /// renew them, because it waits for the node, and the other members reject the node's expired certificate.
 pub(super) fn unseal_ca_key() -> Result<(), Failure> {
-    let directory = EnrollmentDir::system().map_err(Failure::new)?;
+    let directory = EnrollmentDir::system()?;
     directory.unseal_keys_for_store().map_err(|error| {
         Failure::new(format!(
             "{error}. This node serves, and signs no certificates until the agent has got the key from another member"
@@ -75,25 +75,20 @@ pub(super) fn unseal_ca_key() -> Result<(), Failure> {
     let is_expired = |installed: &LocalCertificate| {
         installed.file == EnrollmentFile::Store && installed.certificate.is_expired(now)
     };
-    if LocalCertificate::load_all(&directory).map_err(Failure::new)?.iter().any(is_expired) {
-        sign_all_locally()
-    } else {
-        Ok(())
-    }
+    if LocalCertificate::load_all(&directory)?.iter().any(is_expired) { sign_all_locally() } else { Ok(()) }
 }
 
 /// Fetches the CA keys that this store member lacks, and reports the keys it holds to the store.
 pub(super) async fn sync_ca_keys(client: &Client) -> Result<(), Failure> {
     require_root()?;
-    let directory = EnrollmentDir::system().map_err(Failure::new)?;
-    let _key_lock = directory.lock_keys().map_err(Failure::new)?;
-    let trusted = client.trusted_certificates().await.map_err(Failure::new)?;
-    let members = client.members().await.map_err(Failure::new)?;
-    let (local_keys, missing) = fetch_ca_keys(&directory, &trusted, &members).await.map_err(Failure::new)?;
+    let directory = EnrollmentDir::system()?;
+    let _key_lock = directory.lock_keys()?;
+    let trusted = client.trusted_certificates().await?;
+    let members = client.members().await?;
+    let (local_keys, missing) = fetch_ca_keys(&directory, &trusted, &members).await?;
     let report =
         HeldAuthorities { keys: Some(fingerprint_strings(&local_keys)), ..HeldAuthorities::default() };
-    let node = Client::new(&directory.client_settings(client.endpoints(), Some(EnrollmentFile::Store)))
-        .map_err(Failure::new)?;
-    node.report_authorities(&report).await.map_err(Failure::new)?;
+    let node = Client::new(&directory.client_settings(client.endpoints(), Some(EnrollmentFile::Store)))?;
+    node.report_authorities(&report).await?;
     missing.map_or(Ok(()), |error| Err(Failure::new(error)))
 }

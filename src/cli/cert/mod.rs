@@ -59,11 +59,11 @@ enum Command {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match args.command {
         Command::Ls => {
-            let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+            let client = Client::new(&context.client_settings()?)?;
             block_on(list::list_certificates(&client, context.output))
         }
         Command::Revoke { whose } => {
-            let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+            let client = Client::new(&context.client_settings()?)?;
             block_on(list::revoke_certificates(&client, &whose))
         }
         Command::Renew => local::renew_all(&context.client_settings()?.endpoints),
@@ -75,7 +75,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         Command::RotateCa(args) => args.run(context),
         Command::Key { unseal: true } => local::unseal_ca_key(),
         Command::Key { unseal: false } => {
-            let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+            let client = Client::new(&context.client_settings()?)?;
             block_on(local::sync_ca_keys(&client))
         }
     }

@@ -42,27 +42,27 @@ pub(super) struct RotateCa {
 
 impl RotateCa {
     pub fn run(self, context: &Context) -> Result<(), Failure> {
-        let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+        let client = Client::new(&context.client_settings()?)?;
         if self.status {
             return block_on(print_rotation_status(&client, context.output));
         }
         require_root()?;
-        let directory = EnrollmentDir::system().map_err(Failure::new)?;
-        if directory.read(EnrollmentFile::Store).map_err(Failure::new)?.is_none() {
+        let directory = EnrollmentDir::system()?;
+        if directory.read(EnrollmentFile::Store)?.is_none() {
             return Err(Failure::new(
                 "run this on a member of the store: only those have the authority's key",
             ));
         }
         let rotation = CaRotation::new(client.clone(), directory);
         let rotation_status = block_on(async {
-            let rotation_status = rotation.status(wall_time()).await.map_err(Failure::new)?;
+            let rotation_status = rotation.status(wall_time()).await?;
             let skipped = resolve_holders(&rotation_status, &self.without)?;
             if rotation_status.trusted.change.is_some() {
                 progress!("going on with a change that was begun before");
             }
-            rotation.begin(&skipped, wall_time()).await.map_err(Failure::new)?;
+            rotation.begin(&skipped, wall_time()).await?;
             complete_rotation(&rotation).await?;
-            let rotation_status = rotation.status(wall_time()).await.map_err(Failure::new)?;
+            let rotation_status = rotation.status(wall_time()).await?;
             token::revoke_all(&client).await?;
             Ok::<_, Failure>(rotation_status)
         })?;
@@ -107,7 +107,7 @@ async fn complete_rotation(rotation: &CaRotation) -> Result<(), Failure> {
 }
 
 async fn print_rotation_status(client: &Client, format: Format) -> Result<(), Failure> {
-    let rotation_status = RotationStatus::read(client, wall_time()).await.map_err(Failure::new)?;
+    let rotation_status = RotationStatus::read(client, wall_time()).await?;
     let rotation_status = rotation_status.ok_or_else(|| Failure::new(EnrollmentError::NoAuthority))?;
     match (format, RotationProgress::from_status(&rotation_status)) {
         (Format::Json, change) => {

@@ -21,8 +21,8 @@ pub(in crate::cli) async fn issue_user_certificate(
     out: &Path,
 ) -> Result<(), Failure> {
     let subject = CertificateSubject::user(name).map_err(Failure::usage)?;
-    let folder = EnrollmentDir::system().map_err(Failure::new)?;
-    let authority = folder.load_signing_ca().map_err(Failure::new)?.ok_or_else(|| {
+    let folder = EnrollmentDir::system()?;
+    let authority = folder.load_signing_ca()?.ok_or_else(|| {
         Failure::new("the authority's key is not here: run this on a member of the store, as root")
     })?;
     if out.exists() && !out.is_dir() {
@@ -35,13 +35,10 @@ pub(in crate::cli) async fn issue_user_certificate(
             ca_file.display()
         )));
     }
-    let (now, admission) = (wall_time(), new_admission_id().map_err(Failure::new)?);
-    let key = PrivateKey::generate().map_err(Failure::new)?;
-    let request = key
-        .signing_request(&[])
-        .and_then(|request| SigningRequest::from_pem(&request))
-        .map_err(Failure::new)?;
-    let signed = authority.sign(&request, &subject, &admission, now).map_err(Failure::new)?;
+    let (now, admission) = (wall_time(), new_admission_id()?);
+    let key = PrivateKey::generate()?;
+    let request = key.signing_request(&[]).and_then(|request| SigningRequest::from_pem(&request))?;
+    let signed = authority.sign(&request, &subject, &admission, now)?;
     let admitted = AdmissionRecord {
         names: vec![name.into()],
         keys: None,
@@ -55,12 +52,12 @@ pub(in crate::cli) async fn issue_user_certificate(
         },
     };
     put_certificate_record(client, &certificate::admission_record_key(&admission), &admitted).await?;
-    client.ensure_user(name, &[]).await.map_err(Failure::new)?;
+    client.ensure_user(name, &[]).await?;
     let (cert_file, key_file) = (out.join(format!("{name}.crt")), out.join(format!("{name}.key")));
-    EnrollmentDir::export(&key_file, &key.to_pem(), 0o600).map_err(Failure::new)?;
-    EnrollmentDir::export(&cert_file, &signed, 0o644).map_err(Failure::new)?;
-    let trusted = folder.read(EnrollmentFile::Authority).map_err(Failure::new)?.unwrap_or_default();
-    EnrollmentDir::export(&ca_file, &trusted, 0o644).map_err(Failure::new)?;
+    EnrollmentDir::export(&key_file, &key.to_pem(), 0o600)?;
+    EnrollmentDir::export(&cert_file, &signed, 0o644)?;
+    let trusted = folder.read(EnrollmentFile::Authority)?.unwrap_or_default();
+    EnrollmentDir::export(&ca_file, &trusted, 0o644)?;
     outln!(
         "{} and {} are {name}'s for 30 days; muster cert revoke {admission} takes them back",
         cert_file.display(),

@@ -59,7 +59,7 @@ impl Init {
         require_local_address(&advertised_host)?;
         install::offer_if_missing()?;
         machine_id::require_unchanged()?;
-        let directory = EnrollmentDir::system().map_err(Failure::new)?;
+        let directory = EnrollmentDir::system()?;
         if self.listen.is_some() {
             require_same_address(&directory, &advertised_host)?;
         }
@@ -78,7 +78,7 @@ impl Init {
             if require_same_address(&directory, &advertised_host).is_ok() {
                 update_peer_url(&client, &advertised_host).await?;
             }
-            if is_store_local_only(&directory).map_err(Failure::new)? {
+            if is_store_local_only(&directory)? {
                 write_config(&directory, &host, &advertised_host, false)?;
                 services.start(STORE_UNIT, true).await?;
                 wait_for_store(&client).await?;
@@ -109,7 +109,7 @@ impl Init {
 /// Fails if this machine is already configured with an address other than `advertised_host`. Certificates, other machines and
 /// the member list all refer to the configured address.
 fn require_same_address(directory: &EnrollmentDir, advertised_host: &str) -> Result<(), Failure> {
-    let config = directory.read(EnrollmentFile::Config).map_err(Failure::new)?;
+    let config = directory.read(EnrollmentFile::Config)?;
     if config.is_none_or(|text| text.contains(&GeneratedConfig::client_url(advertised_host))) {
         return Ok(());
     }
@@ -146,7 +146,7 @@ fn create_missing_files(
     });
     let admission = match known {
         Some(admission) => admission,
-        None => new_admission_id().map_err(Failure::new)?,
+        None => new_admission_id()?,
     };
     let addresses = host.addresses.clone();
     let subjects = [
@@ -164,11 +164,8 @@ fn create_missing_files(
             continue;
         }
         let key = directory.load_or_create_key(file.key_file()).map_err(to_failure)?;
-        let request = key
-            .signing_request(&[])
-            .and_then(|request| SigningRequest::from_pem(&request))
-            .map_err(Failure::new)?;
-        let signed = authority.sign(&request, &subject, &admission, now).map_err(Failure::new)?;
+        let request = key.signing_request(&[]).and_then(|request| SigningRequest::from_pem(&request))?;
+        let signed = authority.sign(&request, &subject, &admission, now)?;
         directory.write(file, &signed).map_err(to_failure)?;
         changed = true;
     }
@@ -187,7 +184,7 @@ fn write_config(
     advertised_host: &str,
     is_local_only: bool,
 ) -> Result<(), Failure> {
-    let authority = directory.read(EnrollmentFile::Authority).map_err(Failure::new)?.unwrap_or_default();
+    let authority = directory.read(EnrollmentFile::Authority)?.unwrap_or_default();
     let token = Fingerprint::first_in_pem(&authority).map(|known| known.to_string()).unwrap_or_default();
     let first_member =
         FirstMemberConfig { name: host.name.clone(), host: advertised_host.into(), token, is_local_only };
@@ -205,9 +202,9 @@ fn load_or_create_ca(
 ) -> Result<(CertificateAuthority, bool), Failure> {
     let read = |file| directory.read(file).map_err(Failure::new);
     // Ignore a CA certificate left by a join attempt that obtained no machine certificate.
-    let is_unused = directory.is_unused().map_err(Failure::new)?;
+    let is_unused = directory.is_unused()?;
     let certificates = read(EnrollmentFile::Authority)?.filter(|_| !is_unused);
-    match (certificates, directory.load_signing_ca().map_err(Failure::new)?) {
+    match (certificates, directory.load_signing_ca()?) {
         (Some(_), Some(known)) => Ok((known, false)),
         (Some(_), None) => Err(Failure::new(format!(
             "this machine belongs to a cluster already ({} is there): muster leave takes it out of that one",
@@ -215,10 +212,10 @@ fn load_or_create_ca(
         ))),
         // A key without its certificate is left over from a crash and can be replaced.
         (None, _) => {
-            let new = CertificateAuthority::create(now).map_err(Failure::new)?;
-            let key = PrivateKey::from_pem(&new.key_pem()).map_err(Failure::new)?;
-            directory.save_authority_keys([&key]).map_err(Failure::new)?;
-            directory.write(EnrollmentFile::Authority, new.pem()).map_err(Failure::new)?;
+            let new = CertificateAuthority::create(now)?;
+            let key = PrivateKey::from_pem(&new.key_pem())?;
+            directory.save_authority_keys([&key])?;
+            directory.write(EnrollmentFile::Authority, new.pem())?;
             Ok((new, true))
         }
     }
@@ -267,7 +264,7 @@ async fn record_first_certificates(
     advertised_host: &str,
     now: Timestamp,
 ) -> Result<(), Failure> {
-    let installed = LocalCertificate::load_all(directory).map_err(Failure::new)?;
+    let installed = LocalCertificate::load_all(directory)?;
     let admission = installed.iter().find_map(|installed| {
         installed.certificate.organizational_unit.as_ref()?.parse::<AdmissionId>().ok()
     });
@@ -285,7 +282,7 @@ async fn record_first_certificates(
     cert::put_certificate_record(client, &certificate::admission_record_key(&admission), &record).await?;
     let node_entry = StoreNodeEntry { admission, peer_url: GeneratedConfig::peer_url(advertised_host) };
     put_if_absent(client, STORE_NODES, &StoreNodes([(host.id.clone(), node_entry)].into())).await?;
-    let certificates = directory.read(EnrollmentFile::Authority).map_err(Failure::new)?.unwrap_or_default();
+    let certificates = directory.read(EnrollmentFile::Authority)?.unwrap_or_default();
     let trusted = AuthorityRecord { certificates, since: RecordTime::new(now), change: None };
     // Keep an existing record: it may describe a CA rotation in progress.
     put_if_absent(client, AUTHORITY, &trusted).await
@@ -294,19 +291,18 @@ async fn record_first_certificates(
 /// Updates the peer URL if the store has a single member with a different URL. A store that was started before `muster
 /// init` advertises localhost by default.
 async fn update_peer_url(client: &Client, advertised_host: &str) -> Result<(), Failure> {
-    let (members, url) =
-        (client.members().await.map_err(Failure::new)?, GeneratedConfig::peer_url(advertised_host));
+    let (members, url) = (client.members().await?, GeneratedConfig::peer_url(advertised_host));
     let [member] = members.as_slice() else { return Ok(()) };
     if member.peer_urls == [url.as_str()] {
         return Ok(());
     }
-    client.update_member(&member.id, std::slice::from_ref(&url)).await.map_err(Failure::new)?;
+    client.update_member(&member.id, std::slice::from_ref(&url)).await?;
     progress!("other members reach the store at {url} now, not at {}", member.peer_urls.join(", "));
     Ok(())
 }
 
 async fn put_if_absent(client: &Client, key: &str, value: &impl serde::Serialize) -> Result<(), Failure> {
-    let value = Some(serde_json::to_string(value).map_err(Failure::new)?);
+    let value = Some(serde_json::to_string(value)?);
     let options = PutOptions { value, prev_exist: Some(false), ..PutOptions::default() };
     match client.put(key, &options).await {
         Err(error) if !error.is_already_exists() => Err(Failure::new(error)),

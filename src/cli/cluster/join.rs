@@ -60,15 +60,15 @@ impl Join {
         require_local_address(&advertised_host)?;
         install::offer_if_missing()?;
         machine_id::require_unchanged()?;
-        let directory = EnrollmentDir::system().map_err(Failure::new)?;
-        let configured = require_generated(&directory).map_err(Failure::new)?;
+        let directory = EnrollmentDir::system()?;
+        let configured = require_generated(&directory)?;
         block_on(async {
             let services = LocalServices::connect().await?;
             let is_new = obtain_certificates(&directory, &host, &advertised_host, &token).await?;
             if !is_new {
                 refresh_members(&directory, &token).await?;
             }
-            let has_store = directory.read(EnrollmentFile::Store).map_err(Failure::new)?.is_some();
+            let has_store = directory.read(EnrollmentFile::Store)?.is_some();
             if is_new || !configured {
                 write_config(&directory, &host, &advertised_host, &token, has_store).await?;
             }
@@ -77,8 +77,8 @@ impl Join {
                 let endpoint = parse_urls(&[GeneratedConfig::client_url(&advertised_host)])?;
                 let client = create_client(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
                 promotion::promote_replicas(&client, &host.name).await?;
-                let members = client.members().await.map_err(Failure::new)?;
-                update_endpoints(&directory, &members).map_err(Failure::new)?;
+                let members = client.members().await?;
+                update_endpoints(&directory, &members)?;
             }
             services.start_daemons(is_new).await?;
             let role =
@@ -117,9 +117,9 @@ async fn obtain_certificates(
     advertised_host: &str,
     token: &ParsedJoinToken,
 ) -> Result<bool, Failure> {
-    let saved_ca = directory.read(EnrollmentFile::Authority).map_err(Failure::new)?;
+    let saved_ca = directory.read(EnrollmentFile::Authority)?;
     // Ignore a CA certificate left by a join attempt that obtained no machine certificate.
-    let is_unused = directory.is_unused().map_err(Failure::new)?;
+    let is_unused = directory.is_unused()?;
     if let Some(saved_ca) = saved_ca.filter(|_| !is_unused)
         && token.authority.find_certificate(&saved_ca).is_none()
     {
@@ -129,24 +129,24 @@ async fn obtain_certificates(
         )));
     }
     // The machine certificate is written last, so all other credentials exist if it does.
-    if directory.read(EnrollmentFile::Machine).map_err(Failure::new)?.is_some() {
+    if directory.read(EnrollmentFile::Machine)?.is_some() {
         progress!("this machine has its certificates already");
         return Ok(false);
     }
     let endpoints = verify_cluster_ca(directory, token).await?;
     let response = request_certificates(directory, host, advertised_host, token, &endpoints).await?;
     if let Some(store) = &response.store {
-        directory.write(EnrollmentFile::Root, &store.root).map_err(Failure::new)?;
-        directory.write(EnrollmentFile::Store, &store.store).map_err(Failure::new)?;
+        directory.write(EnrollmentFile::Root, &store.root)?;
+        directory.write(EnrollmentFile::Store, &store.store)?;
         let key = create_client(&directory.client_settings(endpoints, Some(EnrollmentFile::Store)))?
             .authority_key()
             .await;
         let key = key.map_err(|error| Failure::new(format!("no copy of the authority's key: {error}")))?;
-        let keys = PrivateKey::all_from_pem(&key).map_err(Failure::new)?;
-        directory.save_authority_keys(&keys).map_err(Failure::new)?;
+        let keys = PrivateKey::all_from_pem(&key)?;
+        directory.save_authority_keys(&keys)?;
     }
-    directory.write(EnrollmentFile::Authority, &response.authority).map_err(Failure::new)?;
-    directory.write(EnrollmentFile::Machine, &response.machine).map_err(Failure::new)?;
+    directory.write(EnrollmentFile::Authority, &response.authority)?;
+    directory.write(EnrollmentFile::Machine, &response.machine)?;
     progress!("this machine has its certificates");
     Ok(true)
 }
@@ -160,7 +160,7 @@ async fn refresh_members(directory: &EnrollmentDir, token: &ParsedJoinToken) -> 
     if is_removed(&members) {
         return Err(Failure::new(REMOVED_MESSAGE));
     }
-    update_endpoints(directory, &members.map_err(Failure::new)?).map_err(Failure::new)?;
+    update_endpoints(directory, &members?)?;
     Ok(())
 }
 
@@ -195,7 +195,7 @@ async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -
                 }
                 Ok(certificates) => match token.authority.find_certificate(&certificates) {
                     Some(authority) => {
-                        directory.write(EnrollmentFile::Authority, &authority).map_err(Failure::new)?;
+                        directory.write(EnrollmentFile::Authority, &authority)?;
                         progress!("the cluster at {endpoint} is the one that the token is for");
                         return Ok(all);
                     }
@@ -235,7 +235,7 @@ async fn request_certificates(
     endpoints: &[Url],
 ) -> Result<JoinResponse, Failure> {
     let request = |file: EnrollmentFile, addresses| {
-        let key = directory.load_or_create_key(file).map_err(Failure::new)?;
+        let key = directory.load_or_create_key(file)?;
         key.signing_request(addresses).map_err(Failure::new)
     };
     let requests = CertificateRequests {
@@ -295,7 +295,7 @@ async fn write_config(
     } else {
         (MachineRole::Helper, members)
     };
-    GeneratedConfig { role, endpoints }.write(directory).map_err(Failure::new)?;
+    GeneratedConfig { role, endpoints }.write(directory)?;
     progress!("wrote {}", directory.path(EnrollmentFile::Config).display());
     Ok(())
 }

@@ -56,14 +56,14 @@ pub struct Leave {
 impl Leave {
     pub fn run(self, context: &Context) -> Result<(), Failure> {
         require_root()?;
-        let directory = EnrollmentDir::system().map_err(Failure::new)?;
-        let is_configured = require_generated(&directory).map_err(Failure::new)?;
+        let directory = EnrollmentDir::system()?;
+        let is_configured = require_generated(&directory)?;
         let has = |file| directory.has_file(file).map_err(Failure::new);
-        if directory.is_unused().map_err(Failure::new)? {
+        if directory.is_unused()? {
             return remove_partial_join(&directory);
         }
         let has_key = has(EnrollmentFile::AuthorityKey)? || has(EnrollmentFile::SealedKey)?;
-        if !is_configured && !has_key && !directory.is_admitted().map_err(Failure::new)? {
+        if !is_configured && !has_key && !directory.is_admitted()? {
             return Err(Failure::new(NOT_IN_CLUSTER));
         }
         let host = LocalMachine::detect()?;
@@ -212,8 +212,8 @@ fn has_credentials(directory: &EnrollmentDir, has_store: bool) -> Result<bool, F
 fn remove_partial_join(directory: &EnrollmentDir) -> Result<(), Failure> {
     let mut found_any = false;
     for file in EnrollmentFile::ALL {
-        found_any |= directory.has_file(file).map_err(Failure::new)?;
-        directory.remove(file).map_err(Failure::new)?;
+        found_any |= directory.has_file(file)?;
+        directory.remove(file)?;
     }
     if !found_any {
         return Err(Failure::new(NOT_IN_CLUSTER));
@@ -234,7 +234,7 @@ async fn remove_local_state(
         discard_data()?;
     }
     for file in EnrollmentFile::ALL {
-        directory.remove(file).map_err(Failure::new)?;
+        directory.remove(file)?;
     }
     outln!("{} has left the cluster", host.name);
     Ok(())
@@ -266,7 +266,7 @@ async fn list_members_with_retry(store: &Client) -> Result<Vec<MemberInfo>, Clie
 
 /// Returns this machine's store member, or `None` if it was already removed. Fails if it is the last member.
 async fn own_member(store: &Client, peer_urls: &[String]) -> Result<Option<MemberInfo>, Failure> {
-    let members = store.members().await.map_err(Failure::new)?;
+    let members = store.members().await?;
     let (own, others): (Vec<MemberInfo>, Vec<MemberInfo>) =
         members.into_iter().partition(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)));
     if others.is_empty() {
@@ -276,7 +276,7 @@ async fn own_member(store: &Client, peer_urls: &[String]) -> Result<Option<Membe
 }
 
 async fn leave_store(store: &Client, own: &MemberInfo) -> Result<(), Failure> {
-    store.remove_member(&own.id, Some(false)).await.map_err(Failure::new)?;
+    store.remove_member(&own.id, Some(false)).await?;
     progress!("the store has one member less: {}", own.name);
     Ok(())
 }
@@ -288,12 +288,12 @@ async fn stop_cluster_units(
     agent: &AgentSettings,
     keep_units: bool,
 ) -> Result<(), Failure> {
-    let files = AgentFiles::open(&agent.run_directory, &agent.systemd_directory).map_err(Failure::new)?;
-    let found = files.scan_units().map_err(Failure::new)?.into_iter();
+    let files = AgentFiles::open(&agent.run_directory, &agent.systemd_directory)?;
+    let found = files.scan_units()?.into_iter();
     let units: Vec<UnitName> =
         found.filter(|(_, disk)| !keep_units || disk.stop_within.is_some()).map(|(unit, _)| unit).collect();
     services.stop_and_unlink(&units).await?;
-    units.iter().try_for_each(|unit| files.remove_unit(unit)).map_err(Failure::new)
+    Ok(units.iter().try_for_each(|unit| files.remove_unit(unit))?)
 }
 
 /// Deletes this machine's records from the store and revokes its certificates.

@@ -56,5 +56,5 @@ fn parse_urls(texts: &[String]) -> Result<Vec<Url>, Failure> {
 }
 
 fn create_client(settings: &ClientSettings) -> Result<Client, Failure> {
-    Client::new(settings).map_err(Failure::new)
+    Ok(Client::new(settings)?)
 }

@@ -195,7 +195,7 @@ pub(in crate::cli) async fn last_error_line(unit: &str) -> Option<String> {
 }
 
 fn parse_unit_name(unit: &str) -> Result<UnitName, Failure> {
-    unit.parse().map_err(Failure::new)
+    Ok(unit.parse()?)
 }
 
 #[cfg(test)]

@@ -89,7 +89,7 @@ async fn fetch_machine_names(client: &Client) -> Result<Vec<String>, Failure> {
 }
 
 async fn fetch_member_names(client: &Client) -> Result<Vec<String>, Failure> {
-    let members = client.members().await.map_err(Failure::new)?;
+    let members = client.members().await?;
     Ok(members
         .into_iter()
         .flat_map(|member| [member.name, member.id])
@@ -98,11 +98,11 @@ async fn fetch_member_names(client: &Client) -> Result<Vec<String>, Failure> {
 }
 
 async fn fetch_user_names(client: &Client) -> Result<Vec<String>, Failure> {
-    client.users().await.map_err(Failure::new)
+    Ok(client.users().await?)
 }
 
 async fn fetch_role_names(client: &Client) -> Result<Vec<String>, Failure> {
-    client.roles().await.map_err(Failure::new)
+    Ok(client.roles().await?)
 }
 
 async fn fetch_budget_names(client: &Client) -> Result<Vec<String>, Failure> {

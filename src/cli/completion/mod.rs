@@ -31,9 +31,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     let shell =
         SHELLS.completer(&name).ok_or_else(|| Failure::usage(format!("nothing is known of {name}")))?;
     let mut script = Vec::new();
-    shell
-        .write_registration(COMPLETE_VARIABLE, "muster", "muster", "muster", &mut script)
-        .map_err(Failure::new)?;
+    shell.write_registration(COMPLETE_VARIABLE, "muster", "muster", "muster", &mut script)?;
     if args.shell == clap_complete::Shell::Zsh {
         // If the script is autoloaded as _muster, it must also serve the first completion itself (zshcompsys(1)).
         script.extend_from_slice(

@@ -120,15 +120,15 @@ async fn run_simulated_agent(
     };
     let settings = AgentSettings::try_from(fragment)?;
     for directory in [&settings.run_directory, &settings.state_directory, &settings.systemd_directory] {
-        std::fs::create_dir_all(directory).map_err(Failure::new)?;
+        std::fs::create_dir_all(directory)?;
     }
     let now = wall_time();
-    let mut info = facts::gather_machine_info(&settings, format!("{now:.0}")).map_err(Failure::new)?;
+    let mut info = facts::gather_machine_info(&settings, format!("{now:.0}"))?;
     info.boot_id = format!("{}-{boot}", info.boot_id);
     let fragment = ClientFragment { endpoints: Some(endpoints), ..ClientFragment::default() };
-    let client = Client::new(&ClientSettings::try_from(fragment)?).map_err(Failure::new)?;
+    let client = Client::new(&ClientSettings::try_from(fragment)?)?;
     let systemd = Systemd::new(FakeSystemd::starting_at(now.as_microsecond().unsigned_abs()));
-    let metrics = AgentMetrics::new().map_err(Failure::new)?;
+    let metrics = AgentMetrics::new()?;
     agent::run(&settings, client, systemd, info, metrics, CancellationToken::new())
         .await
         .map_err(Failure::new)

@@ -65,7 +65,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
         let endpoints = nodes.endpoints();
         let demo = async {
             let fragment = ClientFragment { endpoints: Some(endpoints.clone()), ..ClientFragment::default() };
-            let client = Client::new(&ClientSettings::try_from(fragment)?).map_err(Failure::new)?;
+            let client = Client::new(&ClientSettings::try_from(fragment)?)?;
             wait_for_leader(&client, &nodes, started_at).await?;
             let machines = SimulatedMachines::boot(directory.path(), &endpoints);
             nodes

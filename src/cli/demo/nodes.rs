@@ -27,7 +27,7 @@ pub(super) struct DemoNodes {
 impl DemoNodes {
     /// Spawns the nodes with their data and logs in `directory`. Does not wait until they are ready.
     pub fn start(directory: &Path) -> Result<Self, Failure> {
-        std::fs::create_dir(directory.join(EMPTY_CONFIG_DIR)).map_err(Failure::new)?;
+        std::fs::create_dir(directory.join(EMPTY_CONFIG_DIR))?;
         let ports =
             free_ports(2 * NAMES.len()).map_err(|error| Failure::new(format!("no free port: {error}")))?;
         let (clients, peers) = ports.split_at(NAMES.len());
@@ -102,14 +102,8 @@ impl DemoNodes {
         arguments: &[&str],
         files: &[PathBuf],
     ) -> Result<(), Failure> {
-        let program = executable_path().map_err(Failure::new)?;
-        let output = self
-            .command(&program, directory)
-            .args(arguments)
-            .args(files)
-            .output()
-            .await
-            .map_err(Failure::new)?;
+        let program = executable_path()?;
+        let output = self.command(&program, directory).args(arguments).args(files).output().await?;
         match output.status.success() {
             true => Ok(()),
             false => {
@@ -122,7 +116,7 @@ impl DemoNodes {
 
 /// Replaces this process with a store node that is killed when its parent exits.
 pub(super) fn exec_node(arguments: &[OsString]) -> Result<(), Failure> {
-    set_parent_process_death_signal(Some(Signal::KILL)).map_err(Failure::new)?;
+    set_parent_process_death_signal(Some(Signal::KILL))?;
     let failed: Result<Infallible, std::io::Error> =
         executable_path().and_then(|program| Err(std::process::Command::new(program).args(arguments).exec()));
     match failed {

@@ -80,7 +80,7 @@ pub(super) fn run(_: Args, context: &Context) -> Result<(), Failure> {
         Ok(all)
     })?;
     match context.output {
-        Format::Json => jsonln!(serde_json::to_string_pretty(&findings).map_err(Failure::new)?),
+        Format::Json => jsonln!(serde_json::to_string_pretty(&findings)?),
         Format::Simple | Format::Extended => {
             let colours = ColourMode::for_output();
             colours.print(context.output, &render_findings(&findings, colours))?;

@@ -85,7 +85,7 @@ impl FleetClient {
             let path =
                 endpoint.strip_prefix("unix://").or_else(|| endpoint.starts_with('/').then_some(endpoint));
             if let Some(path) = path.filter(|path| !LOCAL_SOCKETS.contains(path)) {
-                let url = Url::parse("http://fleet/").map_err(Failure::new)?;
+                let url = Url::parse("http://fleet/")?;
                 let (socket, tls) = (Some(path.into()), ClientTls::default());
                 return Ok(Self::Remote(Box::new(RemoteFleetApi { url, socket, tls })));
             }
@@ -99,8 +99,8 @@ impl FleetClient {
             }
         }
         let settings = build_client_settings(args, endpoint.filter(|_| uses_etcd_driver))?;
-        let client = Client::new(&settings).map_err(Failure::new)?;
-        let api = AgentApi::new(client.clone(), settings.clone(), None).map_err(Failure::new)?;
+        let client = Client::new(&settings)?;
+        let api = AgentApi::new(client.clone(), settings.clone(), None)?;
         Ok(Self::Local(Box::new(LocalFleetApi { api, client, settings })))
     }
 
@@ -118,16 +118,14 @@ impl FleetClient {
             Self::Local(local) => {
                 let request =
                     Request::builder().method(method).uri(path).header(CONTENT_TYPE, "application/json");
-                let mut request = request.body(Bytes::from(text)).map_err(Failure::new)?;
+                let mut request = request.body(Bytes::from(text))?;
                 request.extensions_mut().insert(HttpPeer::Socket);
                 let response = local.api.handle(&request).await;
                 (response.status().as_u16(), response.into_body())
             }
             Self::Remote(server) => {
-                let url = server.url.join(&path).map_err(Failure::new)?;
-                send_json_request(method, &url, server.socket.as_deref(), &server.tls, text)
-                    .await
-                    .map_err(Failure::new)?
+                let url = server.url.join(&path)?;
+                send_json_request(method, &url, server.socket.as_deref(), &server.tls, text).await?
             }
         };
         let document: Value =
@@ -151,7 +149,7 @@ impl FleetClient {
             let items = if list == "state" { "states" } else { list };
             if let Value::Array(items) = page[items].take() {
                 for item in items {
-                    all.push(serde_json::from_value(item).map_err(Failure::new)?);
+                    all.push(serde_json::from_value(item)?);
                 }
             }
             match page["nextPageToken"].as_str() {

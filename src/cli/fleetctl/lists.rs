@@ -173,7 +173,7 @@ pub(super) async fn cat(fleet: &FleetClient, names: &[String]) -> Result<(), Fai
     let [name] = names else { return Err(Failure::new("One unit file must be provided")) };
     let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
     let unit = fleet.unit(&name).await?.ok_or_else(|| Failure::new(format!("Unit {name} not found")))?;
-    let text = entity::format_options(&unit.options.unwrap_or_default()).map_err(Failure::new)?;
+    let text = entity::format_options(&unit.options.unwrap_or_default())?;
     say::data(&text)?;
     Ok(())
 }

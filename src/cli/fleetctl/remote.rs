@@ -112,8 +112,8 @@ pub(super) async fn print_unit_status(
         let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
         let machine = machine_of_unit(fleet, &name).await?;
         if let Some(response) = query_agent(fleet, &machine, "status", &[("unit", name.to_string())]).await {
-            let response = response.read_to_end().await.map_err(Failure::new)?;
-            let AgentStatusResponse { code, text } = serde_json::from_str(&response).map_err(Failure::new)?;
+            let response = response.read_to_end().await?;
+            let AgentStatusResponse { code, text } = serde_json::from_str(&response)?;
             for line in text.lines() {
                 outln!("{}", strip_controls(line));
             }
@@ -145,7 +145,7 @@ pub(super) async fn print_journal(
         ("follow", args.is_on("follow").to_string()),
     ];
     if let Some(mut response) = query_agent(fleet, &machine, "journal", &parameters).await {
-        while let Some(text) = response.next().await.map_err(Failure::new)? {
+        while let Some(text) = response.next().await? {
             // Empty lines are keepalives.
             if !text.is_empty() {
                 outln!("{}", strip_controls(&String::from_utf8_lossy(&text)));

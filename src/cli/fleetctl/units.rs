@@ -75,8 +75,7 @@ async fn create_or_replace_unit(
     if let Some(existing) = fleet.unit(name).await? {
         match on_disk.filter(|options| existing.options.as_ref() != Some(options)) {
             Some(options) if replace => {
-                verify_unit_texts(&[(name.clone(), entity::format_options(&options).map_err(Failure::new)?)])
-                    .await?;
+                verify_unit_texts(&[(name.clone(), entity::format_options(&options)?)]).await?;
                 fleet.put_unit(name, &json!({ "name": name, "options": options })).await?;
             }
             Some(_) => errln!(
@@ -102,7 +101,7 @@ async fn create_or_replace_unit(
         return Err(Failure::new(format!("unable to find Unit({name}) in Registry or on filesystem")));
     };
     if !is_stored {
-        verify_unit_texts(&[(name.clone(), entity::format_options(&options).map_err(Failure::new)?)]).await?;
+        verify_unit_texts(&[(name.clone(), entity::format_options(&options)?)]).await?;
     }
     let body = json!({ "name": name, "desiredState": "inactive", "options": options });
     fleet.put_unit(name, &body).await?;

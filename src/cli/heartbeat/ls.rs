@@ -24,7 +24,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     let name = args.name.or(args.service);
     let listing = block_on(async { list_heartbeats(&client, name.as_deref()).await.map_err(Failure::new) })?;
     let heartbeats = listing.heartbeats;
@@ -34,7 +34,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     match context.output {
-        Format::Json => jsonln!(serde_json::to_string(&heartbeats).map_err(Failure::new)?),
+        Format::Json => jsonln!(serde_json::to_string(&heartbeats)?),
         Format::Simple | Format::Extended => out!("{}", render_table(&heartbeats, wall_time())),
     }
     Ok(())

@@ -143,7 +143,7 @@ impl HeartbeatArgs {
         if !matches!(source, HeartbeatSource::Command) {
             machine_id::require_matching_certificate(&machine, &store)?;
         }
-        let client = Client::new(&store).map_err(Failure::new)?;
+        let client = Client::new(&store)?;
         let address = self.address.map(|address| address.to_string());
         let service_info =
             ServiceInfo { address, port: self.port, tags: self.tags, ..ServiceInfo::default() };
@@ -164,7 +164,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let caller = std::os::unix::process::parent_id();
             let sender = beat.into_sender(&name, HeartbeatSource::Beat, context)?.with_pid(Some(caller));
             block_on(async {
-                let outcome = sender.beat().await.map_err(Failure::new)?;
+                let outcome = sender.beat().await?;
                 if outcome == HeartbeatOutcome::Created && !sender.has_address().await {
                     errln!(
                         "muster: {name} beats, but nobody is told where it is, as no agent runs on its machine; give --address"
@@ -210,8 +210,8 @@ async fn supervise_unit(
     check_args: HealthCheckArgs,
 ) -> Result<(), Failure> {
     let mut shutdown = ShutdownSignals::listen()?;
-    let systemd = systemd1::connect(Bus::system()).await.map_err(Failure::new)?;
-    let statuses = systemd.status(std::slice::from_ref(&unit)).await.map_err(Failure::new)?;
+    let systemd = systemd1::connect(Bus::system()).await?;
+    let statuses = systemd.status(std::slice::from_ref(&unit)).await?;
     if statuses.iter().any(|status| status.load == "not-found") {
         return Err(Failure::usage(format!("there is no unit {unit} on this machine")));
     }

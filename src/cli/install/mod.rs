@@ -55,7 +55,7 @@ pub(super) fn offer_if_missing() -> Result<(), Failure> {
             "Muster's services are not installed. Install /usr/bin/muster, its units and its user now? [y/N] "
         );
         let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer).map_err(Failure::new)?;
+        std::io::stdin().read_line(&mut answer)?;
         if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
             return install();
         }

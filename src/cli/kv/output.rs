@@ -67,7 +67,7 @@ impl KvOutput {
     /// Prints `json` for `muster -o json`, and `text` in all other cases.
     pub fn print_text_or_json(&self, text: &str, json: &impl serde::Serialize) -> Result<(), Failure> {
         if self.style == MessageStyle::Muster && self.format == KvOutputFormat::Known(Format::Json) {
-            jsonln!(serde_json::to_string(json).map_err(Failure::new)?);
+            jsonln!(serde_json::to_string(json)?);
             return Ok(());
         }
         say::print_text(format_args!("{text}"))

@@ -32,7 +32,7 @@ const MIN_STORE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn run(request: LockRequest, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     logging::init()?;
     block_on(acquire_and_run(&request, client))
 }
@@ -113,7 +113,7 @@ pub(in crate::cli) fn new_ticket(slots: u32, value: Option<String>) -> Result<Lo
         since: RecordTime::new(wall_time()),
         slots,
         value,
-        nonce: format!("{:016x}", crate::random::u64().map_err(Failure::new)?),
+        nonce: format!("{:016x}", crate::random::u64()?),
     })
 }
 
@@ -157,7 +157,7 @@ async fn run_while_held(
         loop {
             tokio::select! {
                 outcome = child.wait() => {
-                    status = Some(outcome.map_err(Failure::new)?);
+                    status = Some(outcome?);
                     break;
                 }
                 _ = signals.recv() => group.signal(Signal::SIGTERM),

@@ -23,7 +23,7 @@ pub(super) fn run(request: &LockRequest) -> Result<(), Failure> {
             "systemd does not run here, and nothing else ends the command for certain when the lock is lost; --unguarded runs it all the same",
         ));
     }
-    let program = std::env::current_exe().map_err(Failure::new)?;
+    let program = std::env::current_exe()?;
     let unit =
         format!("muster-lock-{}-{}.service", request.name.replace([':', '@'], "-"), std::process::id());
     let timeout_seconds = request.options.ttl.as_secs() / 3;
@@ -81,7 +81,7 @@ fn run_unit(mut command: Command, unit: &str) -> Result<(), Failure> {
         loop {
             tokio::select! {
                 status = child.wait() => {
-                    let status = status.map_err(Failure::new)?;
+                    let status = status?;
                     if status.signal().is_some() {
                         stop().await?;
                     }

@@ -11,18 +11,15 @@ use crate::session::{lock_names, read_queue};
 
 /// Runs `muster lock ls`: prints the holders and waiters of one lock or of all locks.
 pub(super) fn list_locks(name: Option<String>, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     let queues = block_on(async {
         let names = match name {
             Some(name) => vec![name],
-            None => lock_names(&client).await.map_err(Failure::new)?,
+            None => lock_names(&client).await?,
         };
         let mut queues = Vec::new();
         for name in names {
-            queues.push((
-                name.clone(),
-                read_queue(&client, &model::lock_dir(&name)).await.map_err(Failure::new)?.0,
-            ));
+            queues.push((name.clone(), read_queue(&client, &model::lock_dir(&name)).await?.0));
         }
         Ok(queues)
     })?;
@@ -55,12 +52,12 @@ pub(super) fn list_locks(name: Option<String>, context: &Context) -> Result<(), 
 /// Runs `muster elect observe`: prints the current leader and, unless `once` is set, every change of leader.
 pub(super) fn observe_leader(name: &str, once: bool, context: &Context) -> Result<(), Failure> {
     super::validate_name(name)?;
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     let directory = model::lock_dir(name);
     block_on(async {
         let mut last_printed: Option<Option<LockQueueEntry>> = None;
         loop {
-            let (queue, index) = read_queue(&client, &directory).await.map_err(Failure::new)?;
+            let (queue, index) = read_queue(&client, &directory).await?;
             let current_leader = queue.into_iter().next();
             let is_error = once && current_leader.is_none() && context.output != Format::Json;
             if last_printed.as_ref() != Some(&current_leader) && !is_error {

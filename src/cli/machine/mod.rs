@@ -99,7 +99,7 @@ async fn resolve_machines(client: &Client, names: &[String]) -> Result<Vec<(Mach
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     match args.command {
         Command::Ls => block_on(list_machines(&client, context.output)),
         Command::Status(names) => {
@@ -120,7 +120,7 @@ async fn list_machines(client: &Client, format: Format) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
     match format {
         Format::Json => {
-            jsonln!(serde_json::to_string_pretty(&json_documents(&view)).map_err(Failure::new)?);
+            jsonln!(serde_json::to_string_pretty(&json_documents(&view))?);
         }
         Format::Simple => out!("{}", simple_table(&view)),
         Format::Extended => {

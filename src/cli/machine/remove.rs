@@ -31,8 +31,7 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     // Remove the store member before revoking its certificates. The removal may need that member's vote for a quorum,
     // and a revoked member cannot vote.
     let node_entry = store_member_record(client, &id).await?;
-    let members =
-        if node_entry.is_some() { client.members().await.map_err(Failure::new)? } else { Vec::new() };
+    let members = if node_entry.is_some() { client.members().await? } else { Vec::new() };
     let is_its_member = |member: &MemberInfo| {
         node_entry.as_ref().is_some_and(|node_entry| member.peer_urls.contains(&node_entry.peer_url))
     };
@@ -63,8 +62,8 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     }
     ignore_not_found(client.remove_role(&builtin_roles::machine_user_name(&id)).await)?;
     delete_recursive(client, &model::machine_dir(&id)).await?;
-    cleanup::remove_machine(client, &id).await.map_err(Failure::new)?;
-    budget::remove_machine(client, &id).await.map_err(Failure::new)?;
+    cleanup::remove_machine(client, &id).await?;
+    budget::remove_machine(client, &id).await?;
     wait_for_guarded_units(client, &id, &name).await?;
     delete_recursive(client, &model::assignments_dir(&id)).await?;
     delete_machine_keys(client, &id).await?;

@@ -23,7 +23,7 @@ pub(super) async fn print_machine_status(
                 None => absent_document(&view, id),
             })
             .collect();
-        jsonln!(serde_json::to_string_pretty(&all).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&all)?);
         return Ok(());
     }
     let blocks: Vec<String> = machines.iter().map(|(id, name)| format_status(&view, id, name)).collect();

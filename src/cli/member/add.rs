@@ -62,7 +62,7 @@ impl Add {
             return Err(Failure::new(advice));
         }
         let before = self.require_free_name(client).await?;
-        let mut added = client.add_member(&self.urls, self.read_replica).await.map_err(Failure::new)?;
+        let mut added = client.add_member(&self.urls, self.read_replica).await?;
         added.name.clone_from(&self.name);
         // The member is already added, so a failure to list the members must not fail the command.
         let members = client.members().await.unwrap_or_else(|error| {
@@ -99,7 +99,7 @@ impl Add {
     async fn require_free_name(&self, client: &Client) -> Result<Vec<MemberInfo>, Failure> {
         let mut checks_left = MAX_NAME_CHECKS;
         loop {
-            let members = client.members().await.map_err(Failure::new)?;
+            let members = client.members().await?;
             let Some(existing) = members.iter().find(|member| member.name == self.name) else {
                 return Ok(members);
             };

@@ -59,7 +59,7 @@ impl Remove {
                 };
             }
         };
-        client.remove_member(&member.id, Some(self.force)).await.map_err(Failure::new)?;
+        client.remove_member(&member.id, Some(self.force)).await?;
         render_result(format, &member, format!("Removed member {} from cluster", member.id))
     }
 }
@@ -70,7 +70,7 @@ impl Update {
             return Err(Failure::new(advice));
         }
         let mut member = find_member(client, &self.member).await?;
-        client.update_member(&member.id, &self.urls).await.map_err(Failure::new)?;
+        client.update_member(&member.id, &self.urls).await?;
         member.peer_urls = self.urls;
         render_result(format, &member, format!("Updated member with ID {} in cluster", member.id))
     }
@@ -79,7 +79,7 @@ impl Update {
 impl Promote {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         let member = find_member(client, &self.member).await?;
-        client.promote_member(&member.id).await.map_err(Failure::new)?;
+        client.promote_member(&member.id).await?;
         render_result(format, &member, format!("Member {} votes as soon as it has caught up", member.id))
     }
 }
@@ -90,7 +90,7 @@ impl MoveLeader {
             Some(name) => Some(find_member(client, name).await?.id),
             None => None,
         };
-        let leader = client.move_leader(target.as_deref()).await.map_err(Failure::new)?;
+        let leader = client.move_leader(target.as_deref()).await?;
         render_result(format, &leader, format!("Member {} ({}) leads", leader.id, leader.name))
     }
 }

@@ -9,7 +9,7 @@ use crate::client::{Client, MemberInfo, MemberStatus, Reachability, ReportedMemb
 
 /// Renders the member list as a table or as JSON.
 pub async fn list_members(client: &Client, format: Format) -> Result<String, Failure> {
-    let (members, version) = match client.member_statuses().await.map_err(Failure::new)? {
+    let (members, version) = match client.member_statuses().await? {
         Some(statuses) => (statuses.members, statuses.version),
         None => (etcd_member_statuses(client).await?, None),
     };
@@ -23,7 +23,7 @@ pub async fn list_members(client: &Client, format: Format) -> Result<String, Fai
 
 /// Builds member statuses from the plain v2 API, which reports only the members and the leader.
 async fn etcd_member_statuses(client: &Client) -> Result<Vec<MemberStatus>, Failure> {
-    let members = client.members().await.map_err(Failure::new)?;
+    let members = client.members().await?;
     // Without a leader the list is still worth showing.
     let leader = match client.leader().await {
         Ok(leader) => Some(leader.id),

@@ -47,7 +47,7 @@ enum Command {
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     let format = context.output;
     let text = block_on(async {
         match args.verb {
@@ -65,8 +65,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 
 /// Finds a member by ID, or else by name.
 async fn find_member(client: &Client, id_or_name: &str) -> Result<MemberInfo, Failure> {
-    let members = client.members().await.map_err(Failure::new)?;
-    find_by_id_or_name(members, id_or_name).map_err(Failure::new)
+    let members = client.members().await?;
+    Ok(find_by_id_or_name(members, id_or_name)?)
 }
 
 fn find_by_id_or_name(members: Vec<MemberInfo>, id_or_name: &str) -> Result<MemberInfo, String> {

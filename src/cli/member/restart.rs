@@ -197,7 +197,7 @@ fn require_healthy<'a>(members: impl Iterator<Item = &'a StoreMemberHealth>) -> 
 async fn restart_node() -> Result<(), Failure> {
     let to_failure =
         |error: crate::systemd::BusError| Failure::new(format!("{UNIT}: {}", format_error_chain(&error)));
-    let unit: UnitName = UNIT.parse().map_err(Failure::new)?;
+    let unit: UnitName = UNIT.parse()?;
     let systemd = systemd1::connect(Bus::system()).await.map_err(to_failure)?;
     match systemd.restart(&unit, &|| {}).await.map_err(to_failure)? {
         JobResult::Done if crate::cli::cluster::wait_until_store_serves().await => Ok(()),

@@ -241,7 +241,7 @@ impl RebootWatch {
         };
         let mut statuses = overview.machines.iter().filter(|status| remaining.contains(&status.machine));
         if progress.is_due(remaining.len()) && !statuses.any(is_unchecked) {
-            let horizon = now.checked_add(FORECAST_HORIZON).map_err(Failure::new)?;
+            let horizon = now.checked_add(FORECAST_HORIZON)?;
             let forecast =
                 with_retries(async || RebootForecast::read(&self.client, &self.group, false, horizon).await)
                     .await?;

@@ -100,7 +100,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let mut fragment: RebootdFragment = context.section()?;
     fragment.group = args.group.or(fragment.group);
     let group = RebootdSettings::try_from(fragment)?.group;
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     let lock = RebootLock::new(client.clone(), &group);
     block_on(async {
         match args.command {
@@ -137,13 +137,12 @@ impl SelectedMachines {
     /// Resolves `names`, or selects this machine if there are none. Fails if the group does not exist or a machine
     /// belongs to another group.
     async fn read(client: &Client, group: &RebootGroup, names: &[String]) -> Result<Self, Failure> {
-        let lookup =
-            load_lookup(client, &RebootGroupStatus::read(client, group).await.map_err(Failure::new)?).await?;
+        let lookup = load_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
         let elsewhere = machines_in_other_groups(client, group).await?;
         let machines: BTreeSet<MachineId> = if names.is_empty() {
             let id = this_machine::or_local_id(None)?;
-            let boot_id = facts::boot_id().map_err(Failure::new)?;
-            let found = claim::find_presence(client, &id, &boot_id, false).await.map_err(Failure::new)?;
+            let boot_id = facts::boot_id()?;
+            let found = claim::find_presence(client, &id, &boot_id, false).await?;
             BTreeSet::from([check_local_machine(&lookup, id, found.map(|found| found.owner))?])
         } else {
             names.iter().map(|name| lookup.find(name)).collect::<Result<_, _>>()?
@@ -159,8 +158,7 @@ impl SelectedMachines {
 
     /// Selects all present machines that do not belong to another group. The group must exist.
     async fn all_present(client: &Client, group: &RebootGroup) -> Result<Self, Failure> {
-        let lookup =
-            load_lookup(client, &RebootGroupStatus::read(client, group).await.map_err(Failure::new)?).await?;
+        let lookup = load_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
         let elsewhere = machines_in_other_groups(client, group).await?;
         let in_group = lookup.present_ids().filter(|id| !elsewhere.contains_key(*id));
         let machines: BTreeSet<MachineId> = in_group.cloned().collect();
@@ -182,13 +180,13 @@ async fn machines_in_other_groups(
     client: &Client,
     group: &RebootGroup,
 ) -> Result<BTreeMap<MachineId, RebootGroup>, Failure> {
-    let all = client.read_tree(REBOOT).await.map_err(Failure::new)?;
+    let all = client.read_tree(REBOOT).await?;
     let parse_key = |key: &String| Some((parse_rebootd_info_key(key)?, group_of(key)?));
     let (in_group, elsewhere): (Vec<_>, Vec<_>) =
         all.files.keys().filter_map(parse_key).partition(|(_, machine_group)| machine_group == group);
     let mut elsewhere: BTreeMap<MachineId, RebootGroup> = elsewhere.into_iter().collect();
     in_group.iter().for_each(|(id, _)| drop(elsewhere.remove(id)));
-    let semaphore = RebootLock::new(client.clone(), group).read().await.map_err(Failure::new)?.semaphore;
+    let semaphore = RebootLock::new(client.clone(), group).read().await?.semaphore;
     elsewhere.retain(|id, _| !semaphore.is_held_by(id));
     Ok(elsewhere)
 }
@@ -225,9 +223,9 @@ async fn load_lookup(client: &Client, overview: &RebootGroupStatus) -> Result<Ma
 }
 
 async fn print_status(client: &Client, group: &RebootGroup, output: Format) -> Result<(), Failure> {
-    let overview = RebootGroupStatus::read(client, group).await.map_err(Failure::new)?;
+    let overview = RebootGroupStatus::read(client, group).await?;
     match output {
-        Format::Json => jsonln!(serde_json::to_string(&overview).map_err(Failure::new)?),
+        Format::Json => jsonln!(serde_json::to_string(&overview)?),
         Format::Simple | Format::Extended => {
             let lookup = load_lookup(client, &overview).await?;
             out!("{}", render::format_group_status(&overview, &lookup));
@@ -248,7 +246,7 @@ async fn acquire_slot(
         Failure::new(format!("cannot take the reboot lock for {name}: {reason}"))
     })?;
     let already = if changed.outcome == SemaphoreChange::Unchanged { " already" } else { "" };
-    let record = records.read_reboot(id).await.map_err(Failure::new)?.map(|(record, _)| record);
+    let record = records.read_reboot(id).await?.map(|(record, _)| record);
     if !already.is_empty() && record.is_some_and(|record| record.took_lock) {
         let reason = "it holds it for its own reboot, and gives it back then; lock it again afterwards";
         return Err(Failure::new(format!("cannot take the reboot lock for {name}: {reason}")));
@@ -271,7 +269,7 @@ async fn release_slot(
         |reason: &dyn Display| Failure::new(format!("cannot give back the reboot lock of {name}: {reason}"));
     let changed = lock.release(id).await.map_err(|error| failed(&error))?;
     // Read after the release: a machine that enters `Leaving` later will notice that it lost the lock.
-    let record = records.read_reboot(id).await.map_err(Failure::new)?;
+    let record = records.read_reboot(id).await?;
     // An absent machine cannot clean up its own reboot record.
     let is_absent = !selected.lookup.present_ids().any(|present| present == id);
     if changed.outcome == SemaphoreChange::Unchanged && (record.is_none() || !is_absent) {
@@ -280,8 +278,8 @@ async fn release_slot(
     let free = format_free_slots(&changed.after);
     print_lock_result(output, &changed.after, &format!("{name} does not hold the lock any longer, {free}"))?;
     let Some((record, index)) = record else { return Ok(()) };
-    if is_absent && records.remove_reboot_at(id, index).await.map_err(Failure::new)? {
-        records.remove_request(id, None).await.map_err(Failure::new)?;
+    if is_absent && records.remove_reboot_at(id, index).await? {
+        records.remove_request(id, None).await?;
         errln!("muster: {name} is absent: its reboot is forgotten");
         if record.member.is_some() {
             errln!(
@@ -301,22 +299,22 @@ async fn set_max(
     max: MaxUnavailable,
     output: Format,
 ) -> Result<(), Failure> {
-    let before = lock.read().await.map_err(Failure::new)?.semaphore.max();
+    let before = lock.read().await?.semaphore.max();
     if matches!(max, MaxUnavailable::Count(0) | MaxUnavailable::Percent(0)) {
         return Err(Failure::usage("the maximum must be at least 1: with less nobody could ever reboot"));
     }
     // Create the group even if the maximum equals the default.
-    lock.create().await.map_err(Failure::new)?;
+    lock.create().await?;
     let changed = match max {
         MaxUnavailable::Count(count) => {
-            let changed = lock.set_max(i64::from(count)).await.map_err(Failure::new)?;
-            records.put_percentage_limit(None).await.map_err(Failure::new)?;
+            let changed = lock.set_max(i64::from(count)).await?;
+            records.put_percentage_limit(None).await?;
             changed.after
         }
         MaxUnavailable::Percent(_) => {
-            records.put_percentage_limit(Some(max)).await.map_err(Failure::new)?;
-            lock.apply_percentage(records).await.map_err(Failure::new)?;
-            lock.read().await.map_err(Failure::new)?.semaphore
+            records.put_percentage_limit(Some(max)).await?;
+            lock.apply_percentage(records).await?;
+            lock.read().await?.semaphore
         }
     };
     let percentage_note =

@@ -9,7 +9,7 @@ pub(super) fn run(output: Format) -> Result<(), Failure> {
     let processes = outdated::find()
         .map_err(|error| Failure::with_code(2, format!("cannot look at the processes: {error}")))?;
     if output == Format::Json {
-        jsonln!(serde_json::to_string(&processes).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string(&processes)?);
     } else if processes.is_empty() {
         outln!("no program uses files that were replaced");
     } else {

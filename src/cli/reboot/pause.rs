@@ -56,14 +56,14 @@ pub(super) async fn pause(args: Args, client: Client, group: RebootGroup) -> Res
         RebootPause { since: RecordTime::new(now), reason: args.reason, until: until.map(RecordTime::new) };
     let end = until.map(|until| format!("{} or ", format_local_time(until))).unwrap_or_default();
     if args.whom.machines.is_empty() {
-        RebootLock::new(client, &group).require_exists().await.map_err(Failure::new)?;
-        records.put_pause(None, &pause).await.map_err(Failure::new)?;
+        RebootLock::new(client, &group).require_exists().await?;
+        records.put_pause(None, &pause).await?;
         outln!("nobody of group {group} reboots until {end}muster reboot resume: {}", pause.reason);
         return Ok(());
     }
     let selected = SelectedMachines::read(&client, &group, &args.whom.machines).await?;
     for id in &selected.machines {
-        records.put_pause(Some(id), &pause).await.map_err(Failure::new)?;
+        records.put_pause(Some(id), &pause).await?;
         let name = selected.lookup.display_name(id);
         outln!("{name} does not reboot until {end}muster reboot resume --machine {name}: {}", pause.reason);
     }
@@ -77,9 +77,9 @@ pub(super) async fn resume(
 ) -> Result<(), Failure> {
     let records = RebootRecords::new(client.clone(), group.clone());
     if targets.machines.is_empty() {
-        RebootLock::new(client, &group).require_exists().await.map_err(Failure::new)?;
-        if !records.remove_pause(None).await.map_err(Failure::new)? {
-            let paused = !records.machine_pauses().await.map_err(Failure::new)?.is_empty();
+        RebootLock::new(client, &group).require_exists().await?;
+        if !records.remove_pause(None).await? {
+            let paused = !records.machine_pauses().await?.is_empty();
             let hint = if paused { ", but those of single machines are: --machine" } else { "" };
             return Err(Failure::new(format!("the reboots of group {group} are not paused{hint}")));
         }
@@ -89,7 +89,7 @@ pub(super) async fn resume(
     let selected = SelectedMachines::read(&client, &group, &targets.machines).await?;
     let mut not_paused = Vec::new();
     for id in &selected.machines {
-        match records.remove_pause(Some(id)).await.map_err(Failure::new)? {
+        match records.remove_pause(Some(id)).await? {
             true => outln!("{} reboots again when it is wanted", selected.lookup.display_name(id)),
             false => not_paused.push(selected.lookup.display_name(id)),
         }

@@ -40,8 +40,8 @@ pub(super) async fn print_plan(
 ) -> Result<(), Failure> {
     let until = wall_time().checked_add(args.until).map_err(Failure::usage)?;
     let RebootForecast { overview, rebootd_infos, reboots, blocked, absent } =
-        RebootForecast::read(&client, &group, args.all, until).await.map_err(Failure::new)?;
-    let mut cluster = budget::read_cluster(&client).await.map_err(Failure::new)?;
+        RebootForecast::read(&client, &group, args.all, until).await?;
+    let mut cluster = budget::read_cluster(&client).await?;
     cluster.may_declare_dead = true;
     let moves: Vec<_> = reboots.iter().map(|reboot| simulate_drain(&mut cluster, reboot)).collect();
     let lookup = load_lookup(&client, &overview).await?;

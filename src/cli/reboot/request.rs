@@ -67,14 +67,11 @@ pub(super) async fn request(
         now: args.now,
         fleetlock: false,
     };
-    let reboot_watch = if args.wait {
-        Some(RebootWatch::start(&client, &group, output).await.map_err(Failure::new)?)
-    } else {
-        None
-    };
+    let reboot_watch =
+        if args.wait { Some(RebootWatch::start(&client, &group, output).await?) } else { None };
     let mut request_indexes = BTreeMap::new();
     for id in &selected.machines {
-        request_indexes.insert(id.clone(), records.put_request(id, &request).await.map_err(Failure::new)?);
+        request_indexes.insert(id.clone(), records.put_request(id, &request).await?);
         match output {
             Format::Json => jsonln!(serde_json::json!({"machine": id, "requested": request})),
             Format::Simple | Format::Extended => {
@@ -91,7 +88,7 @@ pub(super) async fn request(
 /// Follows all pending reboots of a group.
 pub(super) async fn watch(client: Client, group: RebootGroup, output: Format) -> Result<(), Failure> {
     // No retry here: a wrong endpoint must end the command.
-    let reboot_watch = RebootWatch::start(&client, &group, output).await.map_err(Failure::new)?;
+    let reboot_watch = RebootWatch::start(&client, &group, output).await?;
     let mut failures = 0;
     loop {
         let overview = with_retries(async || RebootGroupStatus::read(&client, &group).await).await?;
@@ -114,12 +111,12 @@ pub(super) async fn cancel(args: CancelArgs, client: Client, group: RebootGroup)
     let mut not_requested = Vec::new();
     for id in &selected.machines {
         let name = selected.lookup.display_name(id);
-        if records.read_request(id).await.map_err(Failure::new)?.0.is_none() {
+        if records.read_request(id).await?.0.is_none() {
             not_requested.push(name);
             continue;
         }
-        records.remove_request(id, None).await.map_err(Failure::new)?;
-        let record = records.read_reboot(id).await.map_err(Failure::new)?.map(|(record, _)| record);
+        records.remove_request(id, None).await?;
+        let record = records.read_reboot(id).await?.map(|(record, _)| record);
         // A machine also enters `releasing` after a cancellation. It has rebooted only if its shutdown time (`left`) is
         // set.
         let phase =

@@ -24,7 +24,7 @@ struct RestoreDocument {
 }
 
 pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?).map_err(Failure::new)?;
+    let client = Client::new(&context.client_settings()?)?;
     let summary = verify_backup_file(path)?;
     if !is_confirmed {
         confirm_restore(path, &summary, &client)?;
@@ -36,7 +36,7 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
         Format::Json => {
             let document =
                 RestoreDocument { index, keys: counts.keys, directories: counts.directories, sha256 };
-            jsonln!(serde_json::to_string(&document).map_err(Failure::new)?);
+            jsonln!(serde_json::to_string(&document)?);
         }
         Format::Simple | Format::Extended => {
             outln!("Restored: {} keys\nIndex: {index}\nSHA-256: {sha256}", counts.keys);

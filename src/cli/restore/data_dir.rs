@@ -40,7 +40,7 @@ pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result
     match context.output {
         Format::Json => {
             let document = RestoredMemberDocument { data_dir, member, cluster, index, keys, sha256 };
-            jsonln!(serde_json::to_string(&document).map_err(Failure::new)?);
+            jsonln!(serde_json::to_string(&document)?);
         }
         Format::Simple | Format::Extended => {
             outln!("Data folder: {}\nMember: {member}\nCluster: {cluster}", data_dir.display());

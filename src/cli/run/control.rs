@@ -56,8 +56,8 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     };
     let dir_options =
         PutOptions { dir: true, ttl: Some(RUN_TTL_SECONDS), prev_exist: Some(false), ..Default::default() };
-    client.put(&id.dir(), &dir_options).await.map_err(Failure::new)?;
-    create_key(client, &id.key(), serde_json::to_string(&run).map_err(Failure::new)?).await?;
+    client.put(&id.dir(), &dir_options).await?;
+    create_key(client, &id.key(), serde_json::to_string(&run)?).await?;
     Ok(id)
 }
 
@@ -70,7 +70,7 @@ async fn create_key(client: &Client, key: &str, value: String) -> Result<(), Fai
             Ok(_) => return Ok(()),
             Err(ClientError::UnknownOutcome { .. }) => {}
             Err(error) if error.is_already_exists() => {
-                let found = client.get(key, &GetOptions::linearizable()).await.map_err(Failure::new)?;
+                let found = client.get(key, &GetOptions::linearizable()).await?;
                 let is_ours = found.node.value.as_ref() == Some(&value);
                 return if is_ours { Ok(()) } else { Err(Failure::new(error)) };
             }
@@ -116,11 +116,11 @@ async fn require_relevant_budget(
     }
     let text = match client.get(&budget::record_key(name), &GetOptions::linearizable()).await {
         Err(error) if error.is_not_found() => return Err(unknown()),
-        found => found.map_err(Failure::new)?.node.value.unwrap_or_default(),
+        found => found?.node.value.unwrap_or_default(),
     };
     let budget: Budget = serde_json::from_str(&text)
         .map_err(|cause| Failure::new(books::BudgetError::Unreadable { name: name.into(), cause }))?;
-    let cluster = books::read_cluster(client).await.map_err(Failure::new)?;
+    let cluster = books::read_cluster(client).await?;
     let counted = books::budget_members(&cluster, name, &budget).members;
     let runs_there = |unit: &String| {
         let unit = unit.parse().ok();
@@ -142,7 +142,7 @@ fn caller_name() -> String {
 }
 
 pub(super) async fn read_progress(client: &Client, id: &RunId) -> Result<RunProgress, Failure> {
-    parse_progress(&client.read_tree(&id.dir()).await.map_err(Failure::new)?, id)
+    parse_progress(&client.read_tree(&id.dir()).await?, id)
 }
 
 fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, Failure> {
@@ -214,7 +214,7 @@ async fn is_present(client: &Client, machine: &MachineId) -> Result<bool, Failur
 async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, DirectoryTree), Failure> {
     let deadline = Instant::now() + RESULT_TIMEOUT;
     loop {
-        let tree = client.read_tree(&id.dir()).await.map_err(Failure::new)?;
+        let tree = client.read_tree(&id.dir()).await?;
         let progress = parse_progress(&tree, id)?;
         let mut waits = false;
         for machine in &progress.abandoned_but_running {
@@ -241,12 +241,12 @@ pub(super) async fn stop_run(client: &Client, id: &RunId) -> Result<(), Failure>
 
 async fn update_run(client: &Client, id: &RunId, update: impl Fn(&mut RunRecord)) -> Result<(), Failure> {
     loop {
-        let found = client.get(&id.key(), &GetOptions::linearizable()).await.map_err(Failure::new)?.node;
+        let found = client.get(&id.key(), &GetOptions::linearizable()).await?.node;
         let text = found.value.unwrap_or_default();
         let mut run: RunRecord = serde_json::from_str(&text)
             .map_err(|error| Failure::new(format!("{} cannot be read: {error}", id.key())))?;
         update(&mut run);
-        let value = Some(serde_json::to_string(&run).map_err(Failure::new)?);
+        let value = Some(serde_json::to_string(&run)?);
         let put = PutOptions { value, prev_index: Some(found.modified_index), ..Default::default() };
         match client.put(&id.key(), &put).await {
             Ok(_) => return Ok(()),

@@ -35,7 +35,7 @@ pub(super) async fn follow_run(
     let first = control::read_progress(client, id).await?;
     let view = ClusterView::load(client).await?;
     let local_id = this_machine::or_local_id(None).ok();
-    let agents = AgentClient::new(settings, &view.machines, local_id).map_err(Failure::new)?;
+    let agents = AgentClient::new(settings, &view.machines, local_id)?;
     let query = LogQuery { units: vec![id.unit_name()], ..LogQuery::default() };
     let mut printer = RunPrinter {
         followers: JournalFollowers::new(agents.clone(), query, BTreeMap::new(), false),
@@ -193,7 +193,7 @@ impl RunPrinter {
         if self.format == Format::Json {
             let mut document = list::json_document(id, progress);
             document["output"] = json!(self.output);
-            jsonln!(serde_json::to_string_pretty(&document).map_err(Failure::new)?);
+            jsonln!(serde_json::to_string_pretty(&document)?);
         } else {
             let row = |machine: &MachineId| {
                 let execution = progress.executions.get(machine);

@@ -11,7 +11,7 @@ use crate::clock::wall_time;
 use crate::model::run::{ExecutionRecord, RUNS, RunId, RunProgress};
 
 async fn read_runs(client: &Client) -> Result<BTreeMap<RunId, RunProgress>, Failure> {
-    let tree = client.read_tree(RUNS).await.map_err(Failure::new)?;
+    let tree = client.read_tree(RUNS).await?;
     Ok(RunProgress::parse_all(tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()))))
 }
 
@@ -38,7 +38,7 @@ pub(super) async fn list_runs(client: &Client, format: Format) -> Result<(), Fai
     let all = read_runs(client).await?;
     if format == Format::Json {
         let documents: Vec<_> = all.iter().map(|(id, progress)| json_document(id, progress)).collect();
-        jsonln!(serde_json::to_string_pretty(&documents).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&documents)?);
         return Ok(());
     }
     let mut newest: Vec<(&RunId, &RunProgress)> = all.iter().collect();

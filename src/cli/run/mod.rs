@@ -102,7 +102,7 @@ enum Command {
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client_settings()?;
-    let client = Client::new(&settings).map_err(Failure::new)?;
+    let client = Client::new(&settings)?;
     block_on(async {
         match args.action {
             None if args.new.command.is_empty() => {

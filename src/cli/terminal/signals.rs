@@ -78,7 +78,7 @@ pub(in crate::cli) fn exit_on_signal(words: String) -> Result<(), Failure> {
             std::process::exit(SIGINT_STATUS.into());
         });
     };
-    std::thread::Builder::new().name("signals".into()).spawn(wait).map_err(Failure::new)?;
+    std::thread::Builder::new().name("signals".into()).spawn(wait)?;
     is_ready.recv().unwrap_or_else(|error| Err(Failure::new(error)))
 }
 

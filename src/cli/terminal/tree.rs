@@ -6,5 +6,5 @@ use crate::model::tree::DirectoryTree;
 
 /// Reads `dir` recursively. Returns an empty tree if it does not exist.
 pub(in crate::cli) async fn read_tree(client: &Client, dir: &str) -> Result<DirectoryTree, Failure> {
-    client.read_tree(dir).await.map_err(Failure::new)
+    Ok(client.read_tree(dir).await?)
 }

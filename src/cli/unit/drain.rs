@@ -187,11 +187,11 @@ pub(in crate::cli) async fn set_leaving(
         let found = match client.get(&key, &GetOptions::linearizable()).await {
             // Without an info record the machine is absent, so no units are placed on it anyway.
             Err(error) if error.is_not_found() => return Ok(()),
-            found => found.map_err(Failure::new)?,
+            found => found?,
         };
         let text = found.node.value.unwrap_or_default();
-        let info: MachineInfo = serde_json::from_str(&text).map_err(Failure::new)?;
-        let value = serde_json::to_string(&MachineInfo { leaving, ..info }).map_err(Failure::new)?;
+        let info: MachineInfo = serde_json::from_str(&text)?;
+        let value = serde_json::to_string(&MachineInfo { leaving, ..info })?;
         let prev_index = Some(found.node.modified_index);
         let put = PutOptions { value: Some(value), prev_index, ..PutOptions::default() };
         match client.put(&key, &put).await {

@@ -15,7 +15,7 @@ pub(super) async fn list_drift(client: &Client, filter: &UnitFilter, format: For
     let mut rows = list::matching_rows(&view, filter)?;
     rows.retain(|row| row.state.as_ref().is_some_and(|state| !state.drift.is_empty()));
     if format == Format::Json {
-        jsonln!(serde_json::to_string_pretty(&rows).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&rows)?);
     } else if rows.is_empty() {
         outln!("all units are as the cluster has given them");
     } else {

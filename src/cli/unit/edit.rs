@@ -55,7 +55,7 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
 fn prompt_retry(failure: &Failure) -> Result<bool, Failure> {
     err!("muster: {}\nEdit it again? [Y/n] ", failure.message);
     let mut answer = String::new();
-    let read = std::io::stdin().read_line(&mut answer).map_err(Failure::new)?;
+    let read = std::io::stdin().read_line(&mut answer)?;
     Ok(read > 0 && !answer.trim().eq_ignore_ascii_case("n"))
 }
 

@@ -127,7 +127,7 @@ async fn watch_unit_list(client: &Client, filter: &UnitFilter, format: Format) -
 
 fn format_rows(view: &ClusterView, rows: &[UnitRow], format: Format) -> Result<String, Failure> {
     Ok(match format {
-        Format::Json => format!("{}\n", serde_json::to_string_pretty(rows).map_err(Failure::new)?),
+        Format::Json => format!("{}\n", serde_json::to_string_pretty(rows)?),
         Format::Simple => simple_table(view, rows),
         Format::Extended => extended_table(rows),
     })

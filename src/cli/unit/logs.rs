@@ -80,7 +80,7 @@ pub(super) async fn print_logs(
     let printer = EntryPrinter::new(&view, format);
     let selected = select_machines(&view, &args.machines)?;
     let local_id = this_machine::or_local_id(None).ok();
-    let agents = AgentClient::new(settings, &view.machines, local_id).map_err(Failure::new)?;
+    let agents = AgentClient::new(settings, &view.machines, local_id)?;
 
     let (queried, without_api): (Vec<MachineId>, Vec<MachineId>) =
         selected.iter().cloned().partition(|machine| agents.has_address(machine));
@@ -182,8 +182,7 @@ async fn follow_logs(
             view.machines.iter().map(|(id, info)| (id.clone(), info.api.clone())).collect::<Vec<_>>()
         };
         if api_urls(&changed) != api_urls(&view) {
-            let agents =
-                AgentClient::new(settings, &changed.machines, local_id.clone()).map_err(Failure::new)?;
+            let agents = AgentClient::new(settings, &changed.machines, local_id.clone())?;
             followers.set_agents(agents);
         }
         view = ClusterView { absent: std::mem::take(&mut view.absent), ..changed };
@@ -304,7 +303,7 @@ impl EntryPrinter {
     fn print(&self, entry: &JournalEntry) -> Result<(), Failure> {
         let name = self.names.get(&entry.machine).map_or(entry.machine.short(), String::as_str);
         match self.format {
-            Format::Json => jsonln!(serde_json::to_string(entry).map_err(Failure::new)?),
+            Format::Json => jsonln!(serde_json::to_string(entry)?),
             Format::Simple => out!("{}", entry.format(name, TimestampStyle::Short)),
             Format::Extended => out!("{}", entry.format(name, TimestampStyle::Long)),
         }

@@ -225,7 +225,7 @@ struct UnitNamesArgs {
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client_settings()?;
-    let client = Client::new(&settings).map_err(Failure::new)?;
+    let client = Client::new(&settings)?;
     block_on(async {
         match args.command {
             Command::Submit(args) => {

@@ -179,7 +179,7 @@ impl DryRunArgs {
 
 /// Loads the cluster state that the scheduler plans with.
 pub(super) async fn load_cluster(client: &Client) -> Result<ClusterState, Failure> {
-    let cluster = budget::read_cluster(client).await.map_err(Failure::new)?;
+    let cluster = budget::read_cluster(client).await?;
     Ok(ClusterState { may_declare_dead: true, ..cluster })
 }
 

@@ -28,7 +28,7 @@ pub(super) async fn rebalance(
     let value = serde_json::json!({ "since": RecordTime::new(wall_time()) }).to_string();
     let request_index =
         client.put(BALANCE_REQUEST, &PutOptions { value: Some(value), ..Default::default() }).await;
-    let request_index = request_index.map_err(Failure::new)?.node.modified_index;
+    let request_index = request_index?.node.modified_index;
     if wait_args.no_block {
         return Ok(());
     }

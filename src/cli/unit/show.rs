@@ -65,7 +65,7 @@ pub(super) async fn print_unit_status(
     }
     if format == Format::Json {
         let all: Vec<_> = units.iter().map(|unit| status_document(&view, unit)).collect();
-        jsonln!(serde_json::to_string_pretty(&all).map_err(Failure::new)?);
+        jsonln!(serde_json::to_string_pretty(&all)?);
     } else {
         let systemd_texts = fetch_systemd_status(settings, &view, &units).await?;
         let blocks: Vec<String> =
@@ -91,7 +91,7 @@ async fn fetch_systemd_status(
     units: &[UnitName],
 ) -> Result<SystemdStatusTexts, Failure> {
     let local_id = this_machine::or_local_id(None).ok();
-    let agents = AgentClient::new(settings, &view.machines, local_id).map_err(Failure::new)?;
+    let agents = AgentClient::new(settings, &view.machines, local_id)?;
     let locations = |unit: &UnitName| {
         let machines = view.states.get(unit).into_iter().flat_map(|states| states.keys().cloned());
         machines.map(|machine| (unit.clone(), machine)).collect::<Vec<_>>()
